@@ -15,11 +15,12 @@ _CAUSES: Final = {
     "transient": "a redo gave another result, so the fault was transient",
     "device": "another device gave a good result, so the device is at fault",
     "data": "a redo gave the same result, so the cause is the data or the model",
+    "unknown": "there is no snapshot from which to redo it",
 }
 _ACTIONS: Final = {
     "continued": "training continues",
     "skipped": "the update is skipped",
-    "stopped": "the job stops before this step",
+    "stopped": "the job stops (see docs/guides/bad-steps.md)",
 }
 
 
@@ -32,7 +33,7 @@ class StepRedone:
     trigger: str
     """What was suspicious: "loss", "gradient", "spike" or "state"."""
     cause: str
-    """One of "transient", "device" and "data"."""
+    """One of "transient", "device" and "data", or "unknown" if the step could not be redone."""
     action: str
     """One of "continued", "skipped" and "stopped"."""
     rank: int = -1

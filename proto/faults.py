@@ -22,7 +22,7 @@ The kinds `nan` and `flip` corrupt a value instead of ending the process, and `l
 
     forward:M               an element of the layer's output
     backward:M              an element of the gradient of one of the layer's parameters, for that microbatch
-    exchange                the same, after the sum over microbatches and replicas
+    exchange                the same, in the rank's sum over its microbatches
 """
 
 from __future__ import annotations

@@ -123,6 +123,7 @@ class Job:
         self._hosts = HostEvents(membership, book, assignment, recoveries, publisher, restart, starter, former)
         self.ranks = membership.ranks
         self.quorum = publisher.quorum
+        self._stopped = False
         self.managed = False
         """Whether a rank has connected, which shows that the script uses Holdfast to protect its state."""
 
@@ -406,8 +407,11 @@ class Job:
         return self._elastic.on_pace(now_ns, rank, pace)
 
     def on_step_redone(self, redone: StepRedone) -> list[Action]:
-        """A rank reports a suspicious step that was computed again."""
-        return [Record(redone.event()), Announce(redone.line())]
+        """A rank reports a suspicious step that was computed again. Every rank may report one that stops the job."""
+        if redone.action != "stopped":
+            return [Record(redone.event()), Announce(redone.line())]
+        stopped, self._stopped = self._stopped, True
+        return [] if stopped else [Record(redone.event()), StopJob(1, redone.line())]
 
     def on_suspect(self, now_ns: int, rank: int, generation: int, what: str) -> list[Action]:
         """A member's connection to another rank has broken."""

@@ -13,6 +13,7 @@ They live as long as the process, across all recoveries. rank/fork_hooks.py rele
 
 from __future__ import annotations
 
+import operator
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from itertools import count
@@ -222,6 +223,20 @@ class DatasetSource:
         if self._wanted and step == self._shared and 0 not in self._digests:
             self._take(self._reader[self._task(step, 0)])
         return self._digests
+
+    def rewind(self, wanted: Mapping[int, int] | None = None) -> None:
+        """Read the current step's microbatches again, in the workers if there are any."""
+        self._wanted = self._wanted if wanted is None else dict(sorted(wanted.items()))
+        self._here, self._digests = {}, {}
+        if self._ahead is not None:
+            self._ahead.restart()
+
+    def samples(self, step: int, microbatch: int) -> tuple[int, ...]:
+        """The dataset indices of a microbatch; empty if the sampler yields other keys than integers."""
+        try:
+            return tuple(map(operator.index, self._task(step, microbatch).indices))
+        except TypeError:
+            return ()
 
     def close(self) -> None:
         """Stop the workers."""

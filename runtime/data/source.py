@@ -50,6 +50,12 @@ class DataSource(Protocol):
     def digests(self, step: int) -> Mapping[int, int]:
         """The digest of each microbatch of `step` that this rank has read."""
 
+    def rewind(self, wanted: Mapping[int, int] | None = None) -> None:
+        """Prepare for another pass through the current step, and change the requested microbatches if given."""
+
+    def samples(self, step: int, microbatch: int) -> tuple[int, ...]:
+        """The dataset indices of a microbatch of the current step; empty if they are unknown."""
+
     def close(self) -> None:
         """Release the source's resources."""
 
@@ -79,6 +85,13 @@ class StreamSource:
     def digests(self, step: int) -> dict[int, int]:
         """The digests of all of the step's microbatches."""
         return dict(enumerate(self.position.digests(step)))
+
+    def rewind(self, wanted: Mapping[int, int] | None = None) -> None:
+        """Nothing to do, because all microbatches of the step are retained."""
+
+    def samples(self, step: int, microbatch: int) -> tuple[int, ...]:
+        """A stream has no indices."""
+        return ()
 
     def close(self) -> None:
         """Nothing to do, because the user owns the stream."""

@@ -39,6 +39,8 @@ class StageSpan:
     """Seeds the RNG from a layer's index and optional further integers."""
     recompute: bool = False
     """Checkpoint the activations of every block."""
+    watch: Callable[[int, Tensors], None] | None = None
+    """Receives each layer's index and the tensors that later layers use."""
 
 
 class StageForward(Recording):
@@ -120,6 +122,8 @@ class StageForward(Recording):
     def _enter(self, position: int) -> None:
         if position > self.first:
             self._hand_over(position)
+            if self.span.watch is not None:
+                self.span.watch(self.unit, tuple(self.values.values()))
             self._stop_clock()
         if position > self.span.last:
             raise LeaveForward

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
 from queue import SimpleQueue
+from typing import Protocol
 
 import torch
 from torch import nn
@@ -39,10 +40,27 @@ Slot = tuple[int, int]
 """Identifies a parameter by its layer and its index among that layer's trainable parameters."""
 
 
+class Observer(Protocol):
+    """Sees a step's gradients, each with its layer, before they mix with those of other replicas."""
+
+    watches_layers: bool
+    """Whether to call weight_gradients() and summed()."""
+
+    def weight_gradients(self, microbatch: int, gradients: Sequence[tuple[int, torch.Tensor | None]]) -> None:
+        """One microbatch's gradients of a bucket are about to be added."""
+
+    def summed(self, gradients: Sequence[tuple[int, torch.Tensor | None]]) -> None:
+        """The rank's last microbatch was added to a bucket."""
+
+    def share(self, bucket: int, sums: Sequence[torch.Tensor]) -> None:
+        """These sums are about to be reduced over the replicas."""
+
+
 @dataclass(slots=True)
 class _Entry:
     """A bucket, and its progress in the current step."""
 
+    number: int
     slots: list[Slot]
     bucket: Bucket
     holders: Holders
@@ -92,15 +110,17 @@ class GradientReducer:
                 ranges = {slot: cuts[slot] for slot in slots if slot in cuts}
                 exchange = Exchange(bucket, holders, rank, [*ranges.values()]) if len(holders.ranks) > 1 else None
                 own = {slot: parts[holders.ranks.index(rank)] for slot, parts in ranges.items()}
-                self._entries.append(_Entry(slots, bucket, holders, leaf_of, own, exchange))
+                self._entries.append(_Entry(len(self._entries), slots, bucket, holders, leaf_of, own, exchange))
         self._shared = [entry for entry in self._entries if entry.exchange is not None]
         self._scratch: dict[torch.dtype, torch.Tensor] = {}
         self._transport: ShareTransport | None = None
+        self._observer: Observer | None = None
         self._ready: _Ready = SimpleQueue()
         self._reducing: Future[dict[int, Buffer]] | None = None
 
-    def begin(self, transport: ShareTransport) -> None:
+    def begin(self, transport: ShareTransport, observer: Observer | None = None) -> None:
         """Start a step. This invalidates the gradients of the previous step."""
+        self._observer = observer
         self._transport, self._ready, self._reducing = transport, SimpleQueue(), None
         for entry in self._entries:
             entry.bucket.clear()
@@ -154,11 +174,21 @@ class GradientReducer:
     def _take(self, entry: _Entry, microbatch: int) -> None:
         leaf, parameters = entry.leaf_of[microbatch], entry.bucket.parameters
         entry.expected[leaf] -= 1
+        observer, gradients = self._observer, [parameter.grad for parameter in parameters]
+        if observer is not None and observer.watches_layers:
+            observer.weight_gradients(microbatch, _with_layers(entry, gradients))
         with torch.no_grad():
-            entry.bucket.add(leaf, [parameter.grad for parameter in parameters], completes=not entry.expected[leaf])
+            entry.bucket.add(leaf, gradients, completes=not entry.expected[leaf])
         for parameter in parameters:
             parameter.grad = None
-        if entry.exchange is not None and not entry.expected.total():
+        if entry.expected.total():
+            return
+        sums = [*entry.bucket.nodes.values()]
+        if observer is not None and observer.watches_layers:
+            observer.summed(_with_layers(entry, sums[0].views))
+        if entry.exchange is not None:
+            if observer is not None:
+                observer.share(entry.number, [buffer.flat for buffer in sums])
             self._ready.put((id(entry), entry.bucket.nodes))
 
     def _reduce(
@@ -204,6 +234,10 @@ class GradientReducer:
         self._scratch, self._reducing = {}, None
         for entry in self._entries:
             entry.bucket.release()
+
+
+def _with_layers(entry: _Entry, gradients: Sequence[torch.Tensor | None]) -> list[tuple[int, torch.Tensor | None]]:
+    return [(unit, gradient) for (unit, _), gradient in zip(entry.slots, gradients, strict=True)]
 
 
 def _together(plan: Plan, rank: int) -> list[list[int]]:

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -33,10 +33,10 @@ from ..device.determinism import NO_KERNEL_HINT, lacks_kernel
 from ..layers.state import is_out_of_memory
 from ..model.split import SplitModel
 from ..model.stage import StageSpan
-from ..parallel.grad_reducer import GradientReducer
 from ..parallel.metrics import Totals, totals_of
 from ..rank.fault_injection import Injector
 from ..rank.heartbeat import Lease
+from .evidence import Checked, Evidence
 from .layer_timer import LayerTimer
 from .schedule import Action, RankSchedule
 
@@ -44,6 +44,13 @@ LossFn = Callable[[Any, Any], Any]
 
 LOSS = -1
 """Represents the loss function in the set of layers that have run successfully (`proven`)."""
+
+
+class Collector(Protocol):
+    """Takes the parameters' gradients after each backward pass, like a GradientReducer."""
+
+    def collecting(self, microbatch: int, units: Collection[int]) -> AbstractContextManager[None]:
+        """Wrap one microbatch's backward pass through these layers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,16 +159,17 @@ class Executor:
         self,
         step: int,
         source: DataSource,
-        reducer: GradientReducer | None,
+        reducer: Collector | None,
         *,
         loss_scale: float = 1.0,
         first: int | None = None,
+        evidence: Evidence | None = None,
     ) -> Outcome:
         """Run this rank's actions. Without a `reducer`, only evaluate the `first` microbatches, in evaluation mode.
 
         Raises Fenced, PeerLost, ConfigError, or any exception from the user's layers.
         """
-        run, train = _Run(self, step, source, reducer, loss_scale, first), reducer is not None
+        run, train = _Run(self, step, source, reducer, loss_scale, first, evidence), reducer is not None
         self._set_mode(train)
         try:
             with rng.preserved(self._device), torch.set_grad_enabled(train):
@@ -191,10 +199,13 @@ class _Run:
         executor: Executor,
         step: int,
         source: DataSource,
-        reducer: GradientReducer | None,
+        reducer: Collector | None,
         loss_scale: float,
         first: int | None,
+        evidence: Evidence | None,
     ) -> None:
+        self.evidence = evidence
+        self.watcher = evidence if evidence is not None and evidence.watches_layers else None
         self.x = executor
         self.step = step
         self.source = source
@@ -277,6 +288,10 @@ class _Run:
         with cast:
             crossed = tuple(_crossed(t) if t.requires_grad else t for t in inputs)
             outputs, loss = (self.layers_forward if x._model is None else self.model_forward)(action, crossed)
+        if self.watcher is not None and loss is not None:
+            self.watcher.loss(microbatch, hops[-1].units[-1], loss)
+        if self.evidence is not None:
+            self.evidence.checksum(Checked.FORWARD, microbatch, action.hop, outputs if loss is None else (loss,))
         if self.train:
             self.held[(microbatch, action.hop)] = Held(inputs, outputs if loss is None else (), loss)
         if loss is None:
@@ -312,6 +327,8 @@ class _Run:
         hops = self.x._plan.paths[action.microbatch].hops
         for unit in hops[action.hop].units:
             tensors = tuple(map(as_if_transferred, self.unit_forward(unit, tensors, action.microbatch)))
+            if self.watcher is not None:
+                self.watcher.layer_output(action.microbatch, unit, tensors)
         return tensors, self.loss(tensors, action.microbatch) if action.hop == len(hops) - 1 else None
 
     def model_forward(self, action: Action, inputs: Tensors) -> tuple[Tensors, torch.Tensor | None]:
@@ -322,7 +339,8 @@ class _Run:
         first = sum(len(hop.units) for hop in hops[: action.hop])
         seed = partial(_seed, x._device, x._numerics.seed, self.step, microbatch)
         order, last = [unit for hop in hops for unit in hop.units], first + len(hops[action.hop].units) - 1
-        span = StageSpan(order, first, last, seed, x._numerics.checkpoint_activations)
+        watch = partial(self.watcher.layer_output, microbatch) if self.watcher is not None else None
+        span = StageSpan(order, first, last, seed, x._numerics.checkpoint_activations, watch)
         batch, began = self.batch(microbatch), self.timer.now()
         outputs, scored, seconds = x._model.forward(span, batch, inputs, train=self.train)
         if x._device.type == "cpu":
@@ -430,6 +448,8 @@ class _Run:
         if action.hop > 0:
             inputs = tuple(t for t in held.inputs if t.requires_grad)
             outgoing = tuple(t.grad for t in inputs)
+            if self.evidence is not None:
+                self.evidence.checksum(Checked.BACKWARD, microbatch, action.hop, outgoing)
             dst = hops[action.hop - 1].rank
             if dst == x._rank:
                 self.returned[microbatch, action.hop - 1] = outgoing

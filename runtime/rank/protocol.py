@@ -70,7 +70,7 @@ class RankProtocol:
             case Restored(inexact_since=since):
                 self._hello = replace(self._hello, inexact_since=since)
                 return
-            case Committed() | Pace() | Fingerprint() | StepRedone():
+            case Committed() | Pace() | Fingerprint() | StepRedone(action="continued" | "skipped"):
                 return
         self._holds[type(message)] = message
 

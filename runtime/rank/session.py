@@ -27,7 +27,7 @@ import torch
 
 from holdfast.proto import env
 from holdfast.proto.bad_steps import StepRedone
-from holdfast.proto.errors import ConfigError, Fenced, PeerLost, SnapshotError
+from holdfast.proto.errors import ConfigError, Fenced, JobFailed, PeerLost, SnapshotError
 from holdfast.proto.faults import ScriptedFault, parse_faults
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase
@@ -304,6 +304,18 @@ class Session:
         """Report that the state of a `protect()` script is not finite (any thread). Never blocks."""
         if self._member is not None:
             self._member.say(report)
+
+    def stop_at(self, redone: StepRedone) -> NoReturn:
+        """End the job because of a bad step. Under an agent, wait to be terminated; otherwise raise JobFailed.
+
+        Raises Fenced if a new generation begins first.
+        """
+        if self._member is None:
+            raise JobFailed(redone.line()) from None
+        sys.stdout.flush()
+        self.lease.renew(Phase.WAITING)
+        self._member.say(replace(redone, generation=self.generation))
+        raise Fenced(self._member.await_fence(self.generation), self._member.reason)
 
     def imported(self, modules: list[str]) -> None:
         """Report the script's imports, so that later processes can preload them."""

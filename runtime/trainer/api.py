@@ -67,8 +67,8 @@ class StepResult:
     lr: float
     """Learning rate of the first parameter group on the lowest rank that has trainable parameters."""
     skipped: bool
-    """Whether the update was skipped, because the total count was 0 or because a gradient was not finite (with
-    `skip_nonfinite` or `loss_scale`)."""
+    """Whether the update was skipped, because the total count was 0, because a gradient was not finite (with
+    `skip_nonfinite` or `loss_scale`), or because of a spike (with `on_spike="skip"`)."""
     recovered: tuple[str, ...]
     """One line of text for each recovery that this rank survived during the call."""
     snapshot_step: int
@@ -194,7 +194,12 @@ class Trainer:
         clip_norm: Clip the global gradient norm to this value.
         autocast: Run the forward pass under autocast with `torch.bfloat16` or `torch.float16`.
         loss_scale: A fixed loss scale, or "dynamic".
-        skip_nonfinite: Skip updates whose gradients contain infinities or NaNs.
+        skip_nonfinite: Skip updates whose gradients contain infinities or NaNs. A step with a non-finite loss or
+            gradient is first redone, in case the fault was transient. If it repeats, and neither this nor `loss_scale`
+            is set, the job stops. See docs/guides/bad-steps.md.
+        spike_factor: Also redo a step whose loss or gradient norm exceeds the median of the last 32 steps by this
+            factor.
+        on_spike: What to do with a spike that the redo confirms.
         checkpoint_activations: Recompute each layer's activations in the backward pass.
         accumulate: Sum the gradients of each group of this many consecutive microbatches in place. With 1, a rank that
             runs n microbatches holds about log2(n) copies of its gradients. Rounding depends on this number, but not on
@@ -250,6 +255,8 @@ class Trainer:
         autocast: torch.dtype | None = None,
         loss_scale: float | Literal["dynamic"] | None = None,
         skip_nonfinite: bool = False,
+        spike_factor: float | None = None,
+        on_spike: Literal["apply", "skip", "stop"] = "apply",
         checkpoint_activations: bool = False,
         accumulate: int = 1,
         exact: bool = True,

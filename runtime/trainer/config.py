@@ -46,6 +46,8 @@ class TrainerConfig:
     checkpoint_activations: bool = False
     loss_scale: float | Literal["dynamic"] | None = None
     skip_nonfinite: bool = False
+    spike_factor: float | None = None
+    on_spike: Literal["apply", "skip", "stop"] = "apply"
     snapshot_every: int = 1
     seed: int = 0
     shuffle: bool = True
@@ -58,6 +60,7 @@ class TrainerConfig:
 
     def __post_init__(self) -> None:
         self._check_model()
+        self._check_spikes()
         for name in ("microbatch_size", "interleave", "snapshot_every", "accumulate"):
             _positive(name, getattr(self, name))
         for name in ("microbatches", "batch_size", "stages", "replicas", "validation_microbatches"):
@@ -99,6 +102,15 @@ class TrainerConfig:
         if _has_own_buffers(self.loss) and all(kept is not self.loss for kept in self.state.values()):
             name = "loss" if "loss" not in self.state else "loss function"
             object.__setattr__(self, "state", {**self.state, name: self.loss})
+
+    def _check_spikes(self) -> None:
+        factor = self.spike_factor
+        if factor is not None and not (isinstance(factor, (int, float)) and factor > 1):
+            raise ConfigError(f"spike_factor must be a number above 1, such as 10, got {factor!r}")
+        if self.on_spike not in ("apply", "skip", "stop"):
+            raise ConfigError(f"on_spike must be 'apply', 'skip' or 'stop', got {self.on_spike!r}")
+        if factor is None and self.on_spike != "apply":
+            raise ConfigError(f"on_spike={self.on_spike!r} has no effect unless spikes are detected: pass spike_factor")
 
     def _check_model(self) -> None:
         if (self.layers is None) == (self.model is None):

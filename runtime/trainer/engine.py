@@ -13,12 +13,13 @@ import json
 import logging
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, replace
 from typing import Any, cast
 
 import torch
 
 from holdfast.ckpt.snapshot_metadata import PlanOrigin, SnapshotMetadata
+from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
@@ -36,10 +37,11 @@ from ..layers.masters import widened
 from ..layers.state import check_layers, kind_of
 from ..layers.tied_weights import Tie, agree
 from ..model.split import SplitModel
-from ..parallel.grad_norm import assign_norm_ranks, squared_norms
+from ..parallel.grad_norm import squared_norms
 from ..parallel.grad_reducer import GradientReducer
 from ..parallel.metrics import gather_metrics
 from ..parallel.step_barrier import BarrierResult, BarrierValues, DataRead, add, check_data, entered, exact
+from ..pipeline.evidence import Evidence
 from ..pipeline.executor import LOSS, Executor, Numerics, Outcome
 from ..pipeline.schedule import make_schedule
 from ..pipeline.shadow_layers import Shadows
@@ -50,6 +52,9 @@ from ..rank.heartbeat import Lease
 from ..state.owner import Entry, Tensors
 from ..state.untracked import Outside
 from .config import TrainerConfig
+from .counted_norms import counted_here
+from .guard.redo import Halted, Redo
+from .guard.suspicion import Judgement, extended, judge
 from .layer_builder import LayerBuilder, origin_of
 from .layout import Layout
 from .loop_memory import LoopMemory
@@ -60,26 +65,11 @@ from .recovery.inexact import Boosts, Lossy
 from .recovery.roll_forward import Gradients, PendingStep, RollForward
 from .resume_checks import check_position, check_settings, settings
 from .rollback import Undo
+from .step_report import StepReport
 from .validation import Validation
 
 log = logging.getLogger(__name__)
 _UPDATE = 0x09DA7E
-
-
-@dataclass(frozen=True, slots=True)
-class StepReport:
-    """Result of a committed step, equal on all ranks."""
-
-    step: int
-    loss: float
-    tokens: int
-    grad_norm: float
-    lr: float
-    skipped: bool
-    snapshot_step: int
-    ledger: int = 0
-    """Running hash of all batches consumed so far, each once and in order."""
-    metrics: dict[str, float] = field(default_factory=dict)
 
 
 def _topics(values: Mapping[str, Any]) -> SnapshotMetadata:
@@ -123,7 +113,10 @@ class Engine:
         self.numerics = Numerics(config.seed, config.autocast, config.checkpoint_activations)
         self.compute_identity = numerics_identity(config.autocast, self.device.device)
         self.deterministic_start = all(not isinstance(layer, torch.nn.Module) for layer in self.layers)
+        self.on_redone: Callable[[StepRedone], None] = lambda redone: None
         self._group: Group | None = None
+        self._before: Undo | None = None  # the state from before the step that is not yet applied
+        self._final: Gradients | None = None  # the gradients of the pass in progress, once they are final
         self._movable = False  # whether the optimizer is known to store its state per parameter
         self._counted: set[tuple[int, str]] = set()  # parameters whose norm this rank contributes to the barrier
         self._trained_ties: tuple[Tie, ...] = ()
@@ -169,9 +162,9 @@ class Engine:
         self._reducer = self._make_reducer({})
         # Repartitioned stages differ in length, and a schedule that ignores this makes them wait.
         costs = self.layout.costs if not self.division.stages else (1.0,) * self.plan.units
-        self._executor = self._make_executor(self.plan, costs)
+        self._executor = self.make_executor(self.plan, costs)
         if self._validation is not None:
-            self._validation.prepare(self.layout, self.division, self.feed.source.names, self._make_executor)
+            self._validation.prepare(self.layout, self.division, self.feed.source.names, self.make_executor)
         origin = origin_of(self.config, self.plan, self.rank, self.state, self.ties, self.compute_identity)
         self._origin = cast("PlanOrigin", origin)
         if self.partition:
@@ -199,6 +192,7 @@ class Engine:
             if warn is not None:
                 warn(mine)
             self._reducer.abort()
+            self._before = None  # it refers to the weights of the old layers
             self._builder.let_go(self.state, mine, rebuild=initialise)
             self._host(filled=not step)
             self._proven.update(mine if self.partition else ())
@@ -215,7 +209,8 @@ class Engine:
             accumulate=self.config.accumulate,
         )
 
-    def _make_executor(self, plan: Plan, costs: Sequence[float] | None = None) -> Executor:
+    def make_executor(self, plan: Plan, costs: Sequence[float] | None = None) -> Executor:
+        """Create the executor of this rank's part of `plan`."""
         if self.rank >= plan.world_size:  # this rank was just added and has no layers until follow()
             plan = replace(plan, world_size=self.rank + 1)
         return Executor(
@@ -306,7 +301,7 @@ class Engine:
         self._trained_ties = agree([row["ties"] for row in stages], [row["names"] for row in stages])
         tied = {name for tie in self._trained_ties for name in tie.names}
         self._take_parts(whole=tied)
-        self._counted = self._norms_here()
+        self._counted = counted_here(self.plan, self.rank, self.state, self._trained_ties)
         check_position({rank: row["gate"] for rank, row in reports.items()})
         check_settings({rank: row["groups"] for rank, row in reports.items()}, self._trained_ties)
         other = self.feed.agree(self.step, {rank: data for rank, (data, _) in own.items()})
@@ -323,45 +318,58 @@ class Engine:
             self.lossy.began(self.step + 1)
         return other, [Holdings(*held) for _, held in own.values()]
 
-    def _norms_here(self) -> set[tuple[int, str]]:
-        """Return the parameters whose norm this rank contributes: its ZeRO-1 shards and its share of the others."""
-        later = {place for tie in self._trained_ties for place in tie.places[1:]}  # count a tied weight only once
-        parts = self.state.shards.apart if self.state.shards is not None else frozenset()
-        workers = {unit: self.plan.workers(unit) for unit in self.plan.worked(self.rank)}
-        whole = [key for key in self._worked if key not in later and key not in parts]
-        measurers = assign_norm_ranks([(workers[key[0]], self.state.parameters[key].numel()) for key in whole])
-        return {*parts, *(key for key, rank in zip(whole, measurers, strict=True) if rank == self.rank)}
-
     # ---- a step -------------------------------------------------------------------------------------
 
     def compute(self, ready: Callable[[], Holdings]) -> tuple[BarrierResult, Gradients]:
         """Run the next step through its barrier. Returns the values gathered from all ranks, and the gradients.
 
         `ready` is called before the barrier, after which the state may change, and returns this rank's snapshot
-        holdings. If Fenced or PeerLost is raised, the state is unchanged.
+        holdings. If Fenced or PeerLost is raised, the state is unchanged. So it is after Halted: a suspicious step is
+        redone, and one that must not be committed raises that.
         """
-        group, step = self.group, self.step + 1
+        step = self.step + 1
         self._lease.renew(Phase.USER)  # reading data runs user code
-        self.feed.begin(step, group)
-        before = Undo(self.state, self.device.device)
+        self.feed.begin(step, self.group)
+        before = self._before = Undo(self.state, self.device.device)
         self.adjustments.begin(step)
-        gradients: Gradients | None = None
-        self._reducer.begin(group.tensors.shares())
-        self._tied.begin(group, self.plan, self._trained_ties, self.state.parameters)
         try:
-            outcome = self._executor.run(step, self.feed.source, self._reducer, loss_scale=self.scaler.scale)
-            gradients = self._exchange(group, step)
-            return self._gather(group, step, outcome, gradients, ready()), gradients
-        except (Fenced, PeerLost):
+            result = self.attempt(ready, evidence := Evidence(step, self.injector))
+            if not (trigger := self.judge(result[0]).trigger):
+                return result
+            del result  # the redo reuses the memory of the gradients
+            return Redo(self, self._lease, before, ready).run(trigger, evidence)
+        except (Fenced, PeerLost, Halted) as error:
             self._reducer.abort()
             # With ZeRO-1 the update needs the other holders, which may already have applied it.
-            if gradients is not None and self.state.shards is None:
-                self.roll_forward.pending = PendingStep(step, gradients, Undo(self.state, self.device.device))
+            if self._final is not None and self.state.shards is None and not isinstance(error, Halted):
+                self.roll_forward.pending = PendingStep(step, self._final, Undo(self.state, self.device.device))
             before.restore()
             self.adjustments.take_back()
             raise
+        finally:
+            self._final = None
 
-    def _exchange(self, group: Group, step: int) -> Gradients:
+    def attempt(self, ready: Callable[[], Holdings], evidence: Evidence | None) -> tuple[BarrierResult, Gradients]:
+        """Run one pass through the next step, up to its barrier. Only compute() undoes and judges a pass."""
+        group, step, self._final = self.group, self.step + 1, None
+        self._reducer.begin(group.tensors.shares(), evidence)
+        self._tied.begin(group, self.plan, self._trained_ties, self.state.parameters)
+        source, scale = self.feed.source, self.scaler.scale
+        outcome = self._executor.run(step, source, self._reducer, loss_scale=scale, evidence=evidence)
+        gradients = self._final = self._exchange(group, step, evidence)
+        return self._gather(group, step, outcome, gradients, ready(), evidence), gradients
+
+    def judge(self, gathered: BarrierResult) -> Judgement:
+        """Decide what the barrier's result for the next step calls for. All ranks decide alike."""
+        history = self.report.history if self.report is not None else ()
+        return judge(self.config, history, gathered.loss, self._unscaled(gathered)[1], gathered.count)
+
+    def _unscaled(self, gathered: BarrierResult) -> tuple[float, float]:
+        """Return the factor that turns the summed gradients into their mean, and the norm of that mean."""
+        mean = 1.0 / (gathered.count * self.scaler.scale) if gathered.count else 0.0
+        return mean, gathered.norm * mean if gathered.count else 0.0
+
+    def _exchange(self, group: Group, step: int, evidence: Evidence | None) -> Gradients:
         self._lease.renew(Phase.EXCHANGE)
         self.injector.at("exchange", step)
         self._lease.renew(Phase.WAITING)
@@ -369,6 +377,8 @@ class Engine:
         gradients: Gradients = dict.fromkeys(self.state.parameters)
         flat = [gradient for unit in sorted(totals) for gradient in totals[unit]]
         gradients.update(zip(self._worked, flat, strict=True))
+        if evidence is not None:
+            evidence.tied((key[0], gradients.get(key)) for tie in self._trained_ties for key in tie.places)
         self._tied.finish(gradients)
         self.shadows.hand_on(group, gradients)
         if self.config.master_weights:  # norms, scaling and clipping are then computed in float32
@@ -376,7 +386,7 @@ class Engine:
         return gradients
 
     def _gather(
-        self, group: Group, step: int, outcome: Outcome, gradients: Gradients, holdings: Holdings
+        self, group: Group, step: int, outcome: Outcome, gradients: Gradients, held: Holdings, evidence: Evidence | None
     ) -> BarrierResult:
         """Run the step's barrier, which combines losses, data digests, gradient norms and snapshot holdings."""
         self._lease.renew(Phase.EXCHANGE)
@@ -386,9 +396,11 @@ class Engine:
         present = [(key, g) for key in measured if (g := gradients[key]) is not None]
         squares = squared_norms([(g, self.state.parameters[key].numel()) for key, g in present])
         self.lossy.measured({key: math.sqrt(own[0]) for (key, _), own in zip(present, squares, strict=True)})
+        if evidence is not None:
+            evidence.final((key[0], own[0]) for (key, _), own in zip(present, squares, strict=True))
         rate = self.state.learning_rate
         mine = BarrierValues(
-            (holdings,),
+            (held,),
             self.rank,
             rate,
             math.inf if math.isnan(rate) else self.rank,
@@ -414,11 +426,10 @@ class Engine:
         lease.renew(Phase.OPTIMIZER)
         if self.model is not None:
             self.model.weights.release()
-        # A step with a count of zero (all labels masked) is skipped, and is not an error.
-        scale = mean = 1.0 / (gathered.count * self.scaler.scale) if gathered.count else 0.0
-        norm = gathered.norm * scale if gathered.count else 0.0
-        finite = math.isfinite(norm)
-        skipped = not gathered.count or (not finite and (config.skip_nonfinite or config.loss_scale is not None))
+        (mean, norm), before, self._before = self._unscaled(gathered), self._before, None
+        scale, skipped = mean, self.judge(gathered).action == "skipped"
+        if skipped and before is not None:
+            before.restore_nonfinite()
         if not skipped:
             if config.clip_norm is not None and norm > config.clip_norm:
                 scale *= config.clip_norm / (norm + 1e-6)
@@ -438,12 +449,13 @@ class Engine:
                 shards.gather(self.group, lambda: self.injector.at("gather", step))
                 lease.renew(Phase.OPTIMIZER)
         if gathered.count:
-            self.scaler.update(finite)
+            self.scaler.update(math.isfinite(norm))
         self.adjustments.applied(step)
         self.step, self.born = step, self.group.generation
         ledger = entered(self.report.ledger if self.report is not None else 0, gathered.data)
         values = (gathered.loss, gathered.tokens, norm, gathered.lr, skipped, gathered.sealed)
-        self.report = StepReport(step, *values, ledger, gathered.metrics)
+        history = extended(config, self.report.history if self.report is not None else (), gathered.loss, norm)
+        self.report = StepReport(step, *values, ledger, gathered.metrics, history)
         self.roll_forward.applied(step, gathered)
         self.lossy.applied(mean, scale)
 

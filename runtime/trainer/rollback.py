@@ -13,6 +13,8 @@ replaces a buffer or weight with another tensor, the original is restored too.
 from __future__ import annotations
 
 import copy
+import math
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -46,6 +48,28 @@ class Undo:
         for tensor, before in self._buffers:
             tensor.copy_(before)
         for name, before in self._user.items():
-            self._state.user[name].load_state_dict(before)
-        self._state.load_extra(self._extra)
+            self._state.user[name].load_state_dict(copy.deepcopy(before))  # a step may be undone again
+        self._state.load_extra(copy.deepcopy(self._extra))
         rng.restore(self._generators, self._device)
+
+    def restore_nonfinite(self) -> None:
+        """Restore only what the step has made non-finite, such as batch-norm statistics in a step that is skipped."""
+        saved = {id(tensor): before for tensor, before in self._buffers}
+        for kept, registered in self._places:
+            for name, tensor in registered.items():
+                if id(tensor) in saved and _nonfinite(kept.get(name)) > _nonfinite(saved[id(tensor)]):
+                    kept[name] = tensor.copy_(saved[id(tensor)])
+        for name, before in self._user.items():
+            if _nonfinite(self._state.user[name].state_dict()) > _nonfinite(before):
+                self._state.user[name].load_state_dict(before)
+        extra = self._state.extra()
+        self._state.load_extra({n: old for n, old in self._extra.items() if _nonfinite(extra[n]) > _nonfinite(old)})
+
+
+def _nonfinite(value: Any) -> int:
+    """Count the NaNs and infinities in a tensor, a number, or nested containers of these."""
+    if isinstance(value, torch.Tensor):
+        return int(value.isfinite().logical_not().sum()) if value.is_floating_point() or value.is_complex() else 0
+    if isinstance(value, (Mapping, list, tuple)):
+        return sum(map(_nonfinite, value.values() if isinstance(value, Mapping) else value))
+    return isinstance(value, float) and not math.isfinite(value)

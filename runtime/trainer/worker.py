@@ -13,8 +13,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from typing import NoReturn
 
-from holdfast.proto.errors import Fenced, PeerLost
+from holdfast.proto.bad_steps import StepRedone
+from holdfast.proto.errors import DeviceFault, Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Fetched, Form, HeldBefore, Join, Restored
@@ -32,6 +34,8 @@ from ..trace.writer import Tracer
 from .config import TrainerConfig
 from .engine import Engine
 from .gather_weights import WeightGatherer
+from .guard.redo import Halted
+from .guard.state_check import StateCheck
 from .initial_weights import share_initial_weights
 from .recovery.migration import Live, Migration
 from .recovery.restore import restore_state
@@ -54,6 +58,8 @@ class Worker:
         exact = config.exact and is_repeatable(engine.device.device)
         self.snapshots = Snapshots(engine, session, engine.device, every=config.snapshot_every, exact=exact)
         self.snapshots.reserve()
+        self._state_check = StateCheck(engine, self.snapshots, session)
+        engine.on_redone = self._report_redone
         self.memory = Memory(engine, self.snapshots, session)
         self.gatherer = WeightGatherer(engine, engine.model) if engine.model is not None else None
         self.tracer = Tracer.from_environment(engine, self.snapshots, session.trainer)
@@ -89,7 +95,10 @@ class Worker:
         engine, session, lease, snapshots = self.engine, self.session, self.session.lease, self.snapshots
         started = time.monotonic()
         session.check()
-        gathered, gradients = engine.compute(self._ready)
+        try:
+            gathered, gradients = engine.compute(self._ready)
+        except Halted as halted:
+            self._halt(halted.redone)
         seconds = time.monotonic() - started
         lease.owe(True)
         engine.apply(gathered, gradients)
@@ -123,8 +132,27 @@ class Worker:
         self.settle()
         self.session.lease.renew(Phase.SNAPSHOT)  # bounded by the snapshot manager's own timeouts
         self.snapshots.fence()
+        self._state_check.check()
         self.session.injector.at("commit", self.step + 1)
         return self.snapshots.holdings()
+
+    def _report_redone(self, redone: StepRedone) -> None:
+        """All ranks know about a redo, and the lowest one that is not about to exit reports it."""
+        faulty = redone.rank if redone.cause == "device" else -1
+        if self.engine.rank == min(rank for rank in self.engine.group.ranks if rank != faulty):
+            self.session.redone(redone)
+
+    def _halt(self, redone: StepRedone) -> NoReturn:
+        """Snapshot the state from before a step that cannot be committed, then end the job or the faulty rank."""
+        self._state_check.check(scan=True)  # between snapshots, an earlier update may be the real cause
+        if self.session.managed:
+            self.snapshots.finish(self.engine.group, self.step)
+        if redone.cause != "device":
+            self.session.stop_at(redone)
+        self._report_redone(redone)
+        if redone.rank == self.engine.rank:
+            raise DeviceFault(redone.line()) from None
+        raise PeerLost(f"the device of rank {redone.rank} computes wrong values")
 
     @property
     def is_moving(self) -> bool:
@@ -170,6 +198,7 @@ class Worker:
         if (migration := self._migration) is not None:
             self._migration = None
             migration.end()
+        self._state_check.discard()
         held = snapshots.held()
         under = max(held, default=0)
         return Join(
@@ -265,6 +294,8 @@ class Worker:
             nonlocal collected
             self.advance(self.until)  # a failure here may have rolled all ranks back a step
             self.settle()
+            session.lease.renew(Phase.SNAPSHOT)
+            self._state_check.check(scan=True)
             session.lease.renew(Phase.WAITING)
             if gatherer is not None:
                 collected = self._collect(gatherer)

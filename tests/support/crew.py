@@ -22,8 +22,8 @@ from typing import Any
 import torch
 
 from holdfast.launcher.coordinator.exactness import Exactness
-from holdfast.proto.errors import PeerLost
-from holdfast.proto.faults import parse_faults
+from holdfast.proto.errors import JobFailed, PeerLost
+from holdfast.proto.faults import CORRUPTIONS, FaultKind, parse_faults
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
 from holdfast.proto.messages import Fetched, Form, Join, Participant, Restored, Source
@@ -130,11 +130,23 @@ class Faults:
     def __init__(self, rank: int) -> None:
         self.rank, self.faults = rank, []  # type: ignore[var-annotated]
 
+    @property
+    def may_corrupt(self) -> bool:
+        return any(fault.kind in CORRUPTIONS for fault in self.faults)
+
     def at(self, point: str, step: int = -1, microbatch: int = -1) -> None:
-        for fault in [f for f in self.faults if f.rank == self.rank and f.at == point]:
+        if self._take(point, step, microbatch, lambda fault: fault.kind not in CORRUPTIONS) is not None:
+            raise Killed
+
+    def corruption(self, point: str, step: int, microbatch: int = -1, layer: int = -1) -> FaultKind | None:
+        return self._take(point, step, microbatch, lambda f: f.kind in CORRUPTIONS and f.layer in (-1, layer))
+
+    def _take(self, point: str, step: int, microbatch: int, fits: Callable[[Any], bool]) -> Any:
+        for fault in [f for f in self.faults if f.rank == self.rank and f.at == point and fits(f)]:
             if fault.step in (-1, step) and fault.microbatch in (-1, microbatch):
                 self.faults.remove(fault)
-                raise Killed
+                return fault.kind
+        return None
 
 
 class FakeSession:
@@ -146,12 +158,18 @@ class FakeSession:
         self.identity, self.generation, self.solo, self.managed, self.trainer = identity, 1, False, False, 1
         self.injector = Faults(identity.rank)
         self.lease = Lease(LeasePage(memoryview(mmap.mmap(-1, PAGE_BYTES))))
+        self.redos: list[Any] = []
+        self.redone = self.redos.append
 
     def on_fence(self, call: object) -> None: ...
 
     def use_device(self, device: object) -> None: ...
 
     def check(self) -> None: ...
+
+    def stop_at(self, redone: Any) -> None:
+        self.redos.append(redone)
+        raise JobFailed(redone.line())
 
     def pace(self, pace: object) -> None:
         """Nobody listens."""

@@ -1,0 +1,1 @@
+"""The guard against bad steps: what is suspicious, how a step is redone, and where a wrong value came from."""

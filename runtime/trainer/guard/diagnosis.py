@@ -1,0 +1,121 @@
+"""Finds the origin of a wrong value in the evidence of all ranks. No I/O.
+
+A NaN spreads along a microbatch's path, then to all replicas and tied weights. Its origin is the first place, in the
+order of computation, at which the evidence is wrong.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+from holdfast.proto.plan import Hop, Path, Plan
+
+from ...pipeline.evidence import Checked, Checksums, Details, Measured
+
+HUGE: Final = 2.0**64
+"""The square of a larger value overflows float32, and with it the gradient norm."""
+GROSS: Final = 2.0
+"""Values that differ by this factor do not differ by rounding."""
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """Where a wrong value first appeared; -1 for what is unknown."""
+
+    rank: int = -1
+    microbatch: int = -1
+    layer: int = -1
+
+
+def differs(one: float, other: float, *, repeatable: bool) -> bool:
+    """Whether two results of one computation disagree. Kernels that are not `repeatable` may round differently."""
+    if repeatable or not (math.isfinite(one) and math.isfinite(other)):
+        return one != other and not (math.isnan(one) and math.isnan(other))
+    return abs(one - other) > GROSS * max(1.0, min(abs(one), abs(other)))
+
+
+def first_difference(
+    plan: Plan, wrong: Mapping[int, Checksums], right: Mapping[int, Checksums], *, repeatable: bool
+) -> Origin | None:
+    """Compare each rank's checksums of two passes. Returns None if they agree."""
+    found = [
+        (_causal_order(*key[:3]), rank, key)
+        for rank, checksums in wrong.items()
+        for key, value in checksums.items()
+        if differs(value, right[rank].get(key, value), repeatable=repeatable)
+    ]
+    if not found:
+        return None
+    _, rank, (what, microbatch, place, _) = min(found)
+    if what <= Checked.BACKWARD:
+        units = plan.paths[microbatch].hops[place].units
+        return Origin(rank, microbatch, units[0] if len(units) == 1 else -1)
+    if what > Checked.SHARE and len(plan.workers(place)) > 1:
+        return Origin()  # every replica's share was right, and any of them may have added the shares wrongly
+    layers = {key[2] for _, _, key in found if key[0] >= Checked.TIED}.intersection(plan.worked(rank))
+    return Origin(rank, layer=layers.pop() if len(layers) == 1 else -1)
+
+
+def _causal_order(what: int, microbatch: int, place: int) -> tuple[int, int, int]:
+    return what, place if what == Checked.FORWARD else -place, microbatch
+
+
+def first_nonfinite(plan: Plan, details: Details, trigger: str) -> Origin:
+    """Find the first microbatch whose "loss" or "gradient" is not finite, and the first such value on its path."""
+    for limit in (math.inf, HUGE):
+        results = _results(details, trigger)
+        if bad := [microbatch for microbatch, value in results.items() if value >= limit]:
+            return next(origin for key, origin in _walk(plan, min(bad)) if details.get(key, 0.0) >= limit)
+    return Origin()
+
+
+def suspect(plan: Plan, details: Details, trigger: str) -> Origin:
+    """Locate the cause of a result that repeats. For a spike, that is the microbatch with the largest gradient."""
+    if trigger != "spike":
+        return first_nonfinite(plan, details, trigger)
+    results = _results(details, trigger)
+    return Origin(microbatch=max(sorted(results), key=results.__getitem__, default=-1))
+
+
+def faulty_device(plan: Plan, here: Details, elsewhere: Details, trigger: str, microbatch: int) -> Origin | None:
+    """Return where `microbatch` went wrong under `plan`, if its result was good when other ranks computed it."""
+    result, other = (_results(details, trigger).get(microbatch, math.inf) for details in (here, elsewhere))
+    if other >= HUGE or result <= GROSS * other:
+        return None
+    larger = (at for key, at in _walk(plan, microbatch) if here.get(key, 0.0) > GROSS * elsewhere.get(key, math.inf))
+    return next(larger, None)
+
+
+def _results(details: Details, trigger: str) -> dict[int, float]:
+    """Return each microbatch's loss, or the largest element of its gradients."""
+    wanted = Measured.LOSS if trigger == "loss" else Measured.WEIGHT_GRADIENT
+    results: dict[int, float] = defaultdict(float)
+    for (what, microbatch, _), value in details.items():
+        if what == wanted:
+            results[microbatch] = max(results[microbatch], value)
+    return results
+
+
+def _walk(plan: Plan, microbatch: int) -> Iterator[tuple[tuple[int, int, int], Origin]]:
+    """Yield the keys of a microbatch's details in the order of computation, each with the layer that computes it."""
+    route = [Origin(hop.rank, microbatch, unit) for hop in plan.paths[microbatch].hops for unit in hop.units]
+    for at in route:
+        yield (Measured.OUTPUT, microbatch, at.layer), at
+    yield (Measured.LOSS, microbatch, route[-1].layer), route[-1]
+    for at, after in reversed(list(zip(route, [*route[1:], route[-1]], strict=True))):
+        yield (Measured.OUTPUT_GRADIENT, microbatch, at.layer), after
+        yield (Measured.WEIGHT_GRADIENT, microbatch, at.layer), at
+
+
+def rotated(plan: Plan) -> Plan:
+    """Return the plan in which each rank's microbatches run on the next rank that works on the same layers."""
+    replicas: dict[tuple[int, ...], list[int]] = defaultdict(list)
+    for rank in range(plan.world_size):
+        replicas[plan.worked(rank)].append(rank)
+    after = {rank: ranks[(index + 1) % len(ranks)] for ranks in replicas.values() for index, rank in enumerate(ranks)}
+    paths = (Path(tuple(Hop(after[hop.rank], hop.units) for hop in path.hops)) for path in plan.paths)
+    return replace(plan, paths=tuple(paths))

@@ -1,0 +1,162 @@
+"""Computes a suspicious step again before its update, and finds out why it was suspicious.
+
+    pass ▸ suspicious ▸ undo ▸ redo ─┬─ good ──────────────────────────────────▶ transient: commit the redo
+                                     └─ the same ▸ run on other replicas ─┬─ good ──▶ device: that rank exits
+                                                                          └─ bad ───▶ data: commit, skip or stop
+
+All ranks take the same branch, because they decide from the barrier's result and from evidence that they all gather.
+Invariant: only the latest complete pass is ever committed. A rank that is interrupted may therefore retain the
+gradients of its latest pass for a roll-forward, which happens only if another rank has committed the step.
+
+The run on other replicas is only a test. A faulty device must not compute the update either, so the step is left to the
+process that replaces its rank.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from torch import nn
+
+from holdfast.proto.bad_steps import StepRedone
+from holdfast.proto.lease import Phase
+from holdfast.proto.recovery.durability import Holdings
+
+from ...data.source import wanted
+from ...device.determinism import is_repeatable
+from ...parallel.step_barrier import BarrierResult
+from ...pipeline.evidence import Checksums, Details, Evidence
+from ...rank.heartbeat import Lease
+from ..recovery.roll_forward import Gradients
+from ..rollback import Undo
+from .diagnosis import Origin, faulty_device, first_difference, rotated, suspect
+
+if TYPE_CHECKING:
+    from ..engine import Engine
+
+REDOS: Final = 3
+"""A step that is suspicious in this many redos, each time with other bits, counts as repeating."""
+
+
+class Halted(Exception):
+    """The step must not be committed: the job stops, or a device is at fault. Every rank raises it."""
+
+    def __init__(self, redone: StepRedone) -> None:
+        super().__init__(redone.line())
+        self.redone = redone
+
+
+@dataclass(frozen=True, slots=True)
+class _Pass:
+    """The evidence of all ranks about one pass."""
+
+    trigger: str
+    checksums: Mapping[int, Checksums]
+    details: Details
+
+
+class Redo:
+    """One rank's part in redoing a step. Its methods are collective, and raise Fenced or PeerLost."""
+
+    def __init__(self, engine: Engine, lease: Lease, before: Undo, ready: Callable[[], Holdings]) -> None:
+        """`before` is the state from before the step."""
+        self._engine = engine
+        self._lease = lease
+        self._before = before
+        self._ready = ready
+        self._step = engine.step + 1
+
+    def run(self, trigger: str, evidence: Evidence) -> tuple[BarrierResult, Gradients]:
+        """Redo the step whose first pass left `evidence`, and return the pass to commit. Raises Halted."""
+        engine = self._engine
+        repeatable = is_repeatable(engine.device.device)
+        passes = [self._gather(trigger, evidence)]
+        while True:
+            gathered, gradients = engine.attempt(self._ready, evidence := self._rewind())
+            judged = engine.judge(gathered)
+            passes.append(last := self._gather(judged.trigger, evidence))
+            compare = partial(first_difference, engine.plan, right=last.checksums, repeatable=repeatable)
+            origins = [compare(earlier.checksums) for earlier in passes[:-1]]
+            settled = not last.trigger or (repeatable and origins[-1] is None)
+            if settled or not repeatable or len(passes) > REDOS:
+                break
+            del gradients  # the next pass reuses their memory
+        for earlier, origin in zip(passes[:-1], origins, strict=True):
+            if settled and (origin is not None or not last.trigger):
+                engine.on_redone(self._report(earlier.trigger, "transient", "continued", origin or Origin()))
+        if last.trigger:
+            self._repeats(last, judged.action)
+        return gathered, gradients
+
+    def _repeats(self, last: _Pass, action: str) -> None:
+        """Blame a device or the data for a suspicious result that repeats."""
+        plan = self._engine.plan
+        origin = suspect(plan, last.details, last.trigger)
+        elsewhere = self._run_elsewhere() if origin.microbatch >= 0 else None
+        if elsewhere and (at := faulty_device(plan, last.details, elsewhere, last.trigger, origin.microbatch)):
+            raise Halted(self._report(last.trigger, "device", "continued", at))
+        redone = self._report(last.trigger, "data", action, Origin(-1, origin.microbatch, origin.layer))
+        if action == "stopped":
+            raise Halted(redone)
+        self._engine.on_redone(redone)
+
+    def _run_elsewhere(self) -> Details | None:
+        """Run every microbatch on another replica without any effect on the state. None if there are no replicas."""
+        engine = self._engine
+        if (plan := rotated(engine.plan)) == engine.plan:
+            return None
+        executor, after = engine.make_executor(plan), Undo(engine.state, engine.device.device)
+        executor.attach(engine.group)
+        try:
+            evidence = self._rewind(wanted(plan, engine.rank, every_hop=engine.feed.every_hop))
+            sink = _Discarded(engine.state.by_unit, evidence)
+            executor.run(self._step, engine.feed.source, sink, loss_scale=engine.scaler.scale, evidence=evidence)
+        finally:
+            after.restore()
+            engine.feed.source.rewind(wanted(engine.plan, engine.rank, every_hop=engine.feed.every_hop))
+        return self._gather("", evidence).details
+
+    def _rewind(self, microbatches: Mapping[int, int] | None = None) -> Evidence:
+        """Undo the latest pass, and return the recorder for the next."""
+        self._lease.renew(Phase.USER)
+        self._before.restore()
+        self._engine.feed.source.rewind(microbatches)
+        return Evidence(self._step, self._engine.injector, detailed=True)
+
+    def _gather(self, trigger: str, evidence: Evidence) -> _Pass:
+        self._lease.renew(Phase.EXCHANGE)
+        own = evidence.read()
+        text = json.dumps([[*own.checksums.items()], [*own.details.items()]])
+        self._lease.renew(Phase.WAITING)
+        rows = {rank: json.loads(row) for rank, row in self._engine.group.allgather_bytes(text.encode()).items()}
+        checksums = {rank: {tuple(key): value for key, value in row[0]} for rank, row in rows.items()}
+        return _Pass(trigger, checksums, {tuple(key): value for row in rows.values() for key, value in row[1]})
+
+    def _report(self, trigger: str, cause: str, action: str, at: Origin) -> StepRedone:
+        engine, step = self._engine, self._step
+        samples = engine.feed.source.samples(step, at.microbatch) if cause == "data" and at.microbatch >= 0 else ()
+        return StepRedone(
+            engine.group.generation, step, trigger, cause, action, at.rank, at.microbatch, at.layer, samples
+        )
+
+
+class _Discarded:
+    """Takes the place of the GradientReducer: it shows each microbatch's gradients to `evidence` and drops them."""
+
+    def __init__(self, parameters: Mapping[int, Sequence[nn.Parameter]], evidence: Evidence) -> None:
+        self._parameters = parameters
+        self._evidence = evidence
+
+    @contextmanager
+    def collecting(self, microbatch: int, units: Collection[int]) -> Iterator[None]:
+        """Wrap one microbatch's backward pass through these layers."""
+        yield
+        own = [(unit, parameter) for unit in units for parameter in self._parameters[unit]]
+        self._evidence.weight_gradients(microbatch, [(unit, parameter.grad) for unit, parameter in own])
+        for _, parameter in own:
+            parameter.grad = None

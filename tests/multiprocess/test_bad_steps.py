@@ -1,0 +1,88 @@
+"""Real Trainer jobs with corrupted values, a bad sample, a bad update and a device that computes wrongly."""
+
+from __future__ import annotations
+
+import os
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from support import jobs
+
+SCRIPT = Path(__file__).resolve().parents[1] / "support" / "scripts" / "bad_steps.py"
+LONG = pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="a variant; set HOLDFAST_LONG")
+
+
+def run(folder: Path, ranks: int, *arguments: str, **options: Any) -> jobs.Ended:
+    return jobs.job(folder, ranks, SCRIPT, *arguments, "--out", str(folder / "out"), **options)
+
+
+def redone(ended: jobs.Ended, *fields: str) -> list[tuple[Any, ...]]:
+    return [tuple(map(event.get, fields)) for event in ended.events if event["event"] == "step_redone"]
+
+
+def assert_same(ended: jobs.Ended, plain: jobs.Ended) -> None:
+    assert (ended.code, plain.code) == (0, 0), ended.err + plain.err
+    found, expected = ended.state_by_rank(), plain.state_by_rank()
+    assert found.keys() == expected.keys()
+    assert [name for name in expected if not torch.equal(found[name], expected[name])] == []
+    assert ended.told() == plain.told()
+
+
+def test_a_job_survives_bad_values_a_bad_update_and_a_bad_device(tmp_path: Path) -> None:
+    common = ("--replicas", "2", "--workers", "1", "--bad-sample", "41", "--skip")
+    faults = ["rank=1,step=1,at=backward:3,kind=flip,layer=2", "rank=0,step=2,at=forward:0,kind=nan,layer=1"]
+    faults += ["rank=0,step=4,at=backward:1,kind=nan"]
+    ended = run(tmp_path / "run", 2, *common, "--overflow-once", "5", "--broken-from", "7", faults=faults)
+    assert_same(ended, run(tmp_path / "plain", 2, *common))
+    assert redone(ended, "step", "trigger", "cause", "action", "rank") == [
+        (1, "gradient", "transient", "continued", 1),
+        (2, "loss", "transient", "continued", 0),
+        (3, "loss", "data", "skipped", None),
+        (4, "gradient", "transient", "continued", 0),
+        (5, "state", "transient", "continued", 1),
+        (7, "loss", "device", "continued", 1),
+    ]
+    assert "(microbatch 2, layer 0, samples [40, 41, 42, 43])" in ended.err
+    assert ended.started() == {0: 1, 1: 2}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message", "saved"),
+    [
+        (("--bad-sample", "70"), "step 5 had a non-finite loss (microbatch 1, layer 0, samples [68, 69, 70, 71])", 4),
+        (("--overflow", "8"), "step 8 had non-finite weights, buffers or optimizer state", 7),
+        pytest.param(("--overflow", "3", "--skip"), "step 3 had non-finite weights", 2, marks=LONG),
+    ],
+)
+def test_a_fault_that_repeats_stops_the_job_with_the_last_finite_state_on_disk(
+    tmp_path: Path, arguments: tuple[str, ...], message: str, saved: int
+) -> None:
+    options = ("--checkpoint-dir", str(tmp_path / "checkpoints"), "--checkpoint-every", "2", "--checkpoint-keep", "1")
+    ended = run(tmp_path, 2, *arguments, options=options)
+    assert ended.code == 1, ended.err
+    assert len(ended.errors) == 1, ended.err
+    assert message in ended.errors[0]
+    assert "Traceback" not in ended.err
+    assert redone(ended, "cause", "action") == [("data", "stopped")]
+    assert ended.started() == {0: 1, 1: 1}
+    assert max(path.name for path in (tmp_path / "checkpoints").glob("step-*")) == f"step-{saved:08}"
+
+
+@LONG
+@pytest.mark.parametrize("transport", ["sockets", "distributed"])
+def test_fifty_seeded_faults_change_no_bit_and_name_the_right_rank(tmp_path: Path, transport: str) -> None:
+    chance, faults, ranks = random.Random(transport), [], []
+    for step in range(1, 51):
+        microbatch, layer = chance.randrange(4), chance.randrange(4)
+        ranks.append(microbatch // 2 * 2 + layer // 2)
+        at = chance.choice([f"forward:{microbatch}", f"backward:{microbatch}", "exchange"])
+        faults.append(f"rank={ranks[-1]},step={step},at={at},kind={chance.choice(['nan', 'flip'])},layer={layer}")
+    common, options = ("--replicas", "2", "--steps", "52", "--bad-sample", "820", "--skip"), ("--transport", transport)
+    ended = run(tmp_path / "run", 4, *common, faults=faults, options=options)
+    assert_same(ended, run(tmp_path / "plain", 4, *common, options=options))
+    expected = [(step, "transient", rank) for step, rank in enumerate(ranks, 1)]
+    assert redone(ended, "step", "cause", "rank") == [*expected, (52, "data", None)]

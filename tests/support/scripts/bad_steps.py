@@ -1,0 +1,84 @@
+"""A small job with batch norm, a -inf mask and data loader workers, whose samples or updates can go wrong."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import os
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import save_file
+from torch import nn
+from torch.utils.data import DataLoader
+
+from holdfast import Trainer
+
+DIM = 8
+parser = argparse.ArgumentParser()
+parser.add_argument("--steps", type=int, default=8)
+parser.add_argument("--replicas", type=int, default=1)
+parser.add_argument("--workers", type=int, default=0)
+parser.add_argument("--bad-sample", type=int, default=-1)
+parser.add_argument("--skip", action="store_true")
+parser.add_argument("--overflow", type=int, default=-1, help="the update of this step makes a weight infinite")
+parser.add_argument("--overflow-once", type=int, default=-1, help="the same, but only on rank 1, the first time")
+parser.add_argument("--broken-from", type=int, default=-1, help="from this step, rank 1's first process computes NaN")
+parser.add_argument("--out", type=Path)
+options = parser.parse_args()
+RANK = int(os.environ.get("RANK", "0"))
+broken = False
+
+
+class Block(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.linear, self.norm = nn.Linear(DIM, DIM), nn.BatchNorm1d(DIM)
+        self.register_buffer("mask", torch.tensor([0.0] * (DIM - 1) + [-math.inf]))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        y = nn.functional.dropout(self.norm(self.linear(x)), 0.1)
+        return (x + 0.1 * y + self.mask.exp()) * (math.nan if broken else 1.0)
+
+
+class Samples:
+    def __len__(self) -> int:
+        return 1000
+
+    def __getitem__(self, index: int) -> tuple[torch.Tensor, torch.Tensor]:
+        x = torch.randn(DIM)
+        return x * (math.nan if index == options.bad_sample else 1.0), x.flip(0)
+
+
+class Overflowing(torch.optim.AdamW):
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> None:
+        super().step()
+        weight = self.param_groups[0]["params"][0]
+        step = int(self.state[weight]["step"])
+        if step == options.overflow or (step == options.overflow_once and RANK == 1):
+            options.overflow_once = -1
+            weight[0, 0] = math.inf
+
+
+trainer = Trainer(
+    layers=[Block] * 4,
+    loss=nn.functional.mse_loss,
+    optimizer=Overflowing,
+    data=DataLoader(Samples(), num_workers=options.workers),  # type: ignore[arg-type]
+    microbatch_size=4,
+    microbatches=4,
+    replicas=options.replicas,
+    skip_nonfinite=options.skip,
+)
+told = []
+for step in trainer.steps(until=options.steps):
+    broken = 0 < options.broken_from <= step.number and RANK == 1 and os.environ["HOLDFAST_INCARNATION"] == "0"
+    result = step.run()
+    told.append([repr(result.loss), repr(result.grad_norm), result.skipped, result.ledger])
+if options.out is not None:
+    options.out.mkdir(parents=True, exist_ok=True)
+    save_file(trainer.final_state(), options.out / f"rank-{trainer.rank}.safetensors")
+    (options.out / f"rank-{trainer.rank}.json").write_text(json.dumps(told))
