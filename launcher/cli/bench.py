@@ -24,6 +24,7 @@ BENCHMARKS: Final = {
     "goodput": ("recovery.goodput", "the goodput that holdfast advise predicts, against a chaos run"),
     "overhead": ("throughput.snapshot_overhead", "step time with a snapshot of every step, against no snapshots"),
     "protection_cost": ("throughput.protection_cost", "CPU time of snapshots and parity, and the time of a restore"),
+    "guard": ("throughput.guard", "step time with the guard against bad steps, against none"),
     "real_size": ("throughput.real_size", "step time, memory and recovery at 1.5 GB of state, against DDP and FSDP2"),
     "engine": ("throughput.engine", "the pipeline engine, against a plain 1F1B and torch.distributed.pipelining"),
     "swap": ("throughput.swap", "step time with swapped stages (CheckFree+) on emulated devices, against 1F1B"),
