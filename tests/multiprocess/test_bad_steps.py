@@ -73,7 +73,7 @@ def test_a_fault_that_repeats_stops_the_job_with_the_last_finite_state_on_disk(
 
 
 @LONG
-@pytest.mark.parametrize("transport", ["sockets", "distributed"])
+@pytest.mark.parametrize("transport", ["sockets", "gloo"])
 def test_fifty_seeded_faults_change_no_bit_and_name_the_right_rank(tmp_path: Path, transport: str) -> None:
     chance, faults, ranks = random.Random(transport), [], []
     for step in range(1, 51):
