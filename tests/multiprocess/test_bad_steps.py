@@ -32,11 +32,14 @@ def assert_same(ended: jobs.Ended, plain: jobs.Ended) -> None:
     assert ended.told() == plain.told()
 
 
-def test_a_job_survives_bad_values_a_bad_update_and_a_bad_device(tmp_path: Path) -> None:
+@pytest.mark.slow("two jobs, one with three recoveries")
+def test_a_job_survives_bad_values_a_kill_in_a_redo_a_bad_update_and_a_bad_device(tmp_path: Path) -> None:
     common = ("--replicas", "2", "--workers", "1", "--bad-sample", "41", "--skip")
     faults = ["rank=1,step=1,at=backward:3,kind=flip,layer=2", "rank=0,step=2,at=forward:0,kind=nan,layer=1"]
     faults += ["rank=0,step=4,at=backward:1,kind=nan"]
-    ended = run(tmp_path / "run", 2, *common, "--overflow-once", "5", "--broken-from", "7", faults=faults)
+    # A pass calls 8 layers on a rank, and steps 1 and 2 take two passes: call 53 is in the third pass of step 3.
+    planted = ("--die-at-call", "53", "--overflow-once", "4", "--broken-from", "7")
+    ended = run(tmp_path / "run", 2, *common, *planted, faults=faults)
     assert_same(ended, run(tmp_path / "plain", 2, *common))
     assert redone(ended, "step", "trigger", "cause", "action", "rank") == [
         (1, "gradient", "transient", "continued", 1),
@@ -47,7 +50,7 @@ def test_a_job_survives_bad_values_a_bad_update_and_a_bad_device(tmp_path: Path)
         (7, "loss", "device", "continued", 1),
     ]
     assert "(microbatch 2, layer 0, samples [40, 41, 42, 43])" in ended.err
-    assert ended.started() == {0: 1, 1: 2}
+    assert ended.started() == {0: 1, 1: 3}
 
 
 @pytest.mark.parametrize(

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import math
 import os
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -23,12 +25,17 @@ parser.add_argument("--replicas", type=int, default=1)
 parser.add_argument("--workers", type=int, default=0)
 parser.add_argument("--bad-sample", type=int, default=-1)
 parser.add_argument("--skip", action="store_true")
-parser.add_argument("--overflow", type=int, default=-1, help="the update of this step makes a weight infinite")
+parser.add_argument(
+    "--overflow", type=int, default=-1, help="this update (skipped steps do not count) makes a weight infinite"
+)
 parser.add_argument("--overflow-once", type=int, default=-1, help="the same, but only on rank 1, the first time")
-parser.add_argument("--broken-from", type=int, default=-1, help="from this step, rank 1's first process computes NaN")
+parser.add_argument("--broken-from", type=int, default=-1, help="from this step, rank 1's second process computes NaN")
+parser.add_argument("--die-at-call", type=int, default=-1, help="rank 1's first process dies in this call of a layer")
 parser.add_argument("--out", type=Path)
 options = parser.parse_args()
 RANK = int(os.environ.get("RANK", "0"))
+PROCESS = (RANK, int(os.environ.get("HOLDFAST_INCARNATION", "0")))
+CALLS = itertools.count(1)
 broken = False
 
 
@@ -39,6 +46,8 @@ class Block(nn.Module):
         self.register_buffer("mask", torch.tensor([0.0] * (DIM - 1) + [-math.inf]))
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
+        if next(CALLS) == options.die_at_call and PROCESS == (1, 0):
+            os.kill(os.getpid(), signal.SIGKILL)
         y = nn.functional.dropout(self.norm(self.linear(x)), 0.1)
         return (x + 0.1 * y + self.mask.exp()) * (math.nan if broken else 1.0)
 
@@ -75,7 +84,7 @@ trainer = Trainer(
 )
 told = []
 for step in trainer.steps(until=options.steps):
-    broken = 0 < options.broken_from <= step.number and RANK == 1 and os.environ["HOLDFAST_INCARNATION"] == "0"
+    broken = 0 < options.broken_from <= step.number and PROCESS == (1, 1)
     result = step.run()
     told.append([repr(result.loss), repr(result.grad_norm), result.skipped, result.ledger])
 if options.out is not None:
