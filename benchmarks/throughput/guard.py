@@ -124,7 +124,7 @@ def main() -> None:
         own = [line[key] for key in ("checksums_ms", "scan_ms", "step_ms", "percent")]
         rows.append([layout, format_spread(line["ratio"]), *own])
     report.table(
-        ["layout", "step time, of bare", "checksums, CPU ms", "scan, CPU ms", "step, CPU ms", "guard, %"], rows
+        ["layout", "step time, of bare", "checksums, ms", "scan, ms", "step, CPU ms", "guard, %"], rows
     )
     report.close()
 
