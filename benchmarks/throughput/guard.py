@@ -123,9 +123,7 @@ def main() -> None:
         report.line(line := measure(layout, arguments.preset, arguments.turns, arguments.steps))
         own = [line[key] for key in ("checksums_ms", "scan_ms", "step_ms", "percent")]
         rows.append([layout, format_spread(line["ratio"]), *own])
-    report.table(
-        ["layout", "step time, of bare", "checksums, ms", "scan, ms", "step, CPU ms", "guard, %"], rows
-    )
+    report.table(["layout", "step time, of bare", "checksums, ms", "scan, ms", "step, CPU ms", "guard, %"], rows)
     report.close()
 
 

@@ -25,9 +25,7 @@ parser.add_argument("--replicas", type=int, default=1)
 parser.add_argument("--workers", type=int, default=0)
 parser.add_argument("--bad-sample", type=int, default=-1)
 parser.add_argument("--skip", action="store_true")
-parser.add_argument(
-    "--overflow", type=int, default=-1, help="the Nth applied update makes a weight infinite"
-)
+parser.add_argument("--overflow", type=int, default=-1, help="the Nth applied update makes a weight infinite")
 parser.add_argument("--overflow-once", type=int, default=-1, help="the same, but only on rank 1, the first time")
 parser.add_argument("--broken-from", type=int, default=-1, help="from this step, rank 1's second process computes NaN")
 parser.add_argument("--die-at-call", type=int, default=-1, help="rank 1's first process dies in this call of a layer")

@@ -44,7 +44,7 @@ def enter(crew, rung, step, now=INITIAL_PARTITION, before=INITIAL_PARTITION):
 def resumed(folder, step, ranks, **options):
     crew = Crew(ranks, "exact", **options)
     for worker in crew.workers:
-        worker.checkpoints._folder = str(folder)
+        worker.checkpoints._folder = folder
     enter(crew, "disk", step)
     return crew
 
