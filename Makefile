@@ -110,7 +110,7 @@ CLUSTER_SAMPLE = -k 'test_defaults or schema or scancel or only_the_shell or a_j
 LONG_cluster = HOLDFAST_CLUSTER=1 HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,60) $(VENV)/cluster/bin/python \
 	$(PYTEST_LONG) $(call SIZED,$(CLUSTER_SAMPLE)) tests/cluster
 LONG_install = HOLDFAST_LONG=1 $(call WITHIN,15,15) $(BIN)/python $(PYTEST_LONG) tests/install
-LONG_cuda = $(call WITHIN,15,15) $(VENV)/cuda/bin/python $(PYTEST_LONG) tests/cuda
+LONG_cuda = $(call WITHIN,15,15) $(VENV)/cuda/bin/python $(PYTEST_LONG) tests/cuda $(wildcard tests/unit/ckpt/formats/test_dcp*.py)
 
 test-long:  ## run a sample of every long campaign; SIZE=full takes hours; LONG='seeds soak' selects parts
 	@failed=; summary=; begun=$$(date +%s); \

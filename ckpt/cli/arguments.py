@@ -87,9 +87,7 @@ def add_writing(parser: Parser) -> None:
         "--no-sync", action="store_true", help="do not flush to disk; faster, but disk errors can go unnoticed"
     )
     group.add_argument("--no-verify", action="store_true", help="do not verify digests while reading")
-    group.add_argument(
-        "--archive", action="store_true", help="compress the output (Holdfast format only; needs zstandard)"
-    )
+    group.add_argument("--archive", action="store_true", help="compress the output (Holdfast format only)")
     group.add_argument("--tile", action="store_true", help="store large optimizer tensors as tiles along dim 1")
 
 

@@ -49,9 +49,9 @@ def chunk_bytes_for(nbytes: int, *, archive: bool = False) -> int:
 
 def stored_offsets(slab: Slab) -> list[int]:
     """Return the offset of each stored chunk within the span, followed by the end offset."""
-    if slab.codec != "raw":
+    if slab.codec == "zstd-planes":
         return [0, *accumulate(slab.stored)]
-    return [*range(0, slab.nbytes, slab.chunk_bytes), slab.nbytes] if slab.chunks else [0]
+    return [*range(0, slab.span.nbytes, slab.chunk_bytes), slab.span.nbytes] if slab.chunks else [0]
 
 
 class Codec:

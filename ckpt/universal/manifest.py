@@ -126,6 +126,8 @@ def _slab(slab: Slab) -> dict[str, Any]:
     if slab.codec != "raw":
         value["codec"] = slab.codec
         value["stored"] = list(slab.stored)
+    if slab.skip:
+        value["skip"] = slab.skip
     return value
 
 
@@ -236,6 +238,7 @@ def _decode_slab(item: Any, dtype: str) -> Slab:
         digests=tuple(digests[at : at + 32] for at in range(0, len(digests), 32)),
         strides=None if strides is None else tuple(_int(step) for step in _list(strides)),
         stored=tuple(_int(size) for size in _list(item.get("stored", []))),
+        skip=_int(item.get("skip", 0)),
     )
 
 

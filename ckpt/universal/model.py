@@ -44,10 +44,10 @@ Region = Box | Flat
 
 Role = Literal["param", "buffer", "frozen", "optim", "opaque"]
 Kept = Literal["exact", "remapped", "absent"]
-Codec = Literal["raw", "zstd-planes"]
+Codec = Literal["raw", "zstd-planes", "zstd-stream"]
 ROLES: Final = ("param", "buffer", "frozen", "optim", "opaque")
 KEPT: Final = ("exact", "remapped", "absent")
-CODECS: Final = ("raw", "zstd-planes")
+CODECS: Final = ("raw", "zstd-planes", "zstd-stream")
 
 
 @lru_cache(maxsize=4096)  # a checkpoint repeats a file's name for every tensor in it
@@ -106,6 +106,9 @@ class Slab:
     strides: tuple[int, ...] | None = None
     stored: tuple[int, ...] = ()
     """With a codec, the stored size of each chunk. A chunk whose size equals its uncompressed size is stored raw."""
+    skip: int = 0
+    """With "zstd-stream", the span is one zstd stream of another framework, and the elements start after this many of
+    its decompressed bytes. Chunks then divide the stored bytes."""
 
     def __post_init__(self) -> None:
         if self.dtype not in ITEM_BYTES:
@@ -128,12 +131,14 @@ class Slab:
             raise CorruptError("a slab's strides do not match its box", file=self.span.file, strides=self.strides)
 
     def _check_chunks(self) -> None:
-        expected = self.nbytes
+        expected = self._chunked_bytes
         if not 0 <= self.chunk_bytes <= CHUNK_BYTES_CAP or self.chunk_bytes % ITEM_BYTES[self.dtype]:
             raise CorruptError("invalid chunk size", file=self.span.file, chunk=self.chunk_bytes)
         if self.codec not in CODECS or (self.chunk_bytes == 0 and self.digests):
             raise CorruptError("unknown codec or invalid chunk size", file=self.span.file, codec=self.codec)
-        if self.codec != "raw":
+        if self.skip < 0 or (self.skip and self.codec != "zstd-stream"):
+            raise CorruptError("a slab has an invalid offset in its stream", file=self.span.file, skip=self.skip)
+        if self.codec == "zstd-planes":
             if len(self.stored) != self.chunks or not self.chunk_bytes or self.strides is not None:
                 raise CorruptError("the list of compressed chunks is incomplete", file=self.span.file)
             if any(not 0 < n <= size for n, size in zip(self.stored, self._sizes(), strict=True)):
@@ -183,7 +188,11 @@ class Slab:
     @property
     def chunks(self) -> int:
         """The number of chunks, or 0 if the slab is not chunked."""
-        return -(-self.nbytes // self.chunk_bytes) if self.chunk_bytes else 0
+        return -(-self._chunked_bytes // self.chunk_bytes) if self.chunk_bytes else 0
+
+    @property
+    def _chunked_bytes(self) -> int:
+        return self.span.nbytes if self.codec == "zstd-stream" else self.nbytes
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,6 +31,7 @@ from .geometry import StridedCopy, is_flat, pieces_of, region_size, taken, unite
 from .model import Checkpoint, Region, Slab, TensorState
 from .objects import REQUESTS_IN_FLIGHT, STRIDE_GAP_BYTES, Objects, RangeRead, requests_for
 from .strided import copy as strided_copy
+from .zstd_stream import STEP_BYTES, StreamCursors
 
 GAP_BYTES: Final = 16 << 10
 """Gaps up to this size are read through, because a second call would cost as much. Unverified reads only."""
@@ -100,6 +101,7 @@ class Reader:
         self._gap = GAP_BYTES
         if isinstance(self._files, Objects):
             self._gap, jobs = STRIDE_GAP_BYTES, max(jobs, REQUESTS_IN_FLIGHT)
+        self._streams = StreamCursors()
         self._pool = threads(jobs, "checkpoint-read") if jobs > 1 else None
 
     @property
@@ -201,6 +203,9 @@ class Reader:
             if not found:
                 continue
             held += sum(copy.elements for copy in found)
+            if slab.codec == "zstd-stream":
+                tasks.append(partial(self._stream_blocks, tensor, slab, found, out))
+                continue
             full_chunks = (bool(slab.digests) and self._verify) or slab.codec != "raw"
             for low, high in self._blocks(slab, found, item, full_chunks=full_chunks):
                 inside = [c for c in found if c.source * item < high and (c.source + c.extent) * item > low]
@@ -228,8 +233,8 @@ class Reader:
 
     def _run(self, tasks: list[Callable[[], None]]) -> None:
         if isinstance(self._files, Objects) and (reads := [task for task in tasks if isinstance(task, RangeRead)]):
-            assert len(reads) == len(tasks)
-            tasks = [partial(self._files.serve, request) for request in requests_for(reads)]
+            tasks = [task for task in tasks if not isinstance(task, RangeRead)]
+            tasks += [partial(self._files.serve, request) for request in requests_for(reads)]
         if self._pool is None or len(tasks) < 2:
             for task in tasks:
                 task()
@@ -247,12 +252,20 @@ class Reader:
 
     # ---- one block ----------------------------------------------------------------------------------------
 
+    def _stream_blocks(self, tensor: TensorState, slab: Slab, found: list[StridedCopy], out: memoryview) -> None:
+        """Read a zstd stream's blocks in order, because each further thread would decompress it from the start."""
+        for low, high in self._blocks(slab, found, ITEM_BYTES[tensor.dtype], full_chunks=False):
+            self._block(tensor, slab, found, low, high, out)
+
     def _block(
         self, tensor: TensorState, slab: Slab, found: list[StridedCopy], low: int, high: int, out: memoryview
     ) -> None:
         item = ITEM_BYTES[tensor.dtype]
-        if slab.codec != "raw":
+        if slab.codec == "zstd-planes":
             data = self._decoded(tensor, slab, low, high)
+        elif slab.codec == "zstd-stream":
+            data = scratch(self._local, high - low)
+            self._streams.read(slab.span, self._stored(tensor, slab), slab.skip + low, data, last=high == slab.nbytes)
         else:
             direct = self._direct(found, low, high, item, out)
             data = direct if direct is not None else scratch(self._local, high - low)
@@ -299,6 +312,16 @@ class Reader:
             data[start : start + want] = self._local.codec.decompress(part, want, slab.dtype, slab.span.file)
         return data
 
+    def _stored(self, tensor: TensorState, slab: Slab) -> Iterator[memoryview]:
+        """Yield the stored bytes of a zstd stream in order, each chunk after its digest has been checked."""
+        size = slab.chunk_bytes or STEP_BYTES
+        for chunk, offset in enumerate(range(slab.span.offset, slab.span.stop, size)):
+            data = memoryview(bytearray(min(size, slab.span.stop - offset)))
+            self._files.read_into(slab.span.file, offset, data)
+            if slab.digests and self._verify:
+                self._check(tensor, slab, chunk, offset, data)
+            yield data
+
     def _check(self, tensor: TensorState, slab: Slab, chunk: int, offset: int, data: memoryview) -> None:
         found = digest(data)
         if found != slab.digests[chunk]:
@@ -326,6 +349,7 @@ class Reader:
     def close(self) -> None:
         if self._pool is not None:
             self._pool.shutdown()
+        self._streams.close()
         self._files.close()
 
     def __enter__(self) -> Self:

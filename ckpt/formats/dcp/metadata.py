@@ -11,6 +11,7 @@ Invariant: every file that the metadata refers to exists and is long enough.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -25,6 +26,8 @@ from ..torch_files.read import is_counts, plain
 
 META: Final = "torch.distributed.checkpoint.metadata"
 METADATA: Final = ".metadata"
+ZSTD: Final = re.compile(r"stream\.zstd/1(\.\d+)*")
+"""The descriptor of torch's ZStandard extension, in the major version that is known."""
 ORIGINAL_SHAPE: Final = "nd_reformulated_orig_global_shape"
 
 
@@ -41,6 +44,8 @@ class DcpMetadata:
     original_shapes: dict[str, tuple[int, ...]] = field(default_factory=dict)
     """For Megatron's states in flat blocks, the original shape."""
     version: str = ""
+    compressed: set[Span] = field(default_factory=set)
+    """The places that hold a zstd stream."""
 
 
 def read_metadata(path: Path) -> DcpMetadata:
@@ -81,15 +86,11 @@ def _plan(value: Any) -> DcpMetadata:
         file, start, length = info.get("relative_path"), info.get("offset"), info.get("length")
         if not isinstance(file, str) or not safe_path(file) or not is_counts((start, length)):
             raise _corrupt("a storage location is outside the checkpoint", name=str(name)[:100], at=str(file)[:100])
-        if info.get("transform_descriptors"):
-            raise UsageError(
-                "DCP checkpoints that were saved with an extension, such as ZStandard, are not supported",
-                extension=str(plain(info.get("transform_descriptors")))[:100],
-                next="load it with torch.distributed.checkpoint and save it again without `_extensions`",
-            )
         if offset is not None and not is_counts(offset):
             raise _corrupt("a chunk has invalid offsets", name=str(name)[:100])
-        plan.places[str(name), offset] = Span(file, start, length)
+        plan.places[str(name), offset] = place = Span(file, start, length)
+        if _is_compressed(info.get("transform_descriptors")):
+            plan.compressed.add(place)
     if isinstance(paths, dict):
         plan.paths = {str(k): tuple(v) for k, v in paths.items() if v and isinstance(v, (tuple, list))}
     original_shapes = value.get("mcore_data")
@@ -98,6 +99,20 @@ def _plan(value: Any) -> DcpMetadata:
         if isinstance(shape, tuple) and is_counts(shape):
             plan.original_shapes[str(name)] = shape
     return plan
+
+
+def _is_compressed(extensions: Any) -> bool:
+    """Whether an item's extensions make it a zstd stream. Raises UsageError for any other extension."""
+    if not extensions:
+        return False
+    names = ", ".join(map(str, extensions)) if isinstance(extensions, (list, tuple)) else str(plain(extensions))
+    if not ZSTD.fullmatch(names):
+        raise UsageError(
+            "the DCP checkpoint was saved with an extension that is not supported",
+            extension=names[:100],
+            next="load it with torch.distributed.checkpoint and save it again with ZStandard alone or no `_extensions`",
+        )
+    return True
 
 
 def _tensor(name: str, entry: Instance) -> tuple[str, tuple[int, ...], list[tuple[tuple[int, ...], tuple[int, ...]]]]:

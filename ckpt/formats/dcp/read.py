@@ -3,8 +3,8 @@
     .metadata  {"model.w": chunks [(0, 0)+(7, 10), (7, 0)+(6, 10)]} + {(fqn, offset): __1_0.distcp @ 1577, 1833 bytes}
                └─▶ each chunk is a separate torch.save archive inside that file ─▶ a box-shaped slab
 
-metadata.py parses .metadata. Keys are classified as parameters or optimizer state by their paths (keys.py) or by
-Megatron's conventions (megatron.py). Invariants:
+metadata.py parses .metadata, and compressed.py opens chunks that are zstd streams. Keys are classified as parameters or
+optimizer state by their paths (keys.py) or by Megatron's conventions (megatron.py). Invariants:
 
 * an opened chunk holds one tensor of exactly its size and dtype, within its part of the file;
 * a chunk that was not opened cannot be read;
@@ -14,6 +14,7 @@ Megatron's conventions (megatron.py). Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 from collections.abc import Iterable, Iterator
@@ -32,6 +33,7 @@ from ..pickles.inert import Instance
 from ..torch_files.optimizer import GUESSED, owners_of
 from ..torch_files.read import Stored, opened, read_region
 from . import megatron
+from .compressed import decompressed, label_of, located
 from .keys import Meaning, assign_roles, classify_keys, client, groups_of, names_in, nested
 from .metadata import METADATA, DcpMetadata, read_metadata
 
@@ -104,6 +106,8 @@ def open(path: Path, wanted: BoxFilter | None = None) -> Checkpoint:
     metadata = {"client": found.builder.split_client(nested(plan.paths, job), tuples=True), "source": source}
     form = "megatron:torch_dist" if is_megatron else "dcp"
     checkpoint = found.builder.checkpoint(path, form, metadata=metadata, completeness=kept)
+    if plan.compressed:
+        checkpoint = located(checkpoint, plan.compressed)
     states = dict(checkpoint.states)
     for key, boxes in unopened.items():
         states[key] = replace(states[key], slabs=tuple(s for s in states[key].slabs if s.box not in boxes))
@@ -127,8 +131,20 @@ def _read_values(found: DcpContents) -> None:
     for file, members in groupby(sorted(wanted, key=lambda one: (one[0].file, one[0].offset)), lambda one: one[0].file):
         with opened(found.root / file) as fd:
             for place, name in members:
-                value = read_region(fd, file, (place.offset, place.stop), names=BOXES)
-                found.values[name] = _taken(fd, value, tensors=found.meanings[name].kind in ("group", "step"))
+                with _item(plan, fd, place, BOXES, edges_only=False) as (source, value):
+                    found.values[name] = _taken(source, value, tensors=found.meanings[name].kind in ("group", "step"))
+
+
+@contextlib.contextmanager
+def _item(
+    plan: DcpMetadata, fd: int, place: Span, names: frozenset[tuple[str, str]] = frozenset(), *, edges_only: bool
+) -> Iterator[tuple[int, Any]]:
+    """Yield the descriptor that the offsets in an item's value refer to, and the value."""
+    if place not in plan.compressed:
+        yield fd, read_region(fd, place.file, (place.offset, place.stop), names=names)
+        return
+    with decompressed(fd, place, edges_only=edges_only) as archive:
+        yield archive, read_region(archive, label_of(place), names=names)
 
 
 def _taken(fd: int, value: Any, *, tensors: bool) -> Any:
@@ -313,8 +329,9 @@ def _add_tensors(found: DcpContents, choose: BoxFilter | None) -> dict[tuple[str
     for file, chunks in groupby(wanted, key=lambda chunk: chunk.place.file):
         with opened(found.root / file) as fd:
             for chunk in chunks:
-                tensor = _stored(fd, chunk)
-                chunk.add(found.builder, tensor.offset, tensor.strides)
+                tensor = _stored(found.plan, fd, chunk)
+                place = replace(chunk.place, file=tensor.file)  # a compressed chunk counts as a file of its own
+                replace(chunk, place=place).add(found.builder, tensor.offset, tensor.strides)
     return unopened
 
 
@@ -340,14 +357,11 @@ def _chunks(found: DcpContents) -> Iterator[StoredChunk]:
                 yield StoredChunk(name, meaning, dtype, full_shape, place, offsets, sizes, block)
 
 
-def _stored(fd: int, chunk: StoredChunk) -> Stored:
+def _stored(plan: DcpMetadata, fd: int, chunk: StoredChunk) -> Stored:
     place = chunk.place
-    tensor = read_region(fd, place.file, (place.offset, place.stop))
-    if not isinstance(tensor, Stored) or (tensor.shape, tensor.dtype) != (chunk.sizes, chunk.dtype):
-        raise CorruptError(
-            "a chunk does not match the shape and dtype in the metadata",
-            file=place.file,
-            name=chunk.name,
-            at=place.offset,
-        )
-    return tensor
+    with _item(plan, fd, place, edges_only=True) as (_, tensor):
+        if isinstance(tensor, Stored) and (tensor.shape, tensor.dtype) == (chunk.sizes, chunk.dtype):
+            return tensor
+    raise CorruptError(
+        "a chunk does not match the shape and dtype in the metadata", file=place.file, name=chunk.name, at=place.offset
+    )

@@ -21,7 +21,7 @@ from typing import Any, Final, Self
 
 import xxhash
 
-from ..chunks import Buffer, Codec
+from ..chunks import Buffer
 from ..disk import Disk, explained, local_path, refuse_existing
 from ..errors import UsageError
 from ..geometry import validate
@@ -131,7 +131,7 @@ class Writer:
         disk: Performs the file system calls. The default is `Disk()`.
 
     Raises:
-        UsageError: `target` is a URL, or `archive` is set and zstandard is not installed.
+        UsageError: `target` is a URL.
     """
 
     def __init__(self, target: Path | str, options: WriteOptions | None = None, disk: Disk | None = None) -> None:
@@ -142,8 +142,6 @@ class Writer:
         self._renamed = False
         self._extra: dict[str, FileFacts] = {}
         self._opaque: dict[str, Span] = {}
-        if self.options.archive:
-            Codec()  # fail now, not after a long write, if the compressor is not installed
 
     @property
     def stage(self) -> StagedFiles:

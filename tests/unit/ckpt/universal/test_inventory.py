@@ -8,7 +8,6 @@ import shutil
 
 import pytest
 import torch
-import torch.distributed.checkpoint as dcp
 from safetensors.torch import load_file, save_file
 
 from holdfast.ckpt.cli import main
@@ -193,15 +192,6 @@ def test_a_file_that_ends_early_is_called_an_incomplete_download(name, trained, 
         os.truncate(tmp_path / name, size)
         assert ckpt("inspect", tmp_path / name) == 1
         assert "incomplete download" in capsys.readouterr().err
-
-
-@pytest.mark.filterwarnings("ignore::UserWarning")
-def test_a_compressed_dcp_checkpoint_is_unsupported_and_not_corrupt(tmp_path, capsys):
-    pytest.importorskip("zstandard")
-    writer = dcp.FileSystemWriter(tmp_path / "saved", _extensions=[dcp._extension.ZStandard()])
-    dcp.save({"w": torch.ones(3)}, storage_writer=writer, no_dist=True)
-    assert ckpt("convert", tmp_path / "saved", tmp_path / "out") == 2
-    assert "not supported" in capsys.readouterr().err
 
 
 def test_a_metric_of_an_earlier_step_is_not_given_as_the_checkpoints_own():
