@@ -66,12 +66,20 @@ class JobOptions:
     host_lease_s: float = LEASE_NS / 1e9
     standbys: int = 1
     preload: tuple[str, ...] = ()
+    protect: bool = False
+    warm_standbys: bool = False
+    keep_ranks: bool = False
     budget: int = MANAGED_BUDGET
     faults: str = ""
     zero: str = ""
     transport: str = "auto"
     limits: Limits = field(default_factory=Limits)
     recovering: Recovering = field(default_factory=Recovering)
+
+    def startup_variables(self) -> dict[str, str]:
+        """The variables of the options for which the runtime prepares a rank's process before the script runs."""
+        chosen = {env.PROTECT: self.protect, env.WARM_STANDBYS: self.warm_standbys, env.KEEP_RANKS: self.keep_ranks}
+        return {name: "1" for name, on in chosen.items() if on}
 
     def encoded(self) -> str:
         """Serialize the options as JSON."""

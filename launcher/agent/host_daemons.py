@@ -68,6 +68,11 @@ class HostDaemons:
         self.saver: SaverProcess | None = None
 
     @property
+    def directory(self) -> Path:
+        """The private temporary directory, which is removed with the job."""
+        return self._local.directory
+
+    @property
     def saver_page(self) -> Path:
         """The file that ranks and the checkpoint saver map as shared memory."""
         return self._local.saver_page

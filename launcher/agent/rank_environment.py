@@ -41,6 +41,7 @@ class RankEnvironment:
             env.FAULTS: options.faults,
             env.RUN_DIR: str(self.run.folder or ""),
             **options.recovering.environment(),
+            **options.startup_variables(),
             env.ADDRESS: site.address,
             env.HOST: str(site.index),
         }
@@ -57,6 +58,8 @@ class RankEnvironment:
             variables[env.RESUME] = daemons.saving.told()
         if memory is not None:
             variables[env.MEMORY] = str(memory.path)
+        if options.warm_standbys or options.keep_ranks:
+            variables[env.SETUP_RECORDS] = str(daemons.directory)
         if options.min_ranks:
             variables[env.MIN_RANKS] = str(options.min_ranks)
         if self.max_ranks > site.world_size:

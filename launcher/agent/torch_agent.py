@@ -28,6 +28,7 @@ from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElas
 from torch.distributed.elastic.multiprocessing.api import SignalException, SubprocessContext
 
 from . import torch_compat
+from .forkserver.fresh import fresh_arguments
 from .forkserver.import_env import opens_store, protects_state
 from .forkserver.run_script import Assignment
 from .forkserver.standby_pool import Standby
@@ -59,7 +60,8 @@ class HoldfastAgent(LocalElasticAgent):
         self._stopped = False  # by a signal
         spec = self._worker_group.spec
         python = python_argv(spec.entrypoint, tuple(spec.args)) if isinstance(spec.entrypoint, str) else None
-        self._protects = protects = python is not None and protects_state(python[0][0], is_module=python[1])
+        protects = run.options.protect or (python is not None and protects_state(python[0][0], is_module=python[1]))
+        self._protects = protects
         ranks_open = run.ranks_open_store or (python is not None and opens_store(python[0][0], is_module=python[1]))
         # The store that c10d would open for the ranks, or that rank 0 opens otherwise, listens on all addresses.
         self._opens_rank_store = run.local and not ranks_open and spec.rdzv_handler.get_backend() == "c10d"
@@ -264,7 +266,7 @@ def _forked(standbys: list[Standby], on_started: Callable[[int], None]) -> Itera
             if (handler := standbys.pop().become(given["local_rank_id"], assignment, **logs)) is not None:
                 return handler
         on_started(0)
-        fresh = start_fresh(**given)
+        fresh = start_fresh(**given | {"args": fresh_arguments(given["args"], os.environ)})
         on_started(fresh.proc.pid)
         return fresh
 

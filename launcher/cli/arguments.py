@@ -106,6 +106,22 @@ def _add_seconds(add: Callable[..., object], option: str, default: float, about:
 
 def _add_recovery(add: Callable[..., object]) -> None:
     add(
+        "--protect",
+        action="store_true",
+        help="protect an unmodified script that trains with the Trainer of transformers or Lightning",
+    )
+    add(
+        "--warm-standbys",
+        action="store_true",
+        help="keep a second process for each rank that has already run the script up to protect(), so that a recovery "
+        "skips the script's setup; each holds a copy of what the setup allocates",
+    )
+    add(
+        "--keep-ranks",
+        action="store_true",
+        help="keep the healthy ranks of a protect() script running, and replace only the lost one",
+    )
+    add(
         "--recovery",
         choices=MODES,
         default=DEFAULT.recovering.mode,
@@ -274,6 +290,7 @@ def parse_on_cluster(
 def job_options(arguments: argparse.Namespace) -> JobOptions:
     """Check the parsed arguments and convert them to `JobOptions`. Raises a one-line ConfigError."""
     _check(arguments)
+    _check_startup(arguments)
     return JobOptions(
         job=arguments.job_id or secrets.token_hex(4),
         bind=arguments.coordinator_bind,
@@ -289,6 +306,9 @@ def job_options(arguments: argparse.Namespace) -> JobOptions:
         host_lease_s=arguments.host_lease,
         standbys=arguments.standbys,
         preload=tuple(arguments.preload.replace(",", " ").split()),
+        protect=arguments.protect,
+        warm_standbys=arguments.warm_standbys,
+        keep_ranks=arguments.keep_ranks,
         budget=MANAGED_BUDGET if arguments.max_restarts is None else arguments.max_restarts,
         faults=arguments.faults,
         zero=arguments.zero,
@@ -384,6 +404,14 @@ def _check(arguments: argparse.Namespace) -> None:
         raise ConfigError(f"--faults: {error}") from None
     if arguments.job_id and not _JOB_ID.fullmatch(arguments.job_id):
         raise ConfigError(f"--job-id must be at most 40 letters, digits, '.', '_' and '-', got {arguments.job_id!r}")
+
+
+def _check_startup(arguments: argparse.Namespace) -> None:
+    for name in ("protect", "warm_standbys", "keep_ranks"):
+        for other in ("no_python", "run_path") if getattr(arguments, name) else ():
+            if getattr(arguments, other):
+                option, obstacle = (f"--{one.replace('_', '-')}" for one in (name, other))
+                raise ConfigError(f"{option} needs a Python script or module in its own process: remove {obstacle}")
 
 
 def unused_run_options(arguments: argparse.Namespace, hosts: int) -> list[str]:

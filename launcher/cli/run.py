@@ -185,8 +185,15 @@ def _check_script(arguments: argparse.Namespace) -> None:
 def _settings(arguments: argparse.Namespace) -> Settings:
     """Find the variables that the script sets before it imports torch. Log it if a value is known only at run time."""
     script, settings = arguments.training_script, Settings()
-    if arguments.standbys and not arguments.no_python:
+    imports_torch_first = arguments.protect or arguments.warm_standbys or arguments.keep_ranks
+    if (arguments.standbys or imports_torch_first) and not arguments.no_python:
         settings = settings_of_program(script, is_module=arguments.module)
+    if settings.open and imports_torch_first:
+        tell(
+            f"warning: {script} sets {settings.open} at run time, but --protect, --warm-standbys and --keep-ranks "
+            "import torch before the script starts; set the variable outside the script"
+        )
+        return replace(settings, open="")
     if settings.open:
         tell(
             f"{script} sets {settings.open} at run time, and torch reads it on import, so ranks start as fresh "

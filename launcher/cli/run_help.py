@@ -47,10 +47,12 @@ examples:
 GROUPS: Final = {
     "common options": (
         "--nproc-per-node --nnodes --node-rank --rdzv-endpoint --rdzv-file --checkpoint-dir --checkpoint-every "
-        "--resume --redundancy --max-restarts --help"
+        "--resume --protect --redundancy --max-restarts --help"
     ),
     "checkpoints": "--checkpoint-keep --checkpoint-keep-best --checkpoint-grace --checkpoint-compression",
-    "snapshots and recovery": "--snapshots --recovery --stale-every --zero --transport --standbys --preload",
+    "snapshots and recovery": (
+        "--snapshots --recovery --stale-every --zero --transport --standbys --preload --warm-standbys --keep-ranks"
+    ),
     "several hosts": (
         "--min-ranks --lost-host --host-wait --host-lease --failure-domain --spare --join --coordinator-bind"
     ),

@@ -27,6 +27,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Form, HeldBefore, Join, Keep, Participant, Restored, Source
 
+from .. import startup
 from ..comm.group import Group
 from ..device import rng
 from ..device.backend import device_of, numerics_identity
@@ -80,6 +81,7 @@ class ProtectedLoop:
         """
         self.source = "fresh"
         """Where the initial state came from: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
+        startup.end_setup()
         self._session = session = Session.from_environment(together=True)
         self._guard = Guard(session, skip=skip)
         self._first, self._began = True, time.monotonic()

@@ -28,13 +28,14 @@ import sys
 import threading
 import types
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NoReturn
 
 from holdfast.proto import env
 
 HEADER: Final = struct.Struct("!I")
+STARTUP: Final = "holdfast.runtime.startup"
 UNFLUSHED: Final = 120  # the interpreter's exit code if a standard stream cannot be flushed
 
 
@@ -62,6 +63,11 @@ class Assignment:
         return Assignment(*json.loads(body))
 
 
+def has_startup(environment: Mapping[str, str]) -> bool:
+    """Whether the runtime must prepare a process with this environment before the program runs."""
+    return any(environment.get(name) for name in (env.PROTECT, env.WARM_STANDBYS, env.KEEP_RANKS))
+
+
 def become(assignment: Assignment) -> Callable[[], object]:
     """Set this process up as `python -u script.py` would. Returns a function that runs the program."""
     argv, cwd = assignment.argv, assignment.cwd
@@ -75,7 +81,10 @@ def become(assignment: Assignment) -> Callable[[], object]:
     sys.orig_argv = [sys.executable, "-u", *(["-m"] if assignment.is_module else []), *argv]
     for folder in [folder for folder, finder in sys.path_importer_cache.items() if finder is None]:
         del sys.path_importer_cache[folder]  # it did not exist when the libraries were loaded, but may now
+    startup = importlib.import_module(STARTUP) if has_startup(os.environ) else None
     _reset_inherited_state()
+    if startup is not None:
+        startup.before_script()
     if assignment.is_module:
         _put_first_on_path(cwd)
         return lambda: _run_module(argv[0])

@@ -46,6 +46,9 @@ FLAGS: Final = frozenset(  # options without a value; a test compares them with 
         "--virtual-local-rank",
         "--standalone",
         "--spare",
+        "--protect",
+        "--warm-standbys",
+        "--keep-ranks",
         "--require-auth",
         "--encrypt-transfers",
     ]

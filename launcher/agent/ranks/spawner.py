@@ -22,6 +22,7 @@ from holdfast.proto.lease import Word
 from holdfast.proto.messages import Adopt
 
 from ...processes import RankHandler, has_descriptors, spawn_rank
+from ..forkserver.fresh import fresh_arguments
 from ..forkserver.run_script import Assignment
 from ..forkserver.server import Imported
 from ..forkserver.standby_pool import Standby, StandbyPool
@@ -128,7 +129,8 @@ class Starter:
                 self.pool.refill(at_least=len(self._asked))
                 return None
         self._asked.pop(slot.local_rank, None)
-        command = numa_command(program.command, slot.local_rank, program.numa_options)
+        command = (program.command[0], *fresh_arguments(program.command[1:], environment))
+        command = numa_command(command, slot.local_rank, program.numa_options)
         logs = {"stdout": program.stdout, "stderr": program.stderr}
         self.on_started(0)
         handler = spawn_rank(slot.local_rank, command, environment, **logs)

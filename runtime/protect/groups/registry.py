@@ -57,6 +57,11 @@ class ProcessGroups:
         torch_compat.intercept_process_groups(groups._create, lambda: groups.alone)
         return groups
 
+    @property
+    def in_setup(self) -> bool:
+        """Whether end_setup() has yet to be called."""
+        return self._record is not None
+
     def end_setup(self) -> SetupRecord:
         """Stop recording or answering, and return the record. Raises NotRecorded if it was not used up."""
         record, self._record = self._record, None

@@ -104,7 +104,7 @@ class SetupRecord:
         """Encode the calls as JSON, followed by their tensors as safetensors."""
         calls = [[one.group, one.operation, None if one.tensors is None else len(one.tensors)] for one in self._results]
         tensors = [tensor for one in self._results for tensor in one.tensors or ()]
-        head = json.dumps(calls).encode()
+        head = json.dumps([self.unusable, calls]).encode()
         return _LENGTH.pack(len(head)) + head + safetensors.torch.save({str(i): one for i, one in enumerate(tensors)})
 
     @staticmethod
@@ -113,7 +113,8 @@ class SetupRecord:
         end = _LENGTH.size + _LENGTH.unpack_from(data)[0]
         stored, record = safetensors.torch.load(data[end:]), SetupRecord()
         tensors = (stored[str(index)] for index in range(len(stored)))
-        for group, operation, count in json.loads(data[_LENGTH.size : end]):
+        record.unusable, calls = json.loads(data[_LENGTH.size : end])
+        for group, operation, count in calls:
             own = None if count is None else [next(tensors) for _ in range(count)]
             record._results.append(_Result(group, operation, own))
         return record
