@@ -13,6 +13,7 @@ from holdfast.ckpt.parity.placement.redundancy import (
     make_stripe,
     replica_sets,
 )
+from holdfast.proto.bad_device import PLACE, BadDevice
 from holdfast.proto.codec import of_proto, to_proto
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.messages import (
@@ -69,7 +70,7 @@ class Host:
     connected: bool = local(False, compare=False)
     heard_ns: int = local(0, compare=False)
     asked_ns: int = local(0, compare=False)
-    drained: int = 0  # number of unusable places: their device is gone, or is needed elsewhere
+    drained: int = 0  # number of places that were drained, or in which no further process may start
     lost: str = ""  # why it was declared lost; empty if it was not
     proven: bool = False  # its agent is proven dead
     held: tuple[HeldBefore, ...] = ()  # its snapshots when a rank last left it; only ranks report them otherwise
@@ -77,8 +78,21 @@ class Host:
     drained_ranks: frozenset[int] = frozenset()  # ranks that had the drained places; they may run elsewhere by now
     gpus: int = 0  # 0 if it has none, or they cannot be counted
     device: str = ""  # what its ranks train on: "cpu" or "gpu"; empty until one has chosen
+    bad_devices: tuple[BadDevice, ...] = ()
     blocked: bool = local(False, compare=False)  # these two are from its last heartbeat
     stalls: tuple[tuple[int, int], ...] = local((), compare=False)
+
+    @property
+    def all_places(self) -> int:
+        """The number of its places, good and bad. Unused GPUs count once a GPU is bad."""
+        has_bad_gpu = any(not bad.device.startswith(PLACE) for bad in self.bad_devices)
+        return max(self.capacity, self.gpus) if has_bad_gpu else self.capacity
+
+    @property
+    def places(self) -> int:
+        """How many ranks it can run."""
+        healthy = min(self.capacity, self.all_places - len(self.bad_devices)) if self.bad_devices else self.capacity
+        return max(0, healthy - self.drained)
 
     @property
     def answers(self) -> bool:

@@ -63,6 +63,8 @@ class JobOptions:
     """MAX of --nnodes MIN:MAX, if the job is elastic."""
     preemption_file: str = ""
     preemption_command: str = ""
+    health_check: str = ""
+    health_timeout_s: float = 120.0
     host_lease_s: float = LEASE_NS / 1e9
     standbys: int = 1
     preload: tuple[str, ...] = ()

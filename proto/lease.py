@@ -111,6 +111,7 @@ class Word(IntEnum):
     # user's code queued that work. It shares the word so that a reader never sees one without the other.
     DEVICE_STALL_NS = 27
     DEVICE_STEP = 28  # like STEP, for the newest step that the GPU has finished; written by the monitor thread
+    DEVICE_BROKEN = 40  # 1: the fault `device` was injected; the agent sets it again for later processes in the place
 
 
 ON_CPU: Final = 1

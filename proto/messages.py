@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
+from .bad_device import BadDevice
 from .bad_steps import StepRedone
 from .ids import NO_STEP
 from .nonfinite import NonFinite
@@ -485,6 +486,7 @@ class AgentFailed:
     """If not negative, the host can continue, but without this rank."""
     held: tuple[HeldBefore, ...] = ()
     """The snapshots that the host then holds. If it has no rank left, no Join would report them."""
+    device: BadDevice | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -516,6 +518,7 @@ class RankExited:
     """The evidence that a killed process could not continue; empty if it exited by itself."""
     stack: str = ""
     """Its stack at that time, if it could report one."""
+    fired: int = 0  # Word.FIRED_MASK, which Adopt passes on, so that a scripted fault does not follow a rank that moves
 
 
 @dataclass(frozen=True, slots=True)
@@ -549,6 +552,7 @@ class Adopt:
     """The number of ranks on this host, its position among the hosts with ranks, and the number of those hosts."""
     world_size: int = 0
     """The total number of ranks that start."""
+    fired: int = 0
 
 
 @dataclass(frozen=True, slots=True)

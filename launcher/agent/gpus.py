@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Final
 
 VISIBLE: Final = "CUDA_VISIBLE_DEVICES"
+UUID_PREFIXES: Final = ("GPU-", "MIG-")
 
 
 def gpu_count() -> int:
@@ -25,6 +26,23 @@ def gpu_count() -> int:
     count = getattr(torch.cuda, "_device_count_amdsmi" if torch.version.hip else "_device_count_nvml", lambda: 0)
     with warnings.catch_warnings(action="ignore"):
         return max(0, int(count()))
+
+
+def nvml_name(index: int, environment: Mapping[str, str]) -> str:
+    """NVML's index or UUID of the GPU that is number `index` for a process with this environment."""
+    visible = environment[VISIBLE].split(",") if VISIBLE in environment else []
+    return visible[index].strip() if index < len(visible) else str(index)
+
+
+def gpu_names(environment: Mapping[str, str]) -> list[str]:
+    """A name for each GPU that this host's ranks can see: its UUID where NVML has one, otherwise its index."""
+    import torch
+
+    names = [nvml_name(index, environment) for index in range(gpu_count())]
+    read_uuids = getattr(torch.cuda, "_raw_device_uuid_nvml", None) if names and torch.version.cuda else None
+    with warnings.catch_warnings(action="ignore"):
+        uuids = {str(index): uuid for index, uuid in enumerate((read_uuids and read_uuids()) or ())}
+    return [uuids.get(name, name) for name in names]
 
 
 def place_variables(local_rank: int, agent_environment: Mapping[str, str], *, virtual: bool) -> dict[str, str]:

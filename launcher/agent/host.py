@@ -31,13 +31,14 @@ from .control.client import CoordinatorSession, Hooks
 from .control.liveness_port import Ending, LivenessPort, farewell
 from .event_loop import Loop
 from .forkserver.standby_pool import StandbyPool
-from .gpus import gpu_count
+from .gpus import gpu_names
 from .host_daemons import HostDaemons
 from .host_spec import Site
 from .memory_dir.folder import MemoryFolder
 from .memory_dir.lifecycle import HostMemory
 from .preemption import Preemption, TimeLimit
 from .rank_environment import RankEnvironment
+from .ranks.devices import HostDevices
 from .ranks.supervisor import Supervisor
 from .rendezvous.bootstrap import Bootstrap
 from .run_context import LocalRun
@@ -211,14 +212,15 @@ class HostServices:
         # A job that started on one host gets its first parity in mid-run. A problem then is logged, not fatal.
         daemons.start_others(cleanup, tell if site.hosts == 1 else lambda why: self.supervisor.refuse(why))
         self._first_leader = self._first_leader or daemons.coordinator.address
-        parts.session = self._make_session()
-        parts.supervisor = Supervisor(parts.loop, parts.session, self.run.options, self.name)
+        devices = HostDevices(self.name, site.capacity, gpu_names(os.environ), self.run.folder)
+        parts.session = self._make_session(devices)
+        parts.supervisor = Supervisor(parts.loop, parts.session, self.run.options, self.name, devices)
         self._connect(parts.supervisor)
         self._start_standbys(parts.supervisor)
         job_registry.publish(self.job, self._first_leader, self.token, self.run.events)
         self._start_threads()
 
-    def _make_session(self) -> CoordinatorSession:
+    def _make_session(self, devices: HostDevices) -> CoordinatorSession:
         site, parts, daemons = self.site, self._parts, self._parts.daemons
         if site.several:
             parts.liveness_port = LivenessPort(parts.loop, site.address, self._on_probe)
@@ -230,7 +232,8 @@ class HostServices:
             coordinator=daemons.coordinator.address,
             protector=daemons.protector.address if daemons.protector is not None else "",
             capacity=site.capacity,
-            gpus=gpu_count(),
+            gpus=len(devices.gpus),
+            bad_devices=devices.load(),
             domain=self.run.options.domain,
         )
         hooks = Hooks(

@@ -29,6 +29,7 @@ from holdfast.proto.recovery.fallback import MODES
 
 from .. import scheduler_env
 from ..agent.forkserver.standby_pool import program_at
+from ..agent.ranks.device_check import require_startable
 from ..agent.rendezvous.admission import Admission
 from ..agent.rendezvous.bootstrap import endpoint_of
 from ..agent.rendezvous.identity import identity_of
@@ -203,6 +204,15 @@ def _add_hosts(add: Callable[..., object]) -> None:
         metavar="CMD",
         help="run CMD every second, and stop this host as on SIGTERM once it exits with 0",
     )
+    add(
+        "--health-check",
+        default="",
+        metavar="CMD",
+        help="run CMD when a rank's device is suspected, and exclude the device unless CMD exits with 0",
+    )
+    _add_seconds(
+        add, "--health-timeout", DEFAULT.health_timeout_s, "exclude a device whose probe or health check takes longer"
+    )
     _add_seconds(
         add, "--host-wait", DEFAULT.host_wait_s, "longest wait for a new host, and for the hosts of --rdzv-file"
     )
@@ -303,6 +313,8 @@ def job_options(arguments: argparse.Namespace) -> JobOptions:
         min_ranks=arguments.min_ranks,
         preemption_file=arguments.preemption_file,
         preemption_command=arguments.preemption_command,
+        health_check=arguments.health_check,
+        health_timeout_s=arguments.health_timeout,
         host_lease_s=arguments.host_lease,
         standbys=arguments.standbys,
         preload=tuple(arguments.preload.replace(",", " ").split()),
@@ -373,7 +385,8 @@ def plan_recovering(arguments: argparse.Namespace) -> Recovering:
 
 
 def _check(arguments: argparse.Namespace) -> None:
-    for name in ("lease_min", "lease_start", "lease_user", "lease_device", "stop_grace", "host_wait", "host_lease"):
+    leases = ("lease_min", "lease_start", "lease_user", "lease_device")
+    for name in (*leases, "stop_grace", "host_wait", "host_lease", "health_timeout"):
         if not getattr(arguments, name) > 0:
             raise ConfigError(f"--{name.replace('_', '-')} must be above 0 seconds, got {getattr(arguments, name)}")
     if arguments.host_lease < LEASE_LEAST_S:
@@ -402,6 +415,8 @@ def _check(arguments: argparse.Namespace) -> None:
         parse_faults(arguments.faults)
     except ValueError as error:
         raise ConfigError(f"--faults: {error}") from None
+    if arguments.health_check:
+        require_startable(arguments.health_check)
     if arguments.job_id and not _JOB_ID.fullmatch(arguments.job_id):
         raise ConfigError(f"--job-id must be at most 40 letters, digits, '.', '_' and '-', got {arguments.job_id!r}")
 

@@ -17,9 +17,10 @@ EXAMPLES: Final = """\
 examples:
   holdfast drain 3               rank 3 hands over its state and exits
   holdfast drain node7           drain all ranks of node7; it can be shut down a few steps later
-  holdfast drain node7 --undo    use the host again
+  holdfast drain node7 --undo    use the host again, including its excluded devices
+  holdfast drain node7/3 --undo  use one excluded device again, named as in `holdfast status`
 
-The job must have been started with --min-ranks N or --nnodes MIN:MAX. No step is lost.
+To drain, the job must have been started with --min-ranks N or --nnodes MIN:MAX. No step is lost.
 """
 
 
@@ -28,7 +29,7 @@ def main(argv: Sequence[str]) -> int:
     about = "Remove a rank or a host from a running job. The job continues without it."
     parser = OneLineParser("holdfast drain", about, EXAMPLES)
     parser.add_argument("target", metavar="RANK|HOST", help="rank number or host name, as shown by `holdfast status`")
-    parser.add_argument("--undo", action="store_true", help="add a drained rank or host back to the job")
+    parser.add_argument("--undo", action="store_true", help="use a drained rank or host, or an excluded device, again")
     parser.add_argument("--job", help="job name; required if several jobs are running")
     arguments = parser.parse_args(list(argv))
     job = registry.find(arguments.job)

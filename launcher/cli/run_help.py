@@ -59,6 +59,7 @@ GROUPS: Final = {
     "security (SECURITY.md)": (
         "--token-file --require-auth --encrypt-transfers --tls-cert --tls-key --tls-ca --tls-name"
     ),
+    "bad devices (docs/guides/bad-devices.md)": "--health-check --health-timeout",
     "preemption": "--preemption-file --preemption-command",
     "hang detection (docs/design/fault-model.md)": "--lease-min --lease-user --lease-start --lease-device --stop-grace",
     "monitoring and testing": "--job-id --events --metrics --faults",

@@ -55,6 +55,7 @@ def describe(job: str, events: str, state: dict[str, Any]) -> list[str]:
         f"events: {events or 'none'}",
         *_describe_exactness(state.get("exactness", {})),
         *_describe_hosts(state),
+        *_describe_devices(state.get("bad_devices", [])),
         *_describe_stages(state),
         *(
             "slow: rank {rank} on {host}, by a factor of {slowdown}".format(**row)
@@ -86,6 +87,16 @@ def _describe_exactness(found: dict[str, Any]) -> list[str]:
         return []
     last = f"; last: {found['last']}" if found["last"] else ""
     return [f"NOT exact since step {found['inexact_since']} ({found['inexact_recoveries']} inexact recoveries{last})"]
+
+
+def _describe_devices(rows: list[dict[str, Any]]) -> list[str]:
+    """Return one line per bad device, and one for each host that has no other left."""
+    unusable = {row["host"]: row["name"] for row in rows if not row["places_left"]}
+    return [
+        *("{state}: device {name}/{device}: {reason}".format(**row) for row in rows),
+        *(f"host {index} ({name}) has no usable device" for index, name in unusable.items()),
+        *(["after a repair: holdfast drain HOST[/DEVICE] --undo"] if rows else []),
+    ]
 
 
 def _describe_stages(state: dict[str, Any]) -> list[str]:

@@ -8,10 +8,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+from holdfast.proto.bad_device import BadDevice
 from holdfast.proto.messages import Announce
 
 from ..messages import Host, Notice
 from .actions import Action, Record
+from .bad_devices import clear
 from .cluster_publisher import ClusterPublisher
 from .generation_start import GenerationStarter
 from .hosts import HostBook
@@ -21,6 +23,13 @@ from .rank_assignment import RankAssignment
 
 GATHER_NS: Final = 500_000_000
 """How long a stop notice waits for those of other hosts, so that a job stopped on all hosts is not repartitioned."""
+
+
+def _devices_named(target: str, host: Host) -> list[BadDevice]:
+    """The bad devices of `host` that `drain TARGET --undo` clears. A number is a rank, and never a GPU's index."""
+    if target.isdecimal():
+        return [bad for bad in host.bad_devices if bad.rank == int(target)]
+    return [bad for bad in host.bad_devices if target in ("", host.name, bad.device, f"{host.name}/{bad.device}")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,22 +75,27 @@ class Drains:
         return self._starter.begin_planned(now_ns), "", description
 
     def _undo(self, now_ns: int, target: str, named: list[Host]) -> tuple[list[Action], str, str]:
-        """Undo a drain. `named` holds the hosts of that name, or that rank's current host. An empty target means all.
+        """Undo a drain, and clear bad devices. `target` may also be HOST/DEVICE or a device; empty means all hosts.
 
-        A rank's current host may differ from the one that it was drained from: rank 0 takes another rank's place.
+        `named` holds the hosts of that name, or that rank's current host. A rank's current host may differ from the one
+        that it was drained from: rank 0 takes another rank's place.
         """
         records, leaving, hosts = self._membership.ranks, self._assignment.leaving, list(self._book.live().values())
+        repaired = [(host, chosen) for host in hosts if (chosen := _devices_named(target, host))]
         if target.isdecimal() and int(target) in records:
-            named = [host for host in hosts if int(target) in host.drained_ranks] or named
-        elif target and not named:
-            return [], f"{target!r} is not a rank or host of this job; see holdfast status", ""
-        back = [host for host in named or hosts if host.drained and not host.notice]
+            named = [host for host in hosts if int(target) in host.drained_ranks] or named or hosts
+        elif target and not named and not repaired:
+            return [], f"{target!r} is not a rank or host of this job, nor a bad device; see holdfast status", ""
+        back = [host for host in (named if target else hosts) if host.drained and not host.notice]
         for host in back:
             host.drained, host.drained_ranks = 0, frozenset()
         leaving -= {rank for rank in leaving if records[rank].host in {host.index for host in back}}
-        names = ", ".join(host.name for host in back)
-        description = f"{names} is available again" if back else "nothing is drained there"
-        return [*self._starter.place_waiting(now_ns), self._publisher.publish()], "", description
+        actions = [action for host, chosen in repaired for action in clear(host, chosen.__contains__)]
+        actions += [self._publisher.publish()] if repaired else []  # an agent chooses a rank's place by this list
+        devices = [f"{host.name}/{bad.device}" for host, chosen in repaired for bad in chosen]
+        names = ", ".join([*(host.name for host in back), *devices])
+        description = f"{names} is available again" if names else "nothing is drained there"
+        return [*actions, *self._starter.place_waiting(now_ns), self._publisher.publish()], "", description
 
     def on_leaving(self, now_ns: int, index: int) -> list[Action]:
         """Advance the handover of a host with a stop notice. Its agent repeats the notice with every heartbeat."""
@@ -95,7 +109,7 @@ class Drains:
             return [*self._answer(host, "heard"), *self.on_leaving(now_ns, index)]
         ranks = {rank for rank, record in membership.ranks.items() if record.host == index}
         needless = not ranks and membership.state is State.RUNNING and self._planned.is_snapshotted
-        places = sum(max(0, one.capacity - one.drained) for one in self._book.live().values())
+        places = sum(one.places for one in self._book.live().values())
         if not assignment.can_continue_without(range(places, membership.world_size)) or membership.is_done():
             return self._answer(host, "released" if needless else "refused")
         if needless and not self._planned.reason:

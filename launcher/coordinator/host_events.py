@@ -72,7 +72,7 @@ class HostEvents:
         }
         missing = [rank for rank, one in here.items() if running.get(rank, -1) < (one.incarnation if together else 0)]
         missing = [rank for rank in missing if not (together and rank in assignment.coming)]
-        excess = len(here) - host.capacity + host.drained if assignment.min_ranks else 0
+        excess = len(here) - host.places if assignment.min_ranks else 0
         for rank in sorted(missing, reverse=True)[: max(0, excess)]:  # another rank has taken its place meanwhile
             missing.remove(rank)
             assignment.unassign(now_ns, rank)
@@ -113,9 +113,13 @@ class HostEvents:
         actions = assignment.retire(now_ns, [rank])
         if not assignment.can_continue_without(assignment.waiting) and not assignment.has_room():
             return self.on_agent_failed(index, reason, waits=True)
+        return [*actions, *self.relocate(now_ns)]
+
+    def relocate(self, now_ns: int) -> list[Action]:
+        """Find other places for the ranks that were retired after a failure, or continue without them."""
         self._restart.pending = self._membership.together  # the ranks restarted after its exit are waiting for it
-        done = assignment.done_if_over()
-        actions += [*self._starter.place_waiting(now_ns), *self._former.form_if_waiting(now_ns)]
+        done = self._assignment.done_if_over()
+        actions = [*self._starter.place_waiting(now_ns), *self._former.form_if_waiting(now_ns)]
         return [*actions, self._publisher.publish(), *done]
 
     # ---- a host is lost -----------------------------------------------------------------------------

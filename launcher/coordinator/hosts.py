@@ -57,6 +57,8 @@ def _may_overload(host: Host, load: int, device: str) -> bool:
 
     Until a rank has chosen its `device`, a host with one rank for each GPU is assumed to use them.
     """
+    if host.bad_devices:
+        return False
     own_gpus = host.capacity <= host.gpus if device == "gpu" else not device and host.capacity == host.gpus
     return not (own_gpus and host.gpus) or load + host.drained < host.gpus
 
@@ -76,7 +78,7 @@ def assign(
             load[host] += 1
     placed: dict[int, int] = {}
     for rank in sorted(lost):
-        room = {index: host.capacity - host.drained - load[index] for index, host in hosts.items()}
+        room = {index: host.places - load[index] for index, host in hosts.items()}
         left = len(lost) - len(placed)
         free = [index for index in sorted(hosts) if room[index] > 0]
         fitting = [index for index in free if room[index] >= left]
@@ -174,7 +176,7 @@ class HostBook:
         reported.index, reported.connected, reported.heard_ns = index, True, now_ns
         if known is not None:
             reported.drained, reported.held, reported.notice = known.drained, known.held, known.notice
-            reported.drained_ranks = known.drained_ranks
+            reported.drained_ranks, reported.bad_devices = known.drained_ranks, known.bad_devices
         self.all[index] = reported
         return reported
 

@@ -19,6 +19,7 @@ Each component calls only components that are listed above it.
     ElasticPolicy       growth, returning ranks and stragglers                  elastic.py
     Drains              holdfast drain and stop notices                         drain.py
     HostEvents          hosts that connect or are lost                          host_events.py
+    BadDevices          devices that are excluded or suspected                  bad_devices.py
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from typing import Any
 from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.messages import (
     Address,
+    AgentFailed,
     Announce,
     Beat,
     Committed,
@@ -51,6 +53,7 @@ from holdfast.proto.nonfinite import NonFinite
 
 from ..messages import FIRST, LEASE_NS, ClusterState, Host
 from .actions import Action, Record, WelcomeAgent
+from .bad_devices import BadDevices, device_rows
 from .cluster_publisher import ClusterPublisher
 from .drain import Drains
 from .elastic import ElasticPolicy
@@ -121,6 +124,7 @@ class Job:
         self._elastic = ElasticPolicy(membership, book, partitioner, assignment, planned, publisher, starter)
         self._drains = Drains(membership, book, assignment, planned, publisher, starter)
         self._hosts = HostEvents(membership, book, assignment, recoveries, publisher, restart, starter, former)
+        self._devices = BadDevices(membership, book, assignment, publisher, self._hosts)
         self.ranks = membership.ranks
         self.quorum = publisher.quorum
         self._stopped = False
@@ -204,10 +208,11 @@ class Job:
         if incarnation < record.incarnation:
             return []
         record.alive = record.connected = False
+        record.fired |= exited.fired
         if exited.finished:
             record.finished = record.ended = True
             actions: list[Action] = [Record({"event": "rank_finished", "rank": rank, "incarnation": incarnation})]
-            actions += self.recoveries.on_finished(now_ns)
+            actions += [*self.recoveries.on_finished(now_ns), *self._devices.on_finished(rank)]
             if self.assignment.is_over():
                 line = self.recoveries.exactness.last_line()
                 actions += [Announce(line), JobDone()] if line else [JobDone()]
@@ -245,6 +250,10 @@ class Job:
     ) -> list[Action]:
         """A host can no longer run `rank`."""
         return self._hosts.on_rank_failed(now_ns, index, rank, reason, held)
+
+    def on_device_failed(self, now_ns: int, index: int, failed: AgentFailed) -> list[Action]:
+        """An agent has excluded a rank's device, or suspects it."""
+        return self._devices.on_failed(now_ns, index, failed)
 
     def on_agent_gone(self, now_ns: int, index: int) -> list[Action]:
         """An agent's stream has ended."""
@@ -363,6 +372,7 @@ class Job:
         actions: list[Action] = []
         if generation == self.membership.generation:
             self.membership.commit(rank, step, loss)
+            actions += self._devices.on_progress(step) if rank == 0 else []
         if first and self.recoveries.in_progress and self.membership.is_running(generation):
             self._elastic.on_recovered(parity_deferred=self.parity.is_deferred)
             actions += self.recoveries.on_resumed(step, committed_ns)
@@ -442,7 +452,7 @@ class Job:
             actions += self._starter.begin(now_ns, reason, {"rank": None, "reason": reason, "detected_ns": now_ns})
         if late := sorted(rank for rank, until in self.assignment.deadlines() if now_ns > until):
             reason = f"no host became available for rank {', '.join(map(str, late))}; add one or raise --host-wait"
-            actions.append(StopJob(1, reason, interrupted=True))
+            actions.append(StopJob(1, "; ".join(filter(None, (self._devices.summary(), reason))), interrupted=True))
         return [*actions, *self._former.on_tick(now_ns), *self._hosts.on_tick(now_ns)]
 
     def next_tick_ns(self) -> int | None:
@@ -490,4 +500,5 @@ class Job:
             "redundancy": self.parity.status(),
             "stages": stage_rows(stages, partitioner.loads()),
             "stragglers": [self._elastic.straggler_row(rank) for rank in sorted(partitioner.stragglers.slow)],
+            "bad_devices": device_rows(self.book.live().values()),
         }

@@ -477,6 +477,8 @@ def dispatch_agent(job: Job, host: int, message: AgentMessage, now_ns: int, *, f
                 progress_ns = now_ns - (detected_ns - progress_ns) if progress_ns else 0
                 message = replace(message, detected_ns=now_ns, last_progress_ns=progress_ns)
             return job.on_rank_exited(now_ns, message)
+        case AgentFailed(device=device) if device is not None:
+            return job.on_device_failed(now_ns, host, message)
         case AgentFailed(reason, _, rank, held) if rank >= 0:
             return job.on_rank_failed(now_ns, host, rank, reason, held)
         case AgentFailed(reason, waits):

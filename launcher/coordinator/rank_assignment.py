@@ -115,7 +115,7 @@ class RankAssignment:
 
     def has_room(self) -> bool:
         """Whether some host could take another rank. Counts hosts that have not reconnected after a takeover."""
-        places = sum(host.capacity - host.drained for host in self._book.live().values())
+        places = sum(host.places for host in self._book.live().values())
         return places > self._membership.world_size - len(self.waiting)
 
     def is_over(self) -> bool:
@@ -155,7 +155,8 @@ class RankAssignment:
 
     def start_orders(self, ranks: Collection[int]) -> list[Action]:
         """Orders to start each of `ranks` on its host, independently of the other ranks."""
-        return [Adopt(self._ranks[rank].host, rank, self._ranks[rank].incarnation) for rank in ranks]
+        records = {rank: self._ranks[rank] for rank in ranks}
+        return [Adopt(record.host, rank, record.incarnation, fired=record.fired) for rank, record in records.items()]
 
     def unassign(self, now_ns: int, rank: int) -> None:
         """Take a rank off its host and let it wait for another one."""
@@ -212,7 +213,7 @@ class RankAssignment:
         Returns None if a host has room already, or if no rank can make room.
         """
         load = Counter(holders.values())
-        room = {index: host.capacity - host.drained - load[index] for index, host in able.items()}
+        room = {index: host.places - load[index] for index, host in able.items()}
         if max(room.values(), default=0) > 0:
             return None
         # During a drain a host has more ranks than places, so several ranks may have to leave.

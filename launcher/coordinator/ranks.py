@@ -20,6 +20,7 @@ class RankRecord:
     ended: bool = False  # the process has exited with code 0
     trainer: int = 1  # number of the script's trainer that the rank is in, or has finished
     step: int = NO_STEP
+    fired: int = 0  # the scripted faults that have fired in it, one bit each
 
     def has_left(self, trainer: int) -> bool:
         """Whether the rank has passed the final barrier of `trainer`."""

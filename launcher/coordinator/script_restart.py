@@ -63,7 +63,7 @@ class ScriptRestart:
         on_hosts = {host: (load[host], place, len(load)) for place, host in enumerate(sorted(load))}
         size = load.total()
         return [
-            Adopt(record.host, rank, record.incarnation, True, self._store, on_hosts[record.host], size)
+            Adopt(record.host, rank, record.incarnation, True, self._store, on_hosts[record.host], size, record.fired)
             for rank, record in records.items()
         ]
 

@@ -617,7 +617,7 @@ class AgentHello(_message.Message):
     def __init__(self, host: _Optional[_Union[Host, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankStarted, _Mapping]]] = ..., world_size: _Optional[int] = ..., cluster: _Optional[_Union[ClusterState, _Mapping]] = ..., promised: _Optional[_Union[Term, _Mapping]] = ...) -> None: ...
 
 class Host(_message.Message):
-    __slots__ = ("index", "name", "address", "liveness_port", "coordinator", "protector", "capacity", "domain", "lost", "proven", "drained", "held", "notice", "drained_ranks", "gpus", "device")
+    __slots__ = ("index", "name", "address", "liveness_port", "coordinator", "protector", "capacity", "domain", "lost", "proven", "drained", "held", "notice", "drained_ranks", "gpus", "device", "bad_devices")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -634,6 +634,7 @@ class Host(_message.Message):
     DRAINED_RANKS_FIELD_NUMBER: _ClassVar[int]
     GPUS_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
+    BAD_DEVICES_FIELD_NUMBER: _ClassVar[int]
     index: int
     name: str
     address: str
@@ -650,7 +651,26 @@ class Host(_message.Message):
     drained_ranks: _containers.RepeatedScalarFieldContainer[int]
     gpus: int
     device: str
-    def __init__(self, index: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., liveness_port: _Optional[str] = ..., coordinator: _Optional[str] = ..., protector: _Optional[str] = ..., capacity: _Optional[int] = ..., domain: _Optional[str] = ..., lost: _Optional[str] = ..., proven: _Optional[bool] = ..., drained: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ..., notice: _Optional[str] = ..., drained_ranks: _Optional[_Iterable[int]] = ..., gpus: _Optional[int] = ..., device: _Optional[str] = ...) -> None: ...
+    bad_devices: _containers.RepeatedCompositeFieldContainer[BadDevice]
+    def __init__(self, index: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., liveness_port: _Optional[str] = ..., coordinator: _Optional[str] = ..., protector: _Optional[str] = ..., capacity: _Optional[int] = ..., domain: _Optional[str] = ..., lost: _Optional[str] = ..., proven: _Optional[bool] = ..., drained: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ..., notice: _Optional[str] = ..., drained_ranks: _Optional[_Iterable[int]] = ..., gpus: _Optional[int] = ..., device: _Optional[str] = ..., bad_devices: _Optional[_Iterable[_Union[BadDevice, _Mapping]]] = ...) -> None: ...
+
+class BadDevice(_message.Message):
+    __slots__ = ("device", "place", "rank", "reason", "error", "suspected", "step")
+    DEVICE_FIELD_NUMBER: _ClassVar[int]
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    RANK_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    SUSPECTED_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    device: str
+    place: int
+    rank: int
+    reason: str
+    error: str
+    suspected: bool
+    step: int
+    def __init__(self, device: _Optional[str] = ..., place: _Optional[int] = ..., rank: _Optional[int] = ..., reason: _Optional[str] = ..., error: _Optional[str] = ..., suspected: _Optional[bool] = ..., step: _Optional[int] = ...) -> None: ...
 
 class Term(_message.Message):
     __slots__ = ("number", "leader")
@@ -708,16 +728,18 @@ class Beat(_message.Message):
     def __init__(self, alone: _Optional[bool] = ..., managed: _Optional[bool] = ..., together: _Optional[bool] = ..., blocked: _Optional[bool] = ..., stalls: _Optional[_Mapping[int, int]] = ..., device: _Optional[str] = ...) -> None: ...
 
 class AgentFailed(_message.Message):
-    __slots__ = ("reason", "waits", "rank", "held")
+    __slots__ = ("reason", "waits", "rank", "held", "device")
     REASON_FIELD_NUMBER: _ClassVar[int]
     WAITS_FIELD_NUMBER: _ClassVar[int]
     RANK_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
+    DEVICE_FIELD_NUMBER: _ClassVar[int]
     reason: str
     waits: bool
     rank: int
     held: _containers.RepeatedCompositeFieldContainer[HeldBefore]
-    def __init__(self, reason: _Optional[str] = ..., waits: _Optional[bool] = ..., rank: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ...) -> None: ...
+    device: BadDevice
+    def __init__(self, reason: _Optional[str] = ..., waits: _Optional[bool] = ..., rank: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ..., device: _Optional[_Union[BadDevice, _Mapping]] = ...) -> None: ...
 
 class RankStarted(_message.Message):
     __slots__ = ("rank", "incarnation", "pid", "source", "store")
@@ -734,7 +756,7 @@ class RankStarted(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., source: _Optional[str] = ..., store: _Optional[str] = ...) -> None: ...
 
 class RankExited(_message.Message):
-    __slots__ = ("rank", "incarnation", "reason", "detected_ns", "last_progress_ns", "finished", "phase", "proof", "stack")
+    __slots__ = ("rank", "incarnation", "reason", "detected_ns", "last_progress_ns", "finished", "phase", "proof", "stack", "fired")
     RANK_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -744,6 +766,7 @@ class RankExited(_message.Message):
     PHASE_FIELD_NUMBER: _ClassVar[int]
     PROOF_FIELD_NUMBER: _ClassVar[int]
     STACK_FIELD_NUMBER: _ClassVar[int]
+    FIRED_FIELD_NUMBER: _ClassVar[int]
     rank: int
     incarnation: int
     reason: str
@@ -753,7 +776,8 @@ class RankExited(_message.Message):
     phase: str
     proof: str
     stack: str
-    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., detected_ns: _Optional[int] = ..., last_progress_ns: _Optional[int] = ..., finished: _Optional[bool] = ..., phase: _Optional[str] = ..., proof: _Optional[str] = ..., stack: _Optional[str] = ...) -> None: ...
+    fired: int
+    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., detected_ns: _Optional[int] = ..., last_progress_ns: _Optional[int] = ..., finished: _Optional[bool] = ..., phase: _Optional[str] = ..., proof: _Optional[str] = ..., stack: _Optional[str] = ..., fired: _Optional[int] = ...) -> None: ...
 
 class AgentOrder(_message.Message):
     __slots__ = ("welcome", "promise", "beat", "cluster", "topology", "adopt", "announce", "inject", "stop", "done", "retire", "change")
@@ -939,7 +963,7 @@ class HostInfo(_message.Message):
     def __init__(self, host: _Optional[int] = ..., domain: _Optional[str] = ...) -> None: ...
 
 class Adopt(_message.Message):
-    __slots__ = ("host", "rank", "incarnation", "together", "store", "on_hosts", "world_size")
+    __slots__ = ("host", "rank", "incarnation", "together", "store", "on_hosts", "world_size", "fired")
     HOST_FIELD_NUMBER: _ClassVar[int]
     RANK_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -947,6 +971,7 @@ class Adopt(_message.Message):
     STORE_FIELD_NUMBER: _ClassVar[int]
     ON_HOSTS_FIELD_NUMBER: _ClassVar[int]
     WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
+    FIRED_FIELD_NUMBER: _ClassVar[int]
     host: int
     rank: int
     incarnation: int
@@ -954,7 +979,8 @@ class Adopt(_message.Message):
     store: str
     on_hosts: _containers.RepeatedScalarFieldContainer[int]
     world_size: int
-    def __init__(self, host: _Optional[int] = ..., rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., together: _Optional[bool] = ..., store: _Optional[str] = ..., on_hosts: _Optional[_Iterable[int]] = ..., world_size: _Optional[int] = ...) -> None: ...
+    fired: int
+    def __init__(self, host: _Optional[int] = ..., rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., together: _Optional[bool] = ..., store: _Optional[str] = ..., on_hosts: _Optional[_Iterable[int]] = ..., world_size: _Optional[int] = ..., fired: _Optional[int] = ...) -> None: ...
 
 class Announce(_message.Message):
     __slots__ = ("line",)
@@ -999,7 +1025,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("job", "standby", "generation", "state", "world_size", "max_ranks", "trainer", "step", "loss", "recoveries", "exactness", "ranks", "hosts", "waiting", "redundancy", "stages", "stragglers", "tls_options")
+    __slots__ = ("job", "standby", "generation", "state", "world_size", "max_ranks", "trainer", "step", "loss", "recoveries", "exactness", "ranks", "hosts", "waiting", "redundancy", "stages", "stragglers", "tls_options", "bad_devices")
     JOB_FIELD_NUMBER: _ClassVar[int]
     STANDBY_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
@@ -1018,6 +1044,7 @@ class StatusReply(_message.Message):
     STAGES_FIELD_NUMBER: _ClassVar[int]
     STRAGGLERS_FIELD_NUMBER: _ClassVar[int]
     TLS_OPTIONS_FIELD_NUMBER: _ClassVar[int]
+    BAD_DEVICES_FIELD_NUMBER: _ClassVar[int]
     job: str
     standby: bool
     generation: int
@@ -1036,7 +1063,26 @@ class StatusReply(_message.Message):
     stages: _containers.RepeatedCompositeFieldContainer[StageRow]
     stragglers: _containers.RepeatedCompositeFieldContainer[StragglerRow]
     tls_options: str
-    def __init__(self, job: _Optional[str] = ..., standby: _Optional[bool] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., max_ranks: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ..., stragglers: _Optional[_Iterable[_Union[StragglerRow, _Mapping]]] = ..., tls_options: _Optional[str] = ...) -> None: ...
+    bad_devices: _containers.RepeatedCompositeFieldContainer[DeviceRow]
+    def __init__(self, job: _Optional[str] = ..., standby: _Optional[bool] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., max_ranks: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ..., stragglers: _Optional[_Iterable[_Union[StragglerRow, _Mapping]]] = ..., tls_options: _Optional[str] = ..., bad_devices: _Optional[_Iterable[_Union[DeviceRow, _Mapping]]] = ...) -> None: ...
+
+class DeviceRow(_message.Message):
+    __slots__ = ("host", "name", "device", "state", "rank", "reason", "places_left")
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    DEVICE_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    RANK_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    PLACES_LEFT_FIELD_NUMBER: _ClassVar[int]
+    host: int
+    name: str
+    device: str
+    state: str
+    rank: int
+    reason: str
+    places_left: int
+    def __init__(self, host: _Optional[int] = ..., name: _Optional[str] = ..., device: _Optional[str] = ..., state: _Optional[str] = ..., rank: _Optional[int] = ..., reason: _Optional[str] = ..., places_left: _Optional[int] = ...) -> None: ...
 
 class StragglerRow(_message.Message):
     __slots__ = ("rank", "host", "slowdown")

@@ -17,6 +17,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final
 
+from holdfast.proto.errors import is_device_error
+
 OURS: Final = str(Path(os.path.abspath(__file__)).parents[2]) + os.sep
 LINE_LIMIT: Final = 300
 END_S: Final = 30.0
@@ -26,7 +28,10 @@ TRACE_LIMIT: Final = 10_000
 
 
 def told(error: BaseException) -> dict[str, str]:
-    """Describe an exception for the agent: a one-line "what", "where" in the user's code, and the "trace"."""
+    """Describe an exception for the agent: a one-line "what", "where" in the user's code, and the "trace".
+
+    An error that the device may have caused also has the key "device".
+    """
     exception = traceback.TracebackException.from_exception(error)
     frames = list(exception.stack)
     users = [frame for frame in frames if _is_users(frame)]
@@ -35,7 +40,13 @@ def told(error: BaseException) -> dict[str, str]:
     name, lines = type(error).__name__, str(error).strip().splitlines()
     place = "".join(f" at {os.path.basename(frame.filename)}:{frame.lineno}" for frame in (users or frames)[-1:])
     what = f"{name}: {lines[0]}" if lines else name
-    return {"what": what[:LINE_LIMIT], "where": name + place, "trace": "".join(exception.format())[-TRACE_LIMIT:]}
+    found = {"what": what[:LINE_LIMIT], "where": name + place, "trace": "".join(exception.format())[-TRACE_LIMIT:]}
+    return found | ({"device": "yes"} if _involves_device(error) else {})
+
+
+def _involves_device(error: BaseException) -> bool:
+    """A script or library may have wrapped the device's error in one of its own."""
+    return any(one is not None and is_device_error(one) for one in (error, error.__cause__, error.__context__))
 
 
 def _shorten(one: traceback.TracebackException) -> None:
@@ -73,7 +84,7 @@ def install(
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         if issubclass(kind, KeyboardInterrupt):
             return  # the normal way for Ctrl-C to end a script
-        if is_consequence(error):
+        if not is_device_error(error) and is_consequence(error):
             threading.Event().wait(END_S)
             return
         try:

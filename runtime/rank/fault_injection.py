@@ -43,6 +43,8 @@ def fire(kind: FaultKind) -> None:
                 pass
         case FaultKind.OOM:
             torch.empty(1 << 60, dtype=torch.uint8)
+        case FaultKind.DEVICE:
+            raise torch.AcceleratorError("injected: the device has failed")
 
 
 def corrupt(kind: FaultKind, tensor: torch.Tensor) -> None:
@@ -74,7 +76,7 @@ class Injector:
         """Fire the faults that are scripted for `point`, other than corruptions."""
         for index, fault in self._faults:
             if fault.kind not in CORRUPTIONS and self._claim(index, point, step, microbatch):
-                fire(fault.kind)
+                self._fire(fault.kind)
 
     @property
     def may_corrupt(self) -> bool:
@@ -106,4 +108,9 @@ class Injector:
         if kind in CORRUPTIONS:
             self._ordered = FaultKind(kind)
         else:
-            fire(FaultKind(kind))
+            self._fire(FaultKind(kind))
+
+    def _fire(self, kind: FaultKind) -> None:
+        if kind is FaultKind.DEVICE:
+            self._page.set(Word.DEVICE_BROKEN, 1)
+        fire(kind)

@@ -14,10 +14,12 @@ from collections.abc import Callable, Sequence
 
 import torch
 
+from holdfast.proto.faults import FaultKind
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import HELD, ON_CPU, ON_GPU, LeasePage, Phase, StepCommit, Word
 
 from .device_progress import DeviceProgress
+from .fault_injection import fire
 from .hang_probe import Witness
 
 
@@ -41,6 +43,8 @@ class Lease:
         """Record the device that the rank trains on. If it is a GPU, follow its progress from now on."""
         on_cpu = device.type == "cpu"
         self.page.set(Word.DEVICE, ON_CPU if on_cpu else ON_GPU + (device.index or 0))
+        if self.page.get(Word.DEVICE_BROKEN):
+            fire(FaultKind.DEVICE)
         polled = self.page.get(Word.BEAT_NS)  # without an agent there is no monitor thread
         self._device = DeviceProgress(self.page, device) if polled and not on_cpu else None
 

@@ -28,7 +28,7 @@ from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.messages import AgentWelcome, Beat, HeldBefore, JobDone, Learnt, Leaving, Promised
 from holdfast.proto.tls.channels import call_metadata, open_channel
 
-from ...messages import BEAT_NS, AgentMessage, AgentOrder, Host
+from ...messages import BEAT_NS, AgentMessage, AgentOrder, ClusterState, Host
 from .protocol import RETRY_NS, AgentProtocol, Deed, Dial, HangUp, Knock, Led, Pause
 from .startup_deadlines import StartupDeadlines
 
@@ -133,6 +133,16 @@ class CoordinatorSession:
     def hosts(self) -> tuple[Host, ...]:
         """All hosts that have connected to the coordinator, including this one and lost ones."""
         return self._protocol.cluster.hosts
+
+    @property
+    def cluster(self) -> ClusterState:
+        """The newest cluster state."""
+        return self._protocol.cluster
+
+    @property
+    def me(self) -> Host:
+        """This host, with the bad devices that the leader last listed for it."""
+        return self._protocol.me
 
     def probed(self, leader: str) -> None:
         """Handle a probe of the liveness port, which claims that the leader listens at `leader`."""

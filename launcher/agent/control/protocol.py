@@ -243,7 +243,7 @@ class AgentProtocol:
             case ClusterState():
                 if order.term < self.cluster.term:
                     return []
-                self.cluster = order  # one coordinator's messages arrive in order
+                self._learn(order)  # one coordinator's messages arrive in order
                 return [Learnt(order.term, order.number)]
             case ClusterChange(since, news):
                 if news.term < self.cluster.term:
@@ -251,7 +251,7 @@ class AgentProtocol:
                 assert (news.term, since) == (self.cluster.term, self.cluster.number), (
                     "each stream begins with a complete cluster state"
                 )
-                self.cluster = order.after(self.cluster)
+                self._learn(order.after(self.cluster))
                 return [Learnt(news.term, news.number)]
             case Retire(_, rank, incarnation) if rank in self._live and self._live[rank].incarnation <= incarnation:
                 del self._live[rank]  # the next coordinator must not count on this rank
@@ -263,6 +263,13 @@ class AgentProtocol:
                     self._leased_ns = now_ns
                 return []
         return [order]
+
+    def _learn(self, cluster: ClusterState) -> None:
+        """Store a cluster state. The host's bad devices go into its next hello, in case it gets a new number."""
+        self.cluster = cluster
+        for host in cluster.hosts:
+            if host.index == self.me.index and host.bad_devices != self.me.bad_devices:
+                self.me = replace(self.me, bad_devices=host.bad_devices)
 
     def on_beat(self, now_ns: int) -> list[Deed]:
         """Called every BEAT_NS. Send a heartbeat, and leave a coordinator that has become silent."""

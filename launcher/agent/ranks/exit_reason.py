@@ -28,12 +28,18 @@ class Raised:
     def __init__(self) -> None:
         self._shown: set[tuple[str | int, str]] = set()  # (log file or rank, location of the exception)
         self._last: dict[int, str] = {}
+        self._of_device: set[str] = set()
 
-    def record(self, rank: int, message: Mapping[str, Any], log: str) -> None:
-        """Log the exception with which a rank is about to exit. `log` is its stderr file, or empty."""
+    def record(self, rank: int, message: Mapping[str, Any], log: str, *, shown_elsewhere: bool = False) -> None:
+        """Log the exception with which a rank is about to exit. `log` is its stderr file, or empty.
+
+        With `shown_elsewhere`, the traceback is left out of stderr, because the rank's previous host has printed it.
+        """
         where, trace = str(message["where"]), str(message["trace"])
         self._last[rank] = where
-        if self._is_new(log, where):
+        if message.get("device"):
+            self._of_device.add(where)
+        if self._is_new(log, where) and (log or not shown_elsewhere):
             # If the disk is full or stderr is closed, the line below still names the exception.
             with (
                 contextlib.suppress(OSError, ValueError),
@@ -46,6 +52,10 @@ class Raised:
     def take(self, rank: int) -> str:
         """Where the process that just exited raised its fatal exception, or an empty string if it reported none."""
         return self._last.pop(rank, "")
+
+    def is_device_error(self, where: str) -> bool:
+        """Whether the device may have caused the exception that `take` has returned."""
+        return where in self._of_device
 
     def _is_new(self, target: str | int, where: str) -> bool:
         new = (target, where) not in self._shown

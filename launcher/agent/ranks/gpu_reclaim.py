@@ -13,23 +13,16 @@ import contextlib
 import importlib
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
 from ...processes import tell
-from ..gpus import VISIBLE
 
 RECLAIM_S: Final = 50.0
 POLL_S: Final = 0.05
 TOLERANCE: Final = 0.1
 """The fraction of a GPU's memory that may remain in use, for example by the contexts of other ranks."""
-
-
-def nvml_name(index: int, environment: Mapping[str, str]) -> str:
-    """NVML's index or UUID of the GPU that is number `index` for a process with this environment."""
-    visible = environment[VISIBLE].split(",") if VISIBLE in environment else []
-    return visible[index].strip() if index < len(visible) else str(index)
 
 
 class GpuMemory:

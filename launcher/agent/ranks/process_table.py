@@ -10,8 +10,9 @@ from holdfast.proto.messages import RankStarted
 
 from ...processes import RankHandler, kill_sessions, reap_orphans
 from ..control.client import CoordinatorSession
+from ..gpus import nvml_name
 from ..torch_compat import close_logs
-from .gpu_reclaim import GpuReclaim, nvml_name
+from .gpu_reclaim import GpuReclaim
 from .rank_socket import AgentSocket
 from .spawner import Program, Starter
 from .watcher import Page, Slot, SlotState, Watcher
@@ -61,7 +62,7 @@ class ProcessTable:
 
     def launch(self, slot: Slot) -> None:
         """Start the slot's next process. While its GPU or a fork is pending, the slot stays REPLACING: call again."""
-        started = self._starter.launch(slot) if self._reclaim.is_over(slot.local_rank) else None
+        started = self._starter.launch(slot) if self.is_released(slot.local_rank) else None
         if started is None:
             return
         handler = started.handler
@@ -74,6 +75,10 @@ class ProcessTable:
         slot.give_to(handler.proc, self._watcher.clock_ns)
         self._report_start(slot, started.source)
         self._starter.refill_after(slot)
+
+    def is_released(self, local_rank: int) -> bool:
+        """Whether the last process of a slot has released its GPU, if it had one."""
+        return self._reclaim.is_over(local_rank)
 
     def disconnect(self, slot: Slot) -> None:
         """Kill the slot's process and close its connection to the agent."""

@@ -1,6 +1,7 @@
 """Acts on lost ranks and on the coordinator's placement orders: replaces, adopts and retires ranks.
 
-A lost process is killed and disconnected, and its lease page is dropped, before its slot gets another process.
+A lost process is killed and disconnected, and its lease page is dropped, before its slot gets another process. While
+its device is being checked, the slot gets none.
 """
 
 from __future__ import annotations
@@ -8,15 +9,19 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, Final
 
-from holdfast.proto.errors import JobFailed
+from holdfast.proto.bad_device import BadDevice, contradicted_by
+from holdfast.proto.errors import DeviceFault, JobFailed
 from holdfast.proto.lease import Word
 from holdfast.proto.messages import Adopt, AgentFailed, HeldBefore, Retire, Retired
 
 from ...options import JobOptions
 from ...processes import tell
 from ..control.client import CoordinatorSession
+from .device_blame import Failure, Outcome, after_check, choose_place, has_other_place, signature, suspect_device
+from .devices import DeviceChecks, HostDevices
 from .exit_reason import OUT_OF_MEMORY, OomKills, Raised
 from .failure_detector import Death, Health, Refuse, Verdict, decide_replacement
 from .job_status import JobStatus
@@ -41,6 +46,7 @@ class Replacer:
         processes: ProcessTable,
         status: JobStatus,
         held: Callable[[], tuple[HeldBefore, ...]],
+        devices: HostDevices,
     ) -> None:
         """`held` returns the snapshots that this host's snapshot manager holds."""
         self._session = session
@@ -55,6 +61,9 @@ class Replacer:
         self._trainer = 1
         self._raised = Raised()
         self._oom = OomKills()
+        self._devices = devices
+        self._checks = DeviceChecks(options, devices, processes.is_released)
+        self._listed: tuple[BadDevice, ...] | None = None  # the bad devices that the files were last updated for
         self.best_step = -1
         """The newest step that a local rank had reached when one of them last exited, or -1."""
         self.together = False
@@ -69,7 +78,18 @@ class Replacer:
 
     def on_exception(self, slot: Slot, message: Mapping[str, Any]) -> None:
         """Record the exception with which a rank is about to exit."""
-        self._raised.record(slot.rank, message, self._starter.programs[slot.local_rank].stderr)
+        log = self._starter.programs[slot.local_rank].stderr
+        self._raised.record(slot.rank, message, log, shown_elsewhere=self._is_being_tried(str(message["where"])))
+
+    def on_hello(self, slot: Slot) -> None:
+        """Let a new process see that the fault `device` was injected into its place."""
+        if slot.local_rank in self._checks.injected:
+            slot.page.lease.set(Word.DEVICE_BROKEN, 1)
+
+    def close(self) -> None:
+        """End the checks that are running, and record the last changes to the bad devices."""
+        self._checks.close()
+        self._record_devices()
 
     def advance_trainer(self, number: int) -> bool:
         """If a rank has reached a new Trainer of the script, forget the steps and deaths so far and return True."""
@@ -93,15 +113,22 @@ class Replacer:
             return
         self._processes.disconnect(slot)
         raised = self._raised.take(slot.rank)
-        if self.together and any(other.state is SlotState.LOST for other in slots):
+        if slot.page.lease.get(Word.DEVICE_BROKEN):
+            self._checks.injected.add(slot.local_rank)
+        if (bad := self._known_bad(slot, verdict)) is not None:
+            self._move(slot, bad)
+            return
+        device_error = self._raised.is_device_error(raised) or slot.local_rank in self._checks.injected
+        if self.together and not device_error and any(other.state is SlotState.LOST for other in slots):
             slot.state = SlotState.LOST  # a consequence of the other rank's loss, which has been counted
             return
         slot.deaths.append(Death(self.best_step, verdict.reason, slot.injected, raised))
         decision = decide_replacement(slot.rank, slot.deaths, self._used, self._budget)
-        if self._may_shrink and verdict.reason == DEVICE_GONE:
-            decision = Refuse(f"rank {slot.rank} reported that its device is gone")
-        if isinstance(decision, Refuse):
-            self._give_up(slot, decision.reason, raised=bool(raised))
+        refusal = decision.reason if isinstance(decision, Refuse) else ""
+        if (failure := self._suspect_device(slot, device_error, refusal)) is not None:
+            self._checks.begin(slot, self._starter.programs[slot.local_rank], failure, gpu_job=self._is_gpu_job())
+        elif refusal:
+            self._give_up(slot, refusal, raised=bool(raised))
             return
         self._used += 1
         if self.together:
@@ -143,9 +170,89 @@ class Replacer:
             tell(reason)
 
     def _replace(self, slot: Slot) -> None:
+        if slot.local_rank in self._checks:
+            return
         if self.together and slot.proc.poll() is None:
             return  # the old process holds host and device memory until it has exited
         self._processes.launch(slot)
+
+    # ---- bad devices ----------------------------------------------------------------------------------
+
+    def misplaced(self) -> dict[Slot, Verdict]:
+        """The ranks that torch has started on devices that an earlier run excluded, once their scripts have chosen one.
+
+        By then it is known whether all ranks must restart together.
+        """
+        excluded = {bad.place for bad in self._session.me.bad_devices if not bad.suspected}
+        slots = [slot for slot in self._watcher.running() if slot.local_rank in excluded] if excluded else []
+        verdict = Verdict(Health.EXITED, "its device is excluded")
+        return {slot: verdict for slot in slots if slot.page.lease.get(Word.DEVICE)}
+
+    def follow_checks(self) -> None:
+        """Act on the checks that have ended. A slot whose rank stays gets its next process as after any other loss."""
+        self._record_devices()
+        for slot, failure, device, found in self._checks.results():
+            bad = BadDevice(device, slot.local_rank, slot.rank, failure.reason, step=self.best_step)
+            match after_check(failure, healthy=not found, may_move=self._may_move(bad, failure.error)):
+                case Outcome.EXCLUDE:
+                    self._move(slot, replace(bad, reason=f"rank {slot.rank} failed with {failure.error}, and {found}"))
+                case Outcome.TRY_ELSEWHERE:
+                    self._move(slot, replace(bad, error=failure.error, suspected=True))
+                case Outcome.GIVE_UP:
+                    self._give_up(slot, failure.reason, raised=any(death.raised for death in slot.deaths[-1:]))
+                case Outcome.REPLACE:
+                    tell(f"device {device} passed its check, so rank {slot.rank} stays on it")
+
+    def _known_bad(self, slot: Slot, verdict: Verdict) -> BadDevice | None:
+        """The device of a lost rank, if it is known to be bad without a check."""
+        for bad in self._session.me.bad_devices:
+            if bad.place == slot.local_rank and not bad.suspected:
+                return replace(bad, rank=slot.rank)
+        if not self._may_shrink or verdict.reason != DEVICE_GONE:
+            return None
+        program = self._starter.programs[slot.local_rank]
+        device, _ = self._checks.identify(slot, program, gpu_job=self._is_gpu_job())
+        return BadDevice(device, slot.local_rank, slot.rank, f"rank {slot.rank} reported that its device is gone")
+
+    def _suspect_device(self, slot: Slot, device_error: bool, refusal: str) -> Failure | None:
+        if self._used >= self._budget and not self._may_shrink:
+            return None  # a move would be one more replacement
+        death = slot.deaths[-1]
+        blames = death.raised.startswith(DeviceFault.__name__) or death.reason == DEVICE_GONE
+        insists = not death.injected and (blames or self._is_being_tried(signature(death)))
+        return suspect_device(slot.rank, slot.deaths, device_error=device_error, insists=insists, refusal=refusal)
+
+    def _may_move(self, bad: BadDevice, error: str) -> bool:
+        """Whether the leader has a place for the rank, or would end the job because the error has followed it."""
+        cluster = self._session.cluster
+        followed = contradicted_by(error, self._bad_devices())
+        return (
+            self._may_shrink
+            or bool(followed)
+            or has_other_place(cluster.hosts, cluster.holders, self._session.index, bad)
+        )
+
+    def _move(self, slot: Slot, bad: BadDevice) -> None:
+        self._devices.record(bad)
+        self._retire(slot)
+        slot.broken = True
+        self._session.say(AgentFailed(bad.reason, rank=slot.rank, held=self._held(), device=bad))
+
+    def _bad_devices(self) -> list[BadDevice]:
+        return [bad for host in self._session.hosts if not host.lost for bad in host.bad_devices]
+
+    def _is_being_tried(self, error: str) -> bool:
+        return any(bad.suspected and bad.error == error for bad in self._bad_devices())
+
+    def _is_gpu_job(self) -> bool:
+        """For a process that died before it chose a device."""
+        devices = {host.device for host in (self._session.me, *self._session.hosts)}
+        return "gpu" in devices or "cpu" not in devices
+
+    def _record_devices(self) -> None:
+        if (listed := self._session.me.bad_devices) is not self._listed:
+            self._devices.follow(self._listed or (), listed)
+            self._listed = listed
 
     # ---- orders of the coordinator --------------------------------------------------------------------
 
@@ -163,12 +270,10 @@ class Replacer:
             if known is not None:
                 self._restart(known, incarnation)
                 return
-        # Reuse the slot of a retired rank: its device is free, unless the device was the reason for retiring it.
-        free = sorted([s for s in slots if s.state is SlotState.RETIRED], key=lambda s: (s.broken, s.rank != rank))
-        place = known or next(iter(free), None)
-        local_rank = place.local_rank if place is not None else 1 + max(self._watcher.slots, default=-1)
+        local_rank = known.local_rank if known is not None else self._free_place(rank)
+        self._checks.cancel(local_rank)
         fired = max((s.page.lease.get(Word.FIRED_MASK) for s in slots if s.rank == rank), default=0)
-        slot = Slot.vacant(local_rank, rank, incarnation - 1, time.monotonic_ns(), fired)
+        slot = Slot.vacant(local_rank, rank, incarnation - 1, time.monotonic_ns(), fired | order.fired)
         self._starter.programs[local_rank] = template.for_adopted(rank, local_rank)
         self._watcher.slots[local_rank] = slot
         tell(f"rank {rank} was reassigned to this host")
@@ -187,13 +292,21 @@ class Replacer:
         for slot in self._watcher.slots.values():
             self._processes.terminate(slot)
         self.template = self._find_template()
+        self._checks.close()
         self._watcher.close()
         self._starter.forget()
+
+    def _free_place(self, rank: int) -> int:
+        me, slots = self._session.me, self._watcher.slots
+        left = {place: slot.rank for place, slot in slots.items() if slot.state is SlotState.RETIRED}
+        bad = {*(one.place for one in me.bad_devices), *(place for place in left if slots[place].broken)}
+        return choose_place(rank, me.all_places, slots.keys() - left.keys(), left, bad)
 
     def _find_template(self) -> Program | None:
         return self.template or next(iter(self._starter.programs.values()), None)
 
     def _retire(self, slot: Slot) -> None:
+        self._checks.cancel(slot.local_rank)
         self._processes.terminate(slot)
         slot.close()
         slot.state, self._status.decided_by_coordinator = SlotState.RETIRED, True

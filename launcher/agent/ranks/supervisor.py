@@ -33,6 +33,7 @@ from ...processes import tell
 from ..control.client import CoordinatorSession
 from ..event_loop import Loop
 from ..exit_code import JobInterrupted
+from .devices import HostDevices
 from .job_status import JobStatus, JobView
 from .process_table import ProcessTable
 from .rank_socket import AgentSocket, Welcome
@@ -51,7 +52,14 @@ REFUSAL_S: Final = 30.0
 class Supervisor:
     """Supervises the ranks of this host. `host` is its name in messages."""
 
-    def __init__(self, loop: Loop, session: CoordinatorSession, options: JobOptions, host: str) -> None:
+    def __init__(
+        self,
+        loop: Loop,
+        session: CoordinatorSession,
+        options: JobOptions,
+        host: str,
+        devices: HostDevices | None = None,
+    ) -> None:
         self._loop = loop
         self._session = session
         self._host = host
@@ -84,6 +92,7 @@ class Supervisor:
             processes=self._processes,
             status=self._status,
             held=lambda: self.held(),
+            devices=devices or HostDevices(host),
         )
 
     # ---- main thread ----------------------------------------------------------------------------------
@@ -139,6 +148,7 @@ class Supervisor:
         """Kill the remaining processes and free everything. Call it after the ranks and the loop have ended."""
         with self._lock:
             self._frozen = True
+        self._replacer.close()
         self.starter.close()
         self._link.close()
         self.watcher.close()
@@ -220,6 +230,7 @@ class Supervisor:
                 if (slot.rank, slot.incarnation, slot.state) == (rank, incarnation, SlotState.RUNNING):
                     self._begin_watching()
                     slot.hello = True
+                    self._replacer.on_hello(slot)
                     return Welcome(slot.local_rank, {"coordinator": self._route()}, slot.page.fd)
         return None
 
@@ -327,10 +338,12 @@ class Supervisor:
             if self._frozen or not self._managed:
                 return
             behind = self._session.last_beat.stalls
-            for slot, verdict in list(self.watcher.verdicts(together=self._replacer.together, behind=behind)):
+            lost = dict(self.watcher.verdicts(together=self._replacer.together, behind=behind))
+            for slot, verdict in (self._replacer.misplaced() | lost).items():
                 self._link.drain(slot.local_rank)  # the rank's last message may say why it exited
                 if self._status.error is None:
                     self._replacer.on_lost(slot, verdict, now_ns)
+            self._replacer.follow_checks()
             self._replacer.retry_pending()
             self.starter.refill_if_due()
         self._session.report(self.watcher.beat)

@@ -441,6 +441,7 @@ def exit_of(slot: Slot, verdict: Verdict, detected_ns: int) -> RankExited:
         phase=slot.phase.name.lower(),
         proof=verdict.proof,
         stack=slot.stack() if verdict.health is Health.HUNG and verdict.proof else "",
+        fired=slot.page.lease.get(Word.FIRED_MASK),
     )
 
 

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast.launcher.agent.gpus import place_variables
+from holdfast.launcher.agent.gpus import nvml_name, place_variables
 from holdfast.launcher.agent.ranks.failure_detector import Health, Sample, all_blocked, judge
-from holdfast.launcher.agent.ranks.gpu_reclaim import GpuMemory, GpuReclaim, nvml_name
+from holdfast.launcher.agent.ranks.gpu_reclaim import GpuMemory, GpuReclaim
 from holdfast.launcher.coordinator.hosts import assign, furthest_behind
 from holdfast.launcher.messages import Host
 from holdfast.launcher.options import Limits

@@ -1,0 +1,93 @@
+"""Decides when a lost rank's device is checked, what follows from the result, and which place a rank gets. No I/O.
+
+    a device error, or a repeated failure ──▶ check ─┬─ unhealthy ────────────────────────────────▶ EXCLUDE
+                                                     └─ healthy ─┬─ a first device error ─────────▶ REPLACE
+                                                                 ├─ repeated, and a place is free ▶ TRY_ELSEWHERE
+                                                                 └─ repeated, and none is ────────▶ GIVE_UP
+
+A *place* is a local rank, together with the GPU that this number selects. coordinator/bad_devices.py moves the rank.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum
+
+from holdfast.proto.bad_device import BadDevice
+
+from ...messages import Host
+from .failure_detector import FROM_OUTSIDE, Death, Refuse, decide_replacement
+
+
+class Outcome(Enum):
+    """What is done with a rank after its device has been checked."""
+
+    REPLACE = "replace"
+    EXCLUDE = "exclude"
+    TRY_ELSEWHERE = "try elsewhere"
+    GIVE_UP = "give up"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Failure:
+    """A loss for which the device may be to blame."""
+
+    error: str
+    """What identifies it on any host: "ValueError at train.py:12", "SIGSEGV" or "hung in backward"."""
+    reason: str
+    """A sentence for the operator."""
+    final: bool
+    """Another process in the same place would not help, or is not allowed."""
+    insists: bool
+    """The rank is moved although it has failed here only once: it blames its device, or it was already moved."""
+
+
+def signature(death: Death) -> str:
+    """`Failure.error` of a death. How long a hang lasted differs every time."""
+    return death.raised or death.reason.partition(" for ")[0]
+
+
+def suspect_device(
+    rank: int, deaths: Sequence[Death], *, device_error: bool, insists: bool, refusal: str
+) -> Failure | None:
+    """The failure for which the device must be checked, or None. `refusal` is why no replacement is allowed, if so."""
+    last = deaths[-1]
+    repeated = isinstance(decide_replacement(rank, deaths, 0, sys.maxsize), Refuse) and last.reason not in FROM_OUTSIDE
+    if not (device_error or insists or repeated):
+        return None
+    reason = refusal or f"rank {rank} failed with {signature(last)}"
+    return Failure(error=signature(last), reason=reason, final=bool(refusal), insists=insists)
+
+
+def after_check(failure: Failure, *, healthy: bool, may_move: bool) -> Outcome:
+    """Decide what follows from a check. A first device error on a healthy device may well be transient."""
+    if not healthy:
+        return Outcome.EXCLUDE
+    if may_move and (failure.final or failure.insists):
+        return Outcome.TRY_ELSEWHERE
+    return Outcome.GIVE_UP if failure.final else Outcome.REPLACE
+
+
+def has_other_place(hosts: Collection[Host], holders: Mapping[int, int], own: int, bad: BadDevice) -> bool:
+    """Whether some host would have room for the rank of host `own` if `bad` were not used."""
+    load = Counter(host for rank, host in holders.items() if rank != bad.rank)
+    after = (replace(host, bad_devices=(*host.bad_devices, bad)) if host.index == own else host for host in hosts)
+    return any(not host.lost and host.places > load[host.index] for host in after)
+
+
+def choose_place(rank: int, count: int, taken: Collection[int], left: Mapping[int, int], bad: Collection[int]) -> int:
+    """The place for a rank that comes to this host.
+
+    Args:
+        rank: The rank.
+        count: How many places the host has. A job that overloads it gets further ones.
+        taken: The places that hold a rank.
+        left: Place -> the rank that was retired from it.
+        bad: The places that are used only if no other is free.
+    """
+    free = {*range(count), *left} - {*taken}
+    beyond = 1 + max(taken, default=-1)
+    return min(free, key=lambda place: (place in bad, left.get(place) != rank, place), default=beyond)

@@ -1,0 +1,30 @@
+"""A rank whose GPU fails moves to an unused GPU of its host."""
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from support import jobs
+from support.protect_jobs import LONG
+
+SCRIPT = Path(jobs.__file__).parent / "scripts" / "failing_device.py"
+CASES = [("trainer", "broken"), *([("trainer", "flaky"), ("protect", "broken"), ("protect", "flaky")] if LONG else [])]
+
+
+@pytest.mark.parametrize(("api", "gpu"), CASES)
+def test_a_rank_moves_to_a_free_gpu_and_the_result_is_identical(sim, tmp_path, monkeypatch, api, gpu):
+    """A broken GPU fails the probe. A flaky one passes it, and is excluded because the error stays behind."""
+    monkeypatch.setenv("SIMULATED_GPU_COUNT", "3")
+    arguments = (api, "--out", "out")
+    unbroken = jobs.job(tmp_path / "unbroken", 2, SCRIPT, *arguments)
+    faults = ["rank=1,step=4,at=commit,kind=device"] if gpu == "broken" else []
+    arguments += ("--flaky", "1") if gpu == "flaky" else ()
+    ended = jobs.job(tmp_path, 2, SCRIPT, *arguments, faults=faults, options=("--log-dir", "run"))
+    assert ended.code == 0, ended.err
+    assert "could not test the device" not in ended.err
+    found = [(event["event"], event["device"]) for event in ended.events if event["event"].startswith("device_")]
+    assert found == [*([("device_suspected", "1")] if gpu == "flaky" else []), ("device_excluded", "1")], ended.err
+    assert (tmp_path / "out" / "place-1").read_text() == "2"
+    assert len(list((tmp_path / "run" / "bad-devices").iterdir())) == 1
+    torch.testing.assert_close(ended.state(), unbroken.state(), rtol=0, atol=0)
