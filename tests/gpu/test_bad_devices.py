@@ -12,6 +12,7 @@ SCRIPT = Path(jobs.__file__).parent / "scripts" / "failing_device.py"
 CASES = [("trainer", "broken"), *([("trainer", "flaky"), ("protect", "broken"), ("protect", "flaky")] if LONG else [])]
 
 
+@pytest.mark.slow("two jobs and a probe, each of which imports torch")
 @pytest.mark.parametrize(("api", "gpu"), CASES)
 def test_a_rank_moves_to_a_free_gpu_and_the_result_is_identical(sim, tmp_path, monkeypatch, api, gpu):
     """A broken GPU fails the probe. A flaky one passes it, and is excluded because the error stays behind."""

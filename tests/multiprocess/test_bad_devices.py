@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -30,6 +31,13 @@ def named(ended: jobs.Ended, kind: str) -> list[dict[str, object]]:
     return [event for event in ended.events if event["event"] == kind]
 
 
+def await_line(job: LoopbackJob, host: int, text: str) -> None:
+    deadline = time.monotonic() + DEADLINE_S
+    while text not in job.output(host):
+        assert time.monotonic() < deadline, job.output()
+        time.sleep(0.05)
+
+
 @contextlib.contextmanager
 def with_a_spare(folder: Path, options: tuple[str, ...], *arguments: str) -> Iterator[LoopbackJob]:
     """Two hosts with one rank each, which train on once a third has joined."""
@@ -38,10 +46,7 @@ def with_a_spare(folder: Path, options: tuple[str, ...], *arguments: str) -> Ite
         job.start(0, *program)
         job.start(1, *program)
         job.start(2, "--spare", "--node-rank", "1", *program)
-        deadline = time.monotonic() + DEADLINE_S
-        while "ready to take ranks" not in job.output(2):
-            assert time.monotonic() < deadline, job.output()
-            time.sleep(0.05)
+        await_line(job, 2, "ready to take ranks")
         (folder / "go").touch()
         yield job
 
@@ -56,7 +61,8 @@ def test_a_rank_whose_device_keeps_failing_moves_to_a_spare_and_no_step_is_lost(
         assert job.wait([0, 1, 2], DEADLINE_S) == [0, 0, 0], job.output()
     assert [(one["host"], one["device"], one["rank"]) for one in job.events("device_excluded")] == [(1, "place:0", 1)]
     assert [(one["rank"], one["host"]) for one in job.events("rank_moved")] == [(1, 2)]
-    assert job.events("formed")[-1]["resume_step"] == 3, job.output()
+    recomputed = api == "protect"  # it repeats one step to verify the recovery
+    assert 3 - recomputed <= job.events("formed")[-1]["resume_step"] <= 3, job.output()
     torch.testing.assert_close(jobs.Ended(0, "", "", [], tmp_path).state(), unbroken, rtol=0, atol=0)
 
 
@@ -108,3 +114,34 @@ def test_a_job_with_no_other_place_saves_its_state_and_blames_the_device(tmp_pat
     assert (tmp_path / "saved" / "step-00000003" / "COMMIT").exists(), ended.err
     again = jobs.job(tmp_path, 2, SCRIPT, "trainer", "--out", "out", options=options)
     assert again.code == 1, f"requeuing it on this host would never end\n{again.err}"
+
+
+@long_only
+def test_a_bug_in_a_protected_script_with_no_other_place_ends_the_job_with_one_traceback(tmp_path: Path) -> None:
+    ended = jobs.job(tmp_path, 2, SCRIPT, "protect", "--out", "out", "--bug", "1", deadline_s=DEADLINE_S)
+    assert (ended.code, ended.err.count("Traceback")) == (1, 1), ended.err
+    assert "rank 1 raised the same error again" in ended.errors[0]
+
+
+@long_only
+def test_status_shows_an_excluded_device_and_drain_undo_clears_it(tmp_path: Path) -> None:
+    (tmp_path / "host1").mkdir()
+    (tmp_path / "host1" / "hot").touch()
+    program = ("--lost-host", "wait", "--health-check", "false", str(SCRIPT), "trainer", "--out", str(tmp_path / "out"))
+
+    def holdfast(*arguments: str) -> str:
+        ended = jobs.execute(tmp_path / "host0", [sys.executable, "-m", "holdfast.launcher.cli", *arguments])
+        assert ended.code == 0, ended.err
+        return ended.out
+
+    with LoopbackJob(tmp_path, 2) as job:
+        job.start(0, *program)
+        job.start(1, *program)
+        await_line(job, 1, "waiting for a host with a healthy device")
+        (row,) = json.loads(holdfast("status", "--json"))["bad_devices"]
+        assert f"excluded: device {row['name']}/place:0: rank 1 failed" in holdfast("status")
+        assert len(list(tmp_path.rglob("bad-devices/*"))) == 1
+        (tmp_path / "host1" / "hot").unlink()
+        assert "is available again" in holdfast("drain", f"{row['name']}/place:0", "--undo")
+        assert job.wait([0, 1], DEADLINE_S) == [0, 0], job.output()
+    assert not list(tmp_path.rglob("bad-devices/*"))

@@ -9,6 +9,7 @@ import json
 import os
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -92,6 +93,24 @@ def test_a_spare_takes_the_rank_of_a_lost_device_also_at_the_smallest_size() -> 
     for seed in range(5):
         world = simulate(seed, lambda _: Scenario(hosts=3, spares=1, min_ranks=3, faults=(gone,)))
         assert (world.done, len(world.forms) > 1) == (True, True), f"{world}: {world.stopped}"
+
+
+@pytest.mark.parametrize("blame", ["excluded", "suspected"])
+def test_a_bad_device_stays_excluded_when_the_leaders_host_is_lost(blame: str) -> None:
+    faults = Fault("gone", 0, on="commit", nth=30, hosts=(1,)), Fault("kill", 0, on="commit", nth=120, hosts=(0,))
+    scenario = Scenario(hosts=3, spares=2, comes_ns=(1, 1), spread=False, blame=blame, faults=faults)
+    for seed in range(3):
+        world = simulate(seed, lambda _: scenario)
+        assert (world.done, world.takeovers > 0) == (True, True), f"{world}: {world.stopped}"
+        agent = world.machines[1].agent
+        assert agent is not None
+        assert ([bad.suspected for bad in agent.protocol.me.bad_devices], agent.running) == ([False], {}), world
+
+
+def test_excluding_and_clearing_devices_keeps_the_invariants_under_any_other_failure() -> None:
+    seeds = SEEDS[: max(1, len(SEEDS) // 8)]
+    done = sum(simulate(seed, lambda one: replace(dwindling(one), blame="excluded")).done for seed in seeds)
+    assert done > 0.7 * len(seeds)
 
 
 def test_the_wait_for_a_host_begins_when_too_few_ranks_are_left() -> None:

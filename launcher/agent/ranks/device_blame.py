@@ -19,7 +19,7 @@ from enum import Enum
 from holdfast.proto.bad_device import BadDevice
 
 from ...messages import Host
-from .failure_detector import FROM_OUTSIDE, Death, Refuse, decide_replacement
+from .failure_detector import FROM_OUTSIDE, GPU_HUNG, Death, Refuse, decide_replacement
 
 
 class Outcome(Enum):
@@ -56,7 +56,7 @@ def suspect_device(
     """The failure for which the device must be checked, or None. `refusal` is why no replacement is allowed, if so."""
     last = deaths[-1]
     repeated = isinstance(decide_replacement(rank, deaths, 0, sys.maxsize), Refuse) and last.reason not in FROM_OUTSIDE
-    if not (device_error or insists or repeated):
+    if not (device_error or insists or repeated or signature(last) == GPU_HUNG):
         return None
     reason = refusal or f"rank {rank} failed with {signature(last)}"
     return Failure(error=signature(last), reason=reason, final=bool(refusal), insists=insists)

@@ -29,8 +29,7 @@ SHELL: Final = "/bin/sh"
 
 def require_startable(command: str) -> None:
     """Raise ConfigError if the shell cannot parse --health-check, or does not find its program. Nothing is run."""
-    quiet = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-    if not command.strip() or subprocess.call([SHELL, "-n", "-c", command], **quiet):  # type: ignore[call-overload]
+    if not command.strip() or not _shell_accepts("-n", "-c", command):
         raise ConfigError(f"--health-check is not a valid shell command: {command!r}")
     words = shlex.shlex(command, posix=True, punctuation_chars=True)
     words.whitespace_split = True
@@ -40,9 +39,13 @@ def require_startable(command: str) -> None:
         return
     if not re.fullmatch(r"[\w./ +-]+", program) or shutil.which(program):
         return  # a name that the shell expands is known only when it runs
-    builtin = [SHELL, "-c", 'command -v -- "$0"', program]
-    if "/" in program or subprocess.call(builtin, **quiet):  # type: ignore[call-overload]
+    if "/" in program or not _shell_accepts("-c", 'command -v -- "$0"', program):
         raise ConfigError(f"--health-check cannot start: {program!r} is not an executable program on this host")
+
+
+def _shell_accepts(*arguments: str) -> bool:
+    quiet = subprocess.DEVNULL
+    return subprocess.call([SHELL, *arguments], stdin=quiet, stdout=quiet, stderr=quiet) == 0
 
 
 class _Child:

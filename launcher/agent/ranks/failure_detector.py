@@ -51,6 +51,8 @@ SAME_STEP_KILLS: Final = 10
 FROM_OUTSIDE: Final = frozenset({"SIGKILL", "SIGTERM", "SIGINT", "SIGHUP"})
 """Signals that a process seldom sends to itself."""
 
+GPU_HUNG: Final = "GPU hung"
+
 
 class Health(Enum):
     """What a sample shows."""
@@ -139,7 +141,7 @@ def judge(sample: Sample, limits: Limits) -> Verdict:
     if proof and sample.idle_ns > limits.lease_min_ns:
         return Verdict(Health.HUNG, _hung(sample, sample.idle_ns), proof, "--lease-min")
     if evidence := _device_hang(sample, limits):
-        return Verdict(Health.HUNG, f"GPU hung for {_seconds(sample.device_stall_ns)}", evidence, "--lease-device")
+        return Verdict(Health.HUNG, f"{GPU_HUNG} for {_seconds(sample.device_stall_ns)}", evidence, "--lease-device")
     starts = not sample.hello or sample.phase is Phase.STARTING
     patience_ns = max(limits.start_ns if starts else limits.user_ns, PHASES_BEFORE * sample.longest_ns, sample.cost_ns)
     silence_ns = sample.silence_ns

@@ -1,6 +1,7 @@
 """A small job, with a Trainer or with protect(), that fails from step 3 on: on one device, or wherever a rank runs.
 
-Each rank writes its final weights to --out, and its local rank.
+A file named "hot" in its working directory makes a rank fail too. Each rank writes its final weights and its local rank
+to --out.
 """
 
 import argparse
@@ -34,7 +35,7 @@ accelerator = torch.accelerator.current_accelerator(check_available=True)
 def between_steps(step):
     while step == 2 and arguments.until is not None and not arguments.until.exists():
         time.sleep(0.05)
-    if step >= 3 and rank in arguments.bug:
+    if step >= 3 and (rank in arguments.bug or os.path.exists("hot")):
         raise RuntimeError("CUDA error: device-side assert triggered")
     if step >= 3 and local_rank == arguments.flaky:
         from support.simulated_gpu import device

@@ -40,6 +40,7 @@ class Scenario:
     start_ns: int = 0  # upper bound for each startup phase: a host's services, its ranks, their script
     uneven: bool = False  # each host encodes more slowly than the one before, so they skip different steps
     until_ns: int = 200_000_000_000  # a job that has not ended by then counts as hung
+    blame: str = ""  # how agents report a lost device: "excluded", "suspected", or by default as an unusable place
     faults: tuple[Fault, ...] = ()
 
     @property

@@ -16,6 +16,7 @@ from holdfast.launcher.coordinator.actions import Probe, Record
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.protocol import CoordinatorProtocol, End, Output, Send
 from holdfast.launcher.messages import BEAT_NS, Host, Topology
+from holdfast.proto.bad_device import PLACE, BadDevice
 from holdfast.proto.messages import (
     Adopt,
     AgentFailed,
@@ -197,9 +198,20 @@ class Agent(Client):
         if gone:
             self.broken += 1
             self.retire(process.rank)
-            self.send(AgentFailed("its device is gone", rank=process.rank, held=self.held()))
+            self.send(
+                AgentFailed("its device is gone", rank=process.rank, held=self.held(), device=self.blame(process))
+            )
         else:
             self.world.soon(lambda: self.start(process.rank, process.incarnation + 1), 60.0)
+
+    def blame(self, process: Process) -> BadDevice | None:
+        """The device of a failed process. It is the first of this host that is not known to be bad."""
+        if not self.world.scenario.blame:
+            return None
+        known = {bad.place for bad in self.protocol.me.bad_devices}
+        place = min({*range(self.capacity)} - known, default=0)
+        suspected = self.world.scenario.blame == "suspected"
+        return BadDevice(f"{PLACE}{place}", place, process.rank, "its device is gone", suspected=suspected)
 
     def held(self) -> tuple[HeldBefore, ...]:
         return tuple(HeldBefore(number, slots) for number, slots in self.machine.held().items())
