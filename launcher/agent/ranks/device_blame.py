@@ -22,7 +22,7 @@ from ...messages import Host
 from .failure_detector import FROM_OUTSIDE, GPU_HUNG, Death, Refuse, decide_replacement
 
 
-class Outcome(Enum):
+class Remedy(Enum):
     """What is done with a rank after its device has been checked."""
 
     REPLACE = "replace"
@@ -62,13 +62,13 @@ def suspect_device(
     return Failure(error=signature(last), reason=reason, final=bool(refusal), insists=insists)
 
 
-def after_check(failure: Failure, *, healthy: bool, may_move: bool) -> Outcome:
+def after_check(failure: Failure, *, healthy: bool, may_move: bool) -> Remedy:
     """Decide what follows from a check. A first device error on a healthy device may well be transient."""
     if not healthy:
-        return Outcome.EXCLUDE
+        return Remedy.EXCLUDE
     if may_move and (failure.final or failure.insists):
-        return Outcome.TRY_ELSEWHERE
-    return Outcome.GIVE_UP if failure.final else Outcome.REPLACE
+        return Remedy.TRY_ELSEWHERE
+    return Remedy.GIVE_UP if failure.final else Remedy.REPLACE
 
 
 def has_other_place(hosts: Collection[Host], holders: Mapping[int, int], own: int, bad: BadDevice) -> bool:

@@ -80,7 +80,7 @@ class _Child:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Target:
+class CheckedDevice:
     """What is checked."""
 
     gpu: int | None
@@ -92,7 +92,7 @@ class Target:
 class DeviceCheck:
     """One check, which starts with its creation. Raises OSError if a process cannot be created."""
 
-    def __init__(self, target: Target, command: str, now_s: float, timeout_s: float) -> None:
+    def __init__(self, target: CheckedDevice, command: str, now_s: float, timeout_s: float) -> None:
         """`command` is --health-check, or empty."""
         self._deadline_s, self._timeout_s = now_s + timeout_s, timeout_s
         probe = [sys.executable, "-P", device_probe.__file__, *(["--fail"] if target.injected else [])]

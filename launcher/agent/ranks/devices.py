@@ -25,7 +25,7 @@ from ...options import JobOptions
 from ...processes import tell
 from ..gpus import UUID_PREFIXES
 from .device_blame import Failure
-from .device_check import DeviceCheck, Target
+from .device_check import CheckedDevice, DeviceCheck
 from .spawner import Program
 from .watcher import Slot
 
@@ -106,7 +106,7 @@ class _Pending:
     slot: Slot
     failure: Failure
     device: str
-    target: Target
+    target: CheckedDevice
     check: DeviceCheck | None = None
 
 
@@ -138,7 +138,7 @@ class DeviceChecks:
         device, gpu = self.identify(slot, program, gpu_job=gpu_job)
         told = {env.CHECK_DEVICE: device, env.CHECK_RANK: str(slot.rank), env.CHECK_HOST: self._devices.host}
         environment = {name: value for name, value in program.environment.items() if name != env.TOKEN} | told
-        target = Target(gpu=gpu, environment=environment, injected=slot.local_rank in self.injected)
+        target = CheckedDevice(gpu=gpu, environment=environment, injected=slot.local_rank in self.injected)
         self._pending[slot.local_rank] = _Pending(slot, failure, device, target)
 
     def results(self) -> Iterator[tuple[Slot, Failure, str, str]]:

@@ -20,7 +20,7 @@ from holdfast.proto.messages import Adopt, AgentFailed, HeldBefore, Retire, Reti
 from ...options import JobOptions
 from ...processes import tell
 from ..control.client import CoordinatorSession
-from .device_blame import Failure, Outcome, after_check, choose_place, has_other_place, signature, suspect_device
+from .device_blame import Failure, Remedy, after_check, choose_place, has_other_place, signature, suspect_device
 from .devices import DeviceChecks, HostDevices
 from .exit_reason import OUT_OF_MEMORY, OomKills, Raised
 from .failure_detector import Death, Health, Refuse, Verdict, decide_replacement
@@ -194,13 +194,13 @@ class Replacer:
         for slot, failure, device, found in self._checks.results():
             bad = BadDevice(device, slot.local_rank, slot.rank, failure.reason, step=self.best_step)
             match after_check(failure, healthy=not found, may_move=self._may_move(bad, failure.error)):
-                case Outcome.EXCLUDE:
+                case Remedy.EXCLUDE:
                     self._move(slot, replace(bad, reason=f"rank {slot.rank} failed with {failure.error}, and {found}"))
-                case Outcome.TRY_ELSEWHERE:
+                case Remedy.TRY_ELSEWHERE:
                     self._move(slot, replace(bad, error=failure.error, suspected=True))
-                case Outcome.GIVE_UP:
+                case Remedy.GIVE_UP:
                     self._give_up(slot, failure.reason, raised=any(death.raised for death in slot.deaths[-1:]))
-                case Outcome.REPLACE:
+                case Remedy.REPLACE:
                     tell(f"device {device} passed its check, so rank {slot.rank} stays on it")
 
     def _known_bad(self, slot: Slot, verdict: Verdict) -> BadDevice | None:

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from holdfast.launcher.agent.ranks.device_blame import Outcome, after_check, choose_place, suspect_device
-from holdfast.launcher.agent.ranks.device_check import DeviceCheck, Target, require_startable
+from holdfast.launcher.agent.ranks.device_blame import Remedy, after_check, choose_place, suspect_device
+from holdfast.launcher.agent.ranks.device_check import CheckedDevice, DeviceCheck, require_startable
 from holdfast.launcher.agent.ranks.devices import HostDevices
 from holdfast.launcher.agent.ranks.failure_detector import Death
 from holdfast.proto.bad_device import BadDevice
@@ -37,18 +37,18 @@ def test_only_a_device_error_or_a_repeated_failure_costs_a_check() -> None:
 @pytest.mark.parametrize(
     ("refusal", "insists", "may_move", "outcome"),
     [
-        ("", False, True, Outcome.REPLACE),
-        ("", True, True, Outcome.TRY_ELSEWHERE),
-        ("", True, False, Outcome.REPLACE),
-        ("again", False, True, Outcome.TRY_ELSEWHERE),
-        ("again", False, False, Outcome.GIVE_UP),
+        ("", False, True, Remedy.REPLACE),
+        ("", True, True, Remedy.TRY_ELSEWHERE),
+        ("", True, False, Remedy.REPLACE),
+        ("again", False, True, Remedy.TRY_ELSEWHERE),
+        ("again", False, False, Remedy.GIVE_UP),
     ],
 )
-def test_what_follows_from_a_check(refusal: str, insists: bool, may_move: bool, outcome: Outcome) -> None:
+def test_what_follows_from_a_check(refusal: str, insists: bool, may_move: bool, outcome: Remedy) -> None:
     failure = suspect_device(0, [Death(3, "exit 1")], device_error=True, insists=insists, refusal=refusal)
     assert failure is not None
     assert after_check(failure, healthy=True, may_move=may_move) is outcome
-    assert after_check(failure, healthy=False, may_move=may_move) is Outcome.EXCLUDE
+    assert after_check(failure, healthy=False, may_move=may_move) is Remedy.EXCLUDE
 
 
 def test_a_rank_gets_a_healthy_place_and_prefers_its_own() -> None:
@@ -58,7 +58,7 @@ def test_a_rank_gets_a_healthy_place_and_prefers_its_own() -> None:
 
 
 def result(command: str, now_s: float = 0.0, *, injected: bool = False) -> str:
-    check = DeviceCheck(Target(gpu=None, environment=os.environ, injected=injected), command, 0.0, 5.0)
+    check = DeviceCheck(CheckedDevice(gpu=None, environment=os.environ, injected=injected), command, 0.0, 5.0)
     try:
         while (found := check.poll(now_s)) is None:
             time.sleep(0.01)
