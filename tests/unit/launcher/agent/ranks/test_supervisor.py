@@ -27,7 +27,7 @@ def starting() -> tuple[Supervisor, list[Any], list[Any]]:
     told: list[Any] = []
     later: list[Any] = []
     loop: Any = SimpleNamespace(post=lambda act: act(), later=lambda seconds, act: later.append((seconds, act)))
-    session: Any = SimpleNamespace(say=lambda failed: told.append((failed.reason, failed.waits)))
+    session: Any = SimpleNamespace(say=lambda failed: told.append((failed.reason, failed.waits)), me=Host(0))
     return Supervisor(loop, session, JobOptions(budget=3), "here"), told, later
 
 
@@ -149,7 +149,7 @@ def test_after_a_takeover_a_host_still_names_its_own_coordinator() -> None:
 
 def test_a_host_that_is_fenced_right_after_a_replacement_continues_as_a_spare() -> None:
     supervisor, _, _ = starting()
-    session: Any = SimpleNamespace(fenced=lambda held: None, last_beat=Beat(), report=lambda beat: None, me=Host(0))
+    session: Any = SimpleNamespace(fenced=lambda held: None, last_beat=Beat(), report=lambda beat: None)
     supervisor._session = session
     supervisor.attach({}, [], {}, 0)
     slot = supervisor.watcher.slots[0] = Slot.vacant(0, 0, 1, 0)
