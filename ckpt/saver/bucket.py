@@ -30,6 +30,7 @@ def prepare(folder: Location) -> None:
             pass
         probe.unlink()
         for one in (folder, *trainer_folders(folder)):
+            assert isinstance(one, Location)
             for path in reversed(one.iterdir()):
                 if NAME.match(path.name):
                     if committed(path):
