@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import re
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
@@ -32,7 +33,8 @@ def translated(error: BaseException) -> OSError:
     """Classify an error of botocore or aiohttp."""
     if not isinstance(error, boto.ClientError):
         if isinstance(error, _BROKEN):
-            return UnavailableError(str(error) or "no answer in time")
+            reason = re.sub(r'(https?://[^/"]+)[^"]*', r"\1", str(error))  # the same for all objects, so reported once
+            return UnavailableError(reason or "no answer in time")
         return OSError(errno.EIO, str(error))
     details = error.response.get("Error", {})
     code, status = details.get("Code", ""), error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")

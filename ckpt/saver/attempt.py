@@ -34,7 +34,7 @@ from typing import Any, Final, Self
 
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotIncomplete
 
-from ..remote.location import Place
+from ..remote.location import Location, Place
 from ..remote.retry import UnavailableError, within
 from ..universal.disk import Disk, explained
 from ..universal.retention import leftovers
@@ -54,13 +54,15 @@ def attempt_name(step: int, run: str, host: str) -> str:
 
 
 def begun(folder: Place, run: str) -> list[Place]:
-    """Return the folders of this run's attempts that are under way."""
+    """Return the folders of this run's attempts that are under way. Raises ObjectStoreError during an outage."""
     try:
         with within(BRIEF_S):
-            return [
-                path for path in leftovers(folder) if f".tmp-{run}-" in path.name and board_at(path, Disk()).is_open()
-            ]
+            found = [path for path in leftovers(folder) if f".tmp-{run}-" in path.name]
+            return [path for path in found if board_at(path, Disk()).is_open()]
     except OSError:
+        if isinstance(folder, Location):
+            with explained(folder, "looking for a checkpoint in progress"):
+                raise
         return []
 
 

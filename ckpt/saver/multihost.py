@@ -40,7 +40,7 @@ from ..memory.deadlines import allowance_s
 from ..memory.table import ArenaEntry
 from ..remote.location import Location, Place
 from ..universal.disk import Disk, explained
-from ..universal.errors import CheckpointError
+from ..universal.errors import CheckpointError, ObjectStoreError
 from ..universal.manifest import decode, encode
 from ..universal.model import Checkpoint
 from ..universal.open import open_checkpoint
@@ -48,10 +48,10 @@ from ..universal.retention import remove_hidden
 from ..universal.write.object_commit import commit
 from ..universal.write.save import Part, save_universal
 from ..universal.write.upload import upload_payload
-from ..universal.write.writer import Assembled, WriteOptions, Writer
+from ..universal.write.writer import Assembled, Details, WriteOptions, Writer
 from .attempt import POLL_S, SILENT_S, Attempt, attempt_name, begun
 from .board import ObjectBoard
-from .compose import Composed, compose
+from .compose import compose
 from .parts import Work, assign, merge, renamed, written_as
 from .service import Options, Saver, interrupted
 from .share_description import Description, RemoteBytes, describe
@@ -97,20 +97,27 @@ class MultiHostSaver(Saver):
         self._known: set[Place] = set()
         """Attempts that this host has started or taken part in."""
         self._look_at = 0.0
+        self._outage: ObjectStoreError | None = None
+        """Why the last poll failed. Nothing is due meanwhile, or the ranks would skip snapshots to no purpose."""
 
     def _clear_leftovers(self) -> None:
         """Do nothing, because another host may be writing. A host removes leftovers when it becomes the leader."""
 
     def _turn(self, halves: tuple[HalfInfo, ...]) -> bool:
         leads = self._leading(holdings(self._under(halves)))
-        self._page.due = self._next if leads else NO_STEP
-        due = leads and self._page.reserved >= self._next
+        ready = leads and self._outage is None
+        self._page.due = self._next if ready else NO_STEP
+        due = ready and self._page.reserved >= self._next
         if not due and time.monotonic() < self._look_at:
             return False
         self._look_at = time.monotonic() + LOOK_S
         other = self._begun()
         if other is not None:
             self._join(other)
+        elif self._outage is not None:
+            self._page.due = NO_STEP
+            if leads and self._newest() >= self._next:
+                self._failed(self._next, self._outage)
         elif due:
             self._lead(self._page.reserved)
         return due or other is not None
@@ -164,7 +171,11 @@ class MultiHostSaver(Saver):
 
     def _begun(self) -> Place | None:
         """Return another host's attempt that this host has not taken part in, if any."""
-        return next((path for path in begun(self._options.folder, self._run) if path not in self._known), None)
+        try:
+            found, self._outage = begun(self._options.folder, self._run), None
+        except ObjectStoreError as error:
+            found, self._outage = [], error
+        return next((path for path in found if path not in self._known), None)
 
     # ---- every host -----------------------------------------------------------------------------------
 
@@ -180,16 +191,18 @@ class MultiHostSaver(Saver):
                 step, hosts = choice["step"], dict(choice["hosts"])
                 last = step if choice["last"] else 0
                 if self._host in hosts.values():
-                    self._write_part(attempt, step, hosts)
+                    self._write_part(attempt, step, hosts, last=choice["last"])
                 attempt.gather("end", [leader])  # never published: the wait ends when the folder or the leader is gone
         except HoldfastError as error:
             log.info("%s: %s", folder.name, error)
         return last
 
-    def _write_part(self, attempt: Attempt, step: int, hosts: dict[int, str]) -> tuple[Composed, Work, float]:
+    def _write_part(
+        self, attempt: Attempt, step: int, hosts: dict[int, str], *, last: bool
+    ) -> tuple[Details, Work, float]:
         """Copy this host's assigned shares and write its part.
 
-        Returns the composed checkpoint, the work of all hosts, and the time at which all had finished copying.
+        Returns the checkpoint's details, the work of all hosts, and the time at which all had finished copying.
         """
         client = self._need_client()
         taken = take(
@@ -203,11 +216,13 @@ class MultiHostSaver(Saver):
             self._page.due = NO_STEP
             shares = [Description.of(value) for host in chosen for value in attempt.read(host, "shares")]
             composed = compose(shares, job=self._options.job, time_s=time.time())
+            # The page holds only the newest validation loss, which a long write would outlast.
+            metric = self._metric(composed, step, last=last) if attempt.leader == self._host else None
             work = assign(composed.parts, hosts)
             if self._host in work:
                 own = list(_own(attempt, work[self._host], {one.slot: one for one in taken}))
                 self._store_part(attempt, step, own, chosen.index(self._host))
-            return composed, work, copied
+            return composed.rated(metric), work, copied
         finally:
             free(taken)
 
@@ -235,8 +250,8 @@ class MultiHostSaver(Saver):
                 if last and step <= self._newest_saved():
                     return True
                 attempt.publish("choice", {"step": step, "hosts": list(hosts.items()), "last": last})
-                composed, work, copied = self._write_part(attempt, step, hosts)
-                checkpoint = self._commit(attempt, composed, work, step, last=last)
+                details, work, copied = self._write_part(attempt, step, hosts, last=last)
+                checkpoint = self._commit(attempt, details, work, step)
         except HoldfastError as error:
             if not self._made_room(error):
                 return self._failed(step, error)
@@ -274,12 +289,11 @@ class MultiHostSaver(Saver):
                 raise PeerLost("no reachable saver has the state of some ranks", step=step, ranks=ranks)
             attempt.pause()
 
-    def _commit(self, attempt: Attempt, composed: Composed, work: Work, step: int, *, last: bool) -> Checkpoint:
+    def _commit(self, attempt: Attempt, details: Details, work: Work, step: int) -> Checkpoint:
         """Merge the parts of all hosts into one checkpoint. Files are moved, not copied."""
         attempt.gather("part", work)
         target, archive = self._options.folder / name_of(step), self._options.archive
         if isinstance(target, Location):
-            details = composed.rated(self._metric(composed, step, last=last))
             return commit(_uploaded(attempt, work, target), details, archive=archive)
         assert isinstance(attempt.folder, Path)
         parts = {host: open_checkpoint(attempt.folder / f"{host}.part") for host in work}
@@ -292,7 +306,6 @@ class MultiHostSaver(Saver):
                 self._disk.mkdir((folder / name).parent)
                 self._disk.rename(attempt.folder / f"{host}.part" / path, folder / name)
         facts = {name: parts[host].files[path] for (host, path), name in names.items()}
-        details = composed.rated(self._metric(composed, step, last=last))
         with Writer(target, WriteOptions(archive=archive), self._disk) as writer:
             writer.take_over(Assembled(folder, attempt.id, layout, facts, self._disk))
             return writer.commit(details)

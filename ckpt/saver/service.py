@@ -276,7 +276,7 @@ class Saver:
             return None
         deadline = time.monotonic() + (0.0 if last else VALIDATION_S)
         while (metric := self._page.validation(step)) is None and time.monotonic() < deadline:
-            if self._stopping.wait(RETRY_S):
+            if self._page.validated_step > step or self._stopping.wait(RETRY_S):
                 break
         return metric
 

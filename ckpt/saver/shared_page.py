@@ -114,6 +114,11 @@ class SaverPage:
         (self._words[SaverWord.LOSS],) = struct.unpack("<Q", struct.pack("<d", loss))
         self._words[SaverWord.VALIDATED] = step + 1
 
+    @property
+    def validated_step(self) -> int:
+        """The step of the newest validation loss, or NO_STEP."""
+        return self._words[SaverWord.VALIDATED] - 1
+
     def validation(self, step: int) -> float | None:
         """Return the validation loss of `step`, or None if it is not available."""
         if self._words[SaverWord.VALIDATED] != step + 1:

@@ -336,7 +336,9 @@ class SaverProcess(Service):
             self._last_failed = news["event"] == "checkpoint_failed"
             self._write_failed = self._last_failed and (storage or self._write_failed)
         self._events.write({"trainer": self._running, **news} if self._running > 1 else news)
-        if news["event"] != "checkpoint_written":
+        if news["event"] == "checkpoint_untidy":
+            tell(f"step {news['step']} is saved, but the cleanup after it failed: {news['reason']}")
+        elif news["event"] != "checkpoint_written":
             if first:
                 then = "" if self._closing_s else "; training continues"
                 tell(f"could not save step {news['step']}: {news['reason']}{then}")
