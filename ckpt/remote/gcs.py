@@ -18,7 +18,7 @@ from gcsfs import core, retry
 from google.auth.exceptions import GoogleAuthError
 
 from .retry import UnavailableError, timeout_s
-from .store import PAGE_KEYS, Entry
+from .store import PAGE_KEYS, ListedObject
 
 _BINARY: Final = "application/octet-stream"
 
@@ -67,7 +67,7 @@ class GcsStore:
     def size(self, bucket: str, key: str) -> int:
         return int(self._json("b/{}/o/{}", bucket, key)["size"])
 
-    def entries(self, bucket: str, prefix: str, *, recursive: bool) -> Iterator[Entry]:
+    def entries(self, bucket: str, prefix: str, *, recursive: bool) -> Iterator[ListedObject]:
         query: dict[str, Any] = {"prefix": prefix, "maxResults": PAGE_KEYS} | ({} if recursive else {"delimiter": "/"})
         while True:
             try:
@@ -75,8 +75,8 @@ class GcsStore:
             except FileNotFoundError:
                 raise OSError(errno.ENXIO, "the bucket does not exist") from None
             for item in page.get("items", ()):
-                yield Entry(item["name"], int(item["size"]), datetime.fromisoformat(item["updated"]).timestamp())
-            yield from map(Entry, page.get("prefixes", ()))
+                yield ListedObject(item["name"], int(item["size"]), datetime.fromisoformat(item["updated"]).timestamp())
+            yield from map(ListedObject, page.get("prefixes", ()))
             if not page.get("nextPageToken"):
                 return
             query["pageToken"] = page["nextPageToken"]

@@ -20,7 +20,7 @@ from urllib.parse import unquote
 from holdfast.proto.inputs.limits import InputError
 from holdfast.proto.inputs.values import parse_path
 
-from .store import PART_BYTES, Entry, Store, regrouped
+from .store import PART_BYTES, ListedObject, Store, regrouped
 
 _SERVICES: Final = {"s3": ("s3", "S3Store", "s3fs"), "gs": ("gcs", "GcsStore", "gcsfs")}
 """Maps a scheme, which is also the name of the extra, to our module, its class, and the package that it needs."""
@@ -107,12 +107,12 @@ class Location:
         names = {entry.key.removeprefix(self._prefix).rstrip("/") for entry in self._entries(recursive=False)}
         return [self / name for name in sorted(names - {""})]
 
-    def files(self) -> dict[str, Entry]:
+    def files(self) -> dict[str, ListedObject]:
         """Map the relative path of every object under this prefix, at any depth, to its size and time."""
         found = [entry for entry in self._entries(recursive=True) if not entry.key.endswith("/")]
         return {entry.key.removeprefix(self._prefix): entry for entry in found}
 
-    def _entries(self, *, recursive: bool) -> Iterator[Entry]:
+    def _entries(self, *, recursive: bool) -> Iterator[ListedObject]:
         return _store(self.scheme).entries(self.bucket, self._prefix, recursive=recursive)
 
     # ---- writing --------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ import fsspec.config
 import s3fs
 
 from .retry import REQUEST_S, UnavailableError, retried, timeout_s
-from .store import PAGE_KEYS, Entry
+from .store import PAGE_KEYS, ListedObject
 
 _TRANSIENT_STATUS: Final = frozenset({408, 429, 500, 502, 503, 504})
 _TRANSIENT_CODES: Final = frozenset(
@@ -98,13 +98,13 @@ class S3Store:
     def size(self, bucket: str, key: str) -> int:
         return int(self._call("head_object", Bucket=bucket, Key=key)["ContentLength"])
 
-    def entries(self, bucket: str, prefix: str, *, recursive: bool) -> Iterator[Entry]:
+    def entries(self, bucket: str, prefix: str, *, recursive: bool) -> Iterator[ListedObject]:
         query: dict[str, Any] = {"Prefix": prefix, "MaxKeys": PAGE_KEYS} | ({} if recursive else {"Delimiter": "/"})
         while True:
             page = self._call("list_objects_v2", Bucket=bucket, **query)
             for item in page.get("Contents", ()):
-                yield Entry(item["Key"], item["Size"], item["LastModified"].timestamp())
-            yield from (Entry(item["Prefix"]) for item in page.get("CommonPrefixes", ()))
+                yield ListedObject(item["Key"], item["Size"], item["LastModified"].timestamp())
+            yield from (ListedObject(item["Prefix"]) for item in page.get("CommonPrefixes", ()))
             if not page.get("IsTruncated"):  # a short or empty page need not be the last
                 return
             query["ContinuationToken"] = page["NextContinuationToken"]

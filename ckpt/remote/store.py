@@ -18,7 +18,7 @@ PAGE_KEYS: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class ListedObject:
     """An object in a listing, or a common prefix, whose key ends with a slash."""
 
     key: str
@@ -36,7 +36,7 @@ class Store(Protocol):
     def size(self, bucket: str, key: str) -> int:
         """Return the object's size."""
 
-    def entries(self, bucket: str, prefix: str, *, recursive: bool) -> Iterator[Entry]:
+    def entries(self, bucket: str, prefix: str, *, recursive: bool) -> Iterator[ListedObject]:
         """Yield what is under a prefix, requesting one page at a time."""
 
     def put(self, bucket: str, key: str, data: bytes, *, exclusive: bool) -> None:

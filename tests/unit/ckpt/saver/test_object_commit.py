@@ -11,7 +11,7 @@ import pytest
 
 from holdfast.ckpt.remote import location
 from holdfast.ckpt.remote.location import Location
-from holdfast.ckpt.remote.store import Entry
+from holdfast.ckpt.remote.store import ListedObject
 from holdfast.ckpt.saver.bucket import prepare, remove_abandoned
 from holdfast.ckpt.saver.step_selection import committed_steps, name_of
 from holdfast.ckpt.universal.errors import UsageError
@@ -53,10 +53,12 @@ class MemoryStore:
     def size(self, bucket: str, key: str) -> int:
         return len(self.get(bucket, key, None))
 
-    def entries(self, bucket: str, prefix: str, *, recursive: bool) -> list[Entry]:
+    def entries(self, bucket: str, prefix: str, *, recursive: bool) -> list[ListedObject]:
         self._request()
-        found = [Entry(key, len(data)) for key, data in self.objects.items() if key.startswith(prefix)]
-        return found if recursive else [Entry(prefix + one.key.removeprefix(prefix).split("/")[0]) for one in found]
+        found = [ListedObject(key, len(data)) for key, data in self.objects.items() if key.startswith(prefix)]
+        return (
+            found if recursive else [ListedObject(prefix + one.key.removeprefix(prefix).split("/")[0]) for one in found]
+        )
 
     def put(self, bucket: str, key: str, data: bytes, *, exclusive: bool) -> None:
         self._request()

@@ -345,8 +345,11 @@ def test_with_validation_only_validated_steps_are_rated(shelf: Shelf, page: Save
     run.await_(lambda: page.due == 20)
     fill(shelf, 1, 20, validates=True)
     run.await_(lambda: page.due == 30)
+    page.validated(35, 0.5)  # replaces the loss of step 30, so the saver does not wait for that
+    fill(shelf, 0, 30, validates=True, validation_due=True)
+    run.await_(lambda: page.due == 40)
     run.end()
-    assert [metric_of(path) for path in committed_steps(tmp_path / "runs").values()] == [0.125, None]
+    assert [metric_of(path) for path in committed_steps(tmp_path / "runs").values()] == [0.125, None, None]
 
 
 # ---- shares become a checkpoint -----------------------------------------------------------------------------
