@@ -30,6 +30,7 @@ from holdfast.runtime.snapshot.finite import Scanner
 from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 from holdfast.runtime.trainer import engine
 
+SCRIPT = "benchmarks.throughput.guard"
 WARM_STEPS = 2
 LAYOUTS = {"PP=2": 1, "DP=2": 2}
 """The number of replicas among two ranks."""
@@ -93,7 +94,7 @@ def measure(layout: str, preset: str, turns: int, steps: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         jobs = {}
         for mode in ("guarded", "bare", "timed"):
-            command = job_command("throughput.guard", "--rank", mode, preset, LAYOUTS[layout], folder, ranks=2)
+            command = job_command(SCRIPT, "--rank", mode, preset, LAYOUTS[layout], folder, ranks=2)
             jobs[mode] = stack.enter_context(contextlib.closing(Job(command, 2)))
             jobs[mode].advance(WARM_STEPS)
         ratios = []
