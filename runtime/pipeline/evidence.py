@@ -51,7 +51,7 @@ Details = Mapping[tuple[int, ...], float]
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class RankEvidence:
     """The evidence of one rank, in host memory."""
 
     checksums: Checksums
@@ -115,13 +115,13 @@ class Evidence:
         """Record what this rank contributes to the sum of a bucket over the replicas."""
         self.checksum(Checked.SHARE, -1, bucket, sums)
 
-    def read(self) -> Record:
+    def read(self) -> RankEvidence:
         """Return everything that was recorded. This waits for the device."""
         details: dict[tuple[int, ...], float] = {}
         for key, tensor in self._details:
             value = float(tensor)
             details[key] = max(details.get(key, 0.0), math.inf if math.isnan(value) else value)
-        return Record({key: float(value) for key, value in self._checksums}, details)
+        return RankEvidence({key: float(value) for key, value in self._checksums}, details)
 
     def _measure(self, key: tuple[int, ...], tensor: torch.Tensor | None) -> None:
         if self._detailed:

@@ -23,7 +23,7 @@ GROSS: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class Culprit:
     """Where a wrong value first appeared; -1 for what is unknown."""
 
     rank: int = -1
@@ -40,7 +40,7 @@ def differs(one: float, other: float, *, repeatable: bool) -> bool:
 
 def first_difference(
     plan: Plan, wrong: Mapping[int, Checksums], right: Mapping[int, Checksums], *, repeatable: bool
-) -> Origin | None:
+) -> Culprit | None:
     """Compare each rank's checksums of two passes. Returns None if they agree."""
     found = [
         (_causal_order(*key[:3]), rank, key)
@@ -53,35 +53,35 @@ def first_difference(
     _, rank, (what, microbatch, place, _) = min(found)
     if what <= Checked.BACKWARD:
         units = plan.paths[microbatch].hops[place].units
-        return Origin(rank, microbatch, units[0] if len(units) == 1 else -1)
+        return Culprit(rank, microbatch, units[0] if len(units) == 1 else -1)
     if what > Checked.SHARE and len(plan.workers(place)) > 1:
-        return Origin()  # every replica's share was right, and any of them may have added the shares wrongly
+        return Culprit()  # every replica's share was right, and any of them may have added the shares wrongly
     layers = {key[2] for _, _, key in found if key[0] >= Checked.TIED}.intersection(plan.worked(rank))
-    return Origin(rank, layer=layers.pop() if len(layers) == 1 else -1)
+    return Culprit(rank, layer=layers.pop() if len(layers) == 1 else -1)
 
 
 def _causal_order(what: int, microbatch: int, place: int) -> tuple[int, int, int]:
     return what, place if what == Checked.FORWARD else -place, microbatch
 
 
-def first_nonfinite(plan: Plan, details: Details, trigger: str) -> Origin:
+def first_nonfinite(plan: Plan, details: Details, trigger: str) -> Culprit:
     """Find the first microbatch whose "loss" or "gradient" is not finite, and the first such value on its path."""
     for limit in (math.inf, HUGE):
         results = _results(details, trigger)
         if bad := [microbatch for microbatch, value in results.items() if value >= limit]:
             return next(origin for key, origin in _walk(plan, min(bad)) if details.get(key, 0.0) >= limit)
-    return Origin()
+    return Culprit()
 
 
-def suspect(plan: Plan, details: Details, trigger: str) -> Origin:
+def suspect(plan: Plan, details: Details, trigger: str) -> Culprit:
     """Locate the cause of a result that repeats. For a spike, that is the microbatch with the largest gradient."""
     if trigger != "spike":
         return first_nonfinite(plan, details, trigger)
     results = _results(details, trigger)
-    return Origin(microbatch=max(sorted(results), key=results.__getitem__, default=-1))
+    return Culprit(microbatch=max(sorted(results), key=results.__getitem__, default=-1))
 
 
-def faulty_device(plan: Plan, here: Details, elsewhere: Details, trigger: str, microbatch: int) -> Origin | None:
+def faulty_device(plan: Plan, here: Details, elsewhere: Details, trigger: str, microbatch: int) -> Culprit | None:
     """Return where `microbatch` went wrong under `plan`, if its result was good when other ranks computed it."""
     result, other = (_results(details, trigger).get(microbatch, math.inf) for details in (here, elsewhere))
     if other >= HUGE or result <= GROSS * other:
@@ -100,9 +100,9 @@ def _results(details: Details, trigger: str) -> dict[int, float]:
     return results
 
 
-def _walk(plan: Plan, microbatch: int) -> Iterator[tuple[tuple[int, int, int], Origin]]:
+def _walk(plan: Plan, microbatch: int) -> Iterator[tuple[tuple[int, int, int], Culprit]]:
     """Yield the keys of a microbatch's details in the order of computation, each with the layer that computes it."""
-    route = [Origin(hop.rank, microbatch, unit) for hop in plan.paths[microbatch].hops for unit in hop.units]
+    route = [Culprit(hop.rank, microbatch, unit) for hop in plan.paths[microbatch].hops for unit in hop.units]
     for at in route:
         yield (Measured.OUTPUT, microbatch, at.layer), at
     yield (Measured.LOSS, microbatch, route[-1].layer), route[-1]

@@ -19,28 +19,61 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from torch import nn
 
 from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.lease import Phase
+from holdfast.proto.plan import Plan
 from holdfast.proto.recovery.durability import Holdings
 
+from ...comm.group import Group
 from ...data.source import wanted
+from ...device.backend import Device
 from ...device.determinism import is_repeatable
+from ...layers.state import ModelState
 from ...parallel.step_barrier import BarrierResult
 from ...pipeline.evidence import Checksums, Details, Evidence
+from ...pipeline.executor import Executor
+from ...rank.fault_injection import Injector
 from ...rank.heartbeat import Lease
+from ..loss_scaler import LossScaler
+from ..prefetch import Feed
 from ..recovery.roll_forward import Gradients
 from ..rollback import Undo
-from .diagnosis import Origin, faulty_device, first_difference, rotated, suspect
-
-if TYPE_CHECKING:
-    from ..engine import Engine
+from .diagnosis import Culprit, faulty_device, first_difference, rotated, suspect
+from .suspicion import Judgement
 
 REDOS: Final = 3
 """A step that is suspicious in this many redos, each time with other bits, counts as repeating."""
+
+
+class Redoable(Protocol):
+    """The part of the Engine that a redo uses."""
+
+    step: int
+    rank: int
+    plan: Plan
+    device: Device
+    state: ModelState
+    feed: Feed
+    scaler: LossScaler
+    injector: Injector
+    on_redone: Callable[[StepRedone], None]
+
+    @property
+    def group(self) -> Group:
+        """The communication group of the current generation."""
+
+    def attempt(self, ready: Callable[[], Holdings], evidence: Evidence | None) -> tuple[BarrierResult, Gradients]:
+        """Run one pass through the next step, up to its barrier."""
+
+    def judge(self, gathered: BarrierResult) -> Judgement:
+        """Decide what the barrier's result calls for."""
+
+    def make_executor(self, plan: Plan) -> Executor:
+        """Create the executor of this rank's part of `plan`."""
 
 
 class Halted(Exception):
@@ -63,7 +96,7 @@ class _Pass:
 class Redo:
     """One rank's part in redoing a step. Its methods are collective, and raise Fenced or PeerLost."""
 
-    def __init__(self, engine: Engine, lease: Lease, before: Undo, ready: Callable[[], Holdings]) -> None:
+    def __init__(self, engine: Redoable, lease: Lease, before: Undo, ready: Callable[[], Holdings]) -> None:
         """`before` is the state from before the step."""
         self._engine = engine
         self._lease = lease
@@ -88,7 +121,7 @@ class Redo:
             del gradients  # the next pass reuses their memory
         for earlier, origin in zip(passes[:-1], origins, strict=True):
             if settled and (origin is not None or not last.trigger):
-                engine.on_redone(self._report(earlier.trigger, "transient", "continued", origin or Origin()))
+                engine.on_redone(self._report(earlier.trigger, "transient", "continued", origin or Culprit()))
         if last.trigger:
             self._repeats(last, judged.action)
         return gathered, gradients
@@ -100,7 +133,7 @@ class Redo:
         elsewhere = self._run_elsewhere() if origin.microbatch >= 0 else None
         if elsewhere and (at := faulty_device(plan, last.details, elsewhere, last.trigger, origin.microbatch)):
             raise Halted(self._report(last.trigger, "device", "continued", at))
-        redone = self._report(last.trigger, "data", action, Origin(-1, origin.microbatch, origin.layer))
+        redone = self._report(last.trigger, "data", action, Culprit(-1, origin.microbatch, origin.layer))
         if action == "stopped":
             raise Halted(redone)
         self._engine.on_redone(redone)
@@ -137,7 +170,7 @@ class Redo:
         checksums = {rank: {tuple(key): value for key, value in row[0]} for rank, row in rows.items()}
         return _Pass(trigger, checksums, {tuple(key): value for row in rows.values() for key, value in row[1]})
 
-    def _report(self, trigger: str, cause: str, action: str, at: Origin) -> StepRedone:
+    def _report(self, trigger: str, cause: str, action: str, at: Culprit) -> StepRedone:
         engine, step = self._engine, self._step
         samples = engine.feed.source.samples(step, at.microbatch) if cause == "data" and at.microbatch >= 0 else ()
         return StepRedone(

@@ -134,7 +134,7 @@ VARIANTS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("variant", list(VARIANTS)[: None if LONG else 3])
+@pytest.mark.parametrize("variant", list(VARIANTS)[: None if LONG else 2])
 def test_seeded_transient_faults_change_no_bit_and_name_the_right_rank(variant: str) -> None:
     steps, chance = 10 if LONG else 3, random.Random(variant)
     job, plain = crew(**VARIANTS[variant]), crew(**VARIANTS[variant])
