@@ -178,7 +178,7 @@ def test_ranks_that_arrive_together_wait_for_forks_while_forks_keep_arriving(mon
     starter = starter_module.Starter()
     starter.pool = SimpleNamespace(warm=True, assign=lambda *_, **__: forks.pop() if forks else None, refill=dict)
     program = starter_module.Program(
-        command=(), environment={}, stdout="", stderr="", error_file="", python=((), False)
+        command=("python",), environment={}, stdout="", stderr="", error_file="", python=((), False)
     )
     starter.programs, sources = dict.fromkeys(range(5), program), dict[int, str]()
     for turn in range(8):
