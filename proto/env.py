@@ -34,6 +34,7 @@ VERIFY: Final = "HOLDFAST_VERIFY"  # set by the user; "off": a script's recoveri
 CHECK_FINITE: Final = "HOLDFAST_CHECK_FINITE"  # set by the user; "off": a script's state may contain NaNs
 SNAPSHOTS: Final = "HOLDFAST_SNAPSHOTS"  # "off": no snapshots in memory
 TRACE: Final = "HOLDFAST_TRACE"  # STEPS:FOLDER, set by `holdfast check`: ranks trace to FOLDER and exit after STEPS
+REPLAY: Final = "HOLDFAST_REPLAY"  # set by `holdfast replay`: file of the request, see proto/replay.py
 TOKEN_FILE: Final = "HOLDFAST_TOKEN_FILE"  # set by the user; file with the secret that admits a host to a job
 CHECK_DEVICE: Final = "HOLDFAST_CHECK_DEVICE"  # for --health-check: a GPU's UUID or index, or place:N in a CPU job
 CHECK_RANK: Final = "HOLDFAST_CHECK_RANK"  # for --health-check: the rank that failed on that device

@@ -7,9 +7,10 @@ with one writer, so a reader sees the old or the new value, never a mix.
     monitor thread  ── beat()  ten times a second          ──▶ BEAT_NS FOUND DEVICE_STALL_NS DEVICE_STEP
     agent           ── polls both, and writes              ──▶ FAULT_ORDER (failure injection), HOLD (shutdown)
 
-The words are followed by a ring of the newest commits, from which the agent writes the step record, and by room for the
-stack that `holdfast top` requests. Both are written first and then published by one word. The memory after the page
-receives the stack that a rank dumps when the agent is about to kill it.
+The words are followed by rings of the newest commits and results, from which the agent writes the step record, by the
+Trainer's numerics identity, and by room for the stack that `holdfast top` requests. Each is written first and then
+published by one word. The memory after the page receives the stack that a rank dumps when the agent is about to kill
+it.
 
 The training thread renews the lease itself, because a helper thread would hide a hang of that thread.
 """
@@ -35,10 +36,26 @@ class StepCommit(NamedTuple):
 
 COMMIT: Final = struct.Struct("<dddqqii")
 """A StepCommit in the ring, and in the step record on disk."""
+
+
+class StepValues(NamedTuple):
+    """What a Trainer computed in one step, at full precision. `holdfast replay` compares with these values."""
+
+    trainer: int
+    step: int
+    loss: float
+    grad_norm: float
+    ledger: int  # running hash of the data
+
+
+VALUES: Final = struct.Struct("<iqddQ")
+"""StepValues in their ring, and in their record on disk."""
 RING: Final = 256
 _RING_AT: Final = 1024
-_STACK_AT: Final = _RING_AT + RING * COMMIT.size
-PAGE_BYTES: Final = 5 * 4096
+_VALUES_AT: Final = _RING_AT + RING * COMMIT.size
+_NUMERICS_AT: Final = _VALUES_AT + RING * VALUES.size
+_STACK_AT: Final = _NUMERICS_AT + 512
+PAGE_BYTES: Final = 7 * 4096
 
 
 class Phase(IntEnum):
@@ -112,6 +129,8 @@ class Word(IntEnum):
     DEVICE_STALL_NS = 27
     DEVICE_STEP = 28  # like STEP, for the newest step that the GPU has finished; written by the monitor thread
     DEVICE_BROKEN = 40  # 1: the fault `device` was injected; the agent sets it again for later processes in the place
+    VALUES = 50  # number of StepValues written to their ring
+    NUMERICS = 51  # number of the trainer whose numerics identity the page holds; 0: none
 
 
 ON_CPU: Final = 1
@@ -152,17 +171,45 @@ class LeasePage:
 
     def add_commit(self, commit: StepCommit) -> None:
         """Write a step to the ring, overwriting the oldest one. The writer never waits for the reader."""
-        count = self._words[Word.COMMITS]
-        COMMIT.pack_into(self._bytes, _RING_AT + count % RING * COMMIT.size, *commit)
-        self._words[Word.COMMITS] = count + 1
+        self._add(Word.COMMITS, _RING_AT, COMMIT, commit)
 
     def commits(self, since: int) -> tuple[int, bytes]:
         """Return the total number of commits, and the packed commits after the first `since` that are still held."""
-        count = self._words[Word.COMMITS]
-        ring = bytes(self._bytes[_RING_AT:_STACK_AT]) * 2
+        return self._entries(Word.COMMITS, _RING_AT, COMMIT.size, since)
+
+    def add_values(self, values: StepValues) -> None:
+        """Like add_commit(), for a step's values."""
+        self._add(Word.VALUES, _VALUES_AT, VALUES, values)
+
+    def values(self, since: int) -> tuple[int, bytes]:
+        """Like commits(), for the steps' values."""
+        return self._entries(Word.VALUES, _VALUES_AT, VALUES.size, since)
+
+    def _add(self, counter: Word, at: int, form: struct.Struct, entry: tuple[float, ...]) -> None:
+        count = self._words[counter]
+        form.pack_into(self._bytes, at + count % RING * form.size, *entry)
+        self._words[counter] = count + 1
+
+    def _entries(self, counter: Word, at: int, size: int, since: int) -> tuple[int, bytes]:
+        count = self._words[counter]
+        ring = bytes(self._bytes[at : at + RING * size]) * 2
         # Read the count again: entries that the writer reached during the copy, or is writing now, may be torn.
-        first = min(count, max(since, self._words[Word.COMMITS] + 1 - RING))
-        return count, ring[first % RING * COMMIT.size :][: (count - first) * COMMIT.size]
+        first = min(count, max(since, self._words[counter] + 1 - RING))
+        return count, ring[first % RING * size :][: (count - first) * size]
+
+    def give_numerics(self, trainer: int, text: str) -> None:
+        """Publish a trainer's numerics identity: the build of torch, the device and the number of threads."""
+        room = _STACK_AT - _NUMERICS_AT
+        self._words[Word.NUMERICS] = 0
+        self._bytes[_NUMERICS_AT:_STACK_AT] = text.encode(errors="replace")[:room].ljust(room, b"\0")
+        self._words[Word.NUMERICS] = trainer
+
+    @property
+    def numerics(self) -> tuple[int, str]:
+        """The newest trainer's number and numerics identity. The number is 0 while there is none."""
+        trainer = self._words[Word.NUMERICS]
+        text = bytes(self._bytes[_NUMERICS_AT:_STACK_AT]).rstrip(b"\0").decode(errors="replace")
+        return (trainer, text) if trainer == self._words[Word.NUMERICS] else (0, "")
 
     def give_stack(self, request: int, text: str) -> None:
         """Answer a request for the stack. The text is truncated to the available room."""

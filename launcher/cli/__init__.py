@@ -22,6 +22,7 @@ from holdfast.proto.inputs.terminal import discard, prepare_streams, printable
 COMMANDS: Final = {
     "run": ("holdfast.launcher.cli.run", "run a training script (accepts torchrun's arguments)"),
     "check": ("holdfast.launcher.cli.check", "test that a script is deterministic, and that recovery reproduces it"),
+    "replay": ("holdfast.launcher.cli.replay", "run one step of a Trainer job again in a single process"),
     "status": ("holdfast.launcher.cli.status", "show the current state of a running job"),
     "top": ("holdfast.launcher.cli.top", "watch a job live: ranks, loss, throughput, recoveries"),
     "report": ("holdfast.launcher.cli.report", "write an HTML report of a run, or compare two runs"),

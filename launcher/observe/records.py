@@ -54,14 +54,14 @@ class RunRecords:
     def refresh(self) -> RunModel:
         """Read new records and return the model. Raises ConfigError if a file cannot be read."""
         try:
-            there = {path: path.stat().st_size // STEP.itemsize for path in self._files("steps-*.bin")}
+            there = {path: path.stat().st_size // STEP.itemsize for path in self.files("steps-*.bin")}
             # commits first, so that their generation's events are already written
             for commits in _portions(self._steps, there):
                 self.model.add_commits(valid := _valid(commits))
                 self.model.damaged += len(commits) - len(valid)
             for event in heapq.merge(*map(self._events, self.events), key=lambda event: event["time"]):
                 self.model.add_event(event)
-            for path in self._files("host-*.json"):
+            for path in self.files("host-*.json"):
                 # A network file system may show it missing while it is replaced; a power cut may leave it empty.
                 with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
                     state = json.loads(path.read_bytes())
@@ -77,10 +77,11 @@ class RunRecords:
 
     def ask_for_stacks(self, host: int) -> None:
         """Ask a host's agent to include its ranks' stacks in its next reports. Raises OSError."""
-        for path in self._files(f"host-{host}.json"):
+        for path in self.files(f"host-{host}.json"):
             path.with_suffix(".stack").touch()
 
-    def _files(self, pattern: str) -> list[Path]:
+    def files(self, pattern: str) -> list[Path]:
+        """Return the record files with matching names, from all hosts, ordered by name."""
         found = (path for events in self.events for path in records_folder(events).glob(pattern))
         return sorted(found, key=lambda path: path.name)
 

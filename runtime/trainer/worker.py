@@ -18,7 +18,7 @@ from typing import NoReturn
 from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import DeviceFault, Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.lease import Phase
+from holdfast.proto.lease import Phase, StepValues
 from holdfast.proto.messages import Fetched, Form, HeldBefore, Join, Restored
 from holdfast.proto.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Holdings
@@ -107,6 +107,7 @@ class Worker:
         durability, self._first = snapshots.durability, False
         self._began = step if first else self._began
         lease.committed(step, gathered.loss, seconds, gathered.tokens, session.trainer)
+        self._record_values()
         tell = first or durability.protected_under() != before.protected_under()
         tell = tell or before.sealed < self._began <= durability.sealed  # a planned membership change may start now
         session.committed(step, gathered.loss, durability, first=first, tell=tell, alarm=snapshots.redundancy.alarm())
@@ -126,6 +127,12 @@ class Worker:
             lease.owe(False)
         if self.tracer is not None:
             self.tracer.committed(gathered.loss)
+
+    def _record_values(self) -> None:
+        """Pass the newest step's values to the agent, which records them for `holdfast replay`."""
+        if (report := self.engine.report) is not None:
+            values = StepValues(self.session.trainer, report.step, report.loss, report.grad_norm, report.ledger)
+            self.session.lease.page.add_values(values)
 
     def _ready(self) -> Holdings:
         """Wait until the optimizer may modify the state: any migration and the previous snapshot are complete."""
@@ -246,6 +253,8 @@ class Worker:
         restored = restore_state(engine, self.memory, self.checkpoints, group, formed, session.lease, moved)
         session.lease.joined(formed.generation, formed.resume_step)
         session.lease.describe(self.until, engine.plan.worked(engine.rank))
+        session.lease.page.give_numerics(session.trainer, engine.compute_identity)
+        self._record_values()  # this rank may not have committed the restored step itself
         if group is None:
             return replace(restored, inexact_since=engine.lossy.since)
         ahead, holdings = engine.attach(group, snapshots.holdings(), formed.by_hand)

@@ -53,7 +53,7 @@ def settings_of_program(program: str, *, is_module: bool) -> Settings:
     """Analyse a script or module, and what it imports from its own folder before torch. Nothing is executed."""
     if not is_module:
         return settings_of(Path(program), Path(program).parent)
-    source = _source_of_module(program)
+    source = source_of_module(program)
     if source is None:
         return Settings()
     return settings_of(source, source.parents[program.count(".") + (source.name == "__main__.py")])
@@ -70,14 +70,14 @@ def opens_store(program: str, *, is_module: bool) -> bool:
 
 
 def _mentions(pattern: re.Pattern[bytes], program: str, is_module: bool) -> bool:
-    source = _source_of_module(program) if is_module else Path(program)
+    source = source_of_module(program) if is_module else Path(program)
     try:
         return source is not None and source.is_file() and pattern.search(source.read_bytes()) is not None
     except OSError:
         return False
 
 
-def _source_of_module(name: str) -> Path | None:
+def source_of_module(name: str) -> Path | None:
     """The file that `python -m name` runs."""
     folders = [*([] if sys.flags.safe_path else [os.getcwd()]), *sys.path]
     origin: str | None = None

@@ -1,6 +1,7 @@
 """Copies data from this host's lease pages into the run's folder, and writes the report at the end.
 
     rank 0's ring of commits ──▶ steps-N.bin         every rank's state ──▶ host-N.json         (observe/records.py)
+    rank 0's ring of values ───▶ values-N.bin        rank 0's program ────▶ command.json    (observe/replay_record.py)
 
 The recorder has its own thread and mappings, and takes no lock. Neither a rank nor the agent's loop ever waits for it,
 so a slow or full disk costs only records.
@@ -20,13 +21,15 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.proto import env
-from holdfast.proto.lease import COMMIT, PAGE_BYTES, LeasePage, Word
+from holdfast.proto.lease import COMMIT, PAGE_BYTES, VALUES, LeasePage, Word
 
 from ...event_log import records_folder
 from ...observe.model import HostState, RankState
 from ...observe.records import RunRecords, replacing
+from ...observe.replay_record import COMMAND, RecordedCommand, numerics_name
 from ...observe.summary import counted, number, summarize
 from ...processes import tell
+from ..forkserver.import_env import source_of_module
 from ..ranks.spawner import Program
 from ..ranks.watcher import Slot, SlotState
 
@@ -47,7 +50,10 @@ class _Followed:
     incarnation: int
     page: LeasePage
     logs: tuple[str, ...]
+    program: Program
     taken: int = 0
+    values_taken: int = 0
+    described: int = 0  # the newest trainer whose numerics identity is on disk
     layers: tuple[int, ...] = ()  # those of the previous process, until this one reports its own
 
     def state(self) -> RankState:
@@ -98,7 +104,7 @@ class Recorder:
             self._warn(error)
             return
         logs = tuple(os.path.abspath(log) for log in (program.stdout, program.stderr) if log and log != os.devnull)
-        self._new.append(_Followed(slot, slot.proc.pid, slot.incarnation, page, logs))
+        self._new.append(_Followed(slot, slot.proc.pid, slot.incarnation, page, logs, program))
 
     def stopping(self) -> None:
         """Record that this host received a stop signal (any thread; no file I/O)."""
@@ -146,12 +152,35 @@ class Recorder:
             sources += [new] if new.slot.rank == 0 else []
         for source in sources:
             source.taken, commits = source.page.commits(source.taken)
-            if commits:
-                self._folder.mkdir(exist_ok=True)
-                with (self._folder / f"steps-{source.incarnation:08}.bin").open("ab") as file:
-                    if torn := file.tell() % COMMIT.size:  # the disk filled up in the middle of a record
-                        file.truncate(file.tell() - torn)
-                    file.write(commits)
+            self._append(f"steps-{source.incarnation:08}.bin", commits, COMMIT.size)
+            source.values_taken, values = source.page.values(source.values_taken)
+            self._append(f"values-{source.incarnation:08}.bin", values, VALUES.size)
+            self._describe(source)
+
+    def _append(self, name: str, entries: bytes, entry_bytes: int) -> None:
+        if entries:
+            self._folder.mkdir(exist_ok=True)
+            with (self._folder / name).open("ab") as file:
+                if torn := file.tell() % entry_bytes:  # the disk filled up in the middle of a record
+                    file.truncate(file.tell() - torn)
+                file.write(entries)
+
+    def _describe(self, source: _Followed) -> None:
+        """Record how a Trainer was started. The first record stays, because the script may have been edited since."""
+        trainer, numerics = source.page.numerics
+        if trainer <= source.described:
+            return
+        texts = {numerics_name(trainer): numerics}
+        if source.program.python is not None:
+            argv, is_module = source.program.python
+            script = source_of_module(argv[0]) if is_module else Path(argv[0])
+            texts[COMMAND] = RecordedCommand.of(argv, is_module, script, source.program.environment).encode()
+        self._folder.mkdir(exist_ok=True)
+        for name, text in texts.items():
+            if not (self._folder / name).exists():
+                with replacing(self._folder / name) as file:
+                    file.write(text)
+        source.described = trainer
 
     def _write_state(self) -> None:
         self._state_due = time.monotonic() + self._every_s
