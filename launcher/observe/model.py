@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -21,6 +21,8 @@ KEPT: Final = 500
 """Number of most recent checkpoints and notices to retain. Also scales the retained redundancy history."""
 LIVES: Final = 48
 """Maximum number of lifetimes per rank. Beyond it, lifetimes are merged across the shortest gaps."""
+SAMPLES: Final = 8
+"""Number of a redone step's samples to show."""
 KINDS: Final = {
     "host lost": r"^host .* lost",
     "out of memory": r"out of memory",
@@ -114,6 +116,50 @@ class Incident:
 
 
 @dataclass(frozen=True, slots=True)
+class RedoneStep:
+    """A suspicious step that was computed again. The fields are those of the step_redone event."""
+
+    time: float
+    step: int
+    trigger: str
+    cause: str
+    action: str
+    rank: int | None = None
+    microbatch: int | None = None
+    layer: int | None = None
+    samples: tuple[int, ...] = ()
+
+    @property
+    def place(self) -> str:
+        """Where the first bad value appeared, as far as it is known."""
+        known = {"rank": self.rank, "microbatch": self.microbatch, "layer": self.layer}
+        shown = " ".join(map(str, self.samples[:SAMPLES])) + " ..." * (len(self.samples) > SAMPLES)
+        parts = [f"{name} {value}" for name, value in known.items() if value is not None]
+        return ", ".join(parts + [f"samples {shown}"] * bool(shown))
+
+    @property
+    def text(self) -> str:
+        """The trigger, cause, action and place as one phrase."""
+        trigger = self.trigger if self.trigger == "spike" else f"non-finite {self.trigger}"
+        return f"{trigger}, cause: {self.cause}, {self.action}" + (f" ({self.place})" if self.place else "")
+
+
+@dataclass(frozen=True, slots=True)
+class ExcludedDevice:
+    """A device on which the job starts no rank."""
+
+    time: float
+    host: str
+    device: str
+    reason: str
+
+    @property
+    def name(self) -> str:
+        """The device and its host."""
+        return f"device {self.device} of host {self.host}"
+
+
+@dataclass(frozen=True, slots=True)
 class LogLine:
     """A text entry for any other notable event."""
 
@@ -186,6 +232,16 @@ class RunModel:
         self.log: deque[LogLine] = deque(maxlen=KEPT)
         self.checkpoints: deque[LogLine] = deque(maxlen=KEPT)
         self.checkpoint_count = 0
+        self.checkpoint_steps: deque[int] = deque(maxlen=KEPT)
+        self.checkpoint_folders: set[str] = set()
+        """The folders of the first trainer's checkpoints, which contain those of later trainers."""
+        self.began_after: dict[int, int] = {}
+        """Trainer -> the step from which its first generation resumed."""
+        self.redone: deque[RedoneStep] = deque(maxlen=KEPT)
+        self.redone_counts: Counter[str] = Counter()
+        """Number of redone steps by action."""
+        self.excluded: dict[tuple[str, str], ExcludedDevice] = {}
+        """The devices that are currently excluded, by host and device."""
         self.tolerance: deque[tuple[float, int]] = deque(maxlen=4 * KEPT)
         """(since when, how many hosts may be lost at once)."""
         self.code = ""
@@ -219,7 +275,7 @@ class RunModel:
         """Add the next event. An event that lacks a required field is counted as damaged."""
         try:
             time = float(event["time"])
-            for part in (self._membership, self._training, self._protection):
+            for part in (self._membership, self._training, self._protection, self._hardware):
                 part(event["event"], time, event)
             self._saw(time)
         except (KeyError, TypeError, ValueError, AttributeError):
@@ -282,6 +338,7 @@ class RunModel:
     def _formed(self, time: float, trainer: int, event: Fields) -> None:
         self.generation, step = int(event["generation"]), int(event["resume_step"])
         self.outcomes.add(str(event.get("outcome", "")))
+        self.began_after.setdefault(trainer, step)
         if event.get("inexact_since"):
             self.inexact[trainer] = int(event["inexact_since"])
         elif step < self.inexact.get(trainer, 0):
@@ -344,12 +401,33 @@ class RunModel:
                 text = f"step {event['step']:,}: {event['bytes'] / 1e6:,.1f} MB in {event['seconds']:.2f} s"
                 self.checkpoints.append(LogLine(time, "checkpoint", text))
                 self.checkpoint_count += 1
+                self.checkpoint_steps.append(int(event["step"]))
+                self.checkpoint_folders.add(re.sub(r"(/trainer-\d+)?/step-\d+/?$", "", event.get("path", "")))
             case "protection_missing":
                 self.log.append(LogLine(time, "protection missing", f"step {event['step']:,}: {event['cause']}"))
             case "protection_restored":
                 self.log.append(LogLine(time, "protection restored", f"step {event['step']:,}"))
             case "checkpoint_failed" | "replica_mismatch":
                 self.log.append(LogLine(time, kind.replace("_", " "), f"step {event['step']}: {event['reason']}"))
+
+    def _hardware(self, kind: str, time: float, event: Fields) -> None:
+        match kind:
+            case "step_redone":
+                place = {name: int(event[name]) for name in ("rank", "microbatch", "layer") if name in event}
+                words = (str(event[name]) for name in ("trigger", "cause", "action"))
+                samples = tuple(map(int, event.get("samples", ())))
+                redone = RedoneStep(time, int(event["step"]), *words, samples=samples, **place)
+                self.redone.append(redone)
+                self.redone_counts[redone.action] += 1
+                self.log.append(LogLine(time, "step redone", f"step {redone.step:,}: {redone.text}"))
+            case "device_excluded":
+                one = ExcludedDevice(time, str(event["host"]), str(event["device"]), str(event["reason"]))
+                self.excluded[one.host, one.device] = one
+                self.log.append(LogLine(time, "device excluded", f"{one.name}: {one.reason}"))
+            case "device_cleared":
+                cleared = ExcludedDevice(time, str(event["host"]), str(event["device"]), "")
+                self.excluded.pop((cleared.host, cleared.device), None)
+                self.log.append(LogLine(time, "device cleared", cleared.name))
 
     def _tolerate(self, time: float, hosts: int) -> None:
         if max(0, hosts) != self.tolerated:

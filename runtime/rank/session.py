@@ -90,6 +90,8 @@ def identity_from_environment(*, together: bool = False) -> Identity:
     get = os.environ.get
     world_size = int(get("WORLD_SIZE", "1"))
     agent = get(env.AGENT, "")
+    if get(env.REPLAY):
+        raise ConfigError("this script uses protect(): only a job that uses holdfast.Trainer can be replayed")
     if world_size > 1 and not agent and not together:
         raise ConfigError(
             f"{world_size} ranks without a Holdfast agent: start the script with `holdfast run` instead of torchrun"

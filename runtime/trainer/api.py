@@ -32,6 +32,7 @@ from ..layers.state import NamedParameters
 from ..model.saving import copied_state, save_pretrained
 from ..model.split import Collected
 from ..rank.session import Session
+from ..replay.worker import Replay, ReplayWorker
 from ..state.owner import Entry
 from .config import TrainerConfig
 from .gather_weights import WeightGatherer
@@ -270,14 +271,15 @@ class Trainer:
         **unknown: Never,
     ) -> None:
         arguments = {name: value for name, value in locals().items() if name not in ("self", "unknown")}
-        self._session = Session.from_environment()
+        replay = Replay.from_environment()
+        self._session = Session.from_environment() if replay is None else replay.session
         self._over = NO_STEP
         """A step that was committed before this process joined, and that steps() yields again without training."""
         self._finished = False
         try:
             config = _make_config(arguments | unknown)
             self._session.check_faults()
-            self._worker = Worker(config, self._session)
+            self._worker = Worker(config, self._session) if replay is None else ReplayWorker(config, replay)
             if (split_model := self._worker.engine.model) is not None:
                 split_model.guard.before_takeover = partial(_end_loop, weakref.ref(self._session))
         except ConfigError as error:
@@ -291,7 +293,8 @@ class Trainer:
     @property
     def world_size(self) -> int:
         """Number of ranks at the start of the job. An elastic job numbers additional ranks from this value."""
-        return self._session.identity.world_size
+        worker = self._worker
+        return worker.job_ranks if isinstance(worker, ReplayWorker) else self._session.identity.world_size
 
     @property
     def step(self) -> int:
@@ -394,7 +397,7 @@ class Trainer:
             ConfigError: The files cannot be written, or for the same reasons as in `state_dict()`.
         """
         with self._complete_model("save_pretrained") as model:
-            if model is not None:
+            if model is not None and not isinstance(self._worker, ReplayWorker):  # the job has written these files
                 save_pretrained(model, path, options)
 
     @contextmanager
