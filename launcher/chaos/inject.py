@@ -17,8 +17,9 @@ from typing import Final
 
 import psutil
 
+from .invariants import diagnoses, misdiagnosed
 from .job import JobUnderTest, Status
-from .schedule import OF_RANKS, ORDERED, PRELOADED, PlannedFault
+from .schedule import DIAGNOSED, OF_RANKS, ORDERED, PRELOADED, PlannedFault
 
 STOPPED_S: Final = 0.06
 RUNNING_S: Final = 0.02
@@ -65,7 +66,9 @@ def inject(job: JobUnderTest, number: int, outcome: FaultOutcome, before: Status
         outcome.fired = _order(job, number, fault, before, deadline_s)
         after = job.await_status(lambda now: _recovered(now, before), deadline_s if outcome.fired else 0.0)
     else:
-        if fault.kind in PRELOADED:
+        if fault.kind in DIAGNOSED:
+            outcome.fired = all(_diagnosed(job, number, fault.kind, rank, deadline_s) for rank in fault.targets)
+        elif fault.kind in PRELOADED:
             outcome.fired = _preloaded(job, number, fault, deadline_s)
         elif fault.kind == "slow":
             outcome.fired = _slow(job, fault, before)
@@ -94,6 +97,18 @@ def _order(job: JobUnderTest, number: int, fault: PlannedFault, before: Status, 
 
     accepted = [job.order(rank, fault.kind, number) for rank in fault.targets]
     return any(accepted) and job.await_status(replaced, deadline_s) is not None
+
+
+def _diagnosed(job: JobUnderTest, number: int, kind: str, rank: int, deadline_s: float) -> bool:
+    """Order a fault of one rank's device, and check the job's diagnosis. One at a time, so that each gets its own."""
+    known = len(diagnoses(job.events()))
+    if job.await_status(lambda now: now["state"] == "running", deadline_s) is None or not job.order(rank, kind, number):
+        return False
+    job.await_status(lambda now: diagnoses(job.events())[known:], deadline_s)
+    found = diagnoses(job.events())[known:]
+    if found or job.running():
+        job.note(list(misdiagnosed(kind, rank, found)))
+    return bool(found)
 
 
 def _slow(job: JobUnderTest, fault: PlannedFault, before: Status) -> bool:

@@ -41,6 +41,30 @@ def broken_in_record(events: Sequence[Mapping[str, Any]]) -> Iterator[str]:
             yield f"replicas differ after step {event.get('step')}"
 
 
+def diagnoses(events: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Return the events in which the job blames a device, or explains a bad step that the data did not cause."""
+    return [
+        event
+        for event in events
+        if event["event"] == "device_excluded"
+        or (event["event"] == "step_redone" and (event["cause"] != "data" or event["action"] == "stopped"))
+    ]
+
+
+def misdiagnosed(kind: str, rank: int, found: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield the violations in the diagnoses that followed a fault of kind nan, flip or device on `rank`."""
+    fault = f"the {kind} fault on rank {rank}"
+    if not found:
+        yield f"{fault} went unnoticed: no {'device was excluded' if kind == 'device' else 'step was redone'}"
+    for event in found:
+        if event.get("rank", rank) != rank:
+            yield f"{fault} was blamed on rank {event['rank']}"
+        if event["event"] == "device_excluded" and kind != "device":
+            yield f"{fault} was transient, but a device was excluded"
+        if event["event"] == "step_redone" and kind != "device" and event["cause"] != "transient":
+            yield f"{fault} was transient, but step {event['step']} was blamed on the {event['cause']}"
+
+
 @dataclass(slots=True)
 class History:
     """The observed results of a run. The status is sampled, so fast steps are missed."""

@@ -27,12 +27,18 @@ from holdfast.proto.inputs.values import parse_duration, parse_number
 
 ORDERED: Final = tuple(kind.name.lower() for kind in FaultKind if kind <= FaultKind.GONE)
 """Faults that terminate a rank's process. The rank or its agent carries them out."""
-OF_RANKS: Final = (*ORDERED, "slow")
+DIAGNOSED: Final = ("nan", "flip", "device")
+"""Faults of a rank's device. The rank carries them out, and the job must record the right diagnosis."""
+INSTANT: Final = (*ORDERED, *DIAGNOSED)
+"""Faults without a duration."""
+OF_RANKS: Final = (*INSTANT, "slow")
 OF_DISKS: Final = ("disk-full", "slow-disk")
 PRELOADED: Final = (*OF_DISKS, "clock-step")
 """Faults that need the library of preload.c in the job's processes."""
 HOST_LOSSES: Final = ("host-kill", "power-off", "partition")
 KINDS: Final = (*OF_RANKS, *PRELOADED, "fd-full", *HOST_LOSSES)
+ON_REQUEST: Final = ("gone", *DIAGNOSED)
+"""The kinds that `--kinds all` leaves out. A lost device never comes back, and not every job detects a wrong value."""
 TOGETHER_S: Final = 0.05
 """Faults of the same kind within this interval in a trace form one burst."""
 _COLUMNS: Final = (
@@ -57,7 +63,7 @@ class PlannedFault:
 
     def __str__(self) -> str:
         what = "rank" if self.kind in OF_RANKS else "host"
-        held = "" if self.kind in ORDERED else f" for {self.hold_s:.1f} s"
+        held = "" if self.kind in INSTANT else f" for {self.hold_s:.1f} s"
         return f"{self.kind} {what} {','.join(map(str, self.targets))}{held}"
 
 

@@ -34,11 +34,13 @@ from ..chaos.job import END_S, JobUnderTest, with_options
 from ..chaos.namespaces import EmulatedHosts
 from ..chaos.preload import build_library
 from ..chaos.schedule import (
+    DIAGNOSED,
     HOST_LOSSES,
+    INSTANT,
     KINDS,
     OF_DISKS,
     OF_RANKS,
-    ORDERED,
+    ON_REQUEST,
     PRELOADED,
     FaultMix,
     PlannedFault,
@@ -114,8 +116,10 @@ def choose_kinds(text: str, command: Sequence[str], hosts: int) -> list[str]:
     needs = dict.fromkeys(HOST_LOSSES, "--hosts 2 or more") if hosts < 2 else {}
     if not any(word.startswith("--checkpoint-dir") for word in command):
         needs |= dict.fromkeys(OF_DISKS, "a job that writes to disk: pass --checkpoint-dir to holdfast run")
+    if "--events=none" in command or ("--events", "none") in itertools.pairwise(command):
+        needs |= dict.fromkeys(DIAGNOSED, "the job's event record: remove --events none")
     if text.strip().lower() == "all":
-        return [kind for kind in KINDS if kind not in (*needs, "gone")]  # a lost device never comes back
+        return [kind for kind in KINDS if kind not in (*needs, *ON_REQUEST)]
     kinds = [kind.strip().lower() for kind in text.split(",")]
     for kind in kinds:
         if kind not in KINDS:
@@ -158,7 +162,7 @@ class Campaign:
     def _unused(self) -> dict[str, str | None]:
         """Return the rules for `refuse_unused`."""
         arguments, kinds = self._arguments, set(self._mix.kinds)
-        held = any(fault.kind not in ORDERED and fault.hold_s == arguments.hold for fault in self._trace)
+        held = any(fault.kind not in INSTANT and fault.hold_s == arguments.hold for fault in self._trace)
         one_target = arguments.hosts == 1 and kinds.isdisjoint(OF_RANKS)
         faults = "--every --mtbf --trace --seed --kinds --hold --burst --speedup --duration"
         return {
@@ -166,8 +170,8 @@ class Campaign:
             "--seed --kinds --burst": "with --trace, which defines every fault" if self._trace else None,
             "--speedup": None if self._trace else "without --trace",
             "--burst": "on host faults when there is only one host" if one_target else None,
-            "--hold": "on these faults: they terminate a process, or the trace defines their duration"
-            if kinds.issubset(ORDERED) or (self._trace and not held)
+            "--hold": "on these faults: they take effect at once, or the trace defines their duration"
+            if kinds.issubset(INSTANT) or (self._trace and not held)
             else None,
         }
 

@@ -68,6 +68,8 @@ class _Trace:
         yield from self._lives()
         for entry in (*model.log, *model.checkpoints):
             yield self._event("i", entry.topic, NOTICES, entry.time, {"text": entry.text})
+        for redone in model.redone:
+            yield self._event("i", "step redone", NOTICES, redone.time, {"step": redone.step, "text": redone.text})
         for incident in model.incidents:
             yield self._event("i", incident.cause, NOTICES, incident.time, {"kind": incident.kind})
         for time, hosts in model.tolerance:
@@ -122,6 +124,7 @@ class ScalarWriter:
         self._event = Event
         self._writer = EventFileWriter(str(folder.absolute()), max_queue_size=4096, filename_suffix=".holdfast")
         self._outages = 0
+        self._counts = {"redone_steps": 0, "excluded_devices": 0}
 
     def add(self, model: RunModel, portions: Iterable[Commits]) -> None:
         """Write these commits, unless they were rolled back, and the recoveries that are new since the last call."""
@@ -139,6 +142,10 @@ class ScalarWriter:
             values = {f"recovery/{span}_seconds": seconds for span, seconds in spans}
             values |= {"recovery/count": self._outages, "recovery/exact": float(outage.exact)}
             self._write(outage.time, model.steps.position(outage.trainer, outage.resume_step), values)
+        counts = {"redone_steps": model.redone_counts.total(), "excluded_devices": len(model.excluded)}
+        if counts != self._counts:
+            self._counts, last = counts, model.steps.segments[-1].last if model.steps.segments else 0
+            self._write(model.end, last, {f"recovery/{name}": count for name, count in counts.items()})
         self._writer.flush()
 
     def _write(self, time: float, step: int, values: Mapping[str, float]) -> None:

@@ -240,7 +240,7 @@ class RunModel:
         self.redone: deque[RedoneStep] = deque(maxlen=KEPT)
         self.redone_counts: Counter[str] = Counter()
         """Number of redone steps by action."""
-        self.excluded: dict[tuple[str, str], ExcludedDevice] = {}
+        self.excluded: dict[tuple[int, str], ExcludedDevice] = {}
         """The devices that are currently excluded, by host and device."""
         self.tolerance: deque[tuple[float, int]] = deque(maxlen=4 * KEPT)
         """(since when, how many hosts may be lost at once)."""
@@ -419,15 +419,15 @@ class RunModel:
                 redone = RedoneStep(time, int(event["step"]), *words, samples=samples, **place)
                 self.redone.append(redone)
                 self.redone_counts[redone.action] += 1
-                self.log.append(LogLine(time, "step redone", f"step {redone.step:,}: {redone.text}"))
-            case "device_excluded":
-                one = ExcludedDevice(time, str(event["host"]), str(event["device"]), str(event["reason"]))
-                self.excluded[one.host, one.device] = one
-                self.log.append(LogLine(time, "device excluded", f"{one.name}: {one.reason}"))
-            case "device_cleared":
-                cleared = ExcludedDevice(time, str(event["host"]), str(event["device"]), "")
-                self.excluded.pop((cleared.host, cleared.device), None)
-                self.log.append(LogLine(time, "device cleared", cleared.name))
+            case "device_excluded" | "device_cleared":
+                key = int(event["host"]), str(event["device"])
+                one = ExcludedDevice(time, str(event.get("name", key[0])), key[1], str(event.get("reason", "")))
+                if kind == "device_excluded":
+                    self.excluded[key] = one
+                    self.log.append(LogLine(time, "device excluded", f"{one.name}: {one.reason}"))
+                else:
+                    self.excluded.pop(key, None)
+                    self.log.append(LogLine(time, "device cleared", one.name))
 
     def _tolerate(self, time: float, hosts: int) -> None:
         if max(0, hosts) != self.tolerated:

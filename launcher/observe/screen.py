@@ -135,7 +135,17 @@ def heading(model: RunModel, summary: RunSummary, width: int) -> list[Text]:
     name = (f" {summary.job}  ", "bold")
     first = [line(name, *facts)] if len(line(name, *facts)) <= width else [line(name), line(" ", *facts)]
     notes = [model.stop_reason] if model.stop_reason else summary.gaps[:1]
+    if bad := _bad_steps_and_devices(model, summary):
+        notes.append(bad)
     return [*first, progress(summary, width), *(line((f" {note}", AMBER)) for note in notes)]
+
+
+def _bad_steps_and_devices(model: RunModel, summary: RunSummary) -> str:
+    """One line, with the counts first, because a narrow terminal cuts off its end."""
+    counts = [summary.redone, f"{counted(len(model.excluded), 'device')} excluded" if model.excluded else ""]
+    details = [one.name for one in model.excluded.values()]
+    details += [f"step {model.redone[-1].step:,}: {model.redone[-1].text}"] if model.redone else []
+    return f"{', '.join(filter(None, counts))}: {'; '.join(details)}" if details else ""
 
 
 def sparkline(values: Column, width: int, height: int, floor: float | None = None) -> list[str]:

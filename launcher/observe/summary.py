@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Final
 
@@ -43,6 +43,15 @@ class RunSummary:
     gaps: list[str]
     verification: str = ""
     """The weakest outcome of a script's recoveries, "restored" or "verified"; empty if it had none."""
+    redone_steps: dict[str, int] = field(default_factory=dict)
+    """Number of redone steps by what followed: "continued", "skipped" or "stopped"."""
+    excluded_devices: list[dict[str, str]] = field(default_factory=list)
+
+    @property
+    def redone(self) -> str:
+        """The redone steps as a short phrase; empty if there were none."""
+        actions = ", ".join(f"{count:,} {action}" for action, count in self.redone_steps.items())
+        return f"{counted(sum(self.redone_steps.values()), 'step')} redone ({actions})" if actions else ""
 
     @property
     def exactness(self) -> str:
@@ -90,6 +99,10 @@ def summarize(model: RunModel, now: float) -> RunSummary:
         checkpoints=model.checkpoint_count,
         gaps=_gaps(model, outcome),
         verification=next((one for one in ("restored", "verified") if one in model.outcomes), ""),
+        redone_steps=dict(model.redone_counts),
+        excluded_devices=[
+            {"host": one.host, "device": one.device, "reason": one.reason} for one in model.excluded.values()
+        ],
     )
 
 

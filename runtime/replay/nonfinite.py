@@ -118,7 +118,11 @@ class NonFiniteSearch:
             self._check(tensor, f"a gradient from {operation}, in the backward pass")
 
     def _check(self, tensor: torch.Tensor, what: str) -> None:
-        if not tensor.is_floating_point() or tensor.is_meta or (self.found and self.found[-1].nans):
+        if (
+            not (tensor.is_floating_point() or tensor.is_complex())
+            or tensor.is_meta
+            or (self.found and self.found[-1].nans)
+        ):
             return
         values = tensor.detach().coalesce().values() if tensor.is_sparse else tensor.detach()
         nans, infinities = int(values.isnan().sum()), int(values.isinf().sum())

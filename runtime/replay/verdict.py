@@ -62,6 +62,14 @@ class Comparison:
         if 0 < (since := self._record.inexact_since) <= report.step:
             self.doubts.append(f"the run recovered inexactly before step {since}, and a replay repeats no recovery")
 
+    def stopped(self, step: int, reason: str, *, requested: bool) -> None:
+        """Record that `step` ends the job instead of committing. The run must have ended there too."""
+        print(reason)
+        if requested and step not in self._record.steps:
+            self._unrecorded += 1
+        else:
+            self._difference = self._difference or f"step {step}{self._of} stops the job, but the run continued"
+
     def show(self, report: StepReport) -> None:
         """Print the values of the requested step beside the recorded ones."""
         expected = self._record.steps.get(report.step)

@@ -26,13 +26,13 @@ import torch
 
 from holdfast.proto import env
 from holdfast.proto import exit_codes as exits
+from holdfast.proto.errors import JobFailed
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
 from holdfast.proto.messages import Form, Participant, Restored, Source
 from holdfast.proto.planner import choose_grid
 from holdfast.proto.replay import ReplayRequest, TrainerRecord
 
 from ..comm.group import Group
-from ..data.dataset import DatasetSource
 from ..rank.config import Identity
 from ..rank.fault_injection import Injector
 from ..rank.heartbeat import Lease
@@ -126,23 +126,32 @@ class ReplayWorker(Worker):
 
     def train_step(self) -> None:
         """Run and compare the next step. After the requested step, print the verdict and end the process."""
-        if not self._is_target or self.step + 1 < self._replay.request.step:
-            super().train_step()
-            self._compare()
-            return
-        engine, search, comparison = self.engine, self._search, self._replay.comparison
+        number, comparison = self.step + 1, self._replay.comparison
+        requested = self._is_target and number == self._replay.request.step
+        try:
+            with self._searching() if requested else contextlib.nullcontext():
+                super().train_step()
+        except JobFailed as stop:
+            comparison.stopped(number, stop.message, requested=requested)
+            self._exit(comparison.conclude())
+        report = self.engine.report
+        assert report is not None
+        comparison.add(report)
+        if requested:
+            comparison.show(report)
+            if not self._search.found:
+                overflow = "" if math.isfinite(report.grad_norm) else ", but the sum of the gradients overflowed"
+                print(f"no non-finite tensor{overflow}")
+            self._exit(comparison.conclude())
+
+    @contextlib.contextmanager
+    def _searching(self) -> Iterator[None]:
+        engine, search = self.engine, self._search
         self._replay.observer.search = search
         search.check_state(engine.entries(), "before the step")
         with search.watching(engine.state.modules, engine.model.module if engine.model is not None else None):
-            super().train_step()
+            yield
         search.check_state(engine.entries(), "after the update")
-        assert engine.report is not None
-        self._compare()
-        comparison.show(engine.report)
-        if not search.found:
-            overflow = "" if math.isfinite(engine.report.grad_norm) else ", but the sum of the gradients overflowed"
-            print(f"no non-finite tensor{overflow}")
-        self._exit(comparison.conclude())
 
     def finish(self) -> list[str]:
         """Finish an earlier trainer. The script must not continue after the loop of the requested one."""
@@ -152,17 +161,12 @@ class ReplayWorker(Worker):
             self._exit(exits.USAGE)
         return super().finish()
 
-    def _compare(self) -> None:
-        assert self.engine.report is not None
-        self._replay.comparison.add(self.engine.report)
-
     def _found(self, found: NonFiniteTensor, tensor: torch.Tensor) -> None:
         title = "first NaN" if len(self._search.found) > 1 else "first non-finite tensor"
         print(f"{title}: {found.what}\n  {found.shape}: {found.nans} NaN, {found.infinities} infinite")
         if found.microbatch >= 0:
-            source, step = self.engine.feed.source, self._replay.request.step
-            samples = source.samples(step, found.microbatch) if isinstance(source, DatasetSource) else None
-            print(f"  microbatch {found.microbatch}, samples {samples or 'unknown (the data is a stream)'}")
+            samples = list(self.engine.feed.source.samples(self._replay.request.step, found.microbatch))
+            print(f"  microbatch {found.microbatch}, samples {samples or 'unknown (the data has no indices)'}")
         if self._replay.request.debug:
             print("`tensor` is that tensor; `up` leads to the frames that computed it")
             breakpoint()

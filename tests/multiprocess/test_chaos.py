@@ -45,3 +45,12 @@ def test_a_run_that_differs_from_its_reference_fails(tmp_path: Path) -> None:
     (tmp_path / "other.json").write_text(json.dumps({"history": {"losses": losses, "ledgers": [1]}}))
     ended, report = chaos(tmp_path, "--count 0 --reference other.json", "", steps=9)
     assert (ended.code, report["exit_code"], len(report["violations"])) == (3, 0, 2), ended.err
+
+
+@pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="one more job that starts cold")
+def test_wrong_values_are_redone_and_a_failing_device_is_excluded(tmp_path: Path) -> None:
+    (tmp_path / "trace.csv").write_text("0,nan,1\n0.2,flip,0\n0.4,device,2\n")
+    ended, report = chaos(tmp_path, "--trace trace.csv", "--nproc-per-node 3 --min-ranks 2", steps=100)
+    assert (ended.code, report["violations"]) == (0, []), ended.err
+    outcomes = [(one["survived"], one["generations"] > 0) for one in report["faults"]]
+    assert outcomes == [(True, False), (True, False), (True, True)]

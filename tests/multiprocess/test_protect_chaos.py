@@ -15,14 +15,14 @@ from pathlib import Path
 import pytest
 
 from holdfast.launcher.chaos.namespaces import EmulatedHosts
-from holdfast.launcher.chaos.schedule import KINDS
+from holdfast.launcher.chaos.schedule import KINDS, ON_REQUEST
 
 from support import jobs
 from support.protect_jobs import SCRIPTS, different, left_in
 
 HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli"]
 HOSTS = 3
-ALL = sorted(set(KINDS) - {"gone"})
+ALL = sorted(set(KINDS) - set(ON_REQUEST))
 ROUNDS = 1 + int(os.environ.get("HOLDFAST_LONG", "0")) // 10
 STEPS = 700 * ROUNDS
 """Of 0.3 s each while faults come, so that the job outlasts them."""

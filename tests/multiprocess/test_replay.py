@@ -111,6 +111,7 @@ def test_a_request_that_cannot_be_met_gets_one_line(
 
 def test_the_step_at_which_a_job_stopped_names_the_tensor_and_breaks_there(tmp_path: Path) -> None:
     run = job(tmp_path / "run", 2, SCRIPT, IN_ORDER, "model", "negative")
+    assert run.code == 1, run.err
     before = files(run.folder)
     command = [sys.executable, "-m", "holdfast.launcher.cli", "replay", str(run.folder), "--step", "5"]
     pipe = subprocess.PIPE
@@ -120,7 +121,8 @@ def test_the_step_at_which_a_job_stopped_names_the_tensor_and_breaks_there(tmp_p
     assert "microbatch 2, samples [72, 73, 74, 75]" in out
     assert "(Pdb) [[3, 3]]" in out
     assert process.returncode == 0
-    assert f"{SAME} " in out
+    assert "the job stops before this step" in out
+    assert re.search(f"{SAME} .* no record of the other 1", out)
     assert files(run.folder) == before
 
 

@@ -211,4 +211,5 @@ class Recorder:
         summary = summarize(model, now)
         recoveries = counted(summary.recoveries, "recovery")
         figures = f"goodput {number(summary.goodput, '.1%')}, {recoveries}, {summary.exactness}"
+        figures += f", {summary.redone}" if summary.redone else ""
         tell(f"report: {path} ({figures})")

@@ -18,11 +18,12 @@ from typing import Any
 import pytest
 
 from holdfast.launcher.chaos.inject import FaultOutcome, aimed
-from holdfast.launcher.chaos.invariants import History, broken_in_record, span_percentiles
+from holdfast.launcher.chaos.invariants import History, broken_in_record, diagnoses, misdiagnosed, span_percentiles
 from holdfast.launcher.chaos.job import JobUnderTest
 from holdfast.launcher.chaos.preload import FaultPage, build_library
 from holdfast.launcher.chaos.schedule import KINDS, FaultMix, PlannedFault, plan_faults, read_trace
 from holdfast.launcher.cli import main
+from holdfast.launcher.cli.chaos import choose_kinds
 from holdfast.proto.errors import ConfigError
 
 
@@ -158,3 +159,27 @@ def test_inherited_children_and_their_descendants_are_not_part_of_the_job(monkey
         assert sidecar.stdout.readline() == b"forked\n"
         with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as ours:
             assert [process.pid for process in job.processes()] == [ours.pid]
+
+
+def test_faults_of_devices_are_injected_only_on_request_and_need_the_event_record() -> None:
+    released = ["kill", "stop", "exit", "raise", "segv", "hang", "loop", "oom", "slow", "clock-step", "fd-full"]
+    assert choose_kinds("all", ["holdfast", "run"], 1) == released
+    assert choose_kinds("nan,flip,device", ["holdfast", "run"], 1) == ["nan", "flip", "device"]
+    with pytest.raises(ConfigError, match="remove --events none"):
+        choose_kinds("nan", ["holdfast", "run", "--events", "none"], 1)
+
+
+def test_a_fault_of_a_device_must_be_noticed_and_blamed_on_its_rank() -> None:
+    redone = {"event": "step_redone", "step": 4, "cause": "transient", "action": "continued", "rank": 2}
+    excluded = {"event": "device_excluded", "rank": 2}
+    bad_sample = redone | {"cause": "data", "action": "skipped"}
+
+    def violations(kind: str, rank: int, *events: dict[str, Any]) -> str:
+        return "; ".join(misdiagnosed(kind, rank, diagnoses(events)))
+
+    assert violations("nan", 2, bad_sample, redone) == violations("device", 2, excluded) == ""
+    assert "unnoticed: no step was redone" in violations("flip", 2, bad_sample)
+    assert "blamed on rank 2" in violations("nan", 1, redone)
+    assert "blamed on rank 2" in violations("device", 1, excluded)
+    assert "but a device was excluded" in violations("nan", 2, excluded)
+    assert "blamed on the data" in violations("nan", 2, bad_sample | {"action": "stopped"})

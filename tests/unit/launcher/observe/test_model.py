@@ -270,3 +270,25 @@ def test_the_first_host_to_leave_a_stopped_job_is_not_a_failure(other_stop_time:
     model.add_state(HostState("j", 0, "a", 11.1, 0.5, "stopped", (), 10.0))
     model.add_state(HostState("j", 1, "b", 11.2, 0.5, "", (), other_stop_time))
     assert (model.outcome(11.3) == "stopped", not model.incidents) == (stopped, stopped)
+
+
+def test_redone_steps_and_excluded_devices_appear_in_every_view(run: SyntheticRun, tmp_path: Path) -> None:
+    place = {"microbatch": 2, "layer": 1, "samples": [72, 73]}
+    run.event("step_redone", step=7, trigger="gradient", cause="transient", action="continued", rank=3)
+    run.event("step_redone", step=9, trigger="loss", cause="data", action="skipped", **place)
+    for device in ("0", "1"):
+        run.event("device_excluded", host=0, name="node-a", device=device, rank=1, reason=f"<ECC {device}>")
+    run.event("device_cleared", host=0, name="node-a", device="0")
+    summary = summary_of(run)
+    assert (summary.redone_steps, summary.gaps) == ({"continued": 1, "skipped": 1}, [])
+    assert summary.excluded_devices == [{"host": "node-a", "device": "1", "reason": "<ECC 1>"}]
+    assert main(["report", str(run.events)]) == 0
+    page = run.events.with_name("report.html").read_text()
+    assert "microbatch 2, layer 1, samples 72 73" in page
+    assert "Excluded: device 1 of host node-a (&lt;ECC 1&gt;)" in page
+    Console(file=(screen := io.StringIO()), width=80).print(dashboard(model_of(run), run.now, 80, 23))
+    assert "2 steps redone (1 continued, 1 skipped), 1 device excluded" in screen.getvalue()
+    assert len(screen.getvalue().splitlines()) <= 23
+    assert main(["export", str(run.events), "--trace", str(trace := tmp_path / "trace.json")]) == 0
+    names = [event["name"] for event in json.loads(trace.read_text())["traceEvents"]]
+    assert [names.count(name) for name in ("step redone", "device excluded", "device cleared")] == [2, 2, 1]
