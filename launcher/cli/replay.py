@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.ckpt.saver.step_selection import committed_steps, folder_of
+from holdfast.ckpt.universal.disk import place_of
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.retention import committed
@@ -160,7 +161,7 @@ def _checkpoints(records: RunRecords, variables: Mapping[str, str], trainer: int
         for step, path in committed_steps(folder_of(folder, trainer)).items()
     }
     step, _, path = variables.get(env.RESUME, "").partition(":")
-    if trainer == 1 and step.isdecimal() and committed(Path(path)):
+    if trainer == 1 and step.isdecimal() and committed(place_of(path)):
         found[int(step)] = path
     return found
 
@@ -206,7 +207,7 @@ def _trainers(records: RunRecords, arguments: argparse.Namespace, variables: Map
     for trainer in range(1, target + 1):
         steps = recorded.get(trainer, {})
         began = model.began_after.get(trainer, min(steps, default=1) - 1)
-        last, checkpoints = max(steps, default=began), _checkpoints(records, variables, trainer)
+        last = max(steps, default=began)
         step = arguments.step if trainer == target else last + 1
         if trainer == target:
             until = max((rank.until for state in model.states.values() for rank in state.ranks), default=0)
@@ -215,14 +216,14 @@ def _trainers(records: RunRecords, arguments: argparse.Namespace, variables: Map
         if trainer == target and arguments.checkpoint is not None:
             start, path = choose_start(_given_checkpoints(arguments.checkpoint, step, trainer), step, 0)
         else:
-            start, path = choose_start(checkpoints, step, began)
+            start, path = choose_start(_checkpoints(records, variables, trainer), step, began)
             if count == 1 and (gone := [one for one in model.checkpoint_steps if start < one < step]):
                 tell(
                     f"the checkpoint of step {max(gone)} was pruned or moved, so the replay starts at step {start + 1}"
                 )
         wanted = {number: values for number, values in steps.items() if start < number <= step}
         inexact = model.inexact.get(trainer, 0)
-        path = path if not path or "://" in path else os.path.abspath(path)
+        path = path and str(place_of(path).absolute())
         found.append(TrainerRecord(start, path, read_numerics(records, trainer), inexact, wanted))
     return found
 
@@ -255,7 +256,10 @@ def main(argv: Sequence[str]) -> int:
     records = open_run(arguments.run)
     _check_uses_trainer(records.model)
     command = _command(read_command(records), words[at + 1 :], records.model)
-    trainers = _trainers(records, arguments, command.variables)
+    try:
+        trainers = _trainers(records, arguments, command.variables)
+    except CheckpointError as error:
+        raise ConfigError(f"cannot look for the run's checkpoints: {error}") from None
     os.chdir(command.cwd)
     doubts = _check_script(command)
     tell(f"replaying step {arguments.step} of {records.model.job}: {shlex.join(command.argv)}")
