@@ -153,11 +153,11 @@ def _check_script(command: RecordedCommand) -> list[str]:
 
 def _checkpoints(records: RunRecords, variables: Mapping[str, str], trainer: int) -> dict[int, str]:
     """Return the run's checkpoints of one trainer that still exist, by step."""
-    written = records.model.checkpoint_folders
-    folders = {*(events.parent for events in records.events), *written, variables.get(env.CHECKPOINTS, "")} - {""}
+    folders = {str(events.parent) for events in records.events} | records.model.checkpoint_folders
+    folders = (folders | {variables.get(env.CHECKPOINTS, "")}) - {""}
     found = {
         step: str(path)
-        for folder in sorted(folders, key=str)
+        for folder in sorted(folders)
         for step, path in committed_steps(folder_of(folder, trainer)).items()
     }
     step, _, path = variables.get(env.RESUME, "").partition(":")

@@ -413,10 +413,10 @@ class RunModel:
     def _hardware(self, kind: str, time: float, event: Fields) -> None:
         match kind:
             case "step_redone":
-                place = {name: int(event[name]) for name in ("rank", "microbatch", "layer") if name in event}
-                words = (str(event[name]) for name in ("trigger", "cause", "action"))
+                rank, microbatch, layer = (event.get(name) for name in ("rank", "microbatch", "layer"))
+                trigger, cause, action = (str(event[name]) for name in ("trigger", "cause", "action"))
                 samples = tuple(map(int, event.get("samples", ())))
-                redone = RedoneStep(time, int(event["step"]), *words, samples=samples, **place)
+                redone = RedoneStep(time, int(event["step"]), trigger, cause, action, rank, microbatch, layer, samples)
                 self.redone.append(redone)
                 self.redone_counts[redone.action] += 1
             case "device_excluded" | "device_cleared":

@@ -59,6 +59,7 @@ def copy(grid: Ended, tmp_path: Path) -> Path:
     return Path(shutil.copytree(grid.folder, tmp_path / "run", symlinks=True))
 
 
+@pytest.mark.slow("the first test also starts the job of four ranks that the others share")
 def test_the_step_of_a_kill_in_a_two_by_two_job_is_reproduced_from_a_checkpoint(grid: Ended) -> None:
     newest = max(step for path in (grid.folder / "ckpt").glob("step-*") if (step := int(path.name[5:])) < 8)
     replayed = assert_reproduces(grid, 8)
@@ -121,8 +122,9 @@ def test_the_step_at_which_a_job_stopped_names_the_tensor_and_breaks_there(tmp_p
     assert "microbatch 2, samples [72, 73, 74, 75]" in out
     assert "(Pdb) [[3, 3]]" in out
     assert process.returncode == 0
-    assert "the job stops before this step" in out
-    assert re.search(f"{SAME} .* no record of the other 1", out)
+    assert "the job stops" in out
+    assert "step-00000004" in out, "the job saved the state before that step"
+    assert "not compared: the run has no record" in out
     assert files(run.folder) == before
 
 

@@ -289,6 +289,7 @@ def test_redone_steps_and_excluded_devices_appear_in_every_view(run: SyntheticRu
     Console(file=(screen := io.StringIO()), width=80).print(dashboard(model_of(run), run.now, 80, 23))
     assert "2 steps redone (1 continued, 1 skipped), 1 device excluded" in screen.getvalue()
     assert len(screen.getvalue().splitlines()) <= 23
-    assert main(["export", str(run.events), "--trace", str(trace := tmp_path / "trace.json")]) == 0
+    trace = tmp_path / "trace.json"
+    assert main(["export", str(run.events), "--trace", str(trace)]) == 0
     names = [event["name"] for event in json.loads(trace.read_text())["traceEvents"]]
     assert [names.count(name) for name in ("step redone", "device excluded", "device cleared")] == [2, 2, 1]
