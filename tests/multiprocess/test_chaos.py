@@ -48,6 +48,7 @@ def test_a_run_that_differs_from_its_reference_fails(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="one more job that starts cold")
+@pytest.mark.slow("the job sleeps in its steps, so that it outlasts the faults")
 def test_wrong_values_are_redone_and_a_failing_device_is_excluded(tmp_path: Path) -> None:
     (tmp_path / "trace.csv").write_text("0,nan,1\n0.2,flip,0\n0.4,device,2\n")
     ended, report = chaos(tmp_path, "--trace trace.csv", "--nproc-per-node 3 --min-ranks 2", steps=100)
