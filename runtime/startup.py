@@ -15,12 +15,15 @@ from pathlib import Path
 
 from holdfast.proto import env
 
+from .protect.automatic import AutomaticProtection
 from .protect.groups.registry import ProcessGroups
 from .protect.groups.setup_record import NotRecorded, SetupRecord
 
 
 def before_script() -> None:
     """Prepare this process for the job's options. Raises NotRecorded if it must run alone and has no record."""
+    if os.environ.get(env.PROTECT):
+        AutomaticProtection().install()
     if os.environ.get(env.WARM_STANDBYS) or os.environ.get(env.KEEP_RANKS):
         ProcessGroups.install(_read_record() if os.environ.get(env.SETUP_ALONE) else None)
 

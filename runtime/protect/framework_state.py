@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from typing import Any, Final
 
 import torch
@@ -39,6 +40,17 @@ def named_extra(objects: Sequence[Any], extra: Extra) -> dict[str, Any]:
         return {**named_extra(objects, ()), **extra}
     listed = [*objects, *(extra if isinstance(extra, (list, tuple)) else [extra])]
     return {f"extra {name}": one for name, one in labelled(listed).items()}
+
+
+def replace_until(undo: ExitStack, owner: Any, name: str, method: Callable[..., Any]) -> Any:
+    """Replace a method of one object until `undo` is closed, and return the original."""
+    original = getattr(owner, name)
+    if name in vars(owner):
+        undo.callback(setattr, owner, name, original)
+    else:
+        undo.callback(vars(owner).pop, name, None)
+    setattr(owner, name, method)
+    return original
 
 
 def with_held(

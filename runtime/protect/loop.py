@@ -181,6 +181,11 @@ class ProtectedLoop:
         """See Protected.safe_step."""
         return self._snapshots.durability.reached()
 
+    @property
+    def is_first_process(self) -> bool:
+        """Whether no earlier process of this rank has been in this loop."""
+        return not self._session.identity.incarnation
+
     def batches(self, loader: Iterable[Any], until: int | None = None) -> Iterator[tuple[int, Any]]:
         """See Protected.batches()."""
         self._loop = self._rest_of_epoch(loader) if until is None else self._until(loader, until)

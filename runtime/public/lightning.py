@@ -7,24 +7,29 @@ on_run_start           undoes the changes of on_train_epoch_start to that state,
 
 from __future__ import annotations
 
-from contextlib import suppress
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from math import nan
-from typing import Any, Final
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, Final
 
 import torch
-from lightning.pytorch import Callback, LightningModule, Trainer, __version__
-from lightning.pytorch.loops.loop import _Loop
 from torch.optim.swa_utils import AveragedModel
 from torch.utils._pytree import tree_leaves
 
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.device import rng
 from holdfast.runtime.protect import differences
+from holdfast.runtime.protect.automatic import announcement, refuse
 from holdfast.runtime.protect.data.epoch_loader import Epochs
-from holdfast.runtime.protect.framework_state import Extra, named_extra, with_held
+from holdfast.runtime.protect.framework_state import Extra, named_extra, replace_until, with_held
 from holdfast.runtime.protect.loop import ProtectedLoop, labelled
 from holdfast.runtime.protect.state_adapters import Implicit
 from holdfast.runtime.protect.state_values import Packer, Unpacker
+
+if TYPE_CHECKING:
+    from lightning.pytorch import LightningModule, Trainer
 
 _MODULE_ATTRIBUTES: Final = frozenset(vars(torch.nn.Module()))
 _TENSORS: Final = (torch.Tensor, torch.nn.Parameter)
@@ -54,7 +59,7 @@ def fit(
         ```
 
     Args:
-        trainer: A lightning.Trainer.
+        trainer: A Trainer of lightning or pytorch_lightning.
         module: The module to train.
         *loaders: Passed to `trainer.fit()`.
         every: Steps between snapshots. A failure repeats the steps since the last one.
@@ -67,20 +72,73 @@ def fit(
         ConfigError: As for holdfast.protect(). Also if there are several training loaders, or if the name of an extra
             object is already in use.
     """
-    trainer.callbacks.insert(0, _Keeper(trainer, every, named_extra((), extra), checkpoint_hooks, skip_nonfinite))
-    trainer.fit(module, *loaders, **options)
+    with _keeping(trainer, every, extra, calls_hooks=checkpoint_hooks, skip=skip_nonfinite):
+        trainer.fit(module, *loaders, **options)
 
 
-class _Keeper(Callback):  # type: ignore[misc]
+@contextmanager
+def _keeping(
+    trainer: Trainer,
+    every: int = 1,
+    extra: Extra = (),
+    *,
+    calls_hooks: bool = True,
+    skip: bool = False,
+    announce: bool = False,
+) -> Iterator[None]:
+    """Protect one call of fit(), unless it is protected already. Afterwards the trainer is as it was."""
+    package = _package_of(trainer)
+    searches = (package.callbacks.LearningRateFinder, package.callbacks.BatchSizeFinder)
+    finders = [one for one in trainer.callbacks if isinstance(one, searches)]
+    # The Tuner's fit() exits after its search and resets the state, so a restarted script simply repeats it.
+    if any(one._early_exit for one in finders) or any(map(_is_ours, trainer.callbacks)):
+        yield
+        return
+    if finders:
+        refuse(f"the callback {type(finders[0]).__name__} is not supported: run Lightning's Tuner before fit() instead")
+    with ExitStack() as undo:
+        keeper = _Keeper(trainer, every, named_extra((), extra), calls_hooks, skip, announce, undo)
+        # The callback has only the hooks, so that the keeper's state stays out of Lightning's own checkpoints.
+        hooks = {name: staticmethod(getattr(keeper, name)) for name in vars(_Keeper) if name.startswith("on_")}
+        trainer.callbacks.insert(0, type("Holdfast", (package.Callback,), {"__module__": __name__, **hooks})())
+        try:
+            yield
+        finally:
+            trainer.callbacks = [one for one in trainer.callbacks if not _is_ours(one)]
+
+
+def _package_of(trainer: Trainer) -> ModuleType:
+    """The package that defines the trainer. Lightning is published twice, with unrelated classes."""
+    loaded = [sys.modules[name] for name in ("lightning.pytorch", "pytorch_lightning") if name in sys.modules]
+    for package in loaded:
+        if isinstance(trainer, package.Trainer):
+            return package
+    raise ConfigError(f"expected Lightning's Trainer, got a {type(trainer).__name__}")
+
+
+def _is_ours(callback: Any) -> bool:
+    return type(callback).__module__ == __name__
+
+
+class _Keeper:
     """Reports the Trainer's progress to Holdfast, and moves the Trainer to the restored step."""
 
-    def __init__(self, trainer: Trainer, every: int, extra: dict[str, Any], calls_hooks: bool, skip: bool) -> None:
+    def __init__(
+        self,
+        trainer: Trainer,
+        every: int,
+        extra: dict[str, Any],
+        calls_hooks: bool,
+        skip: bool,
+        announce: bool,
+        undo: ExitStack,
+    ) -> None:
+        self._announce, self._undo = announce, undo
         self._trainer, self._every, self._extra, self._calls_hooks = trainer, every, extra, calls_hooks
         self._counts: dict[str, Any] | None = None
         self._waits, self._loss, self._skip = True, 0.0, skip
         self._early: Epochs | None = None
-        loop = trainer.fit_loop
-        self._load_states, loop._load_combined_loader_states = loop._load_combined_loader_states, self._before_iter
+        self._load_states = replace_until(undo, trainer.fit_loop, "_load_combined_loader_states", self._before_iter)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Protect and restore the state. By now everything is wrapped and on its device, and no step has run."""
@@ -92,6 +150,8 @@ class _Keeper(Callback):  # type: ignore[misc]
         kept |= {"trainer": self, "checkpoint hooks": self._hooks}
         kept = with_held(kept, self._extra, self._owners, self._averages())
         self._run = run = ProtectedLoop(kept, every=self._every, skip=self._skip)
+        if self._announce and run.is_first_process:
+            run.notify(announcement(trainer, pl_module, trainer.optimizers))
         self._epochs = run.track_position(lambda: self._early or self._follow())
         self._starts_twice = self._early is None or trainer.ckpt_path is not None
         if self._starts_twice:
@@ -99,8 +159,8 @@ class _Keeper(Callback):  # type: ignore[misc]
         elif run.step and not self._epochs.epoch:
             self._epochs.open()  # As in the first run, this precedes the hooks of the first epoch.
         self._committed = trainer.global_step
-        self._begin, loop.epoch_loop.on_run_start = loop.epoch_loop.on_run_start, self._on_run_start
-        self._convert, trainer.precision_plugin.convert_input = trainer.precision_plugin.convert_input, self._on_batch
+        self._begin = replace_until(self._undo, loop.epoch_loop, "on_run_start", self._on_run_start)
+        self._convert = replace_until(self._undo, trainer.precision_plugin, "convert_input", self._on_batch)
         if run.step and trainer.reload_dataloaders_every_n_epochs:
             run.inexact("the position in a loader created by reload_dataloaders_every_n_epochs is not saved")
         if pl_module.automatic_optimization:  # Forward and backward run inside optimizer.step(), so wait later.
@@ -109,7 +169,7 @@ class _Keeper(Callback):  # type: ignore[misc]
 
     def _owners(self) -> dict[str, Any]:
         """The objects to search for state. state_dict() and _averages() cover Lightning's own callbacks."""
-        callbacks = [one for one in self._trainer.callbacks if one is not self and not _is_lightnings(type(one))]
+        callbacks = [one for one in self._trainer.callbacks if not _is_ours(one) and not _is_lightnings(type(one))]
         return {"module": self._trainer.lightning_module, **labelled(callbacks)}
 
     def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Any) -> None:
@@ -184,7 +244,7 @@ class _Keeper(Callback):  # type: ignore[misc]
         return {
             "epochs": loop.epoch_progress.state_dict(),
             "loops": loop.epoch_loop.state_dict(),
-            "callbacks": {one.state_key: one.state_dict() for one in trainer.callbacks if one is not self},
+            "callbacks": {one.state_key: one.state_dict() for one in trainer.callbacks if not _is_ours(one)},
             "averages": [module.state_dict() for module in self._averages()],
             "metrics": dict(trainer._logger_connector._callback_metrics),  # Schedulers monitor these.
             "stops": trainer.should_stop,
@@ -199,7 +259,7 @@ class _Keeper(Callback):  # type: ignore[misc]
         trainer, self._counts = self._trainer, state
         self._count()
         for callback in trainer.callbacks:
-            if kept := state["callbacks"].get(callback.state_key) if callback is not self else None:
+            if kept := state["callbacks"].get(callback.state_key):
                 callback.load_state_dict(kept)
         for module, kept in zip(self._averages(), state.get("averages", ()), strict=False):
             module.load_state_dict(kept)
@@ -212,7 +272,8 @@ class _Keeper(Callback):  # type: ignore[misc]
         loop = self._trainer.fit_loop
         loop.epoch_progress.load_state_dict(self._counts["epochs"])
         loop.epoch_loop.load_state_dict(self._counts["loops"])
-        for one in (loop.epoch_loop, *(each for each in vars(loop.epoch_loop).values() if isinstance(each, _Loop))):
+        inner = [one for one in vars(loop.epoch_loop).values() if hasattr(one, "on_iteration_done")]
+        for one in (loop.epoch_loop, *inner):
             one.on_iteration_done()
         batches = loop.epoch_loop.batch_progress  # The next batch may already have been fetched.
         batches.total.reset_on_restart()
@@ -222,7 +283,7 @@ class _Keeper(Callback):  # type: ignore[misc]
 
 def _is_lightnings(thing: Any) -> bool:
     """Whether Lightning itself defines this class or function."""
-    return getattr(thing, "__module__", "").startswith("lightning.")
+    return getattr(thing, "__module__", "").startswith(("lightning.", "pytorch_lightning."))
 
 
 class _CheckpointHooks(Implicit):
@@ -259,7 +320,7 @@ class _CheckpointHooks(Implicit):
         return {
             "epoch": trainer.current_epoch,
             "global_step": trainer.global_step,
-            "pytorch-lightning_version": __version__,
+            "pytorch-lightning_version": _package_of(trainer).__version__,
             "state_dict": module.state_dict(),
             "loops": trainer._checkpoint_connector._get_loops_state_dict(),
             "callbacks": {one.state_key: one.state_dict() for one in self._callbacks},

@@ -10,13 +10,16 @@ from __future__ import annotations
 import json
 import math
 import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 from typing import Any, Final
 
-from transformers import Trainer, TrainerCallback
+from transformers import Trainer, TrainerCallback, __version__
 from transformers.trainer_callback import ExportableState
 
-from holdfast.runtime.protect.framework_state import Extra, named_extra, with_held
+from holdfast.runtime.protect.automatic import announcement, refuse
+from holdfast.runtime.protect.framework_state import Extra, named_extra, replace_until, with_held
 from holdfast.runtime.protect.loop import ProtectedLoop, labelled
 
 from .accelerate import follow
@@ -57,21 +60,38 @@ def train(
         ConfigError: As for holdfast.protect(). Also if the training loader is not supported, or if the name of an extra
             object is already in use.
     """
-    trainer.add_callback(_Keeper(trainer, every, named_extra(objects, extra), skip_nonfinite))
-    return trainer.train(**options)
+    with _keeping(trainer, every, named_extra(objects, extra), skip=skip_nonfinite):
+        return trainer.train(**options)
+
+
+@contextmanager
+def _keeping(
+    trainer: Trainer, every: int = 1, extra: Extra = (), *, skip: bool = False, announce: bool = False
+) -> Iterator[None]:
+    """Protect one call of train(), unless it is protected already. Afterwards the trainer is as it was."""
+    if any(isinstance(one, _Keeper) for one in trainer.callback_handler.callbacks):
+        yield
+        return
+    if not hasattr(trainer, "_run_epoch"):
+        refuse(f"transformers {__version__} is not supported, because its Trainer has no _run_epoch(): upgrade it")
+    with ExitStack() as undo:
+        trainer.add_callback(keeper := _Keeper(trainer, every, named_extra((), extra), skip, announce, undo))
+        undo.callback(trainer.remove_callback, keeper)
+        yield
 
 
 class _Keeper(TrainerCallback):  # type: ignore[misc]
     """Reports the Trainer's progress to Holdfast, and moves the Trainer to the restored step."""
 
-    def __init__(self, trainer: Trainer, every: int, extra: dict[str, Any], skip: bool) -> None:
+    def __init__(
+        self, trainer: Trainer, every: int, extra: dict[str, Any], skip: bool, announce: bool, undo: ExitStack
+    ) -> None:
+        self._announce, self._undo = announce, undo
         self._trainer, self._every, self._extra, self._skip = trainer, every, extra, skip
         self._log, self._logged = "", 0
-        self._original_run_epoch = trainer._run_epoch
-        trainer._run_epoch = self._run_epoch
-        trainer.get_resumed_dataloader = self._skip_batches
-        self._original_step_begin = trainer.callback_handler.on_step_begin
-        trainer.callback_handler.on_step_begin = self._on_step_begin
+        self._original_run_epoch = replace_until(undo, trainer, "_run_epoch", self._run_epoch)
+        replace_until(undo, trainer, "get_resumed_dataloader", self._skip_batches)
+        self._original_step_begin = replace_until(undo, trainer.callback_handler, "on_step_begin", self._on_step_begin)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Protect and restore the state. By now everything is wrapped and on its device, and no step has run."""
@@ -81,6 +101,8 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         if trainer.accelerator.scaler is not None:
             kept["scaler"] = trainer.accelerator.scaler
         self._run = run = ProtectedLoop(with_held(kept, self._extra, self._owners), every=self._every, skip=self._skip)
+        if self._announce and run.is_first_process:
+            run.notify(announcement(trainer, trainer.model, [kept["optimizer"]]))
         run.other_loaders.cached = True
         loader = trainer.callback_handler.train_dataloader
         self._epochs = run.track_position(lambda: follow(loader, run.restore_rng, args.device))

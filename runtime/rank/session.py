@@ -21,7 +21,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import NoReturn, Protocol, TypeVar
+from typing import ClassVar, NoReturn, Protocol, TypeVar
 
 import torch
 
@@ -169,6 +169,9 @@ seat_of = functools.cache(Seat)
 class Session:
     """One trainer's membership in the job, across all generations."""
 
+    latest: ClassVar[Session | None] = None
+    """The session that this process created last."""
+
     def __init__(
         self, identity: Identity, member: Member | None, lease: Lease, injector: Injector, seat: Seat | None = None
     ) -> None:
@@ -176,6 +179,9 @@ class Session:
         """The trainer's number in the script."""
         self.leave: Callable[[], None] = lambda: None
         """Finishes a step loop that the script left early. Does nothing if the loop ran to its end."""
+        self.over = False
+        """Whether all its steps are done."""
+        Session.latest = self
         self._seat = seat
         self._asks = False
         self._interrupt: Callable[[], None] = lambda: None
@@ -345,12 +351,13 @@ class Session:
 
     def done(self, over: bool = True) -> None:
         """Report that all steps are done, so the script may now take any time. `over=False` means more follow."""
+        self.over = over
         if self._member is not None:
             self._member.done(over)
 
     def goodbye(self, step: int, ledger: int = 0) -> None:
         """Leave the job. The last step is snapshotted on all ranks."""
-        self.leave = lambda: None
+        self.leave, self.over = lambda: None, True
         if self._seat is not None:
             self._seat.late = self.solo and self._overtaken
         if self._member is not None:

@@ -1,0 +1,110 @@
+"""`holdfast run --protect`: sends the training of an unmodified script through the framework integrations.
+
+    the script imports a framework ──▶ its Trainer.train() or fit() is wrapped ──▶ the call imports the integration
+
+Nothing here imports a framework. Training that no integration covers is reported at its first optimizer step.
+"""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import importlib
+import os
+import sys
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any, Final, NoReturn
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from holdfast.proto.errors import ConfigError
+
+from ..device import rng
+from ..rank.session import Session
+from .import_hooks import after_import
+
+WAY_OUT: Final = "For a loop of your own, call holdfast.protect(), or holdfast.accelerate.protect() with Accelerate"
+SEARCH: Final = (
+    "--protect does not support Trainer.hyperparameter_search(), because a restarted script would draw other trials: "
+    "search without --protect, then train with the best values"
+)
+
+
+class AutomaticProtection:
+    """The wrappers of one process, and what they have seen."""
+
+    def __init__(self) -> None:
+        self._inside = False  # Whether a wrapped call is running.
+        self._warned = False
+        self._pid = os.getpid()
+
+    def install(self) -> None:
+        """Wrap the frameworks' trainers, now or when the script imports them."""
+        lightnings = (f"{package}.trainer.trainer" for package in ("lightning.pytorch", "pytorch_lightning"))
+        after_import(
+            {"transformers.trainer": self._wrap_transformers} | dict.fromkeys(lightnings, self._wrap_lightning)
+        )
+        register_optimizer_step_pre_hook(self._before_update)
+        atexit.register(self._at_exit)
+
+    def _wrap_transformers(self, module: ModuleType) -> None:
+        module.Trainer.train = self._wrapped(module.Trainer.train, "holdfast.transformers")
+        module.Trainer.hyperparameter_search = lambda *_, **__: refuse(SEARCH)
+
+    def _wrap_lightning(self, module: ModuleType) -> None:
+        module.Trainer.fit = self._wrapped(module.Trainer.fit, "holdfast.lightning")
+
+    def _wrapped(self, method: Callable[..., Any], integration: str) -> Callable[..., Any]:
+        @functools.wraps(method)
+        def protected(trainer: Any, *given: Any, **named: Any) -> Any:
+            if self._inside or _is_protected():
+                return method(trainer, *given, **named)
+            with rng.preserved(torch.device("cpu")):  # Imports may draw random numbers.
+                keeping = importlib.import_module(integration)._keeping
+            self._inside = True
+            try:
+                with keeping(trainer, announce=True):
+                    return method(trainer, *given, **named)
+            finally:
+                self._inside = False
+
+        return protected
+
+    def _before_update(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        if not (self._inside or self._warned or _is_protected()):
+            self._warn(
+                f"{type(optimizer).__name__}.step() was called outside the Trainer of transformers or Lightning, so "
+                "this training is NOT protected and starts over after a failure"
+            )
+
+    def _at_exit(self) -> None:
+        if Session.latest is None and not self._warned and not hasattr(sys, "last_value"):
+            self._warn("the script ran no Trainer of transformers or Lightning, so nothing was protected")
+
+    def _warn(self, text: str) -> None:
+        self._warned = True
+        if os.environ.get("RANK", "0") == "0" and os.getpid() == self._pid:
+            print(f"holdfast: --protect: {text}. {WAY_OUT}", file=sys.stderr)
+
+
+def _is_protected() -> bool:
+    """Whether the script is in a loop that it has protected itself."""
+    return Session.latest is not None and not Session.latest.over
+
+
+def refuse(reason: str) -> NoReturn:
+    """Refuse a script that has no protected loop yet. See Session.refuse()."""
+    (Session.latest or Session.from_environment(together=True)).refuse(ConfigError(reason))
+
+
+def announcement(trainer: object, model: torch.nn.Module, optimizers: list[Any]) -> str:
+    """The line that says what --protect has found."""
+    count = sum(one.numel() for one in model.parameters())
+    names = "".join(f"{name}, " for name in dict.fromkeys(type(one).__name__ for one in optimizers))
+    package = type(trainer).__module__.partition(".")[0].replace("__main__", "the script")
+    return (
+        f"protecting {type(trainer).__name__} of {package}: {type(model).__name__} ({count:,} parameters), {names}"
+        "schedulers, callbacks, random generators and the position in the data"
+    )
