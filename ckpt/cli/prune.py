@@ -17,6 +17,7 @@ from typing import Final
 from ..remote.location import Location, Place
 from ..universal.disk import Disk, explained, place_of
 from ..universal.errors import UsageError
+from ..universal.nan_probe import has_nan_weights
 from ..universal.retention import Candidate, committed, plan_prune, prune
 from ..universal.tools.adopt import default_home
 from ..universal.tools.metrics import available, metric_of
@@ -137,7 +138,7 @@ def _run_folder(arguments: argparse.Namespace, console: Console) -> int:
 
 
 def _unwanted(series: Sequence[SavedCheckpoint], arguments: argparse.Namespace, console: Console) -> list[str]:
-    """The checkpoints of one series that are neither among the newest nor among the best."""
+    """The checkpoints of one series that are not among the newest or the best, or the last without NaNs."""
     key = arguments.metric
     found = [Candidate(one.name, one.step, metric_of(one.checkpoint, key) if key else None) for one in series]
     unrated = [one.name for one in found if key and one.metric is None]
@@ -146,7 +147,11 @@ def _unwanted(series: Sequence[SavedCheckpoint], arguments: argparse.Namespace, 
         raise UsageError(message, checkpoint=series[-1].name, next=available(series[-1].checkpoint))
     if unrated:
         console.note(f"these checkpoints do not record {key} and cannot count as best: {', '.join(unrated)}")
-    return plan_prune(found, keep_last=arguments.keep_last, keep_best=arguments.keep_best, best=arguments.best)
+    names = plan_prune(found, keep_last=arguments.keep_last, keep_best=arguments.keep_best, best=arguments.best)
+    finite = next((one.name for one in reversed(series) if names and not has_nan_weights(one.checkpoint)), "")
+    if finite in names:
+        console.note(f"{finite} stays: the weights in all later checkpoints contain NaNs")
+    return [name for name in names if name != finite]
 
 
 def _size(path: Place) -> int:

@@ -31,6 +31,7 @@ BENCHMARKS: Final = {
     "transport": ("throughput.transport", "step time of the demo over gloo, against the sockets"),
     "replicas": ("throughput.replicas", "gradient exchange between replicas, against all-reduce"),
     "zero1": ("throughput.zero1", "the ZeRO-1 optimizer step, against an unsharded one"),
+    "protect_guard": ("throughput.protect_guard", "CPU time of the check for non-finite state under protect()"),
     "erasure": ("throughput.erasure", "erasure coding rates, against memcpy, pyeclib and zfec"),
     "coordinator": ("scale.coordinator", "the coordinator's cost of one failure among thousands of emulated ranks"),
     "planner": ("scale.planner", "run time and plan quality of the elastic planner"),

@@ -22,7 +22,6 @@ from typing import Any, Final
 
 import torch
 
-from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, JobFailed
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Form
@@ -30,7 +29,7 @@ from holdfast.proto.nonfinite import NonFinite
 
 from ..rank.session import Session
 from ..snapshot.buffer import CopyJob
-from ..snapshot.finite import Scanner, label, must_be_finite
+from ..snapshot.finite import Scanner, checks_finite, label, must_be_finite
 from ..state.dtensor import is_sharded
 from ..state.owner import Entry
 from .checkpointing import fail_at_exit
@@ -44,13 +43,6 @@ from .state import ScriptState
 END_S: Final = 600.0
 """How long a rank that has reported its state waits to be ended."""
 POLL_S: Final = 0.05
-
-
-def checks() -> bool:
-    """Whether the user has left the check on. Raises ConfigError."""
-    if (value := os.environ.get(env.CHECK_FINITE) or "on") not in ("on", "off"):
-        raise ConfigError(f"{env.CHECK_FINITE} must be on or off, got {value!r}")
-    return value == "on"
 
 
 class Guard:
@@ -74,7 +66,7 @@ class Guard:
 
     def attach(self, state: ScriptState, snapshots: ScriptSnapshots, modules: list[torch.nn.Module]) -> None:
         """Begin to guard this state. Raises ConfigError."""
-        self._state, self._snapshots, self._enabled = state, snapshots, checks()
+        self._state, self._snapshots, self._enabled = state, snapshots, checks_finite()
         self._can_redo = self._enabled and self._session.managed and snapshots.enabled
         self._parameters = [parameter for module in modules for parameter in module.parameters()]
         self._skipper = Skipper(state, by_gradients=self._may_skip and not self._can_redo)

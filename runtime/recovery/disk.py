@@ -26,6 +26,7 @@ from holdfast.ckpt.saver.step_selection import BRIEF_S, KnownSteps, committed_st
 from holdfast.ckpt.snapshot_metadata import Origin, is_from_trainer
 from holdfast.ckpt.universal.errors import CheckpointError, ObjectStoreError
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
+from holdfast.ckpt.universal.nan_probe import has_nan_weights
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.retention import committed
@@ -35,6 +36,7 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Fetched, Form
 
 from ..rank.session import Session
+from ..snapshot.finite import checks_finite
 from ..state.owner import MODEL_STATES, StateOwner
 from ..state.tensor_views import TORCH, arena_entry, bytes_of
 from .remap import Old, compose, trained, wanted
@@ -84,11 +86,16 @@ class Checkpoints:
         return False
 
     def check(self) -> None:
-        """Raise a one-line ConfigError unless the job's starting checkpoint matches this model."""
+        """Raise a one-line ConfigError unless the job's starting checkpoint matches this model and has no NaNs."""
         try:
-            self._examine(open_checkpoint(self._path))
+            self._examine(checkpoint := open_checkpoint(self._path))
         except CheckpointError as error:
             raise ConfigError(f"--resume {self._path}: {error}") from None
+        if checks_finite() and has_nan_weights(checkpoint):
+            raise ConfigError(
+                f"cannot resume from {self._path}: its weights contain NaNs. Move it out of its folder to resume from "
+                "the checkpoint before it"
+            )
 
     def restore(self, formed: Form) -> list[Fetched]:
         """Load the state after formed.resume_step, if the Form says that it comes from disk.

@@ -8,11 +8,15 @@ of observers are infinite by design.
 from __future__ import annotations
 
 import math
+import os
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 import torch
+
+from holdfast.proto import env
+from holdfast.proto.errors import ConfigError
 
 from ..device import streams
 from ..state.owner import Entry
@@ -22,6 +26,13 @@ STATISTICS: Final = ("running_mean", "running_var")
 _FIRST_MOMENTS: Final = ("exp_avg", "momentum_buffer")
 """A non-finite value in these reaches the weights in the same update. An infinite second moment does not."""
 _DTYPES: Final = (torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.complex64, torch.complex128)
+
+
+def checks_finite() -> bool:
+    """Whether the user has left the check on. Raises ConfigError."""
+    if (value := os.environ.get(env.CHECK_FINITE) or "on") not in ("on", "off"):
+        raise ConfigError(f"{env.CHECK_FINITE} must be on or off, got {value!r}")
+    return value == "on"
 
 
 def must_be_finite(entry: Entry) -> bool:

@@ -48,3 +48,10 @@ def test_steps_without_an_optimizer_hook_or_a_wait_get_one_warning(tmp_path):
     assert ended.code == 0, ended.err
     assert [part.count("call run.wait_for_copy()") for part in ended.err.split("no more waits")] == [0, 1]
     assert "deterministic" not in ended.err
+
+
+def test_a_nan_on_a_gpu_is_found_before_its_snapshot_and_the_step_is_redone(tmp_path):
+    plain = jobs.execute(tmp_path / "plain", [sys.executable, str(SCRIPT), "sim:2", "sim:1"])
+    broken = jobs.job(tmp_path / "broken", 1, SCRIPT, "sim:2", "sim:1", faults=["rank=0,step=4,at=exchange,kind=nan"])
+    assert printed(broken) == {"state": printed(plain)["state"], "contexts": [1, 2], "current": 0, "source": "memory"}
+    assert "so the fault was transient" in broken.out + broken.err

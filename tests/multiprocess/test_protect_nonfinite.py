@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from holdfast.ckpt.cli.app import main as ckpt
 from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.ckpt.tensors import load
 
 from support import warm
-from support.protect_jobs import DEADLINE_S, LONG, SCRIPTS, Ended, different, run
+from support.protect_jobs import DEADLINE_S, LONG, SCRIPTS, Ended, different, left_in, run
 
 long = pytest.mark.skipif(not LONG, reason="set HOLDFAST_LONG")
 
@@ -72,39 +74,19 @@ def test_a_bad_batch_stops_the_job_with_the_last_finite_state_on_disk(tmp_path: 
     assert all(weight.isfinite().all() for weight in load(saves).values())
 
 
-ALONE = """
-import math, sys, torch, holdfast
-from torch import nn
-folder, mode = sys.argv[1:]
-torch.manual_seed(0)
-model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
-model.register_buffer("mask", torch.full((2,), -math.inf))
-model.forbidden = nn.Parameter(torch.tensor([0.0, -math.inf]))
-optimizer, scaler = torch.optim.Adam(model.parameters()), torch.amp.GradScaler("cpu", init_scale=2.0**127)
-disk = {"checkpoint_dir": folder, "checkpoint_every": 1} if folder else {}
-run = holdfast.protect(model, optimizer, scaler, skip_nonfinite=mode == "skip", **disk)
-run.memory["best"] = math.inf
-for step, x in run.batches(list(torch.randn(6, 8, 4)), until=6):
-    before = [one.clone() for one in (*model.parameters(), model[1].running_var)]
-    if step < 2:
-        scaler.scale(1e9 * model(x).sum()).backward()
-        scaler.step(optimizer)
-        scaler.update()
-    else:
-        optimizer.step(lambda: model(x * math.nan if step == 3 else x).sum().backward())
-    optimizer.zero_grad()
-    if mode == "break" and step == 4:
-        break
-    if mode == "skip":
-        assert all(map(torch.equal, before, model.parameters())) == (step in (0, 1, 3))
-print("finished", bool(model[1].running_var.isfinite().all()))
-"""
+def ended(*arguments: object, **environment: str) -> tuple[int, str]:
+    """The exit code and the output of Python with these arguments."""
+    command, pipes = [sys.executable, *map(str, arguments)], {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    process = warm.Popen(command, text=True, env=os.environ | environment, **pipes)
+    try:
+        output, _ = process.communicate(timeout=DEADLINE_S)
+    finally:
+        process.terminate()
+    return process.returncode, output
 
 
-def alone(folder: Path | str, mode: str) -> tuple[int, str]:
-    command = [sys.executable, "-c", ALONE, str(folder), mode]
-    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=DEADLINE_S)
-    return done.returncode, done.stdout
+def alone(folder: Path | str, mode: str, **environment: str) -> tuple[int, str]:
+    return ended(SCRIPTS / "nonfinite.py", folder, mode, **environment)
 
 
 def test_a_plain_process_fails_with_a_finite_checkpoint_and_can_skip_the_step_from_there(tmp_path: Path) -> None:
@@ -121,3 +103,27 @@ def test_a_process_without_snapshots_does_not_exit_with_0(mode: str) -> None:
     code, output = alone("", mode)
     assert code == 1, output
     assert output.count("made 0.weight non-finite") == 1
+
+
+def test_a_checkpoint_with_nans_is_not_resumed_and_does_not_displace_a_finite_one(tmp_path: Path) -> None:
+    alone(tmp_path, "stop")
+    assert alone(tmp_path, "stop", HOLDFAST_CHECK_FINITE="off")[0] == 0
+    code, output = alone(tmp_path, "stop")
+    assert (code, "step-00000006: its weights contain NaNs" in output) == (1, True), output
+    assert ckpt(["prune", str(tmp_path), "--keep-last", "1"]) == 0
+    assert list(committed_steps(tmp_path)) == [3, 6]
+
+
+@long
+@pytest.mark.slow("torchrun starts all ranks twice")
+def test_under_torchrun_a_skip_gives_the_same_bits_and_a_restart_passes_a_transient_fault(tmp_path: Path) -> None:
+    arguments = ("--bad", "8", "--skip")
+    managed = job(tmp_path / "managed", arguments=arguments)
+    code, output = ended(
+        "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", 2, "--max-restarts", 1,
+        SCRIPTS / "ddpjob.py", "--end", 12, "--out", tmp_path, *arguments,
+        HOLDFAST_FAULTS="rank=1,step=6,at=exchange,kind=flip", TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1",
+    )  # fmt: skip
+    assert code == 0, output
+    assert "step 6 (epoch 0, batch 5) made exp_avg_sq of 0.weight non-finite" in output
+    assert different(managed.states, left_in(tmp_path, 2, output, []).states) == []
