@@ -24,7 +24,7 @@ GATHER_NS: Final = 2_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class BadStep:
     """The reports of one generation about its earliest bad step."""
 
     report: NonFinite
@@ -33,7 +33,7 @@ class Finding:
     """The rank that computed the value; -1 if the exchange of gradients has hidden that."""
 
     @staticmethod
-    def of(reports: dict[int, NonFinite], ranks: int) -> Finding:
+    def of(reports: dict[int, NonFinite], ranks: int) -> BadStep:
         """Combine the reports, by rank, of a job of that many `ranks`."""
         step = min(report.step for report in reports.values())
         first = {rank: report for rank, report in sorted(reports.items()) if report.step == step}
@@ -41,7 +41,7 @@ class Finding:
         if len(first) == 1:
             culprits = [rank for rank, report in first.items() if ranks == 1 or report.computed or not report.sharded]
         rank = culprits[0] if len(culprits) == 1 else -1
-        return Finding(first.get(rank) or next(iter(first.values())), tuple(first), rank)
+        return BadStep(first.get(rank) or next(iter(first.values())), tuple(first), rank)
 
     def record(self, cause: str, action: str) -> Record:
         """The entry for the event log."""
@@ -60,7 +60,7 @@ class Finding:
 class Decision:
     """What to do about a finding."""
 
-    finding: Finding
+    finding: BadStep
     actions: tuple[Action, ...]
     restarts: bool
 
@@ -74,7 +74,7 @@ class ScriptRedo:
         self.due_ns: int | None = None
         """When decide() must be called, if there are reports."""
         self._reports: dict[int, NonFinite] = {}
-        self._suspect: Finding | None = None
+        self._suspect: BadStep | None = None
 
     @property
     def suspect_step(self) -> int:
@@ -88,7 +88,7 @@ class ScriptRedo:
 
     def decide(self, ranks: int) -> Decision:
         """Act on the reports so far."""
-        finding, self._reports, self.due_ns = Finding.of(self._reports, ranks), {}, None
+        finding, self._reports, self.due_ns = BadStep.of(self._reports, ranks), {}, None
         report, step = finding.report, finding.report.step
         if not report.can_redo:
             return _stop(finding, "the job has no snapshots to go back to")
@@ -116,5 +116,5 @@ class ScriptRedo:
         return [finding.record("transient", "continued"), Announce(line)]
 
 
-def _stop(finding: Finding, why: str, *actions: Action) -> Decision:
+def _stop(finding: BadStep, why: str, *actions: Action) -> Decision:
     return Decision(finding, (*actions, StopJob(exit_codes.FAILED, f"{finding}; {why}")), restarts=False)

@@ -100,9 +100,11 @@ def test_a_plain_process_fails_with_a_finite_checkpoint_and_can_skip_the_step_fr
 
 @pytest.mark.parametrize("mode", ["break", pytest.param("stop", marks=long)])
 def test_a_process_without_snapshots_does_not_exit_with_0(mode: str) -> None:
-    code, output = alone("", mode)
-    assert code == 1, output
-    assert output.count("made 0.weight non-finite") == 1
+    # Not a fork of the warm image, which exits without running the C library's exit handlers.
+    command = [sys.executable, str(SCRIPTS / "nonfinite.py"), "", mode]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
+    assert done.returncode == 1, done.stderr
+    assert done.stderr.count("made 0.weight non-finite") == 1
 
 
 def test_a_checkpoint_with_nans_is_not_resumed_and_does_not_displace_a_finite_one(tmp_path: Path) -> None:

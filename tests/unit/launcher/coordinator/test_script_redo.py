@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from holdfast.launcher.coordinator.script_redo import GATHER_NS, Decision, Finding, ScriptRedo
+from holdfast.launcher.coordinator.script_redo import GATHER_NS, BadStep, Decision, ScriptRedo
 from holdfast.launcher.coordinator.verification import Verifier
 from holdfast.proto.fingerprint import WEIGHTS
 from holdfast.proto.messages import Fingerprint, StopJob
@@ -44,10 +44,10 @@ def test_the_first_report_waits_for_the_other_ranks_for_a_bounded_time() -> None
 
 def test_a_rank_is_named_only_on_evidence_that_singles_it_out() -> None:
     own = replace(BAD, computed=True)
-    assert Finding.of({0: BAD, 1: own}, 2).rank == 1
-    assert Finding.of({0: replace(BAD, step=8), 1: BAD}, 2).rank == 1
+    assert BadStep.of({0: BAD, 1: own}, 2).rank == 1
+    assert BadStep.of({0: replace(BAD, step=8), 1: BAD}, 2).rank == 1
     for reports in ({0: BAD, 1: BAD}, {0: own, 1: own}, {1: replace(BAD, sharded=True)}):
-        assert Finding.of(reports, 2).rank == -1
+        assert BadStep.of(reports, 2).rank == -1
 
 
 def test_a_redo_is_not_compared_with_the_steps_that_were_not_finite() -> None:
