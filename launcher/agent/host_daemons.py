@@ -125,7 +125,7 @@ class HostDaemons:
         host = self._label if site.several else ""
         return SaverProcess(local, saving, smp=self.smp.name, world_size=site.world_size, events=self.events, host=host)
 
-    def enable_checkpoints(self, loop: Loop, folder: str, every: int | None, compression: str = "none") -> None:
+    def enable_checkpoints(self, loop: Loop, folder: str, every: int | None, compression: str) -> None:
         """Start a saver for the folder that the script passed to protect(), unless one is running (loop thread)."""
         if self.saver is None:
             every = every or self.saving.every

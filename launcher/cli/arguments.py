@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from holdfast.ckpt.remote.location import locate
 from holdfast.proto import env
 from holdfast.proto.address import split
 from holdfast.proto.errors import ConfigError
@@ -274,7 +275,8 @@ def parse_before_script(parser: argparse.ArgumentParser, argv: Sequence[str]) ->
     arguments.given = given_options(parser, argv[: at + 1])
     for name in _PATHS:
         if text := getattr(arguments, name):
-            path = parse_path(text, f"--{name.replace('_', '-')}")
+            parse = locate if name in ("checkpoint_dir", "resume") else parse_path
+            path = parse(text, f"--{name.replace('_', '-')}")
             setattr(arguments, name, str(path) if text.startswith("~") else text)  # "./latest" is not "latest"
     return arguments
 
@@ -446,7 +448,7 @@ def unused_run_options(arguments: argparse.Namespace, hosts: int) -> list[str]:
     standbys = arguments.standbys and not arguments.no_python
     neighbours = arguments.recovery.startswith("neighbours") and not arguments.checkpoint_dir
     rules = {
-        "--checkpoint-every --checkpoint-keep --checkpoint-keep-best": (
+        "--checkpoint-every --checkpoint-keep --checkpoint-keep-best --checkpoint-compression": (
             None if folder else "without --checkpoint-dir, unless the script passes checkpoint_dir to protect()"
         ),
         "--rdzv-file --failure-domain --lost-host --host-wait --host-lease": "on one host (--nnodes)"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, Literal
 
 from .checkpointing import CheckpointRequest
 from .deprecated import DeprecatedMembers
@@ -151,6 +151,7 @@ def protect(
     every: int = 1,
     checkpoint_dir: str | os.PathLike[str] | None = None,
     checkpoint_every: int | None = None,
+    checkpoint_compression: Literal["none", "zstd"] = "none",
     skip_nonfinite: bool = False,
     **named: Any,
 ) -> Protected:
@@ -179,8 +180,9 @@ def protect(
         every: Steps between snapshots. A failure repeats the steps since the last one.
         checkpoint_dir: A folder that all hosts share, or an s3:// or gs:// URL, for universal checkpoints. They are
             written from memory periodically, at the end, and on SIGTERM, under any launcher or none. A new job resumes
-            from the newest one. `holdfast run --checkpoint-dir` overrides this argument and `checkpoint_every`.
+            from the newest one. `holdfast run --checkpoint-dir` overrides this argument and the next two.
         checkpoint_every: Steps between checkpoints. The default is 1000.
+        checkpoint_compression: "zstd" compresses checkpoints without loss. Only Holdfast can then read the weights.
         skip_nonfinite: Skip the update of a step that makes the state non-finite, instead of stopping the job. Under
             `holdfast run` such a step is first redone from the last snapshot, in case the fault was transient.
         **named: More objects to protect, each with the name that it has in checkpoints.
@@ -194,7 +196,7 @@ def protect(
             error is printed as one line and the job exits with code 2.
     """
     protected = {**labelled(objects), **named}
-    disk = CheckpointRequest(checkpoint_dir, checkpoint_every)
+    disk = CheckpointRequest(checkpoint_dir, checkpoint_every, checkpoint_compression)
     loop = ProtectedLoop(protected, every=every, disk=disk, skip=skip_nonfinite)
     loop.look_for_unprotected(protected.values())
     return handle_for(loop)

@@ -25,7 +25,7 @@ from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.remote.location import Location, locate
 from holdfast.ckpt.saver.bucket import prepare
 from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage
-from holdfast.ckpt.saver.step_selection import EVERY, KEEP, KnownSteps, committed_steps
+from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, KnownSteps, committed_steps
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.proto import env, exit_codes
 from holdfast.proto.errors import ConfigError
@@ -41,11 +41,16 @@ class CheckpointRequest:
 
     folder: str | os.PathLike[str] | None = None
     every: int | None = None
+    compression: str = "none"
 
     def applied_to(self, identity: Identity) -> Identity:
         """Return an identity that saves to the folder and resumes from its newest checkpoint. Raises ConfigError."""
         if self.every is not None and (self.every < 1 or self.folder is None):
             raise ConfigError(f"checkpoint_every={self.every} must be at least 1, and needs checkpoint_dir")
+        if self.compression not in COMPRESSIONS or (self.compression != "none" and self.folder is None):
+            raise ConfigError(
+                f"checkpoint_compression={self.compression!r} must be 'none' or 'zstd', and needs checkpoint_dir"
+            )
         if self.folder is None or identity.checkpoints or env.TRACE in os.environ:  # the command line has priority
             return identity
         if not identity.snapshots:
@@ -83,7 +88,7 @@ class SharedSaver:
         os.register_at_fork(after_in_child=self._let_go)
 
     @staticmethod
-    def start(identity: Identity, every: int | None, run: str) -> SharedSaver:
+    def start(identity: Identity, request: CheckpointRequest, run: str) -> SharedSaver:
         """Start the host's saver. `run` is an ID shared by all hosts of the job, or empty for a single host."""
         page = os.memfd_create("holdfast-saver-page")
         os.ftruncate(page, PAGE_BYTES)
@@ -91,12 +96,13 @@ class SharedSaver:
             smp=identity.smp,
             page=f"/proc/self/fd/{page}",
             folder=identity.checkpoints,
-            every=every or EVERY,
+            every=request.every or EVERY,
             keep=KEEP,
             world_size=identity.world_size,
             host=f"rank{identity.rank}" if run else "",
             run=run,
         )
+        arguments += ["--compression", request.compression]
         process = start_daemon(
             module_command(SAVER), arguments, job=identity.job, token=identity.token, pass_fds=[page]
         )

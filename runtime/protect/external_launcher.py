@@ -49,7 +49,7 @@ from ..rank.fault_injection import Injector
 from ..rank.fork_hooks import install_fork_hooks
 from ..rank.session import Session
 from ..rank.shutdown import DeferredSignals, die_of
-from .checkpointing import SharedSaver
+from .checkpointing import CheckpointRequest, SharedSaver
 
 log = logging.getLogger(__name__)
 
@@ -109,8 +109,10 @@ def _stat(proc: Path, process: int) -> list[str]:
 class Foreign:
     """Coordinates a rank with its peers under an external launcher. Call it from the main thread only."""
 
-    def __init__(self, session: Session, launcher: int, name: str, device: torch.device, every: int | None) -> None:
-        """Meet the other ranks. `every` is the checkpoint interval, if a folder is set. Raises ConfigError."""
+    def __init__(
+        self, session: Session, launcher: int, name: str, device: torch.device, disk: CheckpointRequest
+    ) -> None:
+        """Meet the other ranks. `disk` applies if the identity has a checkpoint folder. Raises ConfigError."""
         self.copied: Callable[[float], bool] = lambda patience_s: True
         """Waits up to the given time for the copy in progress, and returns whether it is complete."""
         self.on_keep: Callable[[Keep], None] = lambda keep: None
@@ -148,7 +150,7 @@ class Foreign:
         if session.identity.checkpoints:
             if number == 1:
                 run = f"{attempt.item() % (1 << 62):016x}" if len(self.near) < self._world_size else ""
-                self._saver = SharedSaver.start(session.identity, every, run)
+                self._saver = SharedSaver.start(session.identity, disk, run)
                 self._store.set(f"{name} saver", self._saver.address)
             self._saver = self._saver or SharedSaver(self._store.get(f"{name} saver").decode())
             session.identity = replace(session.identity, saver=self._saver.page)
@@ -264,7 +266,7 @@ def _own_store() -> Any:
     return torch._C._distributed_c10d.HashStore()
 
 
-def connect(session: Session, device: torch.device, every: int | None = None) -> Foreign | None:
+def connect(session: Session, device: torch.device, disk: CheckpointRequest | None = None) -> Foreign | None:
     """Connect to the other ranks, or return None if nothing would resume from this state. Raises ConfigError."""
     launcher, name = launcher_of(os.environ, os.getppid())
     restarts = launcher and os.environ.get("TORCHELASTIC_MAX_RESTARTS") != "0"
@@ -274,7 +276,7 @@ def connect(session: Session, device: torch.device, every: int | None = None) ->
         launcher, name = os.getpid(), _job_of(os.getpid(), "")
     if not dist.is_initialized() and session.identity.world_size > 1:
         raise ConfigError("call protect() after init_process_group(), or start the script with `holdfast run`")
-    return Foreign(session, launcher, name, device, every)
+    return Foreign(session, launcher, name, device, disk or CheckpointRequest())
 
 
 def _need_manager(name: str, launcher: int) -> None:

@@ -168,8 +168,8 @@ class ProtectedLoop:
         session = self._session
         given, session.identity = session.identity, disk.applied_to(session.identity)
         self._own_resume = session.identity.resume != given.resume  # Otherwise the launcher logs the resume.
-        session.checkpoints(disk.every)
-        return None if session.managed else connect(session, self._device.device, disk.every)
+        session.checkpoints(disk.every, disk.compression)
+        return None if session.managed else connect(session, self._device.device, disk)
 
     @property
     def step(self) -> int:

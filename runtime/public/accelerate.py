@@ -52,7 +52,7 @@ def protect(
         *objects: Additional objects to protect, as for holdfast.protect().
         every: Steps between snapshots. A failure repeats the steps since the last one.
         skip_nonfinite: Skip updates that make the state non-finite, as for holdfast.protect().
-        **named: Additional objects by name, and `checkpoint_dir` and `checkpoint_every` as for holdfast.protect().
+        **named: Additional objects by name, and the `checkpoint_*` arguments of holdfast.protect().
 
     Returns:
         The handle for the training loop. Its `batches()` requires a loader returned by `prepare()`. Calling its
@@ -69,7 +69,11 @@ def protect(
         *accelerator._custom_objects,
         *([accelerator.scaler] if accelerator.scaler is not None else []),
     ]
-    disk = CheckpointRequest(named.pop("checkpoint_dir", None), named.pop("checkpoint_every", None))
+    disk = CheckpointRequest(
+        named.pop("checkpoint_dir", None),
+        named.pop("checkpoint_every", None),
+        named.pop("checkpoint_compression", "none"),
+    )
     kept = {**labelled([*prepared, *objects]), **named}
     loop = _AcceleratorLoop(accelerator, kept, every=every, disk=disk, skip=skip_nonfinite)
     loop.look_for_unprotected([*kept.values(), *accelerator._optimizers])

@@ -190,9 +190,9 @@ class Member:
         """Report the installed modules that this rank has imported."""
         self._link.say({"imports": modules, "environment": {**os.environ}})
 
-    def checkpoints(self, folder: str, every: int | None) -> None:
+    def checkpoints(self, folder: str, every: int | None, compression: str) -> None:
         """Ask the agent to write a checkpoint to `folder` every `every` steps."""
-        self._link.say({"checkpoints": [folder, every]})
+        self._link.say({"checkpoints": [folder, every, compression]})
 
     def done(self, over: bool = True) -> None:
         """Report that training is complete. If this rank is lost now, all ranks restart. `over=False` retracts it."""

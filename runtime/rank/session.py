@@ -330,10 +330,10 @@ class Session:
         if self._member is not None:
             self._member.imported(modules)
 
-    def checkpoints(self, every: int | None) -> None:
+    def checkpoints(self, every: int | None, compression: str) -> None:
         """Ask the agent to write checkpoints to the identity's folder, unless it already does."""
         if self._member is not None and self.identity.checkpoints:
-            self._member.checkpoints(self.identity.checkpoints, every)
+            self._member.checkpoints(self.identity.checkpoints, every, compression)
 
     def inexact(self, step: int, note: str) -> None:
         """Report that the steps after the restored `step` may differ from an uninterrupted run."""

@@ -93,7 +93,7 @@ def test_paths_of_run(option, home):
     name = option.replace("-", "_")
     assert getattr(run_arguments(f"--{option}=~/a"), name) == str(home / "a")
     assert getattr(run_arguments(f"--{option}=./latest"), name) == "./latest"
-    with pytest.raises(ConfigError, match=f"--{option}: .* is a URL"):
+    with pytest.raises(ConfigError, match=f"--{option}: (.* is a URL|az:// URLs are not supported)"):
         run_arguments(f"--{option}=az://a")
 
 
