@@ -88,10 +88,10 @@ class HostDaemons:
             cleanup: Paths that the snapshot manager removes when it exits, even if the agent is killed.
             on_parity_refused: Called with the reason if the parity service cannot protect this job.
         """
+        if self.saving.folder is not None:  # first: it may wait for storage, and a manager without a lease soon exits
+            self.saver = self.make_saver(self.saving)
         self.smp.cleanup += cleanup
         self.smp.child.start()
-        if self.saving.folder is not None:
-            self.saver = self.make_saver(self.saving)
         if self._site.several and self._redundancy != "none":
             self.protector = Protection(
                 self._local,
