@@ -64,7 +64,11 @@ nav:
       - guides/admission.md
       - guides/encryption.md
       - guides/checkpoints.md
+      - guides/object-storage.md
       - guides/framework-checkpoints.md
+      - guides/bad-steps.md
+      - guides/bad-devices.md
+      - guides/replay.md
       - guides/monitoring.md
       - guides/chaos.md
       - guides/capacity-planning.md
