@@ -19,6 +19,7 @@ BENCHMARKS: Final = {
     "recovery": ("recovery.rank_failure", "time from a killed rank to the next committed step, against torchrun"),
     "protect": ("recovery.protect", "recovery time and snapshot overhead of a DDP loop under protect()"),
     "host_failure": ("recovery.host_failure", "time from a killed host to the next committed step (needs root)"),
+    "tls": ("recovery.tls", "recovery time and step time with TLS, against plain connections (needs root)"),
     "parity_rebuild": ("recovery.parity_rebuild", "rate at which a lost host's snapshot is rebuilt from parity"),
     "rebuild": ("recovery.group_rebuild", "time to rebuild the communication groups, against torch.distributed"),
     "goodput": ("recovery.goodput", "the goodput that holdfast advise predicts, against a chaos run"),

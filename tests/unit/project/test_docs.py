@@ -17,7 +17,7 @@ PAGES = [
 ]
 FOLDERS = "|".join([*PACKAGES, "benchmarks", "docs", "examples", "tests", r"\.ci"])
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```", re.MULTILINE | re.DOTALL)
-EVENT_KIND = re.compile(r'"event": "(\w+)"|\bevent(?:\["event"\])? = "(\w+)" if .* else "(\w+)"')
+EVENT_KIND = re.compile(r'(?:"event": |\(_event\()"(\w+)"|\bevent(?:\["event"\])? = "(\w+)" if .* else "(\w+)"')
 
 
 def sources() -> Iterator[str]:
