@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 from .bad_device import BadDevice
 from .bad_steps import StepRedone
 from .ids import NO_STEP
+from .keep_ranks import CannotStay, CanStay
 from .nonfinite import NonFinite
 from .plan import INITIAL_PARTITION, Partition, Stage
 
@@ -284,7 +285,7 @@ class Holds:
     """The fingerprint of the step after `step`, which has just been committed."""
 
 
-_Progress = Restored | Committed | Pace | Holds | Fingerprint | StepRedone | NonFinite
+_Progress = Restored | Committed | Pace | Holds | Fingerprint | StepRedone | NonFinite | CanStay | CannotStay
 RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | _Progress
 
 
@@ -372,6 +373,7 @@ class Form:
     """The step that made the state of a `protect()` script non-finite, and is now redone; 0 for none."""
     skipped_steps: tuple[int, ...] = ()
     """The steps whose update that script must skip."""
+    store: str = ""  # CanStay.store, if that script's ranks have kept running
 
     @property
     def ranks(self) -> tuple[int, ...]:
@@ -553,6 +555,7 @@ class Adopt:
     world_size: int = 0
     """The total number of ranks that start."""
     fired: int = 0
+    alone: bool = False  # with `together`: the other ranks keep running, so the process runs its setup from a record
 
 
 @dataclass(frozen=True, slots=True)

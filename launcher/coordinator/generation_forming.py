@@ -159,6 +159,7 @@ class GenerationFormer:
         membership, joins, decision = self._membership, self._membership.joins, division.decision
         assert isinstance(decision, Resume)
         addresses = membership.form(decision.step)
+        self._restart.kept.on_formed(now_ns)
         members = tuple(
             Participant(rank, incarnation, membership.ranks[rank].host, decision.sources.get(rank, LIVE))
             for rank, incarnation in membership.members.items()
@@ -185,6 +186,7 @@ class GenerationFormer:
             by_hand=self._recoveries.by_hand,
             suspect_step=self._recoveries.redo.suspect_step,
             skipped_steps=self._recoveries.redo.skipped,
+            store=self._restart.kept.store,
         )
         return [*actions, *self._publisher.propose(form)]
 

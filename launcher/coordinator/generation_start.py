@@ -26,16 +26,37 @@ class GenerationStarter:
     _restart: ScriptRestart
     _host_wait: HostWait
 
-    def begin(self, now_ns: int, reason: str, cause: dict[str, object] | None = None) -> list[Action]:
-        """Begin the next generation. `cause` describes the failure or planned change for the recovery's record."""
-        membership = self._membership
+    def begin(
+        self, now_ns: int, reason: str, cause: dict[str, object] | None = None, *, lost: int | None = None
+    ) -> list[Action]:
+        """Begin the next generation. `cause` describes the failure or planned change for the recovery's record.
+
+        `lost` is a rank whose process has exited, if nothing else has happened.
+        """
+        membership, restart = self._membership, self._restart
+        why_all, survivors = restart.why_all(lost), sorted(membership.members.keys() - {lost})
         self._host_wait.awaits_return = False
         self._publisher.withdraw()
         self._planned.on_fence()
         self._assignment.admit_ready()
         restarts = membership.together and (cause is not None or bool(membership.members))
+        restarts |= restart.kept.replaced is not None
         actions = [*self._recoveries.on_fence(now_ns, cause), *membership.fence(now_ns, reason)]
-        return [*actions, *self._restart.restart_all(now_ns)] if restarts else actions
+        if not restarts:
+            return actions
+        if lost is not None and not why_all:
+            self._recoveries.on_restart(survivors, "")
+            return [*actions, *restart.restart_alone(now_ns, lost)]
+        self._recoveries.on_restart([], why_all if restart.kept.wanted else "")
+        return [*actions, *restart.restart_all(now_ns)]
+
+    def fall_back(self, now_ns: int, why: str = "") -> list[Action]:
+        """Restart all ranks, because they cannot keep running after all. `why` is needed unless a rank has said it."""
+        self._restart.kept.refuse(why)
+        reason = self._restart.why_all(None)
+        cause: dict[str, object] = {"rank": None, "reason": reason, "detected_ns": now_ns}
+        is_known = self._recoveries.in_progress and self._restart.kept.replaced is not None
+        return self.begin(now_ns, reason, None if is_known else cause)
 
     def begin_planned(self, now_ns: int) -> list[Action]:
         """Begin the generation of a planned change, if one is due and no recovery is in progress."""
@@ -53,4 +74,5 @@ class GenerationStarter:
             return actions
         if self._membership.members:  # taken over from the previous coordinator, under which the generation ended
             return [*actions, *self.begin(now_ns, "restarting all ranks")]
+        self._recoveries.on_restart([], "")
         return [*actions, *self._restart.restart_all(now_ns)]

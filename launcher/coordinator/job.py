@@ -12,7 +12,8 @@ Each component calls only components that are listed above it.
     RecoveryTracker     reports of recoveries, exactness, verification          recovery_tracker.py
     ParityPlacements    where parity is stored, and what it can rebuild         parity_placement.py
     ClusterPublisher    the cluster state, and when new members are committed   cluster_publisher.py
-    ScriptRestart       the restart of all ranks of a protect() script          script_restart.py
+    KeptRanks           whether a protect() script's healthy ranks stay         kept_ranks.py
+    ScriptRestart       the restart of the ranks of a protect() script          script_restart.py
     HostWait            waiting for a silent host that holds state              host_wait.py
     GenerationStarter   ending a generation                                     generation_start.py
     GenerationFormer    forming the next one                                    generation_forming.py
@@ -29,6 +30,7 @@ from dataclasses import replace
 from typing import Any
 
 from holdfast.proto.bad_steps import StepRedone
+from holdfast.proto.keep_ranks import CannotStay, CanStay
 from holdfast.proto.messages import (
     Address,
     AgentFailed,
@@ -209,6 +211,8 @@ class Job:
             return []
         record.alive = record.connected = False
         record.fired |= exited.fired
+        if exited.finished and self._restart.kept.replaced is not None and self.membership.state is State.FORMING:
+            return self._starter.fall_back(now_ns, f"rank {rank} exited instead of rejoining")
         if exited.finished:
             record.finished = record.ended = True
             actions: list[Action] = [Record({"event": "rank_finished", "rank": rank, "incarnation": incarnation})]
@@ -230,7 +234,7 @@ class Job:
         if record.finished:  # it had passed the final barrier, so its replacement restores alone
             self.recoveries.on_loss(now_ns, cause)
         elif self.membership.depends_on(rank) or self.membership.together:  # with protect(), others may wait in setup
-            actions += self._starter.begin(now_ns, f"rank {rank} lost: {reason}", cause)
+            actions += self._starter.begin(now_ns, f"rank {rank} lost: {reason}", cause, lost=rank)
         return actions
 
     def on_store(self, store: str) -> list[Action]:
@@ -361,6 +365,8 @@ class Job:
     def on_restored(self, rank: int, restored: Restored) -> list[Action]:
         """A member has loaded the state of the resume step."""
         actions = self.recoveries.on_restored(rank, restored)
+        if self.membership.is_running(restored.generation):
+            self._restart.kept.on_restored(rank)
         if restored.generation == self.membership.generation and self._planned.completes_flush(rank):
             actions += self._starter.begin(restored.restored_ns, "the last step is snapshotted")
         return actions
@@ -372,6 +378,7 @@ class Job:
         actions: list[Action] = []
         if generation == self.membership.generation:
             self.membership.commit(rank, step, loss)
+            self._restart.kept.on_committed()
             actions += self._devices.on_progress(step) if rank == 0 else []
         if first and self.recoveries.in_progress and self.membership.is_running(generation):
             self._elastic.on_recovered(parity_deferred=self.parity.is_deferred)
@@ -406,6 +413,12 @@ class Job:
         """A rank of a `protect()` script has found NaNs or infinities in its state."""
         self.recoveries.on_nonfinite(now_ns, rank, report)
         return self._redo_if_due(now_ns)
+
+    def on_staying(self, now_ns: int, rank: int, incarnation: int, message: CanStay | CannotStay) -> list[Action]:
+        """A rank of a `protect()` script reports whether its process can outlive a generation."""
+        if incarnation < self.ranks[rank].incarnation or self._restart.pending:
+            return []
+        return self._starter.fall_back(now_ns) if self._restart.kept.heard(rank, message) else []
 
     def _redo_if_due(self, now_ns: int) -> list[Action]:
         actions, reason = self.recoveries.decide_redo(now_ns)
@@ -448,6 +461,8 @@ class Job:
     def on_tick(self, now_ns: int) -> list[Action]:
         """Act on every deadline that has passed."""
         actions = self._redo_if_due(now_ns)
+        if (rejoin := self._restart.kept.deadline()) is not None and now_ns >= rejoin[0]:
+            actions += self._starter.fall_back(now_ns, rejoin[1])
         if reason := self.membership.take_expired_suspicion(now_ns):
             actions += self._starter.begin(now_ns, reason, {"rank": None, "reason": reason, "detected_ns": now_ns})
         if late := sorted(rank for rank, until in self.assignment.deadlines() if now_ns > until):
@@ -458,6 +473,7 @@ class Job:
     def next_tick_ns(self) -> int | None:
         """When `on_tick` is next due, if ever."""
         dues = [self.membership.suspicion_deadline_ns(), self._hosts.next_tick_ns(), self.recoveries.redo.due_ns]
+        dues += (self._restart.kept.deadline() or ())[:1]
         dues += [until for _, until in self.assignment.deadlines()]
         return min((due for due in dues if due is not None), default=None)
 

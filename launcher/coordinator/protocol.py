@@ -20,6 +20,7 @@ from math import inf
 from typing import Any, Final
 
 from holdfast.proto.bad_steps import StepRedone
+from holdfast.proto.keep_ranks import CannotStay, CanStay
 from holdfast.proto.messages import (
     Address,
     Addresses,
@@ -452,6 +453,8 @@ def dispatch_rank(
             return job.on_step_redone(message)
         case NonFinite():
             return job.on_nonfinite(now_ns, rank, message)
+        case CanStay() | CannotStay():
+            return job.on_staying(now_ns, rank, incarnation, message)
         case Ready():
             return job.on_ready(now_ns, rank)
         case Goodbye(_, step, ledger):

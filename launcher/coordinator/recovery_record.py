@@ -50,6 +50,10 @@ class Recovery:
     difference: Difference | None = None
     differed_at: int = 0
     """The step that differed in an earlier recovery of this script. Equal steps prove nothing after that."""
+    kept_ranks: list[int] | None = None
+    """The ranks of a script whose processes kept running; None for a Trainer."""
+    why_not_kept: str = ""
+    """Why all ranks restarted in spite of --keep-ranks."""
 
     @property
     def outcome(self) -> str:
@@ -118,6 +122,13 @@ class Recovery:
             self.heard(rank, Restored(0, self.resume_step, note=doubt, inexact_since=self.resume_step + 1))
         return difference.step if difference is not None else (self.resume_step + 1) * bool(self.doubts)
 
+    def _kept(self) -> tuple[dict[str, object], str]:
+        """Whether a script's ranks kept running, as fields of the event and as a part of the line."""
+        if self.why_not_kept:
+            return {"kept_ranks": [], "why_not_kept": self.why_not_kept}, f"; all ranks restarted ({self.why_not_kept})"
+        fields: dict[str, object] = {} if self.kept_ranks is None else {"kept_ranks": self.kept_ranks}
+        return fields, "; the other ranks kept running" if self.kept_ranks else ""
+
     def ended(self, generation: int, step: int | None, committed_ns: int) -> tuple[dict[str, object], str]:
         """Return the event and the operator's line. `step` is the first committed step, or None if none was left."""
         spans = {
@@ -152,7 +163,9 @@ class Recovery:
             event["verified_steps"] = self.recomputed
         if self.difference is not None:
             event["differs"] = self.difference.fields()
-        lost = "; ".join(map(_describe, self.causes)) or "unknown"
+        kept_fields, kept_words = self._kept()
+        event |= kept_fields
+        lost = ("; ".join(map(_describe, self.causes)) or "unknown") + kept_words
         event["event"] = "repartition" if self.planned else "recovery"
         steps = ", ".join(f"{name[:-3]} {value:.0f}" for name, value in spans.items())
         line = (

@@ -58,6 +58,11 @@ class RecoveryTracker:
         self._retention = None
         return reported
 
+    def on_restart(self, kept_ranks: list[int], why_not: str) -> None:
+        """Record which ranks of a script keep running in this recovery, or why none does under --keep-ranks."""
+        if (recovery := self._recovery) is not None:
+            recovery.kept_ranks, recovery.why_not_kept = kept_ranks, recovery.why_not_kept or why_not
+
     def begin_trainer(self) -> None:
         """Move on to the script's next trainer, which loses no state."""
         self._recovery, self.by_hand = None, ()

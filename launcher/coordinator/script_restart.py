@@ -1,4 +1,4 @@
-"""Restarts all ranks of a `protect()` script, whose processes cannot outlive their generation. No I/O.
+"""Restarts the ranks of a `protect()` script: all of them, or only the lost one if kept_ranks.py allows it. No I/O.
 
 every rank has a host ─▶ rank 0 starts, and its agent opens a store ─▶ the other ranks start with that store
 """
@@ -12,6 +12,7 @@ from holdfast.proto.messages import Adopt
 
 from .actions import Action
 from .cluster_publisher import ClusterPublisher
+from .kept_ranks import KeptRanks
 from .membership import Membership
 from .rank_assignment import RankAssignment
 
@@ -21,6 +22,7 @@ class ScriptRestart:
 
     def __init__(self, membership: Membership, assignment: RankAssignment, publisher: ClusterPublisher) -> None:
         self._membership, self._assignment, self._publisher = membership, assignment, publisher
+        self.kept = KeptRanks(membership)
         self.pending = False
         """Whether a restart is waiting for hosts."""
         self._store = ""  # address of the store through which the restarted ranks find each other
@@ -29,10 +31,24 @@ class ScriptRestart:
         """Whether a pending restart has the hosts that it needs."""
         return self.pending and self._has_hosts()
 
+    def why_all(self, lost: int | None) -> str:
+        """Why all ranks must restart; empty if only `lost` must. Call before the fence."""
+        assignment = self._assignment
+        moves = assignment.leaving or assignment.coming or assignment.waiting.keys() - set(assignment.absent())
+        return self.kept.why_not(lost, moves=bool(moves))
+
+    def restart_alone(self, now_ns: int, rank: int) -> list[Action]:
+        """Start a new process for `rank` while the others keep running. Its agent opens their next store."""
+        ranks, self._store = self._membership.ranks, ""
+        ranks[rank].advance_to(1 + max(record.incarnation for record in ranks.values()))
+        self.kept.begin(now_ns, rank)
+        return self.start_orders([rank])
+
     def restart_all(self, now_ns: int) -> list[Action]:
         """Start rank 0 of a new incarnation of all ranks, or leave the restart pending if hosts are missing."""
         ranks, assignment = self._membership.ranks, self._assignment
         self._store, self._membership.joins = "", {}
+        self.kept.forget()
         actions = [*assignment.retire(now_ns, assignment.leaving), *assignment.assign_waiting(now_ns)]
         self.pending = not self._has_hosts()
         assignment.coming.clear()
@@ -54,17 +70,18 @@ class ScriptRestart:
         return self.start_orders([rank for rank, record in ranks.items() if not record.alive and rank not in absent])
 
     def start_orders(self, ranks: Collection[int]) -> list[Action]:
-        """Orders to start `ranks` as part of the restart. Until the store is open, only rank 0 can start."""
-        records = {rank: self._membership.ranks[rank] for rank in ranks if self._store or rank == 0}
+        """Orders to start `ranks` as part of the restart. Until the store is open, only the first can start."""
+        first = self.kept.replaced or 0
+        records = {rank: self._membership.ranks[rank] for rank in ranks if self._store or rank == first}
         if not records:
             return []
         absent = self._assignment.absent()
         load = Counter(record.host for rank, record in self._membership.ranks.items() if rank not in absent)
         on_hosts = {host: (load[host], place, len(load)) for place, host in enumerate(sorted(load))}
-        size = load.total()
+        size, alone = load.total(), self.kept.replaced is not None
         return [
-            Adopt(record.host, rank, record.incarnation, True, self._store, on_hosts[record.host], size, record.fired)
-            for rank, record in records.items()
+            Adopt(one.host, rank, one.incarnation, True, self._store, on_hosts[one.host], size, one.fired, alone)
+            for rank, one in records.items()
         ]
 
     def _has_hosts(self) -> bool:

@@ -59,6 +59,7 @@ class Replacer:
         self._may_shrink = options.min_ranks > 0
         self._used = 0
         self._trainer = 1
+        self._rejoining: dict[int, int] = {}  # local rank -> the incarnation that another rank's loss has interrupted
         self._raised = Raised()
         self._oom = OomKills()
         self._devices = devices
@@ -80,6 +81,10 @@ class Replacer:
         """Record the exception with which a rank is about to exit."""
         log = self._starter.programs[slot.local_rank].stderr
         self._raised.record(slot.rank, message, log, shown_elsewhere=self._is_being_tried(str(message["where"])))
+
+    def on_rejoining(self, slot: Slot, rejoining: bool) -> None:
+        """Record whether a process is rejoining under --keep-ranks. Its exit is then a consequence of another loss."""
+        self._rejoining[slot.local_rank] = slot.incarnation if rejoining else -1
 
     def on_hello(self, slot: Slot) -> None:
         """Let a new process see that the fault `device` was injected into its place."""
@@ -119,7 +124,8 @@ class Replacer:
             self._move(slot, bad)
             return
         device_error = self._raised.is_device_error(raised) or slot.local_rank in self._checks.injected
-        if self.together and not device_error and any(other.state is SlotState.LOST for other in slots):
+        rejoining = self._rejoining.get(slot.local_rank) == slot.incarnation
+        if self.together and not device_error and (rejoining or any(other.state is SlotState.LOST for other in slots)):
             slot.state = SlotState.LOST  # a consequence of the other rank's loss, which has been counted
             return
         slot.deaths.append(Death(self.best_step, verdict.reason, slot.injected, raised))
@@ -268,6 +274,7 @@ class Replacer:
             self.together = True
             self._starter.meet(order.store or self._starter.open_store(self._session.own_address), order)
             if known is not None:
+                self._rejoining[known.local_rank] = incarnation if order.alone else -1
                 self._restart(known, incarnation)
                 return
         local_rank = known.local_rank if known is not None else self._free_place(rank)

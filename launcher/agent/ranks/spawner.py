@@ -102,6 +102,7 @@ class Starter:
         self.store = ""
         """HOST:PORT of the store at which ranks that restart together meet. If empty, they use torchrun's."""
         self._sizes: tuple[int, ...] = ()
+        self._alone = False  # whether the other ranks keep running
         self._opened: Any = None
         self._replaced: tuple[Slot, float] | None = None  # the last replaced slot, and the refill's deadline
         self._environments: dict[int, tuple[Mapping[str, str], Mapping[str, str]]] = {}  # at start, and now
@@ -145,6 +146,7 @@ class Starter:
     def meet(self, store: str, order: Adopt) -> None:
         """Make ranks that start from now on meet at `store`, with the sizes that `order` gives."""
         self.store, self._sizes = store, (*order.on_hosts, order.world_size, order.world_size)
+        self._alone = order.alone
 
     def _rendezvous(self, incarnation: int) -> dict[str, str]:
         """The torchrun variables that give `env://` the store's address, and give scripts the layout of the hosts."""
@@ -154,6 +156,7 @@ class Starter:
         variables = {name: str(number) for name, number in zip(names, self._sizes, strict=True)}
         address, port = split(self.store)
         variables |= {"MASTER_ADDR": address, "MASTER_PORT": str(port), "TORCHELASTIC_RESTART_COUNT": str(incarnation)}
+        variables |= {env.SETUP_ALONE: "1"} if self._alone else {}
         return {**variables, "TORCHELASTIC_USE_AGENT_STORE": "True"}
 
     def _may_wait(self, local_rank: int) -> bool:

@@ -244,6 +244,8 @@ class Supervisor:
             slot.done = message["done"]
         if "checkpoints" in message:
             self.on_checkpoints(*message["checkpoints"])
+        if "rejoining" in message:
+            self._replacer.on_rejoining(slot, bool(message["rejoining"]))
         if "together" in message:
             self._replacer.together = True
         if "imports" in message:
