@@ -1,6 +1,7 @@
 """The places where the runtime patches torch, or changes torch's private state.
 
     DistributedDataParallel   fixing its gradient buckets; repeating its initial broadcast
+    an interrupted step       resetting DDP's reducer, FSDP2's iteration state and a GradScaler
     DataLoader                choosing the workers' base seed; replacing its iterator; the dataset that a worker reports
     process groups            creating a group of ours in place of torch's, and torch's own inside it
     tensors and modules       the stack of torch function modes; version counters; a module's parameter table
@@ -66,6 +67,8 @@ def freeze_buckets(ddp: Any) -> None:
 
     torch's C++ code accepts only the real reducer, so it is swapped out only for the duration of `_pre_forward`.
     """
+    if getattr(ddp._pre_forward, "freezes_buckets", False):
+        return
     reducer, begin = ddp.reducer, ddp._pre_forward
 
     def before_forward(*inputs: Any, **named: Any) -> Any:
@@ -75,6 +78,7 @@ def freeze_buckets(ddp: Any) -> None:
         finally:
             ddp.reducer = reducer
 
+    vars(before_forward)["freezes_buckets"] = True
     ddp._pre_forward = before_forward
 
 
@@ -158,6 +162,39 @@ def _copy_settings(ddp: Any, hook_name: str) -> None:
         ddp.reducer._set_mixed_precision_param_dtype(ddp.mixed_precision.param_dtype)
     if ddp._lazy_init_ran and any(hasattr(one, "_in_backward_optimizers") for one in ddp._module_parameters):
         ddp.reducer._set_optimizer_in_backward()
+
+
+# ---- an interrupted step ------------------------------------------------------------------------------------
+
+
+def reset_reducer(ddp: Any) -> None:
+    """Make DDP forget a backward pass that did not finish. Its buckets must be fixed again afterwards."""
+    if not has_buckets(ddp):
+        return
+    ddp.reducer._reset_state()
+    if ddp.find_unused_parameters and (used := ddp.reducer._get_local_used_map()) is not None:
+        used.zero_()
+    if ddp.static_graph:  # A new process records the graph again, and the ranks must communicate alike.
+        ddp._static_graph_delay_allreduce_enqueued = False
+
+
+def reset_fsdp(module: Any) -> None:
+    """If this is a root of FSDP2 that has run, reshard it, and drop its pending all-gathers and unreduced gradients."""
+    state = module._get_fsdp_state() if hasattr(module, "_get_fsdp_state") else None
+    if state is None or not state._is_root:
+        return
+    for group in (group for one in state._state_ctx.all_states for group in one._fsdp_param_groups):
+        group._all_gather_result = None  # torch would wait for it, which raises after an abort.
+        for parameter in group.fsdp_params:
+            parameter.unsharded_accumulated_grad = None
+            if hasattr(parameter, "_unsharded_param"):
+                parameter._unsharded_param.grad = None
+    module.reset_iter_state()
+
+
+def reset_scaler(scaler: Any) -> None:
+    """Make a GradScaler forget that it has unscaled gradients or stepped since its last update()."""
+    vars(scaler).get("_per_optimizer_states", {}).clear()
 
 
 # ---- DataLoader ---------------------------------------------------------------------------------------------

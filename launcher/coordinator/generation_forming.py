@@ -23,7 +23,7 @@ from .fanout import links
 from .generation_start import GenerationStarter
 from .host_wait import HostWait
 from .hosts import HostBook
-from .join_checks import mismatch, why_not
+from .join_checks import lacks_first_snapshot, mismatch, why_not
 from .membership import Membership, State
 from .parity_placement import ParityPlacements
 from .planned_change import PlannedChange
@@ -144,6 +144,8 @@ class GenerationFormer:
         else:
             division = self._partitioner.decide(joins, membership.generation, reachable, solo=solo, better=better)
         division = self._parity.limit_rebuilds(division)
+        if membership.together and not self._book.failed_names() and lacks_first_snapshot(division.decision, joins):
+            division = replace(division, decision=Resume(0, fresh=True))
         decision = division.decision
         if self._host_wait.wait_for_newer_step(decision.step if isinstance(decision, Resume) else NO_STEP):
             return []

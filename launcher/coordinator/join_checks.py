@@ -30,6 +30,12 @@ def choose(joins: Mapping[int, Join], reachable: Reachable, *, solo: bool) -> Re
     return decide(mode, [joins[rank] for rank in sorted(joins)], reachable, solo=solo)
 
 
+def lacks_first_snapshot(decision: Resume | Impossible, joins: Mapping[int, Join]) -> bool:
+    """Whether a script has lost a rank when only some ranks had their first snapshot, so that it must start again."""
+    every = max(joined.snapshot_every for joined in joins.values())
+    return isinstance(decision, Impossible) and 0 < decision.newest <= every
+
+
 def why_not(
     decision: Resume, joins: Mapping[int, Join], finished: Collection[int], reached: int, *, together: bool = False
 ) -> str:

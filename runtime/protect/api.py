@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager
 from typing import Any, Literal
 
 from .checkpointing import CheckpointRequest
@@ -108,6 +109,24 @@ class Protected(DeprecatedMembers):
             An iterator of step numbers.
         """
         return self._implementation.steps(until)
+
+    def guard(self) -> AbstractContextManager[None]:
+        """A context for the whole body of the loop, with which this process keeps running when another rank is lost.
+
+        Under `holdfast run --keep-ranks`, the interrupted step raises, and this context catches the exception. The
+        iterator then restores the protected state in place and continues from the restored step. The script's other
+        variables keep their values. Without that option, and outside batches() and steps(), it has no effect.
+
+        Example:
+            ```python
+            for step, (x, y) in run.batches(loader, until=10_000):
+                with run.guard():
+                    loss_fn(model(x), y).backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+            ```
+        """
+        return self._implementation.keeper.guard()
 
     def commit(self, loss: float = math.nan) -> None:
         """Mark the current step as complete, and start its snapshot.

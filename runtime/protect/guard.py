@@ -17,6 +17,7 @@ import math
 import os
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
@@ -52,6 +53,8 @@ class Guard:
         """`skip` is the script's `skip_nonfinite`."""
         self.by_design: list[str] | None = None
         """The tensors that were not finite when training started. Part of the state; None if that is not known."""
+        self.interrupt: Callable[[], None] = lambda: None
+        """Raises if this rank must rejoin the job instead of waiting to be ended."""
         self._session, self._may_skip = session, skip
         self._scanner = Scanner()
         self._enabled = False
@@ -76,7 +79,8 @@ class Guard:
 
     def entered(self, formed: Form) -> None:
         """Follow the coordinator's orders for a generation, whose state has been restored."""
-        self._finite_step = formed.resume_step
+        self._finite_step, self._updates, self._sums = formed.resume_step, 0, []
+        self._found = self._position = None
         self._skipper.skip([step for step in formed.skipped_steps if step > formed.resume_step])
         self._redo_until = max([formed.suspect_step, *formed.skipped_steps]) if self._enabled else 0
         if self._redo_until > formed.resume_step and not self._hooks:
@@ -171,6 +175,7 @@ class Guard:
         while self._session.managed and time.monotonic() < until:
             self._session.lease.renew(Phase.WAITING)
             self._session.stopping.border()
+            self.interrupt()
             time.sleep(POLL_S)
         kept = "; no snapshot or checkpoint contains that state" if self._snapshots.enabled else ""
         raise JobFailed(self._found.describe() + kept)

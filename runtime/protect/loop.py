@@ -5,8 +5,8 @@
         the user's step ── optimizer.step() waits until the previous state has been copied
         commit ──▶ the new state is copied while the next step runs (snapshots.py)
 
-The loop adds no collectives. A process does not outlive its generation: if one rank is lost, all ranks restart and run
-the script from the top. Scripts use the facade in api.py; the framework integrations use this class directly.
+The loop adds no collectives. If one rank is lost, all ranks restart and run the script from the top, unless keeper.py
+lets them stay. Scripts use the facade in api.py; the framework integrations use this class directly.
 """
 
 from __future__ import annotations
@@ -22,15 +22,14 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
-from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
-from holdfast.proto.ids import NO_STEP
+from holdfast.proto.errors import ConfigError, Fenced, PeerLost
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Form, HeldBefore, Join, Keep, Participant, Restored, Source
+from holdfast.proto.messages import Form, Join, Keep, Participant, Restored, Source
 
 from .. import startup
 from ..comm.group import Group
 from ..device import rng
-from ..device.backend import device_of, numerics_identity
+from ..device.backend import device_of
 from ..device.determinism import is_repeatable
 from ..rank.session import Session
 from ..recovery.disk import Checkpoints
@@ -47,6 +46,9 @@ from .data.worker_seeds import OtherLoaders
 from .ddp_buckets import fix_buckets
 from .external_launcher import Foreign, connect
 from .guard import Guard
+from .interrupted_step import discard_step
+from .keeper import Keeper
+from .resume_sources import ResumeSources
 from .snapshots import ScriptSnapshots
 from .state import ScriptState, tensors_in
 from .state_adapters import layers_of
@@ -83,7 +85,8 @@ class ProtectedLoop:
         """Where the initial state came from: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
         startup.end_setup()
         self._session = session = Session.from_environment(together=True)
-        self._guard = Guard(session, skip=skip)
+        self._guard, self.keeper = Guard(session, skip=skip), Keeper(session)
+        self._objects = list(objects.values())
         self._first, self._began = True, time.monotonic()
         self._batches: Batches | None = None
         self._loader: Any = None
@@ -129,15 +132,19 @@ class ProtectedLoop:
         ranks = {"rank": identity.rank, "world_size": identity.world_size}
         near, parity = others.near if others else None, bool(identity.protector)
         self._state = state = ScriptState(own, device=device.devices, near=near, parity=parity, **ranks)
-        self._compute = numerics_identity(None, device.device)
         report_holds = session.holds if others is None else others.holds
         self._snapshots = ScriptSnapshots(state, session, device, every=every, tell=report_holds)
         self._snapshots.reserve()
         self._tracer = Tracer.from_environment(state, self._snapshots)
         self._memory = Memory(state, self._snapshots, session)
         self._checkpoints = Checkpoints(state, session)
-        self._register_hooks(list(objects.values()))
+        self._sources = ResumeSources(state, self._snapshots, self._checkpoints, session, device.device)
+        self._register_hooks(self._objects)
+        if self._tracer is not None:
+            self.keeper.refuse("is being traced")
         self._guard.attach(state, self._snapshots, self._modules)
+        self.keeper.attach(state, self._snapshots)
+        self._guard.interrupt = self.keeper.check
         session.on_keep(self._on_keep)
         if others is not None:
             others.on_keep, others.copied = self._snapshots.kept, self._snapshots.copied
@@ -206,6 +213,7 @@ class ProtectedLoop:
             self._open_epoch, self._epoch_generators = epoch, rng.capture(self._device.devices)
             yield epoch
         self._overlooked = iter(())
+        self.keeper.refuse("has finished its loop")
         self._session.done()
 
     def _rest_of_epoch(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
@@ -217,10 +225,14 @@ class ProtectedLoop:
         assert batches is not None
         batches.begin(epoch)
         self._resume()
-        while (batch := self._session.guarded(batches.within)) is not END:
-            for step in self._run_step():
-                yield step, self.note_batch(batch)
-        self._end_epoch(epoch)
+        while True:
+            self.recover(epoch)
+            while (batch := self._session.guarded(batches.within)) is not END:
+                for step in self._run_step():
+                    yield step, self.note_batch(batch)
+                self.recover(epoch)
+            if self.keeper.completes(lambda: self._end_epoch(epoch)):
+                return
 
     def _current_epoch(self) -> int:
         if self._open_epoch is None:
@@ -300,6 +312,7 @@ class ProtectedLoop:
         """Wait until the snapshot copy is complete, because an optimizer is about to change the state."""
         self._updated, self._unhooked = True, 0
         self._snapshots.fence()
+        self.keeper.check()
         self._guard.updating(self._batches)
         if self._first and not self._announces_start:
             self._uncommitted += 1
@@ -328,9 +341,12 @@ class ProtectedLoop:
             return
         self._resume()
         self._session.lease.describe(until)
-        while self.step < until:
-            yield from self._run_step()
-        self.end()
+        while True:
+            self.recover()
+            if self.step < until:
+                yield from self._run_step()
+            elif self.keeper.completes(self.end):
+                return
 
     def _resume(self) -> None:
         """Resume from the restored state. Later loops of the script continue from this one."""
@@ -339,23 +355,50 @@ class ProtectedLoop:
         self.other_loaders.loop_begins()
         self.restore_rng()
         self._announces_start, self._generators = True, None
+        self.keeper.loop_begins()
 
     def _run_step(self) -> Iterator[int]:
         number = self.step
-        yield number
+        with self.keeper.step():
+            yield number
         if self.step == number:
-            self._commit(math.nan, keep=self._updated)
+            self.keeper.completes(lambda: self._commit(math.nan, keep=self._updated))
+
+    def recover(self, epoch: int | None = None) -> None:
+        """If another rank's loss has interrupted this one, rejoin and restore in place. The loop is in `epoch`."""
+        if not self.keeper.lost:
+            return
+        batches = self._batches
+        with self.keeper.rejoining():
+            self.keeper.leave_step("" if batches is None or batches.rewinds else "has a loader that cannot go back")
+            discard_step(self._objects)
+            self._state.gradients.next_step()
+            self._state.unmark()
+            self.memory.clear()
+            self.memory.update(self._initial_memory)
+            self._session.rejoin(self, Fenced(self._session.generation, "another rank was lost"))
+            self._start_generation()
+            if batches is not None:
+                batches.load_state_dict(self._position)
+            if epoch is not None and epoch != self.epoch:
+                self.keeper.give_up("would have to go back to an earlier epoch")
+            self._report_unprotected([*self._state.outside.names, *self._state.set_attributes()])
+        self._formed, self._first, self._updated, self._began = None, True, not self.copy_hooks, time.monotonic()
+        self._session.lease.renew(Phase.SCRIPT)
 
     def end(self) -> None:
         """See Protected.end()."""
         self._overlooked = iter(())  # Dropping the generator removes its hooks.
         self._guard.ends()
         self._snapshots.complete()
+        self.keeper.check()
+        self.keeper.refuse("has finished its loop")
         self._session.done()
 
     def commit(self, loss: float = math.nan) -> None:
         """See Protected.commit()."""
-        self._commit(loss, keep=True)
+        if not self.keeper.discards_step:
+            self._commit(loss, keep=True)
 
     def _commit(self, loss: float, *, keep: bool) -> None:
         """Count a step, and snapshot it if `keep` is true.
@@ -364,6 +407,7 @@ class ProtectedLoop:
         """
         session, state, snapshots = self._session, self._state, self._snapshots
         session.injector.at("commit", state.step + 1)
+        self.keeper.committing()
         if self._first:
             self._first_commit()
         if others := [name for name in next(self._overlooked, ()) if name not in state.outside.names]:
@@ -462,16 +506,15 @@ class ProtectedLoop:
             if not identity.incarnation and (modules := imported(identity.preloaded)):
                 self._session.imported(modules)
         elif self._external is not None:
-            self._restore_without_agent(self._external)
+            self._sources.restore_without_agent(self._external, lambda formed: self.enter(formed, None))
         else:
             self.notify(ALONE)
             self.enter(Form(1, (Participant(0, 0, 0, Source("live")),), 0, fresh=True), None)
         if not self._ranks_before:  # No state was restored.
             for model in built:
-                model.initialize(self._state.replicated)
-        for wrapper in self._state.replicated:  # After the join, so that no rank waits long in the collective.
-            fix_buckets(wrapper)
-        self._guard.starts()
+                model.initialize([] if self.keeper.reconnected else self._state.replicated)
+        self._start_generation()
+        self.keeper.joined()
         if not identity.incarnation and not is_repeatable(self._device.device):
             self.notify(NOT_DETERMINISTIC)
         if self.source == "disk" and self._own_resume:
@@ -494,45 +537,21 @@ class ProtectedLoop:
         self._session.lease.renew(Phase.SCRIPT)
         self._began = time.monotonic()
 
-    def _restore_without_agent(self, others: Foreign) -> None:
-        """Restore without an agent. On SnapshotError the launcher restarts all ranks, which then try another step."""
-        held = self._snapshots.held().get(0, {})
-        complete = frozenset.intersection(*(held.get(peer, frozenset()) for peer in self._state.peers()))
-        step = others.resume_step(complete.union(self._checkpoints.steps()))
-        identity, source = (
-            self._session.identity,
-            Source("snapshot" if step in complete else "disk" if step else "live"),
-        )
-        if step not in complete and identity.rank == min(others.near):
-            for slot in held.keys() - others.near:  # These slots belong to ranks that moved to other hosts.
-                self._snapshots.drop(slot)
-        try:
-            self.enter(Form(1, (Participant(identity.rank, 0, 0, source),), step, fresh=not step), None)
-        except SnapshotError:
-            self._snapshots.drop(identity.rank, step)
-            raise
+    def _start_generation(self) -> None:
+        """Run the collectives that follow a join, in new processes and in those that have kept running alike."""
+        self.keeper.start_again()
+        for wrapper in self._state.replicated:  # After the join, so that no rank waits long in the collective.
+            fix_buckets(wrapper)
+        self._guard.starts()
 
     def report(self) -> Join:
         """Describe the states that this process can resume from. Its live state counts only when the job starts."""
-        identity, snapshots = self._session.identity, self._snapshots
-        begins = identity.incarnation == 0 and not self._checkpoints.resumes
-        held = snapshots.held()
-        return Join(
-            rank=identity.rank,
-            live_step=self.step if begins else NO_STEP,
-            peers=self._state.peers(),
-            held=held.pop(0, {}),
-            before=tuple(HeldBefore(partition, slots) for partition, slots in held.items()),
-            disk=frozenset(self._checkpoints.steps()),
-            plan=self._state.plan_digest.hex(),
-            compute=self._compute,
-            image_bytes=snapshots.image_bytes(),
-            parity=snapshots.held_parity(),
-            snapshot_every=snapshots.every if snapshots.enabled else 0,
-        )
+        self.keeper.offer()
+        return self._sources.report(live=not self.keeper.lost)
 
     def enter(self, formed: Form, group: Group | None) -> Restored:
         """Restore the state that the generation resumes from."""
+        self.keeper.connect(formed, self._device.device)
         self._snapshots.redundancy.placement = formed.placement
         self._state.partition = formed.partition.number
         if formed.fresh:

@@ -48,6 +48,11 @@ class Reporter:
         if self._enabled:
             self._fingerprinter.note_batch(batch)
 
+    def forget(self) -> None:
+        """Discard what was noted in steps that will be computed again."""
+        self._updates = 0
+        self._fingerprinter.skip()
+
     def holds(self, holds: Holds) -> None:
         """Report the snapshots without a fingerprint."""
         self._in_order(lambda: self._send(holds))

@@ -34,7 +34,7 @@ class Skipper:
 
     def skip(self, steps: Collection[int]) -> None:
         """Skip the updates of these steps, counted from 1."""
-        self._steps = steps
+        self._steps, self._hidden = steps, []
         if (steps or self._by_gradients) and not self._hooked:
             self._hooked = True
             for optimizer in self._state.optimizers:

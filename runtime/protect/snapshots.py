@@ -70,6 +70,8 @@ class ScriptSnapshots(Snapshots):
         self._mixed = NO_STEP  # the step that was skipped because the replicas differed
         self._keep = Keep()
         self._late = False  # a decision was late, so do not wait again until one arrives
+        self.interrupted: Callable[[], bool] = lambda: False
+        """Whether the generation is over, so that no decision will come. Call wake() when that becomes true."""
 
     def begin(self, step: int, *, must: bool = False) -> None:
         """Copy the state after `step` once a buffer is free, unless the state changes first. Never blocks."""
@@ -104,6 +106,20 @@ class ScriptSnapshots(Snapshots):
             self._start_if_free()
             self._gate.notify_all()
 
+    def wake(self) -> None:
+        """Make the waits for a decision look at `interrupted` (any thread)."""
+        with self._gate:
+            self._gate.notify_all()
+
+    def abandon(self) -> None:
+        """Finish the copy in progress and forget this generation's decisions, before the state is restored in place."""
+        self._leave_out()
+        self.fence()
+        self.reporter.forget()
+        with self._gate:
+            self._mixed, self._late, self.durability = NO_STEP, False, Durability()
+        self._session.lease.owe(False)
+
     def _start_if_free(self) -> None:
         if self._keep.replicas_differ and self._waiting is not None and self._waiting.replicas:
             self._mixed = self._waiting.step
@@ -126,7 +142,7 @@ class ScriptSnapshots(Snapshots):
         step, until = self._owner.step, time.monotonic() + FINISH_S + allowance_s(self.host_bytes)
         if self.enabled and step % self.every:
             self.begin(step, must=True)
-        while self.enabled and self._keep.decided < step:
+        while self.enabled and self._keep.decided < step and not self.interrupted():
             with self._gate:
                 before, waiting, mixed, self._mixed = self._keep, self._waiting, self._mixed, NO_STEP
             if mixed == step:
@@ -136,9 +152,9 @@ class ScriptSnapshots(Snapshots):
                 self.whole()
             self.reporter.holds(self._holds(step if waiting is None else waiting.step - 1, last=True))
             with self._gate:
-                while self._keep is before and (left_s := until - time.monotonic()) > 0:
+                while self._keep is before and not self.interrupted() and (left_s := until - time.monotonic()) > 0:
                     self._gate.wait(left_s)
-                if self._keep is before:
+                if self._keep is before and not self.interrupted():
                     log.warning("the final state has no complete snapshot: other ranks have not reached the last step")
                     break
                 if self._waiting is not None:  # it waits for parity or for the saver
@@ -157,7 +173,7 @@ class ScriptSnapshots(Snapshots):
                     self._discard(half)
             while self._waiting and not self._late and worth_waiting(self._waiting.step, self._keep, self.holdings()):
                 self._gate.wait(POLL_S)  # parity and the saver report through shared pages, which must be polled
-                self._late = self._waiting is not None and time.monotonic() > until
+                self._late = self._waiting is not None and (time.monotonic() > until or self.interrupted())
         if self._leave_out() and self._spared is None:
             self._count_skipped()
         self._spared = None

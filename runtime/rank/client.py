@@ -176,6 +176,15 @@ class Member:
         """Report a committed step. Never blocks."""
         self.say(replace(committed, committed_ns=time.monotonic_ns()))
 
+    @property
+    def fenced(self) -> bool:
+        """Whether this rank has been a member of a generation, and that generation is over (any thread)."""
+        return self._protocol.target > self._protocol.current > 0
+
+    def rejoining(self, rejoining: bool) -> None:
+        """Tell the agent whether an exit of this process would be a consequence of another loss (any thread)."""
+        self._link.say({"rejoining": rejoining})
+
     def fenced_soon(self, patience_s: float) -> bool:
         """Whether the generation is over or ends within `patience_s` (any thread)."""
         with self._lock:

@@ -30,6 +30,7 @@ from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import ConfigError, Fenced, JobFailed, PeerLost, SnapshotError
 from holdfast.proto.faults import ScriptedFault, parse_faults
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.keep_ranks import CannotStay, CanStay
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase
 from holdfast.proto.messages import (
     Committed,
@@ -148,6 +149,7 @@ class Seat:
         self.stopping.excuse_workers(identity.signals)
         self.lease.own_end = self.stopping.own_end
         excepthook.install(link.say, self._is_consequence if identity.together else lambda error: False)
+        self.on_uncaught: Callable[[BaseException], None] = lambda error: None
         self.made = 0
         """Number of trainers created so far."""
         self.late = identity.incarnation > 0
@@ -159,6 +161,7 @@ class Seat:
 
         Communication fails a few milliseconds before the coordinator's fence arrives.
         """
+        self.on_uncaught(error)
         return excepthook.may_be_communication(error) and self.member.fenced_soon(FENCE_S)
 
 
@@ -252,6 +255,30 @@ class Session:
     def on_keep(self, call: Callable[[Keep], None]) -> None:
         """Set the callback that receives snapshot retention decisions. It is called from another thread."""
         self._on_keep = call
+
+    def on_uncaught(self, call: Callable[[BaseException], None]) -> None:
+        """Set the callback that sees a protected script's uncaught exception before the agent does."""
+        if self._seat is not None:
+            self._seat.on_uncaught = call
+
+    @property
+    def fenced(self) -> bool:
+        """Whether the generation that this rank was a member of is over (any thread)."""
+        return self._member is not None and self._member.fenced
+
+    def fenced_soon(self, patience_s: float) -> bool:
+        """Whether this generation is over or ends within `patience_s`."""
+        return self._member is not None and self._member.fenced_soon(patience_s)
+
+    def staying(self, message: CanStay | CannotStay) -> None:
+        """Report whether this process can keep running when another rank is lost. Never blocks."""
+        if self._member is not None:
+            self._member.say(message)
+
+    def rejoining(self, rejoining: bool) -> None:
+        """See Member.rejoining()."""
+        if self._member is not None:
+            self._member.rejoining(rejoining)
 
     @property
     def managed(self) -> bool:

@@ -19,7 +19,7 @@ from holdfast.proto.errors import ConfigError
 
 from ...data.stream import CPU
 from .. import differences
-from .introspection import DataDoubt, check, epoch_receivers, has_indices, own_generators
+from .introspection import DataDoubt, check, epoch_receivers, has_history, has_indices, layers, own_generators
 from .iterable import Streamed
 from .legacy_position import Reseeded, is_legacy
 from .map_style import END, Indexed, TaskReader
@@ -92,6 +92,12 @@ class Batches:
     def exact(self) -> str:
         """The reason for `doubt`; empty if the batches cannot differ."""
         return self.doubt.reason
+
+    @property
+    def rewinds(self) -> bool:
+        """Whether load_state_dict() can also take a loader that has been read back to an earlier position."""
+        inner = layers(self._original)[-1]
+        return not self.doubt.reason and not (has_indices(inner) and has_history(inner))
 
     def may_read(self, dataset: Any) -> bool:
         """Whether a DataLoader over `dataset` may be the source of these batches."""
@@ -180,7 +186,7 @@ class Batches:
             )
         self._source.load_state_dict(state)
         self.epoch, self.taken, self._announced = state["epoch"], state["taken"], state.get("announced")
-        self._loaded, self._given = state, None
+        self._loaded, self._given, self._left_at = state, None, {}
 
     def close(self) -> None:
         """Stop the worker processes."""

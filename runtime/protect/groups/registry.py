@@ -45,6 +45,14 @@ class ProcessGroups:
         self.alone = record is not None
         """Whether the setup is answered from a record, and no group has been connected yet."""
         self.aborted = False
+        self.catching_up = False
+        """Whether this process runs code that the others will not repeat: barriers return, other operations raise."""
+        self.operations = 0
+        """The number of operations so far, without barriers."""
+        self.grown = False
+        """Whether a group was created after the setup."""
+        self.unusable = ""
+        """Why the setup cannot be answered from its record; empty if it can."""
         self._record: SetupRecord | None = record or SetupRecord()
         self._members: list[_Member] = []
         self._lock = threading.Lock()
@@ -66,6 +74,7 @@ class ProcessGroups:
         """Stop recording or answering, and return the record. Raises NotRecorded if it was not used up."""
         record, self._record = self._record, None
         assert record is not None, "the setup has already ended"
+        self.unusable = record.unusable
         if self.alone:
             record.check_answered()
         return record
@@ -95,6 +104,9 @@ class ProcessGroups:
 
     def _create(self, request: torch_compat.GroupRequest) -> RebuildableGroup:
         group = RebuildableGroup(request.rank, request.size, request.name, request.backends, self._dispatch)
+        if self.catching_up:
+            raise GroupAborted("a group cannot be created while the other ranks are in their loop")
+        self.grown |= not self.in_setup
         with self._lock:
             self._members.append(_Member(group, request.create))
         if not self.alone:
@@ -107,7 +119,11 @@ class ProcessGroups:
             outputs = outputs_of(operation, arguments)
             record.answer(group.label, operation, outputs)
             return torch_compat.completed_work(outputs)
-        if self.aborted or group.inner is None:
+        is_barrier = operation.endswith("barrier")
+        if self.catching_up and is_barrier:
+            return torch_compat.completed_work([])
+        self.operations += not is_barrier
+        if self.aborted or self.catching_up or group.inner is None:
             raise GroupAborted(f"{operation} failed because another rank was lost")
         work = getattr(group.inner, operation)(*arguments, **named)
         if record is not None:

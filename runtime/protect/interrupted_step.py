@@ -1,0 +1,26 @@
+"""Clears what an interrupted step leaves in a process, beyond the state that a snapshot replaces."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from .. import torch_compat
+
+
+def discard_step(objects: Iterable[Any]) -> None:
+    """Make the arguments of protect() ready for a new forward pass, with no gradients."""
+    for one in objects:
+        if isinstance(one, torch.amp.GradScaler):
+            torch_compat.reset_scaler(one)
+        elif isinstance(one, nn.Module):
+            for part in one.modules():
+                if isinstance(part, DistributedDataParallel):
+                    torch_compat.reset_reducer(part)
+                torch_compat.reset_fsdp(part)
+            for parameter in one.parameters():
+                parameter.grad = None

@@ -1,0 +1,90 @@
+"""`--keep-ranks`: only the lost rank of a protect() script is replaced, or else all ranks restart."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+from support.protect_jobs import LONG, Ended, assert_only_lost_ranks_were_replaced, different, run
+
+long = pytest.mark.skipif(not LONG, reason="set HOLDFAST_LONG")
+POINTS = ("forward", "backward", "exchange:1", "optimizer", "user", "exchange:3", "applied", "evaluation", "commit")
+
+
+def job(folder: Path, *faults: str, arguments: tuple[str, ...], ranks: int = 4) -> Ended:
+    """The run without faults has torch's own process groups."""
+    folder.mkdir()
+    options = ("--keep-ranks", "--max-restarts", str(len(faults)), "--faults", ";".join(faults)) if faults else ()
+    return run(folder, *options, script="guarded.py", ranks=ranks, arguments=arguments)
+
+
+def kills(count: int, seed: int) -> list[str]:
+    """One kill in every third step, from the first step to the last one. Ranks and points take turns."""
+    chance = random.Random(seed)
+    ranks = [rank for _ in range(count) for rank in chance.sample(range(4), 4)]
+    points = [point for _ in range(count) for point in chance.sample(POINTS, len(POINTS))]
+    points[0] = chance.choice(("backward", "exchange:1", "optimizer"))
+    return [f"rank={ranks[number]},step={1 + 3 * number},at={points[number]}" for number in range(count)]
+
+
+@pytest.mark.parametrize("count", [4, pytest.param(30, marks=long)])
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+def test_three_processes_outlive_each_kill_and_the_result_is_that_of_the_unbroken_run(
+    tmp_path: Path, kind: str, count: int
+) -> None:
+    arguments = ("--steps", str(3 * count - 2), *(["--sharded"] if kind == "fsdp" else []))
+    broken = job(tmp_path / "broken", *kills(count, seed=count + len(kind)), arguments=arguments)
+    assert_only_lost_ranks_were_replaced(broken, count)
+    assert different(job(tmp_path / "unbroken", arguments=arguments).states, broken.states) == []
+    assert {one["outcome"] for one in broken.of("recovery")} <= {"verified", "restored"}
+    assert any(one["outcome"] == "verified" for one in broken.of("recovery"))
+    assert broken.output.count("the other ranks kept running") == count
+
+
+@long
+@pytest.mark.parametrize("variant", [("--epochs", "2"), ("--workers", "2"), ("--every", "3")], ids="".join)
+def test_ranks_stay_in_other_kinds_of_loop(tmp_path: Path, variant: tuple[str, ...]) -> None:
+    faults = ("rank=1,step=1,at=optimizer", "rank=0,step=6,at=backward", "rank=2,step=14,at=commit")
+    arguments = ("--steps", "14", *variant)
+    broken = job(tmp_path / "broken", *faults, arguments=arguments)
+    assert_only_lost_ranks_were_replaced(broken, len(faults))
+    assert different(job(tmp_path / "unbroken", arguments=arguments).states, broken.states) == []
+
+
+KILL = "rank=1,step=4,at=backward"
+FALLBACKS = [
+    (("--flaw", "outside"), (KILL,), "rank 0 was interrupted outside run.guard()"),
+    (("--flaw", "no-guard"), (KILL,), "runs its steps without run.guard()"),
+    (("--flaw", "stuck"), (KILL,), "rank 0 did not rejoin within 3 s"),
+    (("--flaw", "before-loop"), (KILL,), "communicates between protect() and its loop"),
+    (("--flaw", "other-setup"), (KILL,), "the replacement of rank 1 was interrupted"),
+    ((), (KILL, "rank=0,at=build"), "the replacement of rank 1 was interrupted"),
+    (("--epochs", "2"), ("rank=1,step=15,at=backward",), "would have to go back to an earlier epoch"),
+    ((), ("rank=1,step=4,kind=nan",), "the cause was not the loss of a single process"),
+]
+
+
+@pytest.mark.parametrize(
+    ("variant", "faults", "why"), [FALLBACKS[0], *(pytest.param(*one, marks=long) for one in FALLBACKS[1:])]
+)
+def test_all_ranks_restart_if_they_cannot_stay_and_no_consequence_counts_as_a_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variant: tuple[str, ...], faults: tuple[str, ...], why: str
+) -> None:
+    if "stuck" in variant:
+        monkeypatch.setenv("HOLDFAST_REJOIN_TIMEOUT", "3")
+    arguments = ("--steps", "7", *variant)
+    broken = job(tmp_path / "broken", *faults, arguments=arguments, ranks=2)
+    (recovery,) = broken.of("recovery")
+    assert (recovery["kept_ranks"], recovery["exact"]) == ([], True)
+    assert why in recovery["why_not_kept"]
+    assert "Traceback" not in broken.output
+    assert different(job(tmp_path / "unbroken", arguments=arguments, ranks=2).states, broken.states) == []
+
+
+@long
+def test_verification_notices_a_variable_that_was_not_rolled_back(tmp_path: Path) -> None:
+    broken = job(tmp_path / "broken", KILL, arguments=("--steps", "7", "--flaw", "unprotected"), ranks=2)
+    (recovery,) = broken.of("recovery")
+    assert (recovery["kept_ranks"], recovery["outcome"]) == ([0], "differs")

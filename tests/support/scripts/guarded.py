@@ -1,0 +1,148 @@
+"""A DDP or FSDP2 script whose steps are inside run.guard(), with fault points throughout a step."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import itertools
+import json
+import os
+import threading
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_map
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+import holdfast
+
+WIDTH = 24
+FLAWS = ("no-guard", "outside", "stuck", "before-loop", "other-setup", "unprotected")
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--steps", type=int)
+    parser.add_argument("--out", type=Path, required=True)
+    parser.add_argument("--sharded", action="store_true", help="FSDP2")
+    parser.add_argument("--device", default="cpu")
+    parser.add_argument("--backend", default="gloo")
+    parser.add_argument("--workers", type=int, default=0)
+    parser.add_argument("--epochs", type=int, help="loop over epochs instead of steps")
+    parser.add_argument("--every", type=int, default=1)
+    parser.add_argument("--flaw", choices=FLAWS, help="a reason to restart all ranks, or to be inexact")
+    return parser.parse_args()
+
+
+def make_model(arguments: argparse.Namespace, device: torch.device) -> nn.Module:
+    """DDP's ranks start from different weights, so a replacement depends on the broadcast."""
+    seed = [1234 if dist.get_rank() == 0 else None]
+    dist.broadcast_object_list(seed, device=device)
+    torch.manual_seed(seed[0] + (0 if arguments.sharded else dist.get_rank()))
+    blocks = [
+        nn.Sequential(nn.Linear(WIDTH, 50), nn.BatchNorm1d(50), nn.GELU(), nn.Dropout(0.1), nn.Linear(50, WIDTH))
+        for _ in range(3)
+    ]
+    model = nn.Sequential(*blocks).to(device)
+    if not arguments.sharded:
+        return DistributedDataParallel(model, bucket_cap_mb=0.005)
+    mesh = dist.init_device_mesh(device.type, (dist.get_world_size(),))
+    for block in blocks:
+        fully_shard(block, mesh=mesh)
+    return fully_shard(model, mesh=mesh)
+
+
+class FaultPoints:
+    """Adds the points `forward` and `backward` between two blocks, and `exchange:N` in a step's collective N."""
+
+    def __init__(self, run: holdfast.Protected, model: nn.Module) -> None:
+        self._run, self._numbers = run, itertools.count()
+        list(getattr(model, "module", model).children())[1].register_forward_hook(self._after_block)
+        group: Any = dist.group.WORLD
+        if dispatch := getattr(group, "dispatch", None):
+
+            def then_fail(*arguments: Any) -> Any:
+                work = dispatch(*arguments)
+                self.at("exchange", next(self._numbers))
+                return work
+
+            group.dispatch = then_fail
+
+    def at(self, point: str, number: int = -1) -> None:
+        self._run._implementation._session.injector.at(point, self._run.step + 1, number)
+
+    def step_begins(self) -> None:
+        self._numbers = itertools.count()
+        self.at("loading")
+
+    def _after_block(self, block: nn.Module, inputs: Any, output: torch.Tensor) -> None:
+        if output.requires_grad:
+            self.at("forward")
+            output.register_hook(lambda gradient: self.at("backward"))
+
+
+def main() -> None:
+    arguments = parse()
+    flaw, is_replacement = arguments.flaw, "HOLDFAST_SETUP_ALONE" in os.environ
+    device = torch.device("cpu" if arguments.device == "cpu" else f"{arguments.device}:{os.environ['LOCAL_RANK']}")
+    if device.type != "cpu":
+        torch.accelerator.set_device_index(device.index)
+        torch.use_deterministic_algorithms(True)
+    dist.init_process_group(arguments.backend)
+    rank = dist.get_rank()
+    if flaw == "other-setup" and is_replacement:
+        dist.barrier()
+    model = make_model(arguments, device)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.97)
+    data = TensorDataset(torch.randn(224, WIDTH, generator=torch.Generator().manual_seed(5)), torch.arange(224))
+    loader = DataLoader(data, 8, sampler=DistributedSampler(data, seed=3), num_workers=arguments.workers)
+    run = holdfast.protect(model, optimizer, scheduler, every=arguments.every)
+    points, seen, calls = FaultPoints(run, model), run.memory.setdefault("seen", []), itertools.count(1)
+    dist.all_reduce(torch.ones(1)) if flaw == "before-loop" else dist.barrier()
+    for _ in run.epochs(arguments.epochs) if arguments.epochs else [0]:
+        for step, (x, indices) in run.batches(loader, until=None if arguments.epochs else arguments.steps):
+            with contextlib.nullcontext() if flaw == "no-guard" else run.guard():
+                if not step:
+                    dist.barrier()  # A rank that is still inside protect() cannot stay.
+                points.step_begins()
+                x = x.to(device) * (next(calls) if flaw == "unprotected" else 1)
+                loss = nn.functional.mse_loss(model(x), x.sin())
+                loss.backward()
+                nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+                points.at("optimizer")
+                optimizer.step()
+                points.at("applied")
+                scheduler.step()
+                optimizer.zero_grad()
+                dist.all_reduce(total := loss.detach().clone())
+                seen.append([step, *indices.tolist()])
+                run.memory[f"loss {step % 5}"] = total  # Not read here, so that the host runs ahead of a device.
+                if step % 2:
+                    model.eval()
+                    with torch.no_grad():
+                        run.memory["score"] = model(x).sum()
+                    model.train()
+                points.at("evaluation")
+            if flaw == "outside":
+                dist.barrier()
+            if flaw == "stuck" and rank == 0 and run._implementation.keeper.lost:
+                threading.Event().wait()
+    states = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "scheduler": scheduler.state_dict()}
+    whole = tree_map(lambda one: one.full_tensor() if isinstance(one, DTensor) else one, states | run.memory)
+    arguments.out.mkdir(parents=True, exist_ok=True)
+    torch.save(
+        tree_map(lambda one: one.cpu() if torch.is_tensor(one) else one, whole), arguments.out / f"state{rank}.pt"
+    )
+    (arguments.out / f"seen{rank}.json").write_text(json.dumps({"pid": os.getpid(), "place": []}))
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
