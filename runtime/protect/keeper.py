@@ -22,7 +22,7 @@ from contextlib import contextmanager
 from typing import Final, NoReturn
 
 import torch
-import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore, TCPStore
 
 from holdfast.proto import env
 from holdfast.proto.address import join, split
@@ -79,6 +79,8 @@ class Keeper:
         if self._groups is None:
             return
         self._patience_s, self._param_groups = rejoin_timeout_s(), len(state.param_groups)
+        if self._session.trainer > 1:
+            self.refuse("has finished its first training loop")
         admits = snapshots.admits
         snapshots.admits = lambda job: self._is_clean(job) and admits(job)
         snapshots.interrupted = lambda: self.lost
@@ -150,14 +152,14 @@ class Keeper:
             self._operations = self._groups.operations
             self._groups.catching_up = self.reconnected
 
-    def loop_begins(self) -> None:
-        """Call when the setup code has run, and the state is that from which the loop starts or resumes."""
+    def loop_begins(self, *, copies: bool = True) -> None:
+        """Call when the setup code has run. With `copies`, the loop can return to its state at step 0."""
         if self._groups is None or self._looping:
             return
         replaces, self._groups.catching_up, self._looping = self._groups.catching_up, False, True
         if self._groups.operations != self._operations:
             self.refuse("communicates between protect() and its loop")
-        if self.active and not self._state.step:
+        if copies and self.active and not self._state.step:
             self._initial = InitialState(self._state)
             if not self._initial.publish(expected=replaces):
                 self.give_up("has another initial state than its first process")
@@ -185,6 +187,17 @@ class Keeper:
                 raise
         finally:
             self._guards -= 1
+
+    def repeat(self, body: Callable[[], object], recover: Callable[[], object]) -> None:
+        """Run a part of a framework's loop in a guard. If it is interrupted, call `recover` and run it again."""
+        self.loop_begins(copies=False)
+        while True:
+            if not self.lost:
+                with self.step(), self.guard():
+                    body()
+            if not self.lost:
+                return
+            recover()
 
     def completes(self, call: Callable[[], object]) -> bool:
         """Run Holdfast's own code between two steps. Returns False if another rank's loss has interrupted it."""
@@ -248,8 +261,8 @@ class Keeper:
             if device.type != "cpu":
                 torch.accelerator.synchronize(device)  # Aborted kernels must not write after the restore.
             self._session.injector.at("build", self._state.step)
-            store = dist.TCPStore(*split(formed.store), is_master=False)
-            groups.connect(dist.PrefixStore(f"generation {formed.generation}", store))
+            store = TCPStore(*split(formed.store), is_master=False)
+            groups.connect(PrefixStore(f"generation {formed.generation}", store))
         self._session.lease.renew(Phase.RECOVERING)
         self._session.rejoining(False)
 
@@ -258,7 +271,7 @@ class Keeper:
         if self._formed is None or not (self._formed.store and self._formed.fresh):
             return
         if self._looping and self._initial is None:
-            self.give_up("no longer has its initial state")
+            self.give_up("has no snapshot to return to")
         InitialState.share(self._state, self._initial)
 
     @contextmanager

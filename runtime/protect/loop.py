@@ -380,6 +380,7 @@ class ProtectedLoop:
             self._start_generation()
             if batches is not None:
                 batches.load_state_dict(self._position)
+            self._generators = rng.capture(self._device.devices) if isinstance(batches, Epochs) else None
             if epoch is not None and epoch != self.epoch:
                 self.keeper.give_up("would have to go back to an earlier epoch")
             self._report_unprotected([*self._state.outside.names, *self._state.set_attributes()])
