@@ -188,7 +188,18 @@ class Topology:
     me: int = local(-1)  # the receiving host
 
 
-AgentMessage = AgentHello | RankStarted | RankExited | Beat | AgentFailed | Promised | Learnt | Leaving | Retired
+@dataclass(frozen=True, slots=True)
+class WarmRanks:
+    """The ranks of a host whose warm standbys are ready for a job of `world_size` ranks, and the memory they use."""
+
+    ranks: tuple[int, ...] = ()
+    world_size: int = 0
+    private_bytes: int = 0
+
+
+AgentMessage = (
+    AgentHello | RankStarted | RankExited | Beat | AgentFailed | Promised | Learnt | Leaving | Retired | WarmRanks
+)
 AgentOrder = (
     AgentWelcome
     | Promise

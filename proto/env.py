@@ -30,6 +30,7 @@ KEEP_RANKS: Final = "HOLDFAST_KEEP_RANKS"  # "1": --keep-ranks
 SETUP_RECORDS: Final = "HOLDFAST_SETUP_RECORDS"  # private folder of the host for the records of its ranks' setups
 REJOIN_TIMEOUT: Final = "HOLDFAST_REJOIN_TIMEOUT"  # seconds that a rank may take to rejoin under --keep-ranks
 SETUP_ALONE: Final = "HOLDFAST_SETUP_ALONE"  # "1": this process runs the script's setup from its rank's record
+ALL_ALONE: Final = "restart"  # a value of SETUP_ALONE: all ranks do, and then meet at MASTER_ADDR:MASTER_PORT
 REPORT: Final = "HOLDFAST_REPORT"  # set by the user; "0": no report is written when a job ends
 VERIFY: Final = "HOLDFAST_VERIFY"  # set by the user; "off": a script's recoveries are not verified by recomputing
 CHECK_FINITE: Final = "HOLDFAST_CHECK_FINITE"  # set by the user; "off": a script's state may contain NaNs

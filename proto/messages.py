@@ -493,7 +493,7 @@ class AgentFailed:
 
 @dataclass(frozen=True, slots=True)
 class RankStarted:
-    """A process now runs a rank. `source` is "fresh" or "standby", or empty if the process already ran it."""
+    """A process now runs a rank. `source` is "fresh", "standby" or "warm", or empty if the process already ran it."""
 
     rank: int
     incarnation: int
@@ -556,6 +556,7 @@ class Adopt:
     """The total number of ranks that start."""
     fired: int = 0
     alone: bool = False  # with `together`: the other ranks keep running, so the process runs its setup from a record
+    warm: bool = False  # with `together`: every rank runs its setup from a record, or has a standby that did
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """What a rank's process does around the script's setup, which is the code before protect().
 
     before_script() ──▶ the setup, with the other ranks ──▶ end_setup() writes the record of its collectives
-    before_script() ──▶ the setup, alone from that record ──▶ end_setup()
+    before_script() ──▶ the setup, alone from that record ──▶ end_setup(), where a warm standby waits
 
 The launcher calls before_script() only in jobs with --protect, --warm-standbys or --keep-ranks. It imports this module
 by name, in forks and in fresh processes alike.
@@ -11,31 +11,67 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
 
 from holdfast.proto import env
 
+from .protect import precompile
 from .protect.automatic import AutomaticProtection
 from .protect.groups.registry import ProcessGroups
 from .protect.groups.setup_record import NotRecorded, SetupRecord
 
+_await_promotion: Callable[[], None] | None = None
 
-def before_script() -> None:
-    """Prepare this process for the job's options. Raises NotRecorded if it must run alone and has no record."""
+
+def before_script(await_promotion: Callable[[], None] | None = None) -> None:
+    """Prepare this process for the job's options. Raises NotRecorded if it must run alone and has no record.
+
+    Args:
+        await_promotion: Given to a warm standby. It returns when this process has become the rank, and has its
+            variables and log files.
+    """
+    global _await_promotion
+    _await_promotion = await_promotion
     if os.environ.get(env.PROTECT):
         AutomaticProtection().install()
     if os.environ.get(env.WARM_STANDBYS) or os.environ.get(env.KEEP_RANKS):
         ProcessGroups.install(_read_record() if os.environ.get(env.SETUP_ALONE) else None)
 
 
-def end_setup() -> None:
-    """The script has reached protect(). Only the first call has an effect. Raises NotRecorded."""
+def end_setup(objects: Iterable[Any] = ()) -> None:
+    """The script has reached protect() with these objects. Only the first call has an effect. Raises NotRecorded."""
     groups = ProcessGroups.installed
     if groups is None or not groups.in_setup:
         return
     record = groups.end_setup()
     if not groups.alone:
         _write_record(record)
+    models = precompile.compiled_modules(objects) if os.environ.get(env.WARM_STANDBYS) else []
+    calls = {_record_path().with_suffix(f".call-{number}"): model for number, model in enumerate(models)}
+    for path, model in calls.items():
+        if _await_promotion is not None:
+            precompile.repeat_call(model, path)
+        elif not path.exists():
+            precompile.record_first_call(model, path)
+    if _await_promotion is not None:
+        _await_promotion()
+    if os.environ.get(env.SETUP_ALONE) == env.ALL_ALONE:
+        groups.connect(_store_of_restart())
+
+
+def check_fresh_start() -> None:
+    """The job starts from step 0. Raises NotRecorded if this process lacks the initial weights that DDP broadcast."""
+    if os.environ.get(env.SETUP_ALONE) == env.ALL_ALONE:
+        raise NotRecorded("there is no snapshot to resume from, so all ranks must run the script's setup together")
+
+
+def _store_of_restart() -> dist.Store:
+    address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    return dist.TCPStore(address, port, is_master=False, timeout=dist.default_pg_timeout)
 
 
 def _record_path() -> Path:

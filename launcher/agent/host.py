@@ -31,6 +31,7 @@ from .control.client import CoordinatorSession, Hooks
 from .control.liveness_port import Ending, LivenessPort, farewell
 from .event_loop import Loop
 from .forkserver.standby_pool import StandbyPool
+from .forkserver.warm_standbys import WarmStandbys
 from .gpus import gpu_names
 from .host_daemons import HostDaemons
 from .host_spec import Site
@@ -273,6 +274,8 @@ class HostServices:
                 early=self.run.zygote,
             )
             supervisor.starter.pool.start()
+            if options.warm_standbys:
+                supervisor.starter.warm = WarmStandbys(self._parts.loop, self.session.say)
         elif self.run.zygote is not None:
             self.run.zygote.close()  # the fork server that was started early is not needed
 

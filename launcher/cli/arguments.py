@@ -424,6 +424,8 @@ def _check(arguments: argparse.Namespace) -> None:
 
 
 def _check_startup(arguments: argparse.Namespace) -> None:
+    if arguments.warm_standbys and not arguments.standbys:
+        raise ConfigError("--warm-standbys needs the fork server: remove --standbys 0")
     for name in ("protect", "warm_standbys", "keep_ranks"):
         for other in ("no_python", "run_path") if getattr(arguments, name) else ():
             if getattr(arguments, other):

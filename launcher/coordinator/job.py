@@ -53,7 +53,7 @@ from holdfast.proto.messages import (
 )
 from holdfast.proto.nonfinite import NonFinite
 
-from ..messages import FIRST, LEASE_NS, ClusterState, Host
+from ..messages import FIRST, LEASE_NS, ClusterState, Host, WarmRanks
 from .actions import Action, Record, WelcomeAgent
 from .bad_devices import BadDevices, device_rows
 from .cluster_publisher import ClusterPublisher
@@ -237,9 +237,15 @@ class Job:
             actions += self._starter.begin(now_ns, f"rank {rank} lost: {reason}", cause, lost=rank)
         return actions
 
-    def on_store(self, store: str) -> list[Action]:
+    def on_store(self, store: str, *, warm: bool = False) -> list[Action]:
         """An agent has started a rank of a `protect()` script with the store at this address."""
-        return self._restart.on_store(store)
+        return self._restart.on_store(store, warm=warm)
+
+    def on_warm_ranks(self, host: int, warm: WarmRanks) -> list[Action]:
+        """The warm standbys of a host are ready, or no longer are."""
+        self._restart.standbys[host] = warm
+        fields = {"host": host, "ranks": list(warm.ranks), "private_bytes": warm.private_bytes}
+        return [Record({"event": "warm_standbys", **fields})] if warm.ranks else []
 
     def on_agent_learnt(self, index: int, term: Term, number: int) -> list[Action]:
         """An agent has acknowledged the cluster state with this number."""

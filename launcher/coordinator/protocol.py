@@ -60,7 +60,18 @@ from holdfast.proto.messages import (
 )
 from holdfast.proto.nonfinite import NonFinite
 
-from ..messages import BEAT_NS, FIRST, AgentHello, AgentMessage, AgentOrder, ClusterChange, ClusterState, Host, Topology
+from ..messages import (
+    BEAT_NS,
+    FIRST,
+    AgentHello,
+    AgentMessage,
+    AgentOrder,
+    ClusterChange,
+    ClusterState,
+    Host,
+    Topology,
+    WarmRanks,
+)
 from .actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
 from .hosts import PROBE_NS, furthest_behind
 from .job import Job
@@ -474,7 +485,10 @@ def dispatch_agent(job: Job, host: int, message: AgentMessage, now_ns: int, *, f
         case RankStarted(rank, incarnation, pid, source, store):
             actions = job.on_rank_started(now_ns, rank, incarnation, pid, host, source)
             # The store of a superseded start order is ignored.
-            return [*actions, *job.on_store(store)] if store and incarnation == job.ranks[rank].incarnation else actions
+            current = store and incarnation == job.ranks[rank].incarnation
+            return [*actions, *job.on_store(store, warm=source == "warm")] if current else actions
+        case WarmRanks():
+            return job.on_warm_ranks(host, message)
         case RankExited(detected_ns=detected_ns, last_progress_ns=progress_ns):
             if foreign:
                 progress_ns = now_ns - (detected_ns - progress_ns) if progress_ns else 0

@@ -10,6 +10,7 @@ from collections.abc import Collection
 
 from holdfast.proto.messages import Adopt
 
+from ..messages import WarmRanks
 from .actions import Action
 from .cluster_publisher import ClusterPublisher
 from .kept_ranks import KeptRanks
@@ -26,6 +27,9 @@ class ScriptRestart:
         self.pending = False
         """Whether a restart is waiting for hosts."""
         self._store = ""  # address of the store through which the restarted ranks find each other
+        self.standbys: dict[int, WarmRanks] = {}
+        """The warm standbys that are ready on each host."""
+        self._warm = False  # whether rank 0 has started with a setup of its own, so that all others must
 
     def is_due(self) -> bool:
         """Whether a pending restart has the hosts that it needs."""
@@ -61,11 +65,11 @@ class ScriptRestart:
             record.alive = record.connected = False
         return [*actions, *([self._publisher.publish()] if assignment.min_ranks else []), *self.start_orders([0])]
 
-    def on_store(self, store: str) -> list[Action]:
+    def on_store(self, store: str, *, warm: bool = False) -> list[Action]:
         """Start the remaining ranks, because the first one has started and its store is open."""
         if store == self._store:
             return []  # they have been started with this store already
-        self._membership.together, self._store = True, store
+        self._membership.together, self._store, self._warm = True, store, warm
         absent, ranks = self._assignment.absent(), self._membership.ranks
         return self.start_orders([rank for rank, record in ranks.items() if not record.alive and rank not in absent])
 
@@ -79,10 +83,15 @@ class ScriptRestart:
         load = Counter(record.host for rank, record in self._membership.ranks.items() if rank not in absent)
         on_hosts = {host: (load[host], place, len(load)) for place, host in enumerate(sorted(load))}
         size, alone = load.total(), self.kept.replaced is not None
+        warm = not alone and (self._warm if self._store else self._all_have_standbys(absent, size))
         return [
-            Adopt(one.host, rank, one.incarnation, True, self._store, on_hosts[one.host], size, one.fired, alone)
+            Adopt(one.host, rank, one.incarnation, True, self._store, on_hosts[one.host], size, one.fired, alone, warm)
             for rank, one in records.items()
         ]
+
+    def _all_have_standbys(self, absent: Collection[int], size: int) -> bool:
+        ready = {(host, rank) for host, one in self.standbys.items() if one.world_size == size for rank in one.ranks}
+        return all((one.host, rank) in ready for rank, one in self._membership.ranks.items() if rank not in absent)
 
     def _has_hosts(self) -> bool:
         if self._publisher.awaits_founders():

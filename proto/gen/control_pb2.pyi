@@ -607,7 +607,7 @@ class Keep(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., decided: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., sealed: _Optional[int] = ..., protected: _Optional[int] = ..., placement: _Optional[int] = ..., due: _Optional[int] = ..., inexact_since: _Optional[int] = ..., replicas_differ: _Optional[bool] = ...) -> None: ...
 
 class AgentMessage(_message.Message):
-    __slots__ = ("hello", "started", "exited", "beat", "failed", "promised", "learnt", "leaving", "retired")
+    __slots__ = ("hello", "started", "exited", "beat", "failed", "promised", "learnt", "leaving", "retired", "warm")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     STARTED_FIELD_NUMBER: _ClassVar[int]
     EXITED_FIELD_NUMBER: _ClassVar[int]
@@ -617,6 +617,7 @@ class AgentMessage(_message.Message):
     LEARNT_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
     RETIRED_FIELD_NUMBER: _ClassVar[int]
+    WARM_FIELD_NUMBER: _ClassVar[int]
     hello: AgentHello
     started: RankStarted
     exited: RankExited
@@ -626,7 +627,8 @@ class AgentMessage(_message.Message):
     learnt: Learnt
     leaving: Leaving
     retired: Retired
-    def __init__(self, hello: _Optional[_Union[AgentHello, _Mapping]] = ..., started: _Optional[_Union[RankStarted, _Mapping]] = ..., exited: _Optional[_Union[RankExited, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., failed: _Optional[_Union[AgentFailed, _Mapping]] = ..., promised: _Optional[_Union[Promised, _Mapping]] = ..., learnt: _Optional[_Union[Learnt, _Mapping]] = ..., leaving: _Optional[_Union[Leaving, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ...) -> None: ...
+    warm: WarmRanks
+    def __init__(self, hello: _Optional[_Union[AgentHello, _Mapping]] = ..., started: _Optional[_Union[RankStarted, _Mapping]] = ..., exited: _Optional[_Union[RankExited, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., failed: _Optional[_Union[AgentFailed, _Mapping]] = ..., promised: _Optional[_Union[Promised, _Mapping]] = ..., learnt: _Optional[_Union[Learnt, _Mapping]] = ..., leaving: _Optional[_Union[Leaving, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., warm: _Optional[_Union[WarmRanks, _Mapping]] = ...) -> None: ...
 
 class AgentHello(_message.Message):
     __slots__ = ("host", "ranks", "world_size", "cluster", "promised")
@@ -723,6 +725,16 @@ class Learnt(_message.Message):
 class Leaving(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class WarmRanks(_message.Message):
+    __slots__ = ("ranks", "world_size", "private_bytes")
+    RANKS_FIELD_NUMBER: _ClassVar[int]
+    WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
+    PRIVATE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    ranks: _containers.RepeatedScalarFieldContainer[int]
+    world_size: int
+    private_bytes: int
+    def __init__(self, ranks: _Optional[_Iterable[int]] = ..., world_size: _Optional[int] = ..., private_bytes: _Optional[int] = ...) -> None: ...
 
 class Retired(_message.Message):
     __slots__ = ("held",)
@@ -989,7 +1001,7 @@ class HostInfo(_message.Message):
     def __init__(self, host: _Optional[int] = ..., domain: _Optional[str] = ...) -> None: ...
 
 class Adopt(_message.Message):
-    __slots__ = ("host", "rank", "incarnation", "together", "store", "on_hosts", "world_size", "fired", "alone")
+    __slots__ = ("host", "rank", "incarnation", "together", "store", "on_hosts", "world_size", "warm", "fired", "alone")
     HOST_FIELD_NUMBER: _ClassVar[int]
     RANK_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -997,6 +1009,7 @@ class Adopt(_message.Message):
     STORE_FIELD_NUMBER: _ClassVar[int]
     ON_HOSTS_FIELD_NUMBER: _ClassVar[int]
     WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
+    WARM_FIELD_NUMBER: _ClassVar[int]
     FIRED_FIELD_NUMBER: _ClassVar[int]
     ALONE_FIELD_NUMBER: _ClassVar[int]
     host: int
@@ -1006,9 +1019,10 @@ class Adopt(_message.Message):
     store: str
     on_hosts: _containers.RepeatedScalarFieldContainer[int]
     world_size: int
+    warm: bool
     fired: int
     alone: bool
-    def __init__(self, host: _Optional[int] = ..., rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., together: _Optional[bool] = ..., store: _Optional[str] = ..., on_hosts: _Optional[_Iterable[int]] = ..., world_size: _Optional[int] = ..., fired: _Optional[int] = ..., alone: _Optional[bool] = ...) -> None: ...
+    def __init__(self, host: _Optional[int] = ..., rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., together: _Optional[bool] = ..., store: _Optional[str] = ..., on_hosts: _Optional[_Iterable[int]] = ..., world_size: _Optional[int] = ..., warm: _Optional[bool] = ..., fired: _Optional[int] = ..., alone: _Optional[bool] = ...) -> None: ...
 
 class Announce(_message.Message):
     __slots__ = ("line",)

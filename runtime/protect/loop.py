@@ -46,6 +46,7 @@ from .data.worker_seeds import OtherLoaders
 from .ddp_buckets import fix_buckets
 from .external_launcher import Foreign, connect
 from .guard import Guard
+from .import_reporter import ImportReporter
 from .interrupted_step import discard_step
 from .keeper import Keeper
 from .resume_sources import ResumeSources
@@ -54,8 +55,6 @@ from .state import ScriptState, tensors_in
 from .state_adapters import layers_of
 from .unprotected_state import COMMITS, overlooked
 
-FEW_MODULES: Final = 100
-"""This many modules are imported in a tenth of a second, so preloading them is not worthwhile."""
 ALONE: Final = "the state of this process is not protected: start the script with `holdfast run`"
 UNCOMMITTED: Final = 100
 """A loop that has not committed a step after this many optimizer updates gets a warning."""
@@ -83,10 +82,11 @@ class ProtectedLoop:
         """
         self.source = "fresh"
         """Where the initial state came from: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
-        startup.end_setup()
+        startup.end_setup(objects.values())
         self._session = session = Session.from_environment(together=True)
         self._guard, self.keeper = Guard(session, skip=skip), Keeper(session)
         self._objects = list(objects.values())
+        self._imports = ImportReporter(session)
         self._first, self._began = True, time.monotonic()
         self._batches: Batches | None = None
         self._loader: Any = None
@@ -446,6 +446,7 @@ class ProtectedLoop:
 
     def _first_commit(self) -> None:
         """Start the search for unprotected state, now that the script has created everything that it trains with."""
+        self._imports.report()
         self._formed, given, self._given = None, self._given, []
         self._state.unmark()
         if given:
@@ -504,14 +505,14 @@ class ProtectedLoop:
         identity, found = self._session.identity, rng.capture(self._device.devices)
         if self._session.managed:
             self._session.rejoin(self, PeerLost("start"))
-            if not identity.incarnation and (modules := imported(identity.preloaded)):
-                self._session.imported(modules)
+            self._imports.report()
         elif self._external is not None:
             self._sources.restore_without_agent(self._external, lambda formed: self.enter(formed, None))
         else:
             self.notify(ALONE)
             self.enter(Form(1, (Participant(0, 0, 0, Source("live")),), 0, fresh=True), None)
         if not self._ranks_before:  # No state was restored.
+            startup.check_fresh_start()
             for model in built:
                 model.initialize([] if self.keeper.reconnected else self._state.replicated)
         self._start_generation()
@@ -587,13 +588,3 @@ def _name_of(thing: Any) -> str:
     while isinstance(inner := getattr(thing, "_orig_mod", getattr(thing, "module", None)), torch.nn.Module):
         thing = inner
     return type(thing).__name__
-
-
-def imported(before: int) -> list[str]:
-    """The installed modules that the script has imported after the first `before`, in order; empty if there are few.
-
-    The user's own modules are left out, because they may change before the next start.
-    """
-    loaded = list(sys.modules.copy().items())[before:]
-    found = [name for name, module in loaded if "-packages" in (getattr(module, "__file__", None) or "")]
-    return found if len(found) > FEW_MODULES else []

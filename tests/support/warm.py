@@ -305,7 +305,7 @@ def _fork_zygote(command: list[str], descriptors: list[int], environment: dict[s
         subprocess.Popen._execute_child = EXECUTE
         os.environ.clear()
         os.environ.update(environment)
-        sys.argv = command[command.index("-m") + 1 :]
+        sys.argv, sys.orig_argv = command[command.index("-m") + 1 :], command  # the server may execute itself again
         zygote.main()
     return Fork(pid)
 

@@ -43,6 +43,7 @@ from ...messages import (
     Host,
     Notice,
     Topology,
+    WarmRanks,
 )
 from .startup_deadlines import StartupDeadlines
 
@@ -120,6 +121,7 @@ class AgentProtocol:
         """The heartbeat that this agent sends."""
         self._world_size = world_size
         self._chance = chance
+        self._warm = WarmRanks()
         self._live: dict[int, RankStarted] = {}
         self._finished: dict[int, RankExited] = {}
         self._asked = ""
@@ -199,6 +201,8 @@ class AgentProtocol:
                 self._finished[rank] = message  # it stays in the hello, because a missing rank would be reassigned
             case RankExited(rank):
                 self._live.pop(rank, None)
+            case WarmRanks():
+                self._warm = message
 
     def fenced(self, held: tuple[HeldBefore, ...] = ()) -> None:
         """Become a host without ranks, after the local ranks were killed because no leader was heard.
@@ -217,7 +221,8 @@ class AgentProtocol:
         news = {one.rank for one in late if isinstance(one, RankStarted)}
         ranks = tuple(started for rank, started in sorted(self._live.items()) if rank not in news)
         finished = [exited for exited in self._finished.values() if exited not in late]
-        return [AgentHello(self.me, ranks, self._world_size, self.cluster, self.promised), *late, *finished]
+        warm = [self._warm] if self._warm.ranks else []
+        return [AgentHello(self.me, ranks, self._world_size, self.cluster, self.promised), *late, *finished, *warm]
 
     # ---- incoming orders----------------------------------------------------------------------------
 

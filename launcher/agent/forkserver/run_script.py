@@ -51,10 +51,11 @@ class Assignment:
     is_module: bool
     cwd: str
     cpus: list[int] = field(default_factory=list)  # to bind to; empty means any
+    waits: bool = False  # as a warm standby, at protect(), for a second assignment
 
     def encode(self) -> bytes:
         """Encode for the standby's socket, with a length prefix."""
-        body = json.dumps([self.environment, self.argv, self.is_module, self.cwd, self.cpus]).encode()
+        body = json.dumps([self.environment, self.argv, self.is_module, self.cwd, self.cpus, self.waits]).encode()
         return HEADER.pack(len(body)) + body
 
     @staticmethod
@@ -68,8 +69,11 @@ def has_startup(environment: Mapping[str, str]) -> bool:
     return any(environment.get(name) for name in (env.PROTECT, env.WARM_STANDBYS, env.KEEP_RANKS))
 
 
-def become(assignment: Assignment) -> Callable[[], object]:
-    """Set this process up as `python -u script.py` would. Returns a function that runs the program."""
+def become(assignment: Assignment, await_promotion: Callable[[], None] | None = None) -> Callable[[], object]:
+    """Set this process up as `python -u script.py` would. Returns a function that runs the program.
+
+    A warm standby calls `await_promotion` when the program reaches protect().
+    """
     argv, cwd = assignment.argv, assignment.cwd
     os.environ.clear()
     os.environ.update({**assignment.environment, env.PRELOADED: str(len(sys.modules))})
@@ -84,7 +88,7 @@ def become(assignment: Assignment) -> Callable[[], object]:
     startup = importlib.import_module(STARTUP) if has_startup(os.environ) else None
     _reset_inherited_state()
     if startup is not None:
-        startup.before_script()
+        startup.before_script(await_promotion)
     if assignment.is_module:
         _put_first_on_path(cwd)
         return lambda: _run_module(argv[0])

@@ -26,8 +26,9 @@ import signal
 import socket
 import sys
 import weakref
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, NoReturn
 
 from holdfast.ckpt.ipc.sockets import readable
@@ -37,6 +38,7 @@ from .import_env import apply
 from .run_script import HEADER, Assignment, become, run_to_exit
 
 FORK: Final = b"fork"
+LEARN: Final = b"learn"
 PRELOADED: Final = (
     "torch",
     "torch.distributed",
@@ -164,6 +166,15 @@ def import_learnt(learnt: Imported, without: Collection[str]) -> set[str]:
     return wrong - set(without)
 
 
+def _import_listed(descriptor: int, without: Collection[str]) -> set[str]:
+    """Like import_learnt(), for the list in a file."""
+    learnt = Imported(*json.loads(os.pread(descriptor, 1 << 24, 0)))
+    learnt.set_environment()
+    wrong = import_learnt(learnt, without)
+    settle()
+    return wrong
+
+
 def _threads_and_devices() -> int:
     return len(os.listdir("/proc/self/task")) + _driver_is_initialised()
 
@@ -201,8 +212,11 @@ def _own_modules() -> list[str]:
     return names
 
 
-def serve(control: socket.socket) -> socket.socket:
-    """Fork on request, and exit when the agent is gone. It returns only in a standby, with that standby's socket."""
+def serve(control: socket.socket, learn: Callable[[int], None]) -> socket.socket:
+    """Fork on request, and exit when the agent is gone. It returns only in a standby, with that standby's socket.
+
+    `learn` imports the modules that the file with the given descriptor lists.
+    """
     while True:
         try:
             data, descriptors, _, _ = socket.recv_fds(control, 64, 1)
@@ -210,6 +224,9 @@ def serve(control: socket.socket) -> socket.socket:
             data = b""
         if not data:
             os._exit(0)
+        if data == LEARN:
+            learn(descriptors[0])
+            continue
         child = os.fork()
         if child == 0:
             control.close()
@@ -304,11 +321,12 @@ def _tiny_step() -> None:
         optimizer.step()
 
 
-def await_assignment(agent: socket.socket) -> Assignment:
+def await_assignment(agent: socket.socket, *, first: bool = True) -> Assignment:
     """Report readiness and wait for an assignment. Exits if the agent is gone or discards this standby."""
     try:
-        agent.sendall(json.dumps({"ready": os.getpid()}).encode() + b"\n")
-        if not readable(agent):
+        with contextlib.suppress(BrokenPipeError):  # the agent has sent the assignment early, or is gone
+            agent.sendall(json.dumps({"ready": os.getpid()}).encode() + b"\n")
+        if first and not readable(agent):
             warm_up()  # no assignment is waiting, and one that arrives meanwhile would pay this cost anyway
         data, descriptors, _, _ = socket.recv_fds(agent, HEADER.size, 2)
         if not data:
@@ -321,8 +339,23 @@ def await_assignment(agent: socket.socket) -> Assignment:
     for descriptor, target in zip(descriptors, (1, 2), strict=False):
         os.dup2(descriptor, target)
         os.close(descriptor)
-    agent.close()
+    if not assignment.waits:
+        agent.close()
     return assignment
+
+
+def await_promotion(agent: socket.socket, first: Assignment) -> None:
+    """Wait, as a warm standby, to become the rank. The variables that the script's setup has set are preserved."""
+    for stream in (sys.stdout, sys.stderr):
+        stream.flush()
+    final = await_assignment(agent, first=False)
+    os.environ.update({name: now for name, now in final.environment.items() if first.environment.get(name) != now})
+    _show_assignment(final)
+
+
+def _show_assignment(assignment: Assignment) -> None:
+    role = "standby for rank" if assignment.waits else "rank"
+    show(f"{role} {assignment.environment.get('RANK', '?')}: {' '.join(assignment.argv)}")
 
 
 def _receive(agent: socket.socket, size: int) -> bytes:
@@ -357,27 +390,32 @@ def main() -> NoReturn:
         sys.path.insert(0, os.getcwd())
     apply(arguments.settings)
 
-    def restart_without(names: Collection[str]) -> NoReturn:
+    def restart_without(names: Collection[str], *options: str) -> NoReturn:
         # Each restart excludes more modules, so this terminates.
         os.set_inheritable(arguments.fd, True)
         more = [word for name in sorted(names) for word in ("--without", name)]
-        os.execve(sys.executable, [*sys.orig_argv, *more], began)
+        os.execve(sys.executable, [*sys.orig_argv, *more, *options], began)
 
     if unsafe := preload(modules):
         restart_without([unsafe])
     if modules and not sys.flags.safe_path:
         sys.path.remove(os.getcwd())
+
+    def learn(descriptor: int) -> None:
+        if wrong := _import_listed(descriptor, arguments.without):
+            os.set_inheritable(descriptor, True)
+            restart_without(wrong, "--learnt", str(descriptor))
+        os.close(descriptor)
+
     if arguments.learnt >= 0:
-        learnt = Imported(*json.loads(os.pread(arguments.learnt, 1 << 24, 0)))
-        learnt.set_environment()
-        if wrong := import_learnt(learnt, arguments.without):
-            restart_without(wrong)
-        os.close(arguments.learnt)
+        learn(arguments.learnt)
     settle()
-    agent = serve(control)
+    agent = serve(control, learn)
     assignment = await_assignment(agent)
-    program = become(assignment)
-    show(f"rank {assignment.environment.get('RANK', '?')}: {' '.join(assignment.argv)}")
+    if assignment.waits:
+        os.register_at_fork(after_in_child=agent.close)  # otherwise the agent would not notice this process's death
+    program = become(assignment, partial(await_promotion, agent, assignment) if assignment.waits else None)
+    _show_assignment(assignment)
     run_to_exit(program)
 
 

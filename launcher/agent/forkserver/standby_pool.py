@@ -16,7 +16,7 @@ import socket
 import subprocess
 import sys
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
@@ -29,7 +29,7 @@ from ...processes import AdoptedProcess, RankHandler, append_logs, kill_group, t
 from ..event_loop import Loop
 from .import_env import Setting, settings_of_program
 from .run_script import Assignment
-from .server import FORK, Imported
+from .server import FORK, LEARN, Imported
 
 ZYGOTE_STARTS: Final = 3  # this many consecutive starts without a standby are logged
 ZYGOTE_RETRY_MOST_S: Final = 60.0
@@ -62,6 +62,14 @@ ZYGOTE_ENVIRONMENT: Final = {
 }
 
 
+@contextlib.contextmanager
+def _file_of(learnt: Imported) -> Iterator[int]:
+    """The descriptor of a file in memory from which the fork server reads `learnt`."""
+    with open(os.memfd_create("holdfast-modules"), "wb", buffering=0) as file:
+        file.write(learnt.encode())
+        yield file.fileno()
+
+
 class Zygote:
     """The fork server's process, and the socket on which forks are requested."""
 
@@ -91,16 +99,11 @@ class Zygote:
         if settings:
             command += ["--settings", json.dumps(settings)]
         descriptors = [theirs.fileno()]
-        if learnt is not None:
-            descriptors.append(os.memfd_create("holdfast-modules"))
-            os.write(descriptors[1], learnt.encode())
-            command += ["--learnt", str(descriptors[1])]
-        try:
-            with theirs, stop_signals_blocked():
-                self.process = self.start(command, descriptors, {**environment, **ZYGOTE_ENVIRONMENT})
-        finally:
-            for descriptor in descriptors[1:]:
-                os.close(descriptor)
+        with theirs, stop_signals_blocked(), contextlib.ExitStack() as stack:
+            if learnt is not None:
+                descriptors.append(stack.enter_context(_file_of(learnt)))
+                command += ["--learnt", str(descriptors[1])]
+            self.process = self.start(command, descriptors, {**environment, **ZYGOTE_ENVIRONMENT})
         ours.setblocking(False)
         self.control = ours
 
@@ -180,23 +183,27 @@ class Standby:
 
     socket: socket.socket
     pid: int = 0
-    learnt: bool = False
-    """Whether it has imported the modules that the job's ranks use."""
+    lessons: int = 0
+    """How many lists of the ranks' modules the fork server had imported when it was forked."""
 
     def become(self, local_rank: int, assignment: Assignment, *, stdout: str, stderr: str) -> RankHandler | None:
         """Make it a rank that appends its output to these files ("" inherits). Returns None if it is gone."""
-        with self.socket, append_logs(stdout, stderr) as (out, err):
-            message = assignment.encode()
+        with self.socket:
             try:
-                self.socket.settimeout(ASSIGN_TIMEOUT_S)
-                descriptors = [1 if out is None else out, 2 if err is None else err]
-                sent = socket.send_fds(self.socket, [message], descriptors)
-                if sent < len(message):  # otherwise the standby may already have closed its end
-                    self.socket.sendall(message[sent:])
-            except OSError:
+                self.send(assignment, stdout=stdout, stderr=stderr)
+            except (ConnectionError, TimeoutError):
                 self.discard()
                 return None
         return RankHandler(local_rank, AdoptedProcess(self.pid))
+
+    def send(self, assignment: Assignment, *, stdout: str, stderr: str) -> None:
+        """Send an assignment with the descriptors of its logs. Raises OSError."""
+        with append_logs(stdout, stderr) as (out, err):
+            message = assignment.encode()
+            self.socket.settimeout(ASSIGN_TIMEOUT_S)
+            sent = socket.send_fds(self.socket, [message], [1 if out is None else out, 2 if err is None else err])
+            if sent < len(message):  # otherwise the standby may already have closed its end
+                self.socket.sendall(message[sent:])
 
     def discard(self) -> None:
         """Kill the standby."""
@@ -258,14 +265,20 @@ class StandbyPool:
         self._ready: deque[Standby] = deque()
         self._claim: Claim | None = None
         self._learnt: Imported | None = None
+        self._lessons = self._delivered = 0  # lists sent to the fork server, and those that its newest standby has
 
     def learn(self, learnt: Imported) -> None:
-        """Restart the fork server with the ranks' imports. Existing standbys stay in use until new ones are ready."""
-        if self._learnt is not None or self._control is None:
-            return
-        self._learnt = learnt
-        self._end_zygote()
-        self.start()
+        """Have the fork server import the ranks' modules. Existing standbys stay in use until new ones are ready."""
+        self._learnt, self._lessons = learnt, self._lessons + 1
+        if self._control is not None:
+            with contextlib.suppress(OSError), _file_of(learnt) as descriptor:  # the next server starts with the list
+                socket.send_fds(self._control, [LEARN], [descriptor])
+            self.refill()
+
+    @property
+    def learning(self) -> bool:
+        """Whether the fork server is importing modules that a rank would otherwise import itself, starting later."""
+        return self._control is not None and self._delivered < self._lessons
 
     @property
     def warm(self) -> bool:
@@ -289,7 +302,7 @@ class StandbyPool:
 
     def refill(self, at_least: int = 0) -> None:
         """Request enough standbys to reach the target, or `at_least` if that is higher."""
-        there = [standby for standby in (*self._ready, *self._pending) if standby.learnt == (self._learnt is not None)]
+        there = [standby for standby in (*self._ready, *self._pending) if standby.lessons == self._lessons]
         for _ in range(max(self._target, at_least) - len(there)):
             if self._control is None:
                 return
@@ -300,19 +313,24 @@ class StandbyPool:
                 except OSError:
                     ours.close()  # _zygote_ended() handles the server's exit
                     return
-            standby = Standby(ours, learnt=self._learnt is not None)
+            standby = Standby(ours, lessons=self._lessons)
             self._pending.append(standby)
             self._loop.watch(ours.fileno(), partial(self._on_standby, standby))
 
     def assign(self, local_rank: int, assignment: Assignment, *, stdout: str, stderr: str) -> RankHandler | None:
         """Make a standby a rank. Returns None if no live standby is ready."""
-        while self._ready:
-            standby = self._ready.popleft()
-            self._loop.unwatch(standby.socket.fileno())
-            handler = standby.become(local_rank, assignment, stdout=stdout, stderr=stderr)
+        while standbys := self.take(1):
+            handler = standbys[0].become(local_rank, assignment, stdout=stdout, stderr=stderr)
             if handler is not None:
                 return handler
         return None
+
+    def take(self, count: int) -> list[Standby]:
+        """Take `count` standbys out of the pool, or none if fewer are ready."""
+        taken = [self._ready.popleft() for _ in range(count)] if len(self._ready) >= count else []
+        for standby in taken:
+            self._loop.unwatch(standby.socket.fileno())
+        return taken
 
     def claim(self, count: int, timeout_s: float) -> list[Standby]:
         """Take `count` standbys out of the pool, or none if they are not all ready within `timeout_s`.
@@ -337,11 +355,7 @@ class StandbyPool:
             return
         self._claim = None
         if claim.given.set_running_or_notify_cancel():
-            enough = len(self._ready) >= claim.count
-            given = [self._ready.popleft() for _ in range(claim.count)] if enough else []
-            for standby in given:
-                self._loop.unwatch(standby.socket.fileno())
-            claim.given.set_result(given)
+            claim.given.set_result(self.take(claim.count))
 
     def close(self) -> None:
         """Kill the fork server and the standbys (any thread, once the loop has stopped)."""
@@ -366,7 +380,8 @@ class StandbyPool:
             self._warm, self._starts = True, 1
             self._pending.remove(standby)
             self._ready.append(standby)
-            for older in [other for other in self._ready if other.learnt != standby.learnt]:
+            self._delivered = max(self._delivered, standby.lessons)
+            for older in [other for other in self._ready if other.lessons < self._delivered]:
                 self._ready.remove(older)
                 self._loop.unwatch(older.socket.fileno())
                 older.discard()

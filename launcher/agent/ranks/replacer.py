@@ -178,7 +178,7 @@ class Replacer:
     def _replace(self, slot: Slot) -> None:
         if slot.local_rank in self._checks:
             return
-        if self.together and slot.proc.poll() is None:
+        if self.together and slot.proc.poll() is None and not self._starter.has_warm_standby(slot):
             return  # the old process holds host and device memory until it has exited
         self._processes.launch(slot)
 

@@ -1,6 +1,7 @@
 """Starts the next process of a slot: in a ready standby, in a fork that is pending, or as a fresh process.
 
-    launch(slot) ──▶ standby ready          ──▶ Started(handler, "standby")          under a millisecond
+    launch(slot) ──▶ warm standby           ──▶ Started(handler, "warm")             already at protect()
+                 ──▶ standby ready          ──▶ Started(handler, "standby")          under a millisecond
                  ──▶ fork server warm       ──▶ None: call again after the fork      tens of milliseconds
                  ──▶ otherwise, or too late ──▶ Started(handler, "fresh")            seconds until it is up
 
@@ -12,7 +13,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -26,10 +27,11 @@ from ..forkserver.fresh import fresh_arguments
 from ..forkserver.run_script import Assignment
 from ..forkserver.server import Imported
 from ..forkserver.standby_pool import Standby, StandbyPool
+from ..forkserver.warm_standbys import WarmStandbys
 from ..gpus import place_variables
 from ..rendezvous.loopback import bound_store
 from ..torch_compat import numa_command, numa_cpus
-from .watcher import Slot
+from .watcher import Slot, SlotState
 
 REFILL_S: Final = 2.0  # the pool is refilled once the new rank has committed a step, or after this long
 FIRST_FORKS_S: Final = 60.0  # longest wait for the fork server's imports; a fresh rank would need as long
@@ -84,7 +86,7 @@ def _adopted_log(path: str, rank: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """A process for a slot, and where it came from ("standby" or "fresh")."""
+    """A process for a slot, and where it came from ("warm", "standby" or "fresh")."""
 
     handler: RankHandler
     source: str
@@ -95,6 +97,9 @@ class Starter:
 
     def __init__(self) -> None:
         self.pool: StandbyPool | None = None
+        self.warm: WarmStandbys | None = None
+        self.alone = ""
+        """The value of HOLDFAST_SETUP_ALONE for the processes that start from now on."""
         self.on_started: Callable[[int], None] = lambda pid: None
         """Called with 0 before a fresh process starts, and then with its pid."""
         self.programs: dict[int, Program] = {}
@@ -102,37 +107,56 @@ class Starter:
         self.store = ""
         """HOST:PORT of the store at which ranks that restart together meet. If empty, they use torchrun's."""
         self._sizes: tuple[int, ...] = ()
-        self._alone = False  # whether the other ranks keep running
         self._opened: Any = None
         self._replaced: tuple[Slot, float] | None = None  # the last replaced slot, and the refill's deadline
         self._environments: dict[int, tuple[Mapping[str, str], Mapping[str, str]]] = {}  # at start, and now
+        self._modules: dict[str, None] = {}  # that the ranks have imported, in order
+        self._taught = 0  # how many of them the fork server has been sent
         self._asked: dict[int, float] = {}  # local rank -> deadline for its fork
 
     def launch(self, slot: Slot) -> Started | None:
         """Start the slot's next process. None means that a fork or a free descriptor is pending: call again."""
         if not has_descriptors():
             return None
-        program = self.programs[slot.local_rank]
+        started = self._start(slot)
+        return replace(started, source="warm") if started is not None and self.alone == env.ALL_ALONE else started
+
+    def _environment(self, slot: Slot) -> dict[str, str]:
         changed = {env.COORDINATOR: self.coordinator, env.INCARNATION: str(slot.incarnation + 1)}
-        environment = {**program.environment, **changed, **self._rendezvous(slot.incarnation + 1)}
+        changed |= {env.SETUP_ALONE: self.alone} if self.alone else {}
+        return {**self.programs[slot.local_rank].environment, **changed, **self._rendezvous(slot.incarnation + 1)}
+
+    def _assignment(self, slot: Slot) -> Assignment:
+        program = self.programs[slot.local_rank]
+        assert program.python is not None
+        argv, is_module = program.python
+        cpus = numa_cpus(slot.local_rank, program.numa_options)
+        return Assignment(self._environment(slot), list(argv), is_module, os.getcwd(), cpus)
+
+    def _start(self, slot: Slot) -> Started | None:
+        program, environment = self.programs[slot.local_rank], self._environment(slot)
+        logs = {"stdout": program.stdout, "stderr": program.stderr}
         if self.pool is not None and program.python is not None:
-            argv, is_module = program.python
-            cpus = numa_cpus(slot.local_rank, program.numa_options)
-            assignment = Assignment(environment, list(argv), is_module, os.getcwd(), cpus)
-            handler = self.pool.assign(slot.local_rank, assignment, stdout=program.stdout, stderr=program.stderr)
+            assignment = self._assignment(slot)
+            warm = self.warm if self.alone else None
+            if warm is not None and (handler := warm.promote(slot.local_rank, assignment, **logs)) is not None:
+                return Started(handler, "warm")
+            if self.pool.learning and self._may_wait(slot.local_rank, FIRST_FORKS_S):
+                self.pool.refill(at_least=len(self._asked))
+                return None
+            handler = self.pool.assign(slot.local_rank, assignment, **logs)
             if handler is not None:
                 self._asked.pop(slot.local_rank, None)
                 # The fork server is working, so extend the other deadlines. A lost host's ranks all arrive at once, and
                 # each fresh process would slow down the rest.
                 self._asked = dict.fromkeys(self._asked, time.monotonic() + FORK_WAIT_S)
                 return Started(handler, "standby")
-            if self.pool.warm and self._may_wait(slot.local_rank):
+            if self.pool.warm and self._may_wait(slot.local_rank, FORK_WAIT_S):
                 self.pool.refill(at_least=len(self._asked))
                 return None
         self._asked.pop(slot.local_rank, None)
         command = (program.command[0], *fresh_arguments(program.command[1:], environment))
         command = numa_command(command, slot.local_rank, program.numa_options)
-        logs = {"stdout": program.stdout, "stderr": program.stderr}
         self.on_started(0)
         handler = spawn_rank(slot.local_rank, command, environment, **logs)
         self.on_started(handler.proc.pid)
@@ -146,7 +170,13 @@ class Starter:
     def meet(self, store: str, order: Adopt) -> None:
         """Make ranks that start from now on meet at `store`, with the sizes that `order` gives."""
         self.store, self._sizes = store, (*order.on_hosts, order.world_size, order.world_size)
-        self._alone = order.alone
+        self.alone = "1" if order.alone else env.ALL_ALONE if order.warm else ""
+        if self.warm is not None and not self.alone:
+            self.warm.discard()
+
+    def has_warm_standby(self, slot: Slot) -> bool:
+        """Whether the slot's next process already exists, and has the memory for the script's setup."""
+        return self.warm is not None and bool(self.alone) and self.warm.has(slot.local_rank)
 
     def _rendezvous(self, incarnation: int) -> dict[str, str]:
         """The torchrun variables that give `env://` the store's address, and give scripts the layout of the hosts."""
@@ -156,12 +186,11 @@ class Starter:
         variables = {name: str(number) for name, number in zip(names, self._sizes, strict=True)}
         address, port = split(self.store)
         variables |= {"MASTER_ADDR": address, "MASTER_PORT": str(port), "TORCHELASTIC_RESTART_COUNT": str(incarnation)}
-        variables |= {env.SETUP_ALONE: "1"} if self._alone else {}
         return {**variables, "TORCHELASTIC_USE_AGENT_STORE": "True"}
 
-    def _may_wait(self, local_rank: int) -> bool:
+    def _may_wait(self, local_rank: int, patience_s: float) -> bool:
         now = time.monotonic()
-        return now < self._asked.setdefault(local_rank, now + FORK_WAIT_S)
+        return now < self._asked.setdefault(local_rank, now + patience_s)
 
     def forget(self) -> None:
         """Drop all references to slots, which have been closed."""
@@ -173,7 +202,7 @@ class Starter:
     @property
     def pids(self) -> list[int]:
         """Process ids of the fork server and the standbys."""
-        return self.pool.pids if self.pool is not None else []
+        return [pid for part in (self.pool, self.warm) if part is not None for pid in part.pids]
 
     def first_standbys(self, count: int) -> list[Standby]:
         """Standbys for all ranks of a start, or none if unavailable (main thread, without the supervisor's lock)."""
@@ -181,9 +210,23 @@ class Starter:
 
     def learn(self, local_rank: int, modules: list[str], environment: Mapping[str, str], ranks: int) -> None:
         """Record a rank's imports. Once all `ranks` of this host have reported, standbys import them in advance."""
-        self._environments[local_rank] = self.programs[local_rank].environment, environment
-        if self.pool is not None and len(self._environments) == ranks:
-            self.pool.learn(Imported.of(modules, list(self._environments.values())))
+        self._environments.setdefault(local_rank, (self.programs[local_rank].environment, environment))
+        self._modules |= dict.fromkeys(modules)
+        if self.pool is not None and len(self._environments) >= ranks and len(self._modules) > self._taught:
+            self._taught = len(self._modules)
+            self.pool.learn(Imported.of(list(self._modules), list(self._environments.values())))
+
+    def prepare_warm_standbys(self, slots: Collection[Slot]) -> None:
+        """Start the missing warm standbys, once the ranks are training and the fork server has all their modules."""
+        if self.warm is None or self.pool is None or self.pool.learning:
+            return
+        slots = [slot for slot in slots if slot.state is not SlotState.RETIRED]
+        missing = [slot for slot in slots if self.warm.wants(slot.local_rank)]
+        if not missing or not all(_is_training(slot) for slot in slots) or not has_descriptors():
+            return
+        self.pool.refill(at_least=len(missing))
+        for slot, standby in zip(missing, self.pool.take(len(missing)), strict=False):
+            self.warm.prepare(slot.local_rank, standby, self._assignment(slot))
 
     def refill_after(self, slot: Slot) -> None:
         """Postpone refills until the slot's new process has committed a step, to leave the cores to the recovery."""
@@ -204,8 +247,13 @@ class Starter:
 
     def close(self) -> None:
         """Kill the fork server and the standbys (any thread, once the loop has stopped)."""
-        if self.pool is not None:
-            self.pool.close()
+        for part in (self.pool, self.warm):
+            if part is not None:
+                part.close()
+
+
+def _is_training(slot: Slot) -> bool:
+    return slot.state is SlotState.RUNNING and not slot.done and bool(slot.page.lease.get(Word.COMMIT_NS))
 
 
 def may_fork(numa_options: Any) -> bool:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -125,10 +126,10 @@ class ProcessGroups:
         self.operations += not is_barrier
         if self.aborted or self.catching_up or group.inner is None:
             raise GroupAborted(f"{operation} failed because another rank was lost")
-        work = getattr(group.inner, operation)(*arguments, **named)
-        if record is not None:
-            record.add(group.label, operation, outputs_of(operation, arguments), work)
-        return work
+        start = partial(getattr(group.inner, operation), *arguments, **named)
+        return (
+            start() if record is None else record.run(group.label, operation, outputs_of(operation, arguments), start)
+        )
 
 
 def _abort(group: RebuildableGroup, inner: Any) -> None:

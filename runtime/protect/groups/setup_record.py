@@ -1,8 +1,9 @@
 """The results of the collectives that one rank ran before protect(), so that a later process can run that code alone.
 
 The other ranks do not repeat their barriers, broadcasts and DDP constructors for a new process of this rank, so it gets
-the recorded results. DDP's broadcast of the initial weights is not recorded, because a snapshot replaces those weights.
-Invariant: a call is answered with exactly what the first process got, or raises NotRecorded.
+the recorded results. DDP's broadcast of the initial weights is recorded only if it changes them and they are small; a
+snapshot replaces those weights in any case.
+Invariant: any other call is answered with exactly what the first process got, or raises NotRecorded.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import json
 import struct
 import sys
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from types import FrameType
 from typing import Any, Final
@@ -38,7 +40,7 @@ class _Result:
     group: str
     operation: str
     tensors: list[torch.Tensor] | None
-    """None for a broadcast of weights."""
+    """None for a broadcast of weights that changed nothing or is too large."""
 
 
 def outputs_of(operation: str, arguments: tuple[Any, ...]) -> list[torch.Tensor]:
@@ -54,7 +56,22 @@ class SetupRecord:
         self.unusable = ""
         """Why the setup cannot be answered from this record, or "" if it can."""
         self._results: deque[_Result] = deque()
-        self._nbytes = 0
+        self._nbytes = self._weight_bytes = 0
+
+    def run(self, group: str, operation: str, outputs: list[torch.Tensor], start: Callable[[], Any]) -> Any:
+        """Start an operation, record its result, and return its work."""
+        if self.unusable or operation != "broadcast" or not _broadcasts_weights():
+            work = start()
+            self.add(group, operation, outputs, work)
+            return work
+        nbytes = sum(output.nbytes for output in outputs)
+        before = [output.clone() for output in outputs] if self._weight_bytes + nbytes <= RECORD_BYTES else None
+        work = start()
+        work.wait()
+        changed = before is not None and not all(map(torch.equal, before, outputs))
+        self._weight_bytes += nbytes * changed
+        self._results.append(_Result(group, operation, _copies(outputs) if changed else None))
+        return work
 
     def add(self, group: str, operation: str, outputs: list[torch.Tensor], work: Any) -> None:
         """Wait for an operation that has been started, and record its result."""
@@ -62,17 +79,13 @@ class SetupRecord:
             self.give_up("it receives a point-to-point message")
         if self.unusable:
             return
-        if operation == "broadcast" and _broadcasts_weights():
-            self._results.append(_Result(group, operation, None))
-            return
         self._nbytes += sum(output.nbytes for output in outputs)
         if self._nbytes > RECORD_BYTES:
             self.give_up(f"its collectives return more than {RECORD_BYTES >> 20} MiB")
             return
         if outputs and work is not None:
             work.wait()
-        copies = [output.detach().to("cpu", copy=True, memory_format=torch.contiguous_format) for output in outputs]
-        self._results.append(_Result(group, operation, copies))
+        self._results.append(_Result(group, operation, _copies(outputs)))
 
     def give_up(self, reason: str) -> None:
         """Mark the record as unusable."""
@@ -118,6 +131,10 @@ class SetupRecord:
             own = None if count is None else [next(tensors) for _ in range(count)]
             record._results.append(_Result(group, operation, own))
         return record
+
+
+def _copies(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+    return [tensor.detach().to("cpu", copy=True, memory_format=torch.contiguous_format) for tensor in tensors]
 
 
 def _broadcasts_weights() -> bool:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from holdfast.launcher.coordinator.actions import Action
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.protocol import dispatch_agent
+from holdfast.launcher.messages import WarmRanks
 from holdfast.proto.messages import Adopt, Fence, Form, Hello, Holds, Join, RankExited, RankStarted, Retire, StopJob
 
 from support.coordinator import (
@@ -169,3 +170,20 @@ def test_an_elastic_script_restarts_with_fewer_consecutive_ranks_and_with_all_wh
     job.on_committed(0, job.membership.generation, 7, S, 1.0, True)
     grown = job.on_committed(0, job.membership.generation, 8, S, 1.0, False)
     assert [one.world_size for one in grown if isinstance(one, Adopt)] == [3]
+
+
+def test_a_restart_is_warm_only_if_every_rank_has_a_standby_for_this_world_size() -> None:
+    def first_order(*reports: WarmRanks) -> tuple[Script, Adopt]:
+        script = Script()
+        for index, report in enumerate(reports):
+            dispatch_agent(script.job, index, report, S, foreign=False)
+        return script, of(Adopt, script.exited(1))[0]
+
+    ready = [WarmRanks((rank,), 3) for rank in range(3)]
+    for last in (WarmRanks(), WarmRanks((2,), 4), WarmRanks((1,), 3)):
+        assert not first_order(*ready[:2], last)[1].warm
+    for source in ("warm", "standby"):
+        script, order = first_order(*ready)
+        assert order.warm
+        others = dispatch_agent(script.job, 0, RankStarted(0, 1, 9, source, STORE), 2 * S, foreign=False)
+        assert [one.warm for one in of(Adopt, others)] == [source == "warm"] * 2, "all ranks do as the first did"

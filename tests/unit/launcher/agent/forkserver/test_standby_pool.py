@@ -183,7 +183,7 @@ if os.fork() == 0:
     control.close()
     end = os._exit
     os._exit = lambda code: (time.sleep(0.5), end(code))  # the process between zygote and standby, on a busy machine
-    agent = zygote.serve(theirs)
+    agent = zygote.serve(theirs, os.close)
     agent.send(b"%d" % os.getpid())
     agent.recv(1)
     end(7)

@@ -1,0 +1,28 @@
+"""--warm-standbys: recoveries skip the script's setup if they can, and the result is the same either way."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from support.protect_jobs import Ended, different, run
+
+
+def job(folder: Path, *options: str, kills: dict[int, str]) -> Ended:
+    folder.mkdir()
+    return run(folder, *options, script="warmjob.py", ranks=2, arguments=("--kills", json.dumps(kills)))
+
+
+def test_standbys_take_over_when_ready_and_otherwise_the_setup_runs_again(tmp_path: Path) -> None:
+    unbroken = job(tmp_path / "unbroken", kills={})
+    kills = {10: "ready", 20: "hang", 30: "differ", 40: "ready"}
+    broken = job(tmp_path / "broken", "--warm-standbys", kills=kills)
+    assert different(unbroken.states, broken.states) == [], broken.output
+    assert [event["exact"] for event in broken.of("recovery")] == [True] * 4, broken.output
+    sources = {(event["incarnation"], event["source"]) for event in broken.of("rank_started")}
+    assert sources == {(0, "standby"), (1, "warm"), (2, "standby"), (3, "standby"), (4, "warm")}
+    for text, processes in {"setting up": 6, "compiling": 6, "training as incarnation 4": 2}.items():
+        assert broken.output.count(text) == processes, broken.output
+    for line in ("warm standbys are ready for 2 ranks", "are not ready yet", "calls barrier where it first called"):
+        assert broken.output.count(line) == 1, broken.output
+    assert all(event["private_bytes"] > 0 for event in broken.of("warm_standbys"))
