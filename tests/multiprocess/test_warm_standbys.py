@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from support.protect_jobs import Ended, different, run
 
 
@@ -13,6 +15,7 @@ def job(folder: Path, *options: str, kills: dict[int, str]) -> Ended:
     return run(folder, *options, script="warmjob.py", ranks=2, arguments=("--kills", json.dumps(kills)))
 
 
+@pytest.mark.slow("four failures, and a compilation in each new process")
 def test_standbys_take_over_when_ready_and_otherwise_the_setup_runs_again(tmp_path: Path) -> None:
     unbroken = job(tmp_path / "unbroken", kills={})
     kills = {10: "ready", 20: "hang", 30: "differ", 40: "ready"}

@@ -127,9 +127,9 @@ class ProcessGroups:
         if self.aborted or self.catching_up or group.inner is None:
             raise GroupAborted(f"{operation} failed because another rank was lost")
         start = partial(getattr(group.inner, operation), *arguments, **named)
-        return (
-            start() if record is None else record.run(group.label, operation, outputs_of(operation, arguments), start)
-        )
+        if record is None:
+            return start()
+        return record.run(group.label, operation, outputs_of(operation, arguments), start)
 
 
 def _abort(group: RebuildableGroup, inner: Any) -> None:

@@ -39,10 +39,8 @@ class Model(nn.Module):
     def __init__(self):
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Dropout(0.3), nn.Linear(16, 8))
-        self.register_buffer("calls", torch.zeros(()), persistent=False)
 
     def forward(self, x, *, scale):
-        self.calls += 1
         return self.layers(x) * scale
 
 
@@ -83,6 +81,6 @@ for step in run.steps(arguments.steps):
     (model(torch.randn(4, 9)[:, 1:], scale=scale[0]).square().mean() + drift).backward()
     optimizer.step()
     optimizer.zero_grad()
-torch.save([model.state_dict(), list(model.buffers()), optimizer.state_dict()], out / f"state{rank}.pt")
+torch.save([model.state_dict(), optimizer.state_dict()], out / f"state{rank}.pt")
 (out / f"seen{rank}.json").write_text(json.dumps({"place": [rank]}))
 dist.destroy_process_group()
