@@ -71,16 +71,19 @@ def pipeline(rounds: int) -> Sides:
 def ddp(rounds: int) -> Sides:
     """DDP loop on 2 ranks: SIGKILL to the next new step
 
-    The model is a decoder with 1.7 M parameters. Holdfast uses protect(). DCP saves every 5 steps. lm-resiliency copies
-    every 10 steps, its default, and runs without its fault detection, which needs NCCL. These three resume with both
-    ranks and redo the lost steps. torchft continues with the surviving replica at half the batch size; restoring the
-    other replica is not counted against it. Tuned means a heartbeat timeout of 0.5 s (default 5), a quorum tick of 20
-    ms (100) and timeouts of 10 s (60). All run on gloo, although torchft and lm-resiliency are designed for NCCL.
-    torchft's gradients go through Manager.allreduce, because its DDP wrapper fails an assertion on gloo when a peer
-    dies.
+    The model is a decoder with 1.7 M parameters. Holdfast uses protect(), and recomputes one step to verify the
+    recovery unless HOLDFAST_VERIFY is off; its rows among the baselines show what its options change. DCP saves every 5
+    steps. lm-resiliency copies every 10 steps, its default, and runs without its fault detection, which needs NCCL.
+    These three resume with both ranks and redo the lost steps. torchft continues with the surviving replica at half the
+    batch size; restoring the other replica is not counted against it. Tuned means a heartbeat timeout of 0.5 s (default
+    5), a quorum tick of 20 ms (100) and timeouts of 10 s (60). All run on gloo, although torchft and lm-resiliency are
+    designed for NCCL. torchft's gradients go through Manager.allreduce, because its DDP wrapper fails an assertion on
+    gloo when a peer dies.
     """
     sides = {
         OURS: partial(restarted, "holdfast"),
+        f"{OURS}, --warm-standbys": warm,
+        f"{OURS}, --warm-standbys, HOLDFAST_VERIFY=off": partial(warm, HOLDFAST_VERIFY="off"),
         "torchrun + DCP": partial(restarted, "torchrun_dcp"),
         "lm-resiliency": partial(restarted, "lm-resiliency"),
         "torchft, default (at half the batch)": partial(torchft, []),
@@ -93,6 +96,11 @@ def restarted(name: str, folder: Path, preset: str, chance: random.Random) -> di
     """Measure one of the systems of the protect benchmark."""
     _, launcher, more = protect.CONTESTANTS.get(name) or protect.lm_resiliency(packages_of(environment(name)))
     return protect.kill_one(folder, protect.job(folder, launcher, preset, *more), chance)
+
+
+def warm(folder: Path, preset: str, chance: random.Random, **variables: str) -> dict[str, float]:
+    """Measure Holdfast with warm standbys. The job is long enough for them to get ready."""
+    return protect.kill_one(folder, protect.job(folder, protect.WARM_RUN, preset, steps=10_000, **variables), chance)
 
 
 def torchft(options: list[str], folder: Path, preset: str, chance: random.Random) -> dict[str, float]:

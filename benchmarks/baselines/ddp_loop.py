@@ -115,13 +115,14 @@ def main() -> None:
     parser.add_argument("--every", type=int, default=5, help="steps between DCP or lm-resiliency saves (5)")
     parser.add_argument("--packages", help="folder in which lm-resiliency is installed")
     parser.add_argument("--pairs", action="store_true")
+    parser.add_argument("--compile", action="store_true")
     arguments = parser.parse_args()
     began = time.monotonic()
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
     rank = dist.get_rank()
     module, optimizer, loader = build(arguments.preset, rank, dist.get_world_size())
-    model = DistributedDataParallel(module)
+    model = DistributedDataParallel(torch.compile(module) if arguments.compile else module)
     start_s = time.monotonic() - began
     steps = KEEPERS[arguments.keeper](arguments, model, optimizer, loader)
     with (arguments.dir / f"steps-{rank}.jsonl").open("a", buffering=1) as log:

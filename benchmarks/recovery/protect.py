@@ -41,6 +41,7 @@ from holdfast.runtime.testing.report import BenchmarkReport, add_output_options,
 
 RANKS, STEPS, KILL_AFTER, WARM = 2, 60, 17, 20
 RESTARTING = (*TORCHRUN, "--standalone", "--max-restarts", "3")
+WARM_RUN = (*HOLDFAST_RUN, "--warm-standbys", "--events", "events.jsonl")
 CONTESTANTS = {
     "holdfast": ("`holdfast run`, `protect()`", HOLDFAST_RUN, ("--keeper", "protect")),
     "torchrun_dcp": ("torchrun, DCP every 5 steps", RESTARTING, ("--keeper", "dcp", "--every", "5")),
@@ -54,20 +55,28 @@ def lm_resiliency(packages: Path) -> tuple[str, tuple[str, ...], tuple[str, ...]
 
 
 def job(
-    folder: Path, launcher: tuple[str, ...], preset: str, *more: str, steps: int = STEPS
+    folder: Path, launcher: tuple[str, ...], preset: str, *more: str, steps: int = STEPS, **variables: str
 ) -> subprocess.Popen[bytes]:
     """Start the DDP loop."""
     arguments = ["--dir", folder, "--preset", preset, "--steps", steps, *more]
     command = job_command("benchmarks.baselines.ddp_loop", *arguments, ranks=RANKS, launcher=launcher)
-    environment = {**os.environ, **TORCHRUN_ENVIRONMENT, "OMP_NUM_THREADS": "1"}
+    environment = {**os.environ, **TORCHRUN_ENVIRONMENT, "OMP_NUM_THREADS": "1", **variables}
     return subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=environment)
 
 
-def kill_one(folder: Path, process: subprocess.Popen[bytes], chance: random.Random) -> dict[str, float]:
-    """Kill one rank, and measure the time until a new step completes. Terminates the job afterwards."""
+def kill_one(
+    folder: Path, process: subprocess.Popen[bytes], chance: random.Random, after: int = KILL_AFTER
+) -> dict[str, float]:
+    """Kill one rank, and measure the time until a new step completes. Terminates the job afterwards.
+
+    The kill follows the step `after`. If the job has warm standbys, it also waits until they are ready.
+    """
     log = folder / "steps-0.jsonl"
     try:
-        await_line(log, lambda line: line["step"] >= KILL_AFTER, process)
+        if "--warm-standbys" in process.args:
+            await_line(folder / "events.jsonl", lambda line: line["event"] == "warm_standbys", process)
+            after = max(after, len(lines(log)) + 1)
+        await_line(log, lambda line: line["step"] >= after, process)
         time.sleep(chance.uniform(0.0, 0.3))
         victim, old = lines(folder / f"steps-{chance.randrange(RANKS)}.jsonl")[-1]["pid"], lines(log)[-1]["pid"]
         killed_ns = time.monotonic_ns()
@@ -81,7 +90,8 @@ def kill_one(folder: Path, process: subprocess.Popen[bytes], chance: random.Rand
         process.wait()
     return {
         "recovery_s": round((new["ns"] - killed_ns) / 1e9, 3),
-        "beyond_s": round((again["ns"] - killed_ns) / 1e9 - again["start_s"] - step_s, 3),
+        "beyond_s": round((again["ns"] - killed_ns) / 1e9 - again.get("start_s", 0) - step_s, 3),
+        "step_s": round(step_s, 3),
         "steps_twice": before - again["step"] + 1,
     }
 

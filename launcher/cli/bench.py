@@ -18,6 +18,7 @@ BENCHMARKS: Final = {
     "compare": ("compare", "Holdfast against torchrun with DCP, torchft, lm-resiliency, pipelining and DeepSpeed"),
     "recovery": ("recovery.rank_failure", "time from a killed rank to the next committed step, against torchrun"),
     "protect": ("recovery.protect", "recovery time and snapshot overhead of a DDP loop under protect()"),
+    "startup": ("recovery.startup", "recovery of a transformers Trainer and of a compiled model, against torchrun"),
     "host_failure": ("recovery.host_failure", "time from a killed host to the next committed step (needs root)"),
     "tls": ("recovery.tls", "recovery time and step time with TLS, against plain connections (needs root)"),
     "parity_rebuild": ("recovery.parity_rebuild", "rate at which a lost host's snapshot is rebuilt from parity"),
