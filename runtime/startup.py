@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
+from torch.optim import Optimizer
 
 from holdfast.proto import env
 
@@ -23,6 +24,8 @@ from .protect import precompile
 from .protect.automatic import AutomaticProtection
 from .protect.groups.registry import ProcessGroups
 from .protect.groups.setup_record import NotRecorded, SetupRecord
+from .protect.state_adapters import bare
+from .state.optimizer import reserve_state
 
 _await_promotion: Callable[[], None] | None = None
 
@@ -42,7 +45,7 @@ def before_script(await_promotion: Callable[[], None] | None = None) -> None:
         ProcessGroups.install(_read_record() if os.environ.get(env.SETUP_ALONE) else None)
 
 
-def end_setup(objects: Iterable[Any] = ()) -> None:
+def end_setup(objects: Collection[Any] = ()) -> None:
     """The script has reached protect() with these objects. Only the first call has an effect. Raises NotRecorded."""
     groups = ProcessGroups.installed
     if groups is None or not groups.in_setup:
@@ -58,6 +61,8 @@ def end_setup(objects: Iterable[Any] = ()) -> None:
         elif not path.exists():
             precompile.record_first_call(model, path)
     if _await_promotion is not None:
+        for optimizer in [one for one in objects if isinstance(one, Optimizer)]:
+            reserve_state(bare(optimizer))
         _await_promotion()
     if os.environ.get(env.SETUP_ALONE) == env.ALL_ALONE:
         groups.connect(_store_of_restart())

@@ -41,7 +41,7 @@ def protected(arguments: argparse.Namespace, model: Any, optimizer: Any, loader:
     import holdfast
 
     run = holdfast.protect(model, optimizer)
-    on = kept_before(arguments.steps)
+    on = kept_before(arguments.steps) if arguments.pairs else []
     for step, batch in run.batches(loader, until=arguments.steps):
         yield step, batch
         if arguments.pairs:  # a snapshot after this step overlaps the next one

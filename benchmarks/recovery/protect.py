@@ -77,13 +77,13 @@ def kill_one(
             await_line(folder / "events.jsonl", lambda line: line["event"] == "warm_standbys", process)
             after = max(after, len(lines(log)) + 1)
         await_line(log, lambda line: line["step"] >= after, process)
-        time.sleep(chance.uniform(0.0, 0.3))
+        time.sleep(chance.uniform(0.0, max(0.3, _step_s(lines(log)))))
         victim, old = lines(folder / f"steps-{chance.randrange(RANKS)}.jsonl")[-1]["pid"], lines(log)[-1]["pid"]
         killed_ns = time.monotonic_ns()
         os.kill(victim, signal.SIGKILL)
         again = await_line(log, lambda line: line["pid"] != old, process)
-        done = {line["step"]: line["ns"] for line in lines(log) if line["pid"] == old}
-        before, step_s = max(done), statistics.median(b - a for a, b in pairwise(done.values())) / 1e9
+        done = [line for line in lines(log) if line["pid"] == old]
+        before, step_s = done[-1]["step"], _step_s(done)
         new = await_line(log, lambda line: line["pid"] != old and line["step"] > before, process)
     finally:
         process.terminate()
@@ -94,6 +94,10 @@ def kill_one(
         "step_s": round(step_s, 3),
         "steps_twice": before - again["step"] + 1,
     }
+
+
+def _step_s(steps: list[dict[str, Any]]) -> float:
+    return statistics.median(b["ns"] - a["ns"] for a, b in pairwise(steps)) / 1e9
 
 
 def overhead(folder: Path, preset: str, pairs: int) -> dict[str, Any]:

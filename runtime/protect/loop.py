@@ -35,6 +35,7 @@ from ..rank.session import Session
 from ..recovery.disk import Checkpoints
 from ..recovery.memory import Memory
 from ..snapshot.mutation_check import refill
+from ..state.reserved_memory import release_reserved
 from ..trace.writer import Tracer
 from . import differences
 from .build import Built, claim
@@ -515,6 +516,7 @@ class ProtectedLoop:
             startup.check_fresh_start()
             for model in built:
                 model.initialize([] if self.keeper.reconnected else self._state.replicated)
+        release_reserved()
         self._start_generation()
         self.keeper.joined()
         if not identity.incarnation and not is_repeatable(self._device.device):

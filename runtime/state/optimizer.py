@@ -19,9 +19,9 @@ from typing import Any
 import torch
 from torch import nn
 
-from ..device.backend import prefer_huge_pages
 from .dtensor import is_sharded, like, local_of
 from .owner import MODEL_STATES, Entry, Tensors
+from .reserved_memory import empty_like, reserve_like
 
 MakeEntry = Callable[[str, str, torch.Tensor], Entry]
 """Creates an Entry from a parameter's name, an optimizer state key and the tensor."""
@@ -161,6 +161,15 @@ def is_torchs(optimizer: torch.optim.Optimizer) -> bool:
     return type(optimizer).__module__.startswith("torch.optim.")
 
 
+def reserve_state(optimizer: torch.optim.Optimizer) -> None:
+    """Touch the host memory into which the per-element state of one of torch's own optimizers will be restored."""
+    for group in optimizer.param_groups if is_torchs(optimizer) else ():
+        for part in [local_of(parameter).detach() for parameter in group["params"] if parameter.requires_grad]:
+            examples = _tried(type(optimizer), optimizer.defaults, part) if part.device.type == "cpu" else {}
+            for example in [one for one in examples.values() if one.shape == part.shape]:
+                reserve_like(part, example.dtype)
+
+
 def _is_setting(key: str, value: Any) -> bool:
     """Types, devices and functions in a group are configuration that the restarted script passes again."""
     return key not in ("params", "param_names") and not (
@@ -191,8 +200,7 @@ def _placed(tensor: torch.Tensor, current: Any, parameter: nn.Parameter, device:
         return current
     # Use the parameter's strides (channels_last), because fused kernels pair elements in memory order.
     model = part if part.shape == tensor.shape else tensor
-    made = torch.empty_like(model, dtype=tensor.dtype, device=device)
-    prefer_huge_pages(made)
+    made = empty_like(model, tensor.dtype, device)
     made.copy_(tensor)
     return like(made, parameter) if tensor.dim() else made
 
