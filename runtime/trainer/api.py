@@ -196,8 +196,8 @@ class Trainer:
         autocast: Run the forward pass under autocast with `torch.bfloat16` or `torch.float16`.
         loss_scale: A fixed loss scale, or "dynamic".
         skip_nonfinite: Skip updates whose gradients contain infinities or NaNs. A step with a non-finite loss or
-            gradient is first redone, in case the fault was transient. If it repeats, and neither this nor `loss_scale`
-            is set, the job stops. See docs/guides/bad-steps.md.
+            gradient is first redone, in case the fault was transient. If such a gradient repeats, and neither this nor
+            `loss_scale` is set, the job stops. See docs/guides/bad-steps.md.
         spike_factor: Also redo a step whose loss or gradient norm exceeds the median of the last 32 steps by this
             factor.
         on_spike: What to do with a spike that the redo confirms.

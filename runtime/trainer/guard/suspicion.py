@@ -43,10 +43,10 @@ def judge(config: TrainerConfig, history: History, loss: float, norm: float, cou
     # The scale multiplies only the backward pass, so it explains a non-finite gradient, but not a non-finite loss.
     if math.isfinite(loss) and config.loss_scale == "dynamic":
         return Judgement(action="skipped")
-    trigger = "gradient" if math.isfinite(loss) else "loss"
-    if not config.skip_nonfinite and config.loss_scale is None:
-        return Judgement(trigger, "stopped")
-    return Judgement(trigger, "continued" if math.isfinite(norm) else "skipped")
+    if math.isfinite(norm):  # the update does no harm, as when a loss is the mean over a microbatch without labels
+        return Judgement("loss")
+    skips = config.skip_nonfinite or config.loss_scale is not None
+    return Judgement("gradient" if math.isfinite(loss) else "loss", "skipped" if skips else "stopped")
 
 
 def _is_spike(factor: float | None, history: History, loss: float, norm: float) -> bool:

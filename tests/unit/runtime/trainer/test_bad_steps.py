@@ -186,6 +186,15 @@ def test_a_layer_whose_backward_gives_nan_is_named() -> None:
     assert redos(job) == [StepRedone(1, 1, "gradient", "data", "skipped", -1, 0, 2, (0, 1))]
 
 
+def test_a_microbatch_without_labels_has_a_nan_loss_and_training_continues() -> None:
+    data = [(torch.full((DIM,), index / 8), -100 if index in (2, 3) else index % DIM) for index in range(16)]
+    job = crew(1, 2, data=data, loss=nn.functional.cross_entropy)
+    job.train(2)
+    assert redos(job) == [StepRedone(1, 1, "loss", "data", "continued", -1, 1, 3, (2, 3))]
+    assert math.isfinite(job.losses[2])
+    assert all(entry.tensor.isfinite().all() for entry in job.engines[0].entries())
+
+
 def test_a_device_that_repeats_its_error_is_blamed_and_its_replacement_computes_the_step() -> None:
     job, plain = crew(norm=True), crew(norm=True)
     job.train(1)
