@@ -1,0 +1,73 @@
+"""The guard against bad steps on an accelerator: a redo changes no bit, and a healthy step never waits for it."""
+
+import math
+
+import pytest
+import torch
+from torch import nn
+
+from holdfast.runtime.pipeline.evidence import Checked, Evidence
+from holdfast.runtime.snapshot.finite import Scanner
+from holdfast.runtime.state.owner import Entry
+
+from support.crew import Crew, Faults, assert_equal
+from support.scripts.lossy import DIM, WORDS, Block, Pairs
+
+
+@pytest.fixture(autouse=True)
+def default_algorithms():
+    yield
+    torch.use_deterministic_algorithms(False)
+
+
+def crew(replicas, **changed):
+    arguments = {
+        "layers": [lambda: nn.Embedding(WORDS, DIM), Block],
+        "loss": nn.functional.mse_loss,
+        "optimizer": lambda parameters: torch.optim.AdamW(parameters, lr=0.01),
+        "data": Pairs(words=True),
+    }
+    return Crew(replicas, "exact", replicas=replicas, microbatch_size=2, microbatches=2, **arguments | changed)
+
+
+def redos(job):
+    return [(one.step, one.cause, one.rank) for worker in job.workers for one in worker.session.redos]
+
+
+def test_a_transient_fault_is_redone_and_one_that_repeats_is_tried_on_another_replica(host, device_type):
+    job, alone = crew(2, smp=host.smp), crew(1)
+    job.train(2, ["rank=1,step=1,at=forward:1,kind=nan", "rank=0,step=2,at=backward:0,kind=flip"])
+    alone.train(2)
+    assert job.engines[0].device.device.type == device_type
+    assert redos(job) == [(1, "transient", 1), (2, "transient", 0)]
+    assert_equal(job, alone)
+    job = crew(2, loss=lambda output, target: output.sum() * math.nan, skip_nonfinite=True)
+    job.train(1)
+    assert redos(job) == [(1, "data", -1)]
+
+
+def test_the_guard_copies_nothing_to_the_host_in_a_healthy_step(sim):
+    job = crew(1)
+    job.train(1)
+    engine, holdings = job.engines[0], job.workers[0].snapshots.holdings
+    start = sim.bytes_to_host()
+    engine.attempt(holdings, None)
+    unguarded = sim.bytes_to_host() - start
+    engine.feed.source.rewind()
+    engine.compute(holdings)
+    assert sim.bytes_to_host() - start == 2 * unguarded > 0
+
+
+def test_neither_checksums_nor_the_scan_wait_for_the_kernels_of_the_next_step(sim):
+    job, ran = crew(1), []
+    device = job.engines[0].device
+    weight = torch.ones(4, device=device.device)
+    with sim.lag(60_000):
+        weight.mul_(math.inf)
+        mark = device.mark()
+        sim.launch(lambda: ran.append(True))
+        Evidence(1, Faults(0)).checksum(Checked.FORWARD, 0, 0, [weight])
+        assert len(Scanner().nonfinite([Entry("0.weight", "weight", weight)], mark)) == 1
+        assert ran == []
+        torch.accelerator.synchronize()
+    assert ran == [True]
