@@ -35,9 +35,13 @@ def job(folder: Path, *options: str, arguments: tuple[str, ...]) -> Ended:
 def test_transient_faults_leave_no_trace_and_a_bad_batch_is_skipped(tmp_path: Path, variant: tuple[str, ...]) -> None:
     arguments = ("--bad", "8", "--skip", *variant)
     faults = "rank=0,step=2,kind=nan;rank=1,step=6,at=exchange,kind=flip;rank=0,step=9,at=commit,kind=kill"
-    unbroken = job(tmp_path / "unbroken", arguments=arguments)
+    saves = tmp_path / "saves"
+    disk = ("--checkpoint-dir", str(saves), "--checkpoint-every", "1", "--checkpoint-keep", "12")
+    unbroken = job(tmp_path / "unbroken", *disk, arguments=arguments)
     broken = job(tmp_path / "broken", "--max-restarts", "1", "--faults", faults, arguments=arguments)
 
+    assert max(committed_steps(saves)) == 12
+    assert all(weight.isfinite().all() for saved in saves.glob("step-*") for weight in load(saved).values())
     assert different(unbroken.states, broken.states) == []
     assert all(weight.isfinite().all() for weight in broken.states[0]["model"].values())
     assert sum(map(math.isnan, broken.seen[1]["losses"])) == 1
@@ -46,7 +50,8 @@ def test_transient_faults_leave_no_trace_and_a_bad_batch_is_skipped(tmp_path: Pa
     nan, flip, bad = broken.of("step_redone")
     assert [one["action"] for one in (nan, flip, bad)] == ["continued", "continued", "skipped"]
     assert (nan["cause"], nan["tensor"], nan.get("since", 2) <= 2 <= nan["step"]) == ("transient", "0.weight", True)
-    assert (flip["step"], flip["tensor"]) == (6, "exp_avg_sq of 0.weight")
+    # The flip makes an element between 1 and 2 a NaN, and a smaller one huge but finite.
+    assert (flip["step"], flip["tensor"]) == (6, "0.weight" if "--accumulate" in variant else "exp_avg_sq of 0.weight")
     assert (bad["step"], bad["cause"], bad["epoch"], bad["batch"]) == (8, "data", 0, 7)
     assert (flip.get("rank"), bad.get("rank")) == ((None, None) if "--sharded" in variant else (1, 1))
 
