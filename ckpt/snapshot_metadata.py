@@ -114,6 +114,8 @@ class SnapshotMetadata(TypedDict):
     """The "memory" of the script's loop and the "rank" that it belongs to, if the script uses it."""
     model: NotRequired[dict[str, Any]]
     """With Trainer(model=...), the "aliases" needed to export the weights under the model's own names."""
+    nonfinite: NotRequired[dict[str, bool]]
+    """The tensors that were not finite when training started, each with whether it had NaNs. Absent if none."""
 
     # Written only by protect().
     flags: NotRequired[list[str]]

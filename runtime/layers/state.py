@@ -141,6 +141,8 @@ class ModelState:
         self.by_unit: dict[int, list[nn.Parameter]] = {
             unit: [p for (u, _), p in self.parameters.items() if u == unit] for unit in self.modules
         }
+        self.by_design: dict[str, bool] = {}
+        """The tensors of all ranks that were not finite when training started (snapshot/finite.py)."""
         self.shards: Shards | None = None
         # The optimizer updates the first of the parameters that share memory, and only this rank's ZeRO-1 shards.
         self._same = {key: first for key, first in (same or {}).items() if key in self.parameters}
@@ -237,6 +239,8 @@ class ModelState:
             meta["scalars"] = self._kept.scalars()
         if self.scheduler is not None:
             meta["scheduler"] = self.scheduler.state_dict()
+        if self.by_design:
+            meta["nonfinite"] = self.by_design
         return meta
 
     def extra(self) -> dict[str, Any]:
@@ -263,6 +267,7 @@ class ModelState:
                 for name, buffer in _persistent(module):
                     buffer.copy_(needed(tensors, f"{unit}.{name}", "buffer"))
         self.load_extra(metadata.get("extra", {}))
+        self.by_design = dict(metadata.get("nonfinite", {}))
         if self._kept is not None:
             self._kept.load_groups(metadata.get("groups", []))
         if moments:

@@ -7,7 +7,7 @@ launcher/coordinator/script_redo.py decides whether the step is redone or skippe
 
 * A step is snapshotted only if the state is finite, so the last sealed step and every checkpoint are finite.
 * A healthy step adds no work for the main thread that grows with the state, and no synchronization of a device.
-* A tensor that is not finite when training starts is so by design, and is never checked.
+* A tensor that is not finite when training starts is so by design.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from holdfast.proto.nonfinite import NonFinite
 
 from ..rank.session import Session
 from ..snapshot.buffer import CopyJob
-from ..snapshot.finite import Scanner, checks_finite, label, must_be_finite
+from ..snapshot.finite import ByDesign, Scanner, checks_finite, label
 from ..state.dtensor import is_sharded
 from ..state.owner import Entry
 from .checkpointing import fail_at_exit
@@ -51,7 +51,7 @@ class Guard:
 
     def __init__(self, session: Session, *, skip: bool) -> None:
         """`skip` is the script's `skip_nonfinite`."""
-        self.by_design: list[str] | None = None
+        self.by_design: ByDesign | None = None
         """The tensors that were not finite when training started. Part of the state; None if that is not known."""
         self.interrupt: Callable[[], None] = lambda: None
         """Raises if this rank must rejoin the job instead of waiting to be ended."""
@@ -93,8 +93,7 @@ class Guard:
         """Note the tensors that are non-finite by design. In a state of unknown origin, NaNs never count as such."""
         fresh = not self._state.step
         if self._enabled and (fresh or self.by_design is None):
-            found = self._scanner.nonfinite(self._state.entries())
-            self.by_design = [label(entry) for entry in found if fresh or not entry.tensor.isnan().any()]
+            self.by_design = self._scanner.by_design(self._state.entries(), fresh=fresh)
         self._skipper.committed(updated=True)
 
     # ---- every step -----------------------------------------------------------------------------------
@@ -149,9 +148,7 @@ class Guard:
     def _check(self, step: int, entries: list[Entry], mark: Any = None) -> None:
         if self._found is not None or step <= self._finite_step:
             return
-        if exempt := self.by_design:
-            entries = [entry for entry in entries if must_be_finite(entry) and label(entry) not in exempt]
-        if not (found := self._scanner.nonfinite(entries, mark)):
+        if not (found := self._scanner.nonfinite(entries, mark, self.by_design)):
             self._finite_step, self._updates = step, 0
             return
         self._found = replace(

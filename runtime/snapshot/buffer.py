@@ -49,6 +49,8 @@ class CopyJob:
     sealed: int = NO_STEP
     changed: Callable[[], Collection[str]] = tuple
     """Returns the entries modified since the job was created, for owners that cannot rule that out."""
+    whole: Sequence[Entry] = ()
+    """All entries of the owner, including those that its replicas copy."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -205,7 +205,8 @@ class Snapshots:
         entries, meta, split = self._captured(clone=True)
         # Unless steps are exact, a recomputed step may have different bytes, so replicas are not compared.
         replicas = split if len(split) > 1 and self._exact else {}
-        return CopyJob(step, entries, meta, self._device.mark(), mark_of(self._owner), replicas)
+        whole = [entry for share in split.values() for entry in share]
+        return CopyJob(step, entries, meta, self._device.mark(), mark_of(self._owner), replicas, whole=whole)
 
     def _start(self, half: int, job: CopyJob) -> None:
         """Queue a copy into buffer `half`, whose content is no longer needed."""
@@ -542,8 +543,10 @@ class Snapshots:
         self.durability = Durability.of(holdings, self.redundancy.placement)
         halves = [(self._steps[half], self._under[half]) for half in (0, 1)]
         self._former = former(halves, self._owner.partition, (step, before), self.durability.sealed)
+        # Between snapshots, steps may have been computed from another rank's non-finite state, which is now undone.
+        repeats = self._session.identity.recovery == "exact" and is_repeatable(self._device.device) and self.every == 1
         for half in self._forget_after(step):
-            if self._session.identity.recovery != "exact" or not is_repeatable(self._device.device):
+            if not repeats:
                 self._discard(half)  # the recomputed step may differ
         if self.enabled and before == self._owner.partition and step not in self.steps():
             self.begin(step, must=not self._sparse)

@@ -10,6 +10,7 @@ barrier. engine.py computes a step, and rank/session.py forms generations.
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -95,8 +96,9 @@ class Worker:
         engine, session, lease, snapshots = self.engine, self.session, self.session.lease, self.snapshots
         started = time.monotonic()
         session.check()
+        passes = itertools.count()
         try:
-            gathered, gradients = engine.compute(self._ready)
+            gathered, gradients = engine.compute(lambda: self._ready(redo=next(passes) > 0))
         except Halted as halted:
             self._halt(halted.redone)
         seconds = time.monotonic() - started
@@ -134,12 +136,13 @@ class Worker:
             values = StepValues(self.session.trainer, report.step, report.loss, report.grad_norm, report.ledger)
             self.session.lease.page.add_values(values)
 
-    def _ready(self) -> Holdings:
+    def _ready(self, *, redo: bool) -> Holdings:
         """Wait until the optimizer may modify the state: any migration and the previous snapshot are complete."""
         self.settle()
         self.session.lease.renew(Phase.SNAPSHOT)  # bounded by the snapshot manager's own timeouts
         self.snapshots.fence()
-        self._state_check.check()
+        # An update that no snapshot has checked may be why a step is redone. The pass itself has changed the buffers.
+        self._state_check.check(scan=redo, buffers=False)
         self.session.injector.at("commit", self.step + 1)
         return self.snapshots.holdings()
 
@@ -266,6 +269,8 @@ class Worker:
             else:
                 share_initial_weights(engine.model, engine.state.modules, group)
             engine.shadows.start(group)
+        if engine.step == 0 or any(source.rung == "disk" for source in formed.sources.values()):
+            self._state_check.starts(group)
         if self.gatherer is not None:
             self.gatherer.attach(group)
         engine.begun = self._first = True

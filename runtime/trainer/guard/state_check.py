@@ -5,20 +5,25 @@
                                                 └─ not finite again: the job stops
 
 Invariant: a rank with such a finding enters no barrier, so no later step is committed on top of that state.
+Each replica scans all of its state, not only the share that it snapshots, because it may be the only one that is wrong.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
 from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import PeerLost
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.lease import Phase
 
+from ...comm.group import Group
 from ...rank.session import Session
 from ...snapshot.buffer import CopyJob
-from ...snapshot.finite import Scanner
+from ...snapshot.finite import Scanner, checks_finite
 from ...snapshot.writer import Snapshots
 from ...state.owner import Entry
 from ..engine import Engine
@@ -28,6 +33,8 @@ class StateCheck:
     """One rank's findings. Its methods run in the main thread, and first wait for the copy thread."""
 
     def __init__(self, engine: Engine, snapshots: Snapshots, session: Session) -> None:
+        """Raises ConfigError."""
+        self._enabled = checks_finite()
         self._engine = engine
         self._snapshots = snapshots
         self._session = session
@@ -35,16 +42,31 @@ class StateCheck:
         self._found: StepRedone | None = None
         self._redoing: StepRedone | None = None
         self._finite_step = NO_STEP  # the step of the latest state that was found to be finite
-        snapshots.admits = self._admits
+        if self._enabled:
+            snapshots.admits = self._admits
 
-    def check(self, *, scan: bool = False) -> None:
-        """Act on what the latest snapshot has shown or, with `scan`, on the live state.
+    def starts(self, group: Group) -> None:
+        """Note what is non-finite by design in the script's initial state or in a checkpoint. Collective.
+
+        Every rank records the tensors of all ranks, so that they are known wherever a layer is later restored.
+        """
+        engine, lease = self._engine, self._session.lease
+        own = self._scanner.by_design(engine.entries(), fresh=not engine.step) if self._enabled else {}
+        lease.renew(Phase.WAITING)
+        rows = map(json.loads, group.allgather_bytes(json.dumps(own).encode()).values())
+        found = {name: has_nan for row in rows for name, has_nan in row.items()}
+        engine.state.by_design = dict(sorted((found | engine.state.by_design).items()))
+
+    def check(self, *, scan: bool = False, buffers: bool = True) -> None:
+        """Act on what the latest snapshot has shown or, with `scan`, on the live state with or without its `buffers`.
 
         Raises PeerLost to redo the update. If that cannot help, it stops the job.
         """
         self._snapshots.fence()
-        if scan and self._found is None:
-            self._note(self._engine.step, self._scanner.nonfinite(self._engine.entries()))
+        if scan and self._enabled and self._found is None:
+            entries = [entry for entry in self._engine.entries() if buffers or entry.state != "buffer"]
+            if self._is_finite(self._engine.step, entries) and buffers:
+                self._finite_step = self._engine.step
         found, redoing = self._found, self._redoing
         if found is None:
             if redoing is not None and self._finite_step >= redoing.step:
@@ -67,12 +89,13 @@ class StateCheck:
         return True
 
     def _admits(self, job: CopyJob) -> bool:
-        return self._note(job.step, self._scanner.nonfinite(job.entries, job.mark))
+        if finite := self._is_finite(job.step, job.whole, job.mark):
+            self._finite_step = job.step
+        return finite
 
-    def _note(self, step: int, bad: Sequence[Entry]) -> bool:
-        if bad:
+    def _is_finite(self, step: int, entries: Sequence[Entry], mark: Any = None) -> bool:
+        """Scan the state after `step`, and record a finding."""
+        if bad := self._scanner.nonfinite(entries, mark, self._engine.state.by_design):
             layer = int(bad[0].name.partition(".")[0])
             self._found = StepRedone(self._session.generation, step, "state", "unknown", "stopped", layer=layer)
-        else:
-            self._finite_step = step
         return not bad

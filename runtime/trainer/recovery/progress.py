@@ -22,7 +22,7 @@ OWN: Final = frozenset({"names", "weight_decay", "eps"})
 
 def progress_of(metadata: Mapping[str, Any]) -> dict[str, Any]:
     """Return the part of a live rank's metadata that a recovering rank uses."""
-    taken = ("report", "scaler", "data", "scheduler", "groups", "lossy")
+    taken = ("report", "scaler", "data", "scheduler", "groups", "lossy", "nonfinite")
     return {key: metadata[key] for key in taken if key in metadata} | {"born": metadata["origin"]["generation"]}
 
 
@@ -36,7 +36,7 @@ def merge_progress(
         groups: Its parameter groups as the script created them, with parameter names.
         present: The result of progress_of() on a live rank.
     """
-    meta = {**own, **{key: present[key] for key in ("report", "scaler", "data")}}
+    meta = {**own, **{key: present[key] for key in ("report", "scaler", "data", "nonfinite") if key in present}}
     meta["origin"] = {**own["origin"], "generation": present["born"]}
     theirs = present.get("groups", [])
     if groups and theirs:

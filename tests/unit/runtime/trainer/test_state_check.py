@@ -1,0 +1,124 @@
+"""A non-finite state is never snapshotted, and what is infinite by design is left alone. Threads are the ranks."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from holdfast.proto.errors import JobFailed
+from holdfast.proto.recovery.resume_step import Resume
+
+from support.crew import Crew, assert_equal
+from support.protected import Host
+
+pytestmark = pytest.mark.job
+DIM = 4
+DATA = [(x, x.flip(0)) for x in torch.randn(64, DIM, generator=torch.Generator().manual_seed(0))]
+
+
+class Masked(nn.Linear):
+    """Has a trainable mask."""
+
+    def __init__(self) -> None:
+        super().__init__(DIM, DIM)
+        self.mask = nn.Parameter(torch.tensor([0.0] * (DIM - 1) + [-math.inf]))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return (super().forward(x) + self.mask).softmax(-1)
+
+
+def crew(stages: int, replicas: int, **changed: Any) -> Crew:
+    arguments = {
+        "layers": [lambda: nn.Linear(DIM, DIM)] * 2,
+        "loss": lambda output, target: nn.functional.mse_loss(output.float(), target),
+        "optimizer": lambda parameters: torch.optim.AdamW(parameters, lr=0.01),
+        "data": DATA,
+    }
+    sizes = {"microbatch_size": 2, "microbatches": 2, "stages": stages, "replicas": replicas}
+    return Crew(stages * replicas, "exact", **sizes, **arguments | changed)
+
+
+def spoil(job: Crew, rank: int, name: str, state: str, value: float) -> None:
+    """Make the rank's next update write `value` into a tensor."""
+    engine = job.engines[rank]
+
+    def write(*_: Any) -> None:
+        next(one for one in engine.entries() if (one.name, one.state) == (name, state)).tensor.view(-1)[0] = value
+        hook.remove()
+
+    hook = engine.state.optimizer.register_step_post_hook(write)
+
+
+def resumed_step(job: Crew) -> int:
+    decision = job.recover()
+    assert isinstance(decision, Resume)
+    return decision.step
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_replica_also_checks_what_another_one_snapshots(host: Host, rank: int) -> None:
+    job, plain = crew(1, 2, smp=host.smp), crew(1, 2)
+    job.train(1)
+    spoil(job, rank, "0.weight", "exp_avg_sq", math.inf)
+    job.train(4)
+    assert resumed_step(job) == 2
+    job.train(4)
+    plain.train(4)
+    assert_equal(job, plain)
+
+
+def test_steps_are_not_skipped_because_of_a_bad_update_between_two_snapshots(host: Host) -> None:
+    job, plain = crew(2, 1, smp=host.smp, snapshot_every=4, skip_nonfinite=True), crew(2, 1)
+    job.train(1)
+    spoil(job, 1, "1.weight", "weight", math.nan)
+    job.train(6)
+    assert max(job.losses) == 2
+    assert resumed_step(job) == 0
+    job.train(6)
+    plain.train(6)
+    assert_equal(job, plain)
+    redos = [one for worker in job.workers for one in worker.session.redos]
+    assert [(one.step, one.trigger, one.cause) for one in redos] == [(2, "state", "transient")]
+
+
+def test_a_job_without_snapshots_does_not_skip_every_step_after_a_bad_update() -> None:
+    job = crew(1, 1, skip_nonfinite=True)
+    spoil(job, 0, "1.weight", "weight", math.nan)
+    with pytest.raises(JobFailed, match="step 1 had non-finite weights"):
+        job.train(4)
+
+
+def test_no_rank_retains_a_snapshot_that_was_computed_from_the_bad_state_of_another(host: Host) -> None:
+    job = crew(2, 1, smp=host.smp, snapshot_every=4)
+    job.train(1)
+    spoil(job, 1, "1.weight", "exp_avg_sq", math.inf)
+    job.train(6)
+    assert resumed_step(job) == 0
+    assert job.workers[0].snapshots.held() == {0: {0: {0}, 1: {0}}}
+
+
+def test_a_weight_that_starts_infinite_and_its_master_are_no_fault_until_they_have_nans(host: Host) -> None:
+    data = [(x.bfloat16(), y) for x, y in DATA]
+    job = crew(2, 1, smp=host.smp, layers=[lambda: Masked().bfloat16()] * 2, data=data, master_weights=True)
+    job.train(2)
+    job.leave()
+    job.dead = {0, 1}
+    assert resumed_step(job) == 2
+    job.train(3)
+    spoil(job, 1, "1.mask", "exp_avg_sq", math.nan)
+    job.train(7)
+    assert max(job.losses) == 4
+
+
+def test_the_check_of_the_state_can_be_turned_off(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOLDFAST_CHECK_FINITE", "off")
+    job = crew(1, 1, smp=host.smp, layers=[Masked] * 2)
+    spoil(job, 0, "1.bias", "weight", -math.inf)
+    job.train(3)
+    job.workers[0].snapshots.fence()
+    assert 3 in job.workers[0].snapshots.steps()
+    assert job.workers[0].session.redos == []
