@@ -64,7 +64,9 @@ def stretch(secret: bytes) -> str:
 def given_secret(token_file: str, environment: Mapping[str, str]) -> Secret | None:
     """The secret that the user gave, if any. `token_file` is --token-file. Raises ConfigError."""
     if not token_file and environment.get(env.TOKEN):
-        return Secret(stretch(os.fsencode(environment[env.TOKEN]).rstrip(b"\r\n")), "given", env.TOKEN)
+        if not (secret := os.fsencode(environment[env.TOKEN]).strip()):
+            raise ConfigError(f"{env.TOKEN} is blank; set it to a secret, such as from openssl rand -hex 32")
+        return Secret(stretch(secret), "given", env.TOKEN)
     option = "--token-file" if token_file else env.TOKEN_FILE
     if not (text := token_file or environment.get(env.TOKEN_FILE)):
         return None
@@ -115,8 +117,8 @@ def _read(path: Path) -> tuple[str, os.stat_result]:
         raise ConfigError(f"the token file {path} is longer than {MAX_BYTES} bytes; it must hold only the secret")
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         content = content.decode("utf-16", "replace").encode()
-    secret = content.removeprefix(codecs.BOM_UTF8).rstrip(b"\r\n")
-    if not secret.strip():
+    secret = content.removeprefix(codecs.BOM_UTF8).strip()
+    if not secret:
         raise ConfigError(f"the token file {path} is empty; write a secret to it, such as from openssl rand -hex 32")
     return stretch(secret), info
 

@@ -57,7 +57,7 @@ def start(*hosts: Admission) -> str:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-@pytest.mark.parametrize("ending", ["", "\n", "\r\n"])
+@pytest.mark.parametrize("ending", ["", "\n", "\r\n", " \t\n", "\n  \n"])
 def test_a_token_file_holds_the_same_secret_as_the_variable(tmp_path: Path, encoding: str, ending: str) -> None:
     (tmp_path / "data").write_bytes((KEY + ending).encode(encoding))
     (tmp_path / "token").symlink_to("data")
@@ -78,6 +78,11 @@ def test_a_bad_token_file_is_refused(tmp_path: Path, content: bytes | None, why:
         (tmp_path / "token").write_bytes(content)
     with pytest.raises(ConfigError, match=why):
         given_secret(str(tmp_path / "token"), {})
+
+
+def test_a_variable_with_only_white_space_is_not_a_secret() -> None:
+    with pytest.raises(ConfigError, match="HOLDFAST_TOKEN is blank"):
+        given_secret("", {"HOLDFAST_TOKEN": "\n"})
 
 
 def test_a_password_is_stretched_to_a_key_that_can_be_given_as_the_secret_again() -> None:
