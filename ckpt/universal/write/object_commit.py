@@ -97,15 +97,17 @@ def sweep(target: Location, paths: Collection[str]) -> None:
     """Remove what failed attempts and interrupted removals left among the objects `paths`. Raises OSError.
 
     The caller has seen this step or a later one committed, so no attempt that matters is under way here. A prefix
-    without any object of an attempt was not written by a saver, and is left alone.
+    without any object of an attempt was not written by a saver, and is left alone. Neither do the objects of another
+    checkpoint that was written below this one count as an attempt's.
     """
-    attempts = {attempt_of(path) for path in paths} - {""}
+    own = [path for path in paths if path.startswith(_STAGED) or path.count("/") == 1]
+    attempts = {attempt_of(path) for path in own} - {""}
     if not attempts:
         return
     if COMMIT not in paths or MANIFEST not in paths:
         remove_objects(target)
     elif len(attempts) > 1 or any(path.startswith(_STAGED) for path in paths):
         files: Mapping[str, FileFacts] = topics(parse_canonical((target / MANIFEST).read_bytes(), MANIFEST))[2]
-        for path in paths:
+        for path in own:
             if attempt_of(path) and path not in files:
                 (target / path).unlink()

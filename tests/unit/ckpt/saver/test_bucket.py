@@ -11,6 +11,7 @@ import pytest
 
 from holdfast.ckpt.remote import retry
 from holdfast.ckpt.remote.store import PART_BYTES
+from holdfast.ckpt.saver.bucket import remove_abandoned
 from holdfast.ckpt.saver.service import metric_of
 from holdfast.ckpt.saver.step_selection import KnownSteps, committed_steps
 from holdfast.ckpt.universal.errors import ObjectStoreError
@@ -138,3 +139,16 @@ def test_an_outage_costs_one_checkpoint_and_retention_removes_what_it_left(
     assert [os.path.dirname(path) for path, _ in folder.uploads()] == ["step-00000090"], "it may be under way"
     deleted = [one.path for one in s3.requests if one.method == "DELETE" and "/step-00000010/" in one.path]
     assert deleted[0].endswith("/COMMIT")
+
+
+def test_retention_leaves_alone_the_checkpoints_of_other_prefixes(s3: Moto) -> None:
+    """Such as a smaller copy that `holdfast ckpt prune` wrote into a checkpoint that is retained."""
+    parts = [Part("w", "weight", "F32", (1,), 0, 1, bytes(4))]
+    names = ["run/step-00000010", "run/step-00000010/small", "run/step-00000005/small", "run-2/step-00000005"]
+    for name in names:
+        commit(upload.upload_payload(s3.root / name, parts, checkpoint_id=new_id()), Details())
+    upload.upload_payload(s3.root / "run-2/step-00000007", parts, checkpoint_id=new_id())
+    before = set(s3.root.files())
+    upload.upload_payload(s3.root / names[0], parts, checkpoint_id=new_id())
+    remove_abandoned(s3.root / "run", 10)
+    assert set(s3.root.files()) == before
