@@ -56,7 +56,7 @@ def settings_of_program(program: str, *, is_module: bool) -> Settings:
     source = source_of_module(program)
     if source is None:
         return Settings()
-    return settings_of(source, source.parents[program.count(".") + (source.name == "__main__.py")])
+    return settings_of(source, _import_folder(program, source))
 
 
 def protects_state(program: str, *, is_module: bool) -> bool:
@@ -65,8 +65,32 @@ def protects_state(program: str, *, is_module: bool) -> bool:
 
 
 def opens_store(program: str, *, is_module: bool) -> bool:
-    """Whether the source chooses the address of its store, so its ranks would not find one that the agent opens."""
-    return _mentions(_OPENS_STORE, program, is_module)
+    """Whether the source chooses the address of its store, so its ranks would not find one that the agent opens.
+
+    The modules that it imports directly from its own folder count as well.
+    """
+    source = source_of_module(program) if is_module else Path(program)
+    if source is None:
+        return False
+    files = [source, *_imported_files(source, _import_folder(program, source) if is_module else source.parent)]
+    return any(_mentions(_OPENS_STORE, str(file), False) for file in files)
+
+
+def _imported_files(source: Path, folder: Path) -> Iterator[Path]:
+    """The files in `folder` that the absolute imports of `source` may refer to, apart from torch and Holdfast."""
+    try:
+        nodes = ast.walk(ast.parse(source.read_bytes())) if source.is_file() else iter(())
+    except (OSError, SyntaxError, ValueError, RecursionError):
+        return  # running the script reports the error
+    for parts in {tuple(name.split(".")) for node in nodes for level, name in _imports(node) if not level}:
+        for count in range(1, len(parts) + 1) if parts[0] not in ("torch", "holdfast") else ():
+            module = folder.joinpath(*parts[:count])
+            yield from (module.with_suffix(".py"), module / "__init__.py")
+
+
+def _import_folder(module: str, source: Path) -> Path:
+    """The folder in which `python -m module` found the top-level package of `source`."""
+    return source.parents[module.count(".") + (source.name == "__main__.py")]
 
 
 def _mentions(pattern: re.Pattern[bytes], program: str, is_module: bool) -> bool:
