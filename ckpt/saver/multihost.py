@@ -114,12 +114,15 @@ class MultiHostSaver(Saver):
         other = self._begun()
         if other is not None:
             self._join(other)
+            self._committed()  # before the leader prunes the checkpoints that this host's ranks know of
         elif self._outage is not None:
             self._page.due = NO_STEP
             if leads and self._newest() >= self._next:
                 self._failed(self._next, self._outage)
         elif due:
             self._lead(self._page.reserved)
+        else:
+            self._committed.follow()  # a host that writes no part can miss a whole attempt
         return due or other is not None
 
     def _last(self) -> bool:

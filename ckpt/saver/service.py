@@ -23,6 +23,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -101,7 +102,7 @@ class Saver:
         self._slots: Collection[int] = range(options.world_size)
         self._divided: dict[int, Collection[int]] = {}
         """Maps a partition number to its ranks, as recorded in their snapshots."""
-        self._committed = KnownSteps(options.folder)
+        self._committed = KnownSteps(options.folder, partial(page.add_checkpoints, options.trainer))
         self._saved = self._newest_saved()
         self._next = next_due(self._saved, options.every)
         self._last_reason = ""
@@ -240,7 +241,8 @@ class Saver:
         return True
 
     def _written(self, step: int, checkpoint: Checkpoint, *, started: float, copied: float) -> None:
-        self._saved, self._committed.last[step] = max(self._saved, step), checkpoint.root
+        self._saved = max(self._saved, step)
+        self._committed.add(step)
         self._next = next_due(max(self._saved, self._newest()), self._options.every)
         self._last_reason, self._page.failed = "", False
         path, nbytes = checkpoint.root, sum(facts.nbytes for facts in checkpoint.files.values())

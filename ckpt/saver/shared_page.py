@@ -5,6 +5,7 @@
     rank 0  LOSS, VALIDATED      validation loss of a step, which is known only after its snapshot has started
     rank 0  RESERVED             the step that is complete on every rank and retained for the saver
     saver   FAILED               the last attempt to write a checkpoint failed
+    saver   LISTED, CHECKPOINTS  the newest checkpoints in object storage, so that a recovery need not ask the store
     agent   TRAINER              number of the script's current trainer
 
 The agent creates the one-page file before the saver and the ranks start. Each word has one writer and is stored
@@ -13,9 +14,11 @@ atomically. Invariants: an unset due step reads as NO_STEP, and a loss is always
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import os
 import struct
+from collections.abc import Iterable
 from enum import IntEnum
 from pathlib import Path
 from typing import Final
@@ -24,6 +27,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 
 PAGE_BYTES: Final = 4096
+LISTED_STEPS: Final = 4
 _MASK: Final = (1 << 64) - 1
 
 
@@ -37,6 +41,8 @@ class SaverWord(IntEnum):
     RESERVED = 4  # step + 1; 0 if none
     TRAINER = 5  # 0 means the first
     FAILED = 6
+    LISTED = 7  # the trainer whose checkpoints follow; 0 until the store has answered
+    CHECKPOINTS = 8  # LISTED_STEPS words, newest first: step + 1, or 0
 
 
 class SaverPage:
@@ -108,6 +114,22 @@ class SaverPage:
     def failed(self, failed: bool) -> None:
         self._words[SaverWord.FAILED] = int(failed)
 
+    def checkpoints(self, trainer: int) -> set[int] | None:
+        """Return the newest steps that the trainer's saver has seen committed, or None if it has not looked yet."""
+        listed = self._words[SaverWord.LISTED] == trainer
+        steps = {self._words[SaverWord.CHECKPOINTS + index] - 1 for index in range(LISTED_STEPS)} - {NO_STEP}
+        return steps if listed and self._words[SaverWord.LISTED] == trainer else None
+
+    def add_checkpoints(self, trainer: int, steps: Iterable[int]) -> None:
+        """Publish committed steps. Pruned ones stay, so that hosts that learn of a commit later have one in common."""
+        before = self.checkpoints(trainer)
+        if before is None:
+            self._words[SaverWord.LISTED] = 0
+        newest = [*sorted({*(before or ()), *steps}, reverse=True), *[NO_STEP] * LISTED_STEPS]
+        for index in reversed(range(LISTED_STEPS)):  # a step moves before it is overwritten, so no reader misses it
+            self._words[SaverWord.CHECKPOINTS + index] = newest[index] + 1
+        self._words[SaverWord.LISTED] = trainer
+
     def validated(self, step: int, loss: float) -> None:
         """Publish the validation loss of `step`. Called by rank 0."""
         self._words[SaverWord.VALIDATED] = 0
@@ -130,3 +152,10 @@ class SaverPage:
         """Unmap the page."""
         self._words.release()
         self._map.close()
+
+
+def published_checkpoints(path: Path | str, trainer: int) -> set[int] | None:
+    """Return SaverPage.checkpoints() of the page at `path`, or None if there is no such page."""
+    with contextlib.suppress(ConfigError), contextlib.closing(SaverPage(path)) as page:
+        return page.checkpoints(trainer)
+    return None

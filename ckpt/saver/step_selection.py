@@ -11,7 +11,7 @@ import contextlib
 import itertools
 import os
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
 from holdfast.proto.ids import NO_STEP
@@ -21,7 +21,8 @@ from ..remote.location import Location, Place
 from ..remote.retry import within
 from ..universal.disk import explained, place_of
 from ..universal.errors import ObjectStoreError
-from ..universal.retention import committed
+from ..universal.retention import POINTER, committed, read_pointer
+from .shared_page import LISTED_STEPS
 
 NAME: Final = re.compile(r"step-(\d{8,15})\Z")
 EVERY: Final = 1000
@@ -73,24 +74,44 @@ def committed_steps(folder: Place | str, newest: int | None = None) -> dict[int,
 class KnownSteps:
     """The checkpoints in a folder, for a process that must not wait for an object store during an outage."""
 
-    _NEWEST: Final = 4
-    """Each checkpoint costs two requests."""
-
-    def __init__(self, folder: Place) -> None:
+    def __init__(self, folder: Place, publish: Callable[[Iterable[int]], None] = lambda steps: None) -> None:
+        """`publish` is called with steps that are found committed in an object store."""
         self._folder = folder
-        self.last: dict[int, Place] = {}
-        """The last answer."""
+        self._publish = publish
+        self._last: dict[int, Place] = {}
+        self._latest: str | None = None
+        """What "latest" contained before the last listing by follow()."""
 
     def __call__(self) -> dict[int, Place]:
         """Like committed_steps(). Of an object store it returns the newest few, or the last answer after BRIEF_S."""
         if not isinstance(self._folder, Location):
-            self.last = committed_steps(self._folder)
-            return self.last
+            return committed_steps(self._folder)
         with contextlib.suppress(OSError, ObjectStoreError):
             self._folder.connect()  # imports take time, which must not count as an outage
             with within(BRIEF_S):
-                self.last = committed_steps(self._folder, self._NEWEST)
-        return self.last
+                self._list()
+        return self._last
+
+    def add(self, step: int) -> None:
+        """Record a checkpoint that this process has committed."""
+        if isinstance(self._folder, Location):
+            self._last = {**self._last, step: self._folder / name_of(step)}
+            self._publish([step])
+
+    def follow(self) -> None:
+        """Notice the commits of other hosts in an object store. It takes one request unless "latest" has changed."""
+        if isinstance(self._folder, Location):
+            with contextlib.suppress(OSError, ObjectStoreError), within(BRIEF_S):
+                latest = ""
+                with contextlib.suppress(FileNotFoundError):
+                    latest = read_pointer(self._folder / POINTER)
+                if latest != self._latest:
+                    self._list()
+                    self._latest = latest
+
+    def _list(self) -> None:
+        self._last = committed_steps(self._folder, LISTED_STEPS)
+        self._publish(self._last)
 
 
 def next_due(last: int, every: int) -> int:

@@ -15,13 +15,15 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from collections import Counter
 from typing import Any, Final
 
 import torch
 
-from holdfast.ckpt.remote.location import locate
+from holdfast.ckpt.remote.location import Location, locate
 from holdfast.ckpt.remote.retry import within
 from holdfast.ckpt.saver.compose import of_replica
+from holdfast.ckpt.saver.shared_page import published_checkpoints
 from holdfast.ckpt.saver.step_selection import BRIEF_S, KnownSteps, committed_steps, folder_of, name_of
 from holdfast.ckpt.snapshot_metadata import Origin, is_from_trainer
 from holdfast.ckpt.universal.errors import CheckpointError, ObjectStoreError
@@ -44,6 +46,8 @@ from .remap import Old, compose, trained, wanted
 log = logging.getLogger(__name__)
 
 _BATCH_BYTES: Final = 256 << 20
+_OUTAGES_MAX: Final = 3
+"""How many restores of one checkpoint may fail because of the object store, each after the retries of its requests."""
 
 
 class Checkpoints:
@@ -55,16 +59,17 @@ class Checkpoints:
         self._owner = owner
         self._session = session
         self._folder = folder_of(identity.checkpoints, session.trainer) if identity.checkpoints else None
-        self._known = KnownSteps(self._folder) if self._folder else dict
+        self._listed = KnownSteps(self._folder) if self._folder else dict
         self._bad: set[int] = set()
+        self._outages = Counter[int]()
         step, _, self._path = identity.resume.partition(":")
         self._start = int(step) if self._path else NO_STEP
         if session.trainer > 1:  # --resume names the first trainer's checkpoint; later ones use their own folder
-            there = self._known() if self._path else {}
+            there = (self._published() or set(self._listed())) if self._path else set()
             if self._folder and self._path and not there and identity.incarnation == 0:
-                there = committed_steps(self._folder)  # raises in an outage, which must not restart it from step 0
+                there = set(committed_steps(self._folder))  # raises in an outage, which must not restart it from step 0
             self._start = max(there, default=NO_STEP)
-            self._path = str(there.get(self._start, ""))
+            self._path = str(self._folder / name_of(self._start)) if self._folder and there else ""
         if self.resumes and identity.incarnation == 0:
             self.check()
 
@@ -75,10 +80,21 @@ class Checkpoints:
 
     def steps(self) -> list[int]:
         """Return the steps that this rank could restore from disk. Waits only briefly for an object store."""
-        found = set(self._known())
-        if self.resumes and self._start not in found and not self._start_is_gone():
+        published = self._published()
+        found = set(self._listed() if published is None else published)
+        if self.resumes and self._start not in found and (published is not None or not self._start_is_gone()):
             found.add(self._start)
         return sorted(found - self._bad)
+
+    def _published(self) -> set[int] | None:
+        """The steps in object storage according to the agent's saver, which spare a recovery imports and requests.
+
+        Some may have been pruned, which restore() finds out. Without an agent, the saver is no older than the rank.
+        """
+        identity = self._session.identity
+        if isinstance(self._folder, Location) and identity.agent:
+            return published_checkpoints(identity.saver, self._session.trainer)
+        return None
 
     def _start_is_gone(self) -> bool:
         with contextlib.suppress(ObjectStoreError), within(BRIEF_S):
@@ -118,7 +134,9 @@ class Checkpoints:
         except CheckpointError as error:
             if step == self._start and self._session.generation <= 1:
                 raise ConfigError(f"--resume {self._path}: {error}") from None
-            self._bad.add(step)
+            self._outages[step] += 1
+            if not isinstance(error, ObjectStoreError) or self._outages[step] >= _OUTAGES_MAX:
+                self._bad.add(step)
             raise SnapshotCorrupt(f"the checkpoint cannot be read: {error}", path=path) from error
         self._owner.load(step, tensors, meta)
         log.info("restored step %d from %s: %d bytes read", step, path, size)

@@ -24,7 +24,7 @@ from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
 from holdfast.ckpt.memory.client import HalfInfo, SmpClient
 from holdfast.ckpt.parity.client import PARITY_SLOT, ProtectorClient
 from holdfast.ckpt.parity.placement.redundancy import Placement
-from holdfast.ckpt.saver.shared_page import SaverPage
+from holdfast.ckpt.saver.shared_page import SaverPage, published_checkpoints
 from holdfast.ckpt.saver.step_selection import KnownSteps, folder_of
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
@@ -407,7 +407,8 @@ class SaverProcess(Service):
         """Describe the folder's contents after finish(). `trained` is the last step of this host's ranks."""
         assert self._saving.folder is not None
         start = self._saving.start if self._trainer == 1 else NO_STEP
-        step = max([start, *KnownSteps(folder_of(self._saving.folder, self._trainer))()])
+        published = published_checkpoints(self.page, self._trainer) or ()  # the store may not answer now
+        step = max([start, *published, *KnownSteps(folder_of(self._saving.folder, self._trainer))()])
         missing = f"the last state of trainer {self._unsaved_trainer}" if self._unsaved_trainer else ""
         if not self._saved and trained > max(step, 0):
             missing = f"the state after step {trained}"

@@ -1,0 +1,59 @@
+"""The agent's daemons when the object store of --checkpoint-dir is slow or down."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from holdfast.ckpt.remote import retry
+from holdfast.ckpt.saver.shared_page import SaverPage
+from holdfast.launcher.agent.host_daemons import HostDaemons
+from holdfast.launcher.agent.host_spec import Site
+from holdfast.launcher.agent.services.checkpoint_options import Saving
+from holdfast.launcher.agent.services.process import Child
+from holdfast.launcher.options import JobOptions
+
+from support import object_store
+from support.object_store import Moto
+
+s3 = object_store.s3
+
+
+@pytest.fixture
+def daemons(s3: Moto) -> Iterator[HostDaemons]:
+    """Those of the first of two hosts."""
+    site = Site(index=0, hosts=2, world_size=2, capacity=1, address="127.0.0.1", python=True)
+    made = HostDaemons(
+        "j", "t", site, JobOptions(), Saving(folder=s3.root / "run"), label="a", events=None, max_ranks=2
+    )
+    yield made
+    made.remove_directory()
+
+
+def test_the_agent_does_not_wait_for_the_store_between_starting_the_snapshot_manager_and_leasing_it(
+    s3: Moto, daemons: HostDaemons, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A manager without a lease soon exits, and removes the host's temporary directory."""
+    order: list[Any] = []
+    monkeypatch.setattr(Child, "start", lambda child: order.append(child))
+    monkeypatch.setattr(Child, "await_up", lambda child: None)
+    s3.intercept = lambda request: order.append(request.method)
+    daemons.start_others([], print)
+    started = order.index(daemons.smp.child)
+    assert "PUT" in order[:started]
+    assert all(isinstance(one, Child) for one in order[started:])
+
+
+def test_a_job_that_ends_during_an_outage_still_knows_its_newest_checkpoint(
+    s3: Moto, daemons: HostDaemons, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    saver = daemons.make_saver(daemons.saving)
+    with contextlib.closing(SaverPage(saver.page)) as page:
+        page.add_checkpoints(1, [10, 20])
+    monkeypatch.setattr(retry, "TRIES", 1)
+    s3.intercept = lambda _: (500, "InternalError")
+    found = saver.on_disk(trained=20)
+    assert (found.step, found.missing) == (20, "")
