@@ -34,7 +34,7 @@ export PYTHONSAFEPATH := 1
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONPATH PYTHONHOME
 
-.PHONY: help venv demo demo-neighbours test test-jobs test-simulated-gpu try docs test-long interop test-interop interop-smoke check format types proto links chaos bench \
+.PHONY: help venv demo demo-neighbours test test-jobs test-simulated-gpu try docs test-long interop test-interop interop-smoke stacks check format types proto links chaos bench \
 	bench-checkpoints gpu cuda clean cluster test-cluster
 .DEFAULT_GOAL := help
 
@@ -133,7 +133,11 @@ long-%: venv
 interop:
 	$(MAKE) venv VENV=$(VENV)/interop
 	DS_BUILD_OPS=0 $(VENV)/interop/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
-	$(VENV)/interop/bin/pip install -q 'transformers==5.27.1' 'accelerate==1.16.0' 'lightning==2.6.6'
+	$(VENV)/interop/bin/pip install -q 'transformers==5.27.1' 'accelerate==1.16.0' 'lightning==2.6.6' 'peft==0.22.0' \
+		'trl==1.20.0' 'datasets==4.7.0' 'sentence-transformers==6.3.0' 'torchdata==0.11.0' 'torchtitan==0.4.0'
+
+stacks: interop  ## run each training stack with a kill, and write the table in docs/guides/frameworks.md (ARGS: -k NAME)
+	HOLDFAST_LONG=1 HOLDFAST_UPDATE_TABLE=1 $(VENV)/interop/bin/pytest -q tests/interop/test_stacks.py $(ARGS)
 
 test-interop: interop  ## test against real DeepSpeed, FSDP2, transformers, Accelerate and Lightning
 	HOLDFAST_INTEROP=1 $(VENV)/interop/bin/pytest -q tests/interop $(ARGS)

@@ -254,7 +254,7 @@ class HostServices:
             supervisor.relay_by(daemons.coordinator.address)
         if daemons.protector is not None:
             supervisor.on_topology = daemons.protector.topology
-        supervisor.on_trainer = [part.follow for part in (daemons.saver, daemons.protector) if part is not None]
+        supervisor.on_trainer = [daemons.follow]
         supervisor.on_checkpoints = partial(daemons.enable_checkpoints, self._parts.loop)
         supervisor.held = daemons.smp.held
         supervisor.starter.on_started, daemons.smp.ranks = daemons.smp.rank_started, supervisor.pids

@@ -137,6 +137,12 @@ class HostDaemons:
             self.saver.child.start()
             self.saver.child.watch(loop)
 
+    def follow(self, trainer: int) -> None:
+        """Move the saver and the parity service on to the script's next trainer."""
+        for part in (self.saver, self.protector):
+            if part is not None:
+                part.follow(trainer)
+
     def restore_directory(self) -> None:
         """Recreate the temporary directory if it is gone, since cleaners of /tmp remove files after a few days.
 

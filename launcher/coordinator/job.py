@@ -351,7 +351,8 @@ class Job:
             return []
         if joined.trainer < membership.trainer:
             joined, kept = self.partitioner.as_kept(joined)
-            return catch_up(generation, rank, record.host, joined, kept, overtaken=membership.trained > joined.trainer)
+            overtaken, last = membership.trained > joined.trainer, self.recoveries.held_steps.get(joined.trainer)
+            return catch_up(generation, rank, record.host, joined, kept, overtaken=overtaken, last_step=last)
         membership.joins[rank] = joined
         return self._former.form_if_complete(now_ns)
 
@@ -359,10 +360,10 @@ class Job:
         """The first rank has reached the script's next trainer, which has its own steps and layers."""
         self.parity.begin_trainer()
         self.partitioner.stragglers = Stragglers()
+        reported = self.recoveries.begin_trainer(now_ns)
         self.membership.begin_trainer(trainer)
-        self.recoveries.begin_trainer()
         event = Record({"event": "trainer", "trainer": trainer})
-        return [event, *self._starter.begin(now_ns, f"trainer {trainer} begins")]
+        return [*reported, event, *self._starter.begin(now_ns, f"trainer {trainer} begins")]
 
     def on_address(self, rank: int, message: Address | WhereAre) -> list[Action]:
         """A member reports its address, or asks for the addresses of others."""

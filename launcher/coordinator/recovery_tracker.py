@@ -34,6 +34,8 @@ class RecoveryTracker:
         self.by_hand: tuple[str, ...] = ()
         """`Join.by_hand` of the ranks that have left, until the next commit."""
         self.redo = ScriptRedo()
+        self.held_steps: dict[int, int] = {}
+        """For each loop of a `protect()` script, the newest step that all ranks are known to have held."""
         self._recovery: Recovery | None = None
         self._resumed: Resumed | None = None  # committed, but not reported yet
         self._verifier = Verifier()
@@ -63,10 +65,16 @@ class RecoveryTracker:
         if (recovery := self._recovery) is not None:
             recovery.kept_ranks, recovery.why_not_kept = kept_ranks, recovery.why_not_kept or why_not
 
-    def begin_trainer(self) -> None:
-        """Move on to the script's next trainer, which loses no state."""
+    def begin_trainer(self, now_ns: int) -> list[Action]:
+        """Move on to the script's next trainer, which loses no state. Call before the membership does."""
+        reported: list[Action] = []
+        if self._membership.together:  # its ranks send no Goodbye, which would have ended a recovery
+            formed = self._recovery is not None and self._recovery.formed_ns
+            reported = [*(self.on_resumed(None, now_ns) if formed else []), *self._report(now_ns)]
+            self._verifier, self.redo = Verifier(), ScriptRedo()
         self._recovery, self.by_hand = None, ()
         self.exactness = self.exactness.next_trainer()
+        return reported
 
     def prepare_verification(self, division: Division, reachable: Callable[[int], Reachable]) -> Resume:
         """Choose the step that a `protect()` script resumes from, and expect the steps that it will recompute.
@@ -82,6 +90,7 @@ class RecoveryTracker:
             earlier = decide_before(newest.step, list(joins.values()), kept, reachable(kept))
             chosen = earlier if earlier is not None and verifier.accepts(earlier.step) else newest
         verifier.formed(tuple(sorted(joins)), chosen.step, newest.step)
+        self.held_steps[self._membership.trainer] = chosen.step
         return chosen
 
     def on_formed(self, now_ns: int, decision: Resume, joins: Mapping[int, Join], size_note: str) -> Formation:
@@ -141,6 +150,7 @@ class RecoveryTracker:
         keep = self._retention.heard(rank, holds)
         if keep is None:
             return None
+        self.held_steps[membership.trainer] = max(keep.sealed, 0)
         self._verifier.safe_step = min(keep.sealed, keep.protected) if keep.placement else keep.sealed
         return replace(
             keep,

@@ -5,13 +5,16 @@
 Each trainer has its own steps, snapshots and checkpoints, and is identified by its position in the script. A
 replacement process runs the script from the top. For each trainer that has already finished, it restores the final
 state alone and trains nothing, until it reaches the trainer in which the other ranks are waiting.
+
+The loops of a `protect()` script count as trainers too. There all ranks restart, and each catches up in this way.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
-from holdfast.proto.messages import Form, Join, Participant, StopJob
+from holdfast.proto.messages import LIVE, Form, Join, Participant, StopJob
 from holdfast.proto.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.resume_step import Impossible
 
@@ -21,20 +24,30 @@ from .ranks import RankRecord
 
 
 def catch_up(
-    generation: int, rank: int, host: int, joined: Join, kept: Partition = INITIAL_PARTITION, *, overtaken: bool
+    generation: int,
+    rank: int,
+    host: int,
+    joined: Join,
+    kept: Partition = INITIAL_PARTITION,
+    *,
+    overtaken: bool,
+    last_step: int | None = None,
 ) -> list[Action]:
-    """Give one rank the final state of a finished trainer. `overtaken` means that a later trainer has already run."""
+    """Give one rank the final state of a finished trainer.
+
+    `overtaken` means that a later trainer has already run. `last_step` is the step of that state, if it is known.
+    """
     decision = choose({rank: joined}, {}, solo=True)
-    if isinstance(decision, Impossible) or decision.fresh:
+    if isinstance(decision, Impossible) or decision.step < (1 if last_step is None else last_step):
         reason = (
             f"rank {rank} was lost together with its final state of the script's trainer {joined.trainer}: its host "
             "has no snapshot of it and there is no checkpoint; use --checkpoint-dir to make it available on every host"
         )
         return [StopJob(1, reason)]
     event = {"event": "caught_up", "rank": rank, "trainer": joined.trainer, "step": decision.step}
-    member = Participant(rank, joined.incarnation, host, decision.sources[rank])
+    member = Participant(rank, joined.incarnation, host, decision.sources.get(rank, LIVE))
     form = Form(generation, (member,), decision.step, solo=True, overtaken=overtaken, partition=kept, kept=kept)
-    return [Record(event), form]
+    return [Record(event), replace(form, fresh=decision.fresh)]
 
 
 def left_behind(ranks: Mapping[int, RankRecord], trainer: int) -> list[Action]:

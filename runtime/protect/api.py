@@ -10,7 +10,8 @@ from typing import Any, Literal
 
 from .checkpointing import CheckpointRequest
 from .deprecated import DeprecatedMembers
-from .loop import ProtectedLoop, labelled
+from .labels import labelled
+from .loop import ProtectedLoop
 
 
 class Protected(DeprecatedMembers):
@@ -176,9 +177,9 @@ def protect(
 ) -> Protected:
     """Protect a script's training state, so that after a failure all ranks resume from the last committed step.
 
-    Call this once on every rank, after wrapping the model. If the job has already made progress, the objects are
+    Call this on every rank, after wrapping the model. If the job has already made progress, the objects are
     overwritten with the restored state. The global random generators of Python, numpy, torch and the device are
-    protected automatically.
+    protected automatically. Once the loop has ended, a script may call it again for another training.
 
     Start the script with `holdfast run`. Under `torchrun --max-restarts` it survives only the death of a process.
 

@@ -27,8 +27,8 @@ from .import_hooks import after_import
 
 WAY_OUT: Final = "For a loop of your own, call holdfast.protect(), or holdfast.accelerate.protect() with Accelerate"
 SEARCH: Final = (
-    "--protect does not support Trainer.hyperparameter_search(), because a restarted script would draw other trials: "
-    "search without --protect, then train with the best values"
+    "Trainer.hyperparameter_search() cannot be protected, because a restarted script would draw other trials: "
+    "search without protection, then train with the best values"
 )
 
 
@@ -62,11 +62,10 @@ class AutomaticProtection:
             if self._inside or _is_protected():
                 return method(trainer, *given, **named)
             with rng.preserved(torch.device("cpu")):  # Imports may draw random numbers.
-                keeping = importlib.import_module(integration)._keeping
+                run = importlib.import_module(integration)._automatically
             self._inside = True
             try:
-                with keeping(trainer, announce=True):
-                    return method(trainer, *given, **named)
+                return run(method, trainer, *given, **named)
             finally:
                 self._inside = False
 

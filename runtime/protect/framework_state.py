@@ -22,7 +22,7 @@ from holdfast.proto.errors import ConfigError
 from .. import torch_compat
 from ..state.dtensor import local_of
 from .fingerprints import MIN_SAMPLES, sample
-from .loop import labelled
+from .labels import labelled
 from .state_adapters import Implicit, bare, parameters_of, trained_bytes
 from .state_values import GENERATORS, Packer, Unpacker, has_state, is_empty, is_storable
 
@@ -42,14 +42,14 @@ def named_extra(objects: Sequence[Any], extra: Extra) -> dict[str, Any]:
     return {f"extra {name}": one for name, one in labelled(listed).items()}
 
 
-def replace_until(undo: ExitStack, owner: Any, name: str, method: Callable[..., Any]) -> Any:
-    """Replace a method of one object until `undo` is closed, and return the original."""
+def replace_until(undo: ExitStack, owner: Any, name: str, value: Any) -> Any:
+    """Replace an attribute of one object until `undo` is closed, and return the original."""
     original = getattr(owner, name)
     if name in vars(owner):
         undo.callback(setattr, owner, name, original)
     else:
         undo.callback(vars(owner).pop, name, None)
-    setattr(owner, name, method)
+    setattr(owner, name, value)
     return original
 
 

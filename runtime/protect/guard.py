@@ -89,6 +89,13 @@ class Guard:
         atexit.unregister(self._at_exit)
         atexit.register(self._at_exit, os.getpid())
 
+    def detach(self) -> None:
+        """Stop guarding a state whose training has ended."""
+        atexit.unregister(self._at_exit)
+        self._skipper.skip(())
+        while self._hooks:
+            self._hooks.pop().remove()
+
     def starts(self) -> None:
         """Note the tensors that are non-finite by design. In a state of unknown origin, NaNs never count as such."""
         fresh = not self._state.step

@@ -31,7 +31,6 @@ from ..comm.group import Group
 from ..device import rng
 from ..device.backend import device_of
 from ..device.determinism import is_repeatable
-from ..rank.session import Session
 from ..recovery.disk import Checkpoints
 from ..recovery.memory import Memory
 from ..snapshot.mutation_check import refill
@@ -51,6 +50,7 @@ from .import_reporter import ImportReporter
 from .interrupted_step import discard_step
 from .keeper import Keeper
 from .resume_sources import ResumeSources
+from .sequence import Turn
 from .snapshots import ScriptSnapshots
 from .state import ScriptState, tensors_in
 from .state_adapters import layers_of
@@ -84,7 +84,8 @@ class ProtectedLoop:
         self.source = "fresh"
         """Where the initial state came from: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
         startup.end_setup(objects.values())
-        self._session = session = Session.from_environment(together=True)
+        self._turn = Turn(disk or CheckpointRequest())
+        self._session = session = self._turn.session
         self._guard, self.keeper = Guard(session, skip=skip), Keeper(session)
         self._objects = list(objects.values())
         self._imports = ImportReporter(session)
@@ -114,18 +115,15 @@ class ProtectedLoop:
         """Whether the loop announces its start. A loop that only calls commit() does not."""
         self._updated = True
         """Whether an optimizer has stepped since the last snapshot. Always true without optimizer hooks."""
-        session.guarded(lambda: self._set_up(objects, every, disk or CheckpointRequest()))
+        session.guarded(lambda: self._set_up(objects, every))
 
-    def _set_up(self, objects: dict[str, Any], every: int, disk: CheckpointRequest) -> None:
+    def _set_up(self, objects: dict[str, Any], every: int) -> None:
         """Register the state, join the job, and restore the state if there is one. Raises ConfigError."""
         session = self._session
-        if session.trainer > 1:
-            raise ConfigError(
-                "protect() was already called: pass all modules, optimizers and other objects in one call"
-            )
+        self._turn.begin(self._objects, self._release)
         self._device = device = device_of(tensors_in(objects.values()))
         session.lease.watch(device.device)
-        self._external = others = self._connect(disk)
+        self._external = others = self._connect(self._turn.disk)
         session.check_faults()
         identity = session.identity
         built = claim(value for value in objects.values() if isinstance(value, torch.nn.Module))
@@ -136,7 +134,7 @@ class ProtectedLoop:
         report_holds = session.holds if others is None else others.holds
         self._snapshots = ScriptSnapshots(state, session, device, every=every, tell=report_holds)
         self._snapshots.reserve()
-        self._tracer = Tracer.from_environment(state, self._snapshots)
+        self._tracer = Tracer.from_environment(state, self._snapshots, session.trainer)
         self._memory = Memory(state, self._snapshots, session)
         self._checkpoints = Checkpoints(state, session)
         self._sources = ResumeSources(state, self._snapshots, self._checkpoints, session, device.device)
@@ -164,12 +162,19 @@ class ProtectedLoop:
     def _register_hooks(self, objects: list[Any]) -> None:
         """Register the hooks that observe optimizer updates and DDP wrappers that are created later."""
         self._modules = [value for value in objects if isinstance(value, torch.nn.Module)]
-        register_module_module_registration_hook(self._refuse_later_wrapper)
+        self._wrapper_hook = register_module_module_registration_hook(self._refuse_later_wrapper)
         optimizers = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
         # An optimizer wrapper may have no hooks, or never call them.
         layers = [layer for one in optimizers for layer in layers_of(one) if "_optimizer_step_pre_hooks" in vars(layer)]
         self.copy_hooks = [layer.register_step_pre_hook(self.wait_for_copy) for layer in layers]
         self._updated = not self.copy_hooks
+
+    def _release(self) -> None:
+        """Release everything but the final snapshot, because the script's next loop begins."""
+        for hook in (self._wrapper_hook, *self.copy_hooks):
+            hook.remove()
+        self._guard.detach()
+        self._snapshots.leave()
 
     def _connect(self, disk: CheckpointRequest) -> Foreign | None:
         """Configure checkpoints, and connect to the other ranks if there is no agent. Raises ConfigError."""
@@ -344,7 +349,7 @@ class ProtectedLoop:
         self._session.lease.describe(until)
         while True:
             self.recover()
-            if self.step < until:
+            if self.step < until and not self._session.solo:
                 yield from self._run_step()
             elif self.keeper.completes(self.end):
                 return
@@ -359,6 +364,7 @@ class ProtectedLoop:
         self.keeper.loop_begins()
 
     def _run_step(self) -> Iterator[int]:
+        self._turn.may_train()
         number = self.step
         with self.keeper.step():
             yield number
@@ -408,6 +414,7 @@ class ProtectedLoop:
         `keep` is false for steps that only accumulate gradients. Such steps are recomputed after a failure.
         """
         session, state, snapshots = self._session, self._state, self._snapshots
+        self._turn.may_train()
         session.injector.at("commit", state.step + 1)
         self.keeper.committing()
         if self._first:
@@ -429,7 +436,7 @@ class ProtectedLoop:
             session.lease.owe(True)  # Before the step is reported, so that observers wait for its copy.
         state.step, state.born = state.step + 1, session.generation
         now = time.monotonic()
-        session.lease.committed(state.step, loss, now - self._began, 0)
+        session.lease.committed(state.step, loss, now - self._began, 0, session.trainer)
         durability, self._began = snapshots.durability, now
         session.committed(state.step, loss, durability, first=self._first, alarm=snapshots.redundancy.alarm())
         self._first = False
@@ -451,7 +458,7 @@ class ProtectedLoop:
         self._formed, given, self._given = None, self._given, []
         self._state.unmark()
         if given:
-            self._overlooked = overlooked(given, self.memory, self._loop, self._batches)
+            self._overlooked = overlooked([*given, *self._turn.trained_with], self.memory, self._loop, self._batches)
         moved = {tensor.device for tensor in tensors_in(self._modules)} - {*self._device.devices, torch.device("cpu")}
         if moved and (name := "the generator of a device") not in self._state.outside.names:
             self.notify(f"a module moved to {min(map(str, moved))} after protect(): move it first, to protect {name}")
@@ -468,7 +475,8 @@ class ProtectedLoop:
 
     def _refuse_later_wrapper(self, wrapper: torch.nn.Module, name: str, module: torch.nn.Module | None) -> None:
         """Refuse a later DDP wrapper, which would overwrite restored buffers with rank 0's and rebuild buckets."""
-        if isinstance(wrapper, DistributedDataParallel) and any(module is one for one in self._modules):
+        is_ours = isinstance(wrapper, DistributedDataParallel) and any(module is one for one in self._modules)
+        if is_ours and not self._session.over:
             self._session.refuse(
                 ConfigError("call protect() after DistributedDataParallel(model), and pass it the wrapped model")
             )
@@ -513,7 +521,8 @@ class ProtectedLoop:
             self.notify(ALONE)
             self.enter(Form(1, (Participant(0, 0, 0, Source("live")),), 0, fresh=True), None)
         if not self._ranks_before:  # No state was restored.
-            startup.check_fresh_start()
+            if self._session.trainer == 1:  # The setup of a later loop always runs with the other ranks.
+                startup.check_fresh_start()
             for model in built:
                 model.initialize([] if self.keeper.reconnected else self._state.replicated)
         release_reserved()
@@ -574,19 +583,3 @@ class ProtectedLoop:
             note = f"the world size is now {ranks}, so batches, random numbers and sums of gradients differ"
             self._inexact_since = self._inexact_since or self.step + 1
         return Restored(formed.generation, formed.resume_step, tuple(sources), note, self._inexact_since)
-
-
-def labelled(objects: Iterable[Any]) -> dict[str, Any]:
-    """Name objects after their classes. The second and later objects of a class get a number."""
-    found: dict[str, Any] = {}
-    for thing in objects:
-        name = _name_of(thing)
-        found[name if name not in found else f"{name}{sum(one.startswith(name) for one in found) + 1}"] = thing
-    return found
-
-
-def _name_of(thing: Any) -> str:
-    """The class name of the object inside any wrappers."""
-    while isinstance(inner := getattr(thing, "_orig_mod", getattr(thing, "module", None)), torch.nn.Module):
-        thing = inner
-    return type(thing).__name__

@@ -44,6 +44,7 @@ class ResumeSources:
             image_bytes=snapshots.image_bytes(),
             parity=snapshots.held_parity(),
             snapshot_every=snapshots.every if snapshots.enabled else 0,
+            trainer=self._session.trainer,
         )
 
     def restore_without_agent(self, others: Foreign, enter: Callable[[Form], object]) -> None:

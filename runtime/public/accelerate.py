@@ -21,7 +21,8 @@ from holdfast.runtime.protect.api import Protected, handle_for
 from holdfast.runtime.protect.checkpointing import CheckpointRequest
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.map_style import END
-from holdfast.runtime.protect.loop import ProtectedLoop, labelled
+from holdfast.runtime.protect.labels import labelled
+from holdfast.runtime.protect.loop import ProtectedLoop
 
 if TYPE_CHECKING:
     from accelerate import Accelerator

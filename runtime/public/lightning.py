@@ -8,7 +8,7 @@ on_run_start           undoes the changes of on_train_epoch_start to that state,
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from math import nan
 from types import ModuleType
@@ -24,9 +24,11 @@ from holdfast.runtime.protect import differences
 from holdfast.runtime.protect.automatic import announcement, refuse
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.framework_state import Extra, named_extra, replace_until, with_held
-from holdfast.runtime.protect.loop import ProtectedLoop, labelled
+from holdfast.runtime.protect.labels import labelled
+from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.state_adapters import Implicit
 from holdfast.runtime.protect.state_values import Packer, Unpacker
+from holdfast.runtime.rank.session import Session
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -76,6 +78,12 @@ def fit(
         trainer.fit(module, *loaders, **options)
 
 
+def _automatically(method: Callable[..., Any], trainer: Trainer, *given: Any, **options: Any) -> Any:
+    """Run the original Trainer.fit() for --protect."""
+    with _keeping(trainer, announce=True):
+        return method(trainer, *given, **options)
+
+
 @contextmanager
 def _keeping(
     trainer: Trainer,
@@ -105,6 +113,8 @@ def _keeping(
             yield
         finally:
             trainer.callbacks = [one for one in trainer.callbacks if not _is_ours(one)]
+    if not keeper.begun:  # Lightning skips a fit whose checkpoint is complete, as it may be only after a restart.
+        Session.pass_over()
 
 
 def _package_of(trainer: Trainer) -> ModuleType:
@@ -138,11 +148,13 @@ class _Keeper:
         self._counts: dict[str, Any] | None = None
         self._waits, self._loss, self._skip = True, 0.0, skip
         self._early: Epochs | None = None
+        self.begun = False
         self._load_states = replace_until(undo, trainer.fit_loop, "_load_combined_loader_states", self._before_iter)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Protect and restore the state. By now everything is wrapped and on its device, and no step has run."""
         loop, scaler = trainer.fit_loop, getattr(trainer.precision_plugin, "scaler", None)
+        self.begun = True
         others = [config.scheduler for config in trainer.lr_scheduler_configs]
         others += [one for one in (scaler, trainer.datamodule) if one is not None]
         kept = labelled([trainer.strategy.model, *trainer.optimizers, *others])
@@ -191,6 +203,8 @@ class _Keeper:
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Commit the last step and finish the run."""
+        if self._waits:  # The restored step was the last one.
+            self._run.restore_rng()
         self._commit()
         self._run.end()
 

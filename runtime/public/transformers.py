@@ -3,24 +3,32 @@
 on_step_begin      commits the previous step, which has been logged, evaluated and saved by then
 on_train_begin     after a failure, restores weights, optimizer state, the Trainer's counters and callback state
 each epoch         finished epochs are skipped, and the current one resumes at the next batch
+on_train_end       commits the last step with the result of train(), which a restarted script gets again
 """
 
 from __future__ import annotations
 
+import inspect
 import json
 import math
 import os
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
 
+import torch
 from transformers import Trainer, TrainerCallback, __version__
+from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
+from transformers.trainer_utils import get_last_checkpoint
 
-from holdfast.runtime.protect.automatic import announcement, refuse
+from holdfast.proto import env
+from holdfast.runtime.protect.automatic import SEARCH, announcement, refuse
 from holdfast.runtime.protect.framework_state import Extra, named_extra, replace_until, with_held
-from holdfast.runtime.protect.loop import ProtectedLoop, labelled
+from holdfast.runtime.protect.labels import labelled
+from holdfast.runtime.protect.loop import ProtectedLoop
 
 from .accelerate import follow
 
@@ -61,7 +69,38 @@ def train(
             object is already in use.
     """
     with _keeping(trainer, every, named_extra(objects, extra), skip=skip_nonfinite):
-        return trainer.train(**options)
+        return trainer.train(**_checked(trainer, options))
+
+
+def _automatically(method: Callable[..., Any], trainer: Trainer, *given: Any, **options: Any) -> Any:
+    """Run the original Trainer.train() for --protect."""
+    options = dict(zip(list(inspect.signature(method).parameters)[1:], given, strict=False), **options)
+    with _keeping(trainer, announce=True):
+        return method(trainer, **_checked(trainer, options))
+
+
+def _checked(trainer: Trainer, options: dict[str, Any]) -> dict[str, Any]:
+    """The arguments of train(), without a checkpoint that a lost process has left partial."""
+    if options.get("trial") is not None:
+        refuse(SEARCH)
+    if not (asked := options.get("resume_from_checkpoint")) or not _is_restarted():
+        return options
+    named = get_last_checkpoint(trainer.args.output_dir) if asked is True else asked
+    return options | {"resume_from_checkpoint": _newest_complete(Path(named)) if named else None}
+
+
+def _newest_complete(checkpoint: Path) -> str | None:
+    """`checkpoint`, or else the newest complete one beside it. The Trainer writes its state file last."""
+    numbered = [one for one in checkpoint.parent.glob("checkpoint-*") if one.name.partition("-")[2].isdigit()]
+    for one in (checkpoint, *sorted(numbered, key=lambda each: -int(each.name.partition("-")[2]))):
+        with suppress(OSError, ValueError):
+            json.loads((one / TRAINER_STATE_NAME).read_bytes())
+            return str(one)
+    return None
+
+
+def _is_restarted() -> bool:
+    return os.environ.get(env.INCARNATION, "0") != "0" or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
 
 
 @contextmanager
@@ -92,10 +131,19 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         self._original_run_epoch = replace_until(undo, trainer, "_run_epoch", self._run_epoch)
         replace_until(undo, trainer, "get_resumed_dataloader", self._skip_batches)
         self._original_step_begin = replace_until(undo, trainer.callback_handler, "on_step_begin", self._on_step_begin)
+        self._original_train_end = replace_until(undo, trainer.callback_handler, "on_train_end", self._on_train_end)
+        self._original_finalize = replace_until(undo, trainer, "_finalize_training", self._finalize)
+        self._original_init_state = replace_until(undo, trainer, "_init_training_state", self._init_state)
+        self._first_epoch = 0  # Of the checkpoint that the script resumes from.
+        self._begun = self._in_epoch = False
+        self._metrics: dict[str, Any] | None = None  # What train() returns, once it has ended.
+        self._final: dict[str, Any] | None = None  # The restored state, if train() had ended.
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Protect and restore the state. By now everything is wrapped and on its device, and no step has run."""
-        trainer = self._trainer
+        if self._begun:
+            refuse("auto_find_batch_size cannot change the batch size of a protected training: set a smaller one")
+        trainer, self._begun = self._trainer, True
         kept = {"model": trainer.model_wrapped, "optimizer": trainer.optimizer.optimizer, "trainer": self}
         kept["scheduler"] = trainer.lr_scheduler
         if trainer.accelerator.scaler is not None:
@@ -108,7 +156,8 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         self._epochs = run.track_position(lambda: follow(loader, run.restore_rng, args.device))
         self._committed = state.global_step
         if run.step:
-            args.eval_on_start = args.ignore_data_skip = False
+            for name in ("eval_on_start", "ignore_data_skip"):
+                replace_until(self._undo, args, name, False)
 
     def _owners(self) -> dict[str, Any]:
         trainer, accelerator = self._trainer, self._trainer.accelerator
@@ -124,11 +173,6 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         """Count the last batch of the step as used."""
         self._epochs.used += 1
 
-    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Commit the last step and finish the run."""
-        self._commit()
-        self._run.end()
-
     def _commit(self) -> None:
         if self._trainer.state.global_step != self._committed:
             self._committed = self._trainer.state.global_step
@@ -137,11 +181,18 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
 
     # ---- replacements for the Trainer's own methods ---------------------------------------------------
 
+    def _init_state(self, *given: Any, **named: Any) -> tuple[int, int]:
+        """Offer all epochs to a restarted process, because the script's checkpoint may be newer than the snapshot."""
+        self._first_epoch, batches = self._original_init_state(*given, **named)
+        may_restore = _is_restarted() or bool(os.environ.get(env.RESUME))
+        return 0 if may_restore else self._first_epoch, batches
+
     def _run_epoch(self, *, epoch: int, **named: Any) -> None:
         """Run the rest of the epoch, or skip it if it is already finished."""
         epochs, trainer = self._epochs, self._trainer
-        if trainer.control.should_training_stop or (self._run.step and epoch < epochs.epoch):
+        if trainer.control.should_training_stop or epoch < (epochs.epoch if self._run.step else self._first_epoch):
             return
+        named["epochs_trained"] = self._first_epoch
         if self._run.step:
             # Stop the Trainer from skipping batches for, or loading RNG state from, the checkpoint that the job began
             # with.
@@ -149,12 +200,40 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
             named |= {"resume_from_checkpoint": os.devnull if used else None, "epochs_trained": epoch}
             named["steps_trained_in_current_epoch"] = used
         epochs.begin(epoch)
+        self._in_epoch = True
         self._original_run_epoch(epoch=epoch, **named)
-        if trainer.control.should_training_stop:
-            self._commit()
+
+    def _finalize(self, *given: Any, **named: Any) -> Any:
+        """Keep the metrics that train() returns. If it had ended before, repeat neither logging nor work on files."""
+        trainer, log = self._trainer, self._trainer.log
+
+        def logged(metrics: dict[str, Any], *rest: Any, **more: Any) -> None:
+            if self._metrics is None:
+                log(metrics, *rest, **more)
+                self._metrics = dict(metrics)
+            metrics.update(self._metrics)
+
+        if self._final is not None:
+            trainer.state.best_model_checkpoint = None  # The restored weights are already the best ones.
+            trainer._tr_loss = torch.zeros_like(trainer._tr_loss)  # The restored total includes it.
+        with ExitStack() as undo:
+            replace_until(undo, trainer, "log", logged)
+            return self._original_finalize(*given, **named)
+
+    def _on_train_end(self, *given: Any, **named: Any) -> Any:
+        """Commit the last step once the best model is loaded, and before callbacks may take the model apart."""
+        if self._final is not None:
+            self.load_state_dict(self._final)
+        if not self._in_epoch:
+            self._run.restore_rng()
+        self._commit()
+        self._run.end()
+        return self._original_train_end(*given, **named)
 
     def _on_step_begin(self, *given: Any, **named: Any) -> Any:
         """Commit the previous step after it is logged, evaluated and saved, and before callbacks see the next one."""
+        if not self._in_epoch:
+            refuse(f"{type(self._trainer).__name__} is not supported, because it has its own training loop")
         self._commit()
         return self._original_step_begin(*given, **named)
 
@@ -178,6 +257,7 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
             "loss": trainer._tr_loss,
             "callbacks": json.dumps([callback.state()["attributes"] for callback in self._callbacks()]),
             "stops": trainer.control.should_training_stop,
+            "metrics": json.dumps(self._metrics),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -190,6 +270,9 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         for callback, attributes in zip(self._callbacks(), json.loads(state["callbacks"]), strict=True):
             vars(callback).update(attributes)
         trainer.control.should_training_stop = state["stops"]
+        self._metrics = json.loads(state.get("metrics", "null"))
+        if self._metrics is not None:
+            self._final, trainer.control.should_training_stop = state, True
 
     def _callbacks(self) -> list[Any]:
         """The callbacks that have state."""

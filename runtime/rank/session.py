@@ -316,6 +316,8 @@ class Session:
             before.leave()
             self.lease.joined(before.generation, NO_STEP)
             self.generation, self._asks = self._member.next_trainer(self.trainer), True
+        elif self.trainer > 1:
+            self._member.next_trainer(self.trainer)
         self._seat.training, self._member.interrupt, self._member.on_keep = self, self._interrupt, self._on_keep
 
     def holds(self, holds: Holds | Fingerprint) -> None:
@@ -394,6 +396,19 @@ class Session:
         self._drop_group()
         self._endpoint.close()
 
+    def hand_over(self) -> None:
+        """Like goodbye(), for a `protect()` script that goes on. Its ranks must still restart together."""
+        self._interrupt, self._on_keep = lambda: None, lambda keep: None
+        if self._seat is not None and self._member is not None:
+            self._seat.late = self.solo and self._overtaken
+            self._member.interrupt, self._member.on_keep = self._interrupt, self._on_keep
+
+    @staticmethod
+    def pass_over() -> None:
+        """Use up a trainer's number, for a training that had nothing left to do."""
+        if os.environ.get(env.AGENT):
+            Session.from_environment(together=True).done()
+
     def guarded(self, call: Callable[[], T]) -> T:
         """Return the result of `call`. A ConfigError ends the script through refuse()."""
         try:
@@ -421,7 +436,7 @@ class Session:
             return
         while True:
             # A bad snapshot is reported too, so that the next generation does not resume from it.
-            if isinstance(error, (PeerLost, SnapshotError)) and self.generation:
+            if isinstance(error, (PeerLost, SnapshotError)) and self.generation and not self._asks:
                 self._member.say(Suspect(self.generation, error.message))
             try:
                 self._attempt(self._member, rank)

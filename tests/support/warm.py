@@ -46,7 +46,9 @@ AGENT: Final = (
 SERVICES: Final = ("holdfast.launcher.coordinator", "holdfast.ckpt.parity", "holdfast.ckpt.memory.manager")
 """These take up to a third of a second to import, and every host of every job runs them."""
 # Read when Python, torch or gRPC start, so a program with different values gets its own image.
-READ_AT_IMPORT: Final = ("OMP_", "PYTHON", "TORCH_", "GRPC_", "MKL_")
+READ_AT_IMPORT: Final = ("OMP_", "PYTHON", "TORCH_", "GRPC_", "MKL_", "WARM_MODULES")
+MODULES: Final = "WARM_MODULES"
+"""Environment variable: the image also imports these modules, which are separated by commas."""
 RANKS: Final = "WARM_RANKS"
 """Environment variable: this many of the ranks that plain torchrun starts are forked too."""
 PIPES: Final = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
@@ -319,7 +321,7 @@ if __name__ == "__main__":
     zygote.show("image for tests")  # before any fork changes its environment, which ends the room for titles
     START: Final = standby.Zygote.start
     zygote.preload([*AGENT, *SERVICES, "holdfast.ckpt.parity.erasure.codec"])
-    zygote.preload([*map(_main_of, SERVICES)])
+    zygote.preload([*map(_main_of, SERVICES), *filter(None, os.environ.get(MODULES, "").split(","))])
     # torch finds this name for its log with inspect.stack(), which takes half of an agent's CPU time.
     rendezvous: Any = sys.modules["torch.distributed.elastic.rendezvous.dynamic_rendezvous"]
     rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name

@@ -114,6 +114,8 @@ def _reset_inherited_state() -> None:
         loaded["numpy.random"].seed(chance.getrandbits(32))
     if "torch" in loaded:
         loaded["torch"].default_generator.manual_seed(chance.getrandbits(63))
+    if {"lightning.fabric", "lightning_fabric"} & loaded.keys():  # Lightning reads the rank when it is imported
+        loaded["lightning_utilities.core.rank_zero"].rank_zero_only.rank = int(os.environ.get("RANK", "0"))
     if "tempfile" in loaded:
         loaded["tempfile"].tempdir = None
     if "multiprocessing.process" in loaded:

@@ -13,12 +13,14 @@ import torch
 VOCABULARY = 64
 
 
-def arguments():
-    """The options that every stack has."""
+def arguments(*flags):
+    """The options that every stack has, and its own flags."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--steps", type=int, default=12)
     parser.add_argument("--plain", action="store_true", help="do not call Holdfast")
+    for flag in flags:
+        parser.add_argument(flag, action="store_true")
     return parser.parse_args()
 
 
@@ -28,11 +30,27 @@ def texts(count):
     return [{"input_ids": row, "labels": row} for row in (firsts + torch.arange(8)) % VOCABULARY]
 
 
+def sentences(count, seed=7):
+    """Sentences of six words from the vocabulary of tokenizer()."""
+    chance = random.Random(seed)
+    return [" ".join(f"w{chance.randrange(2, VOCABULARY)}" for _ in range(6)) for _ in range(count)]
+
+
+def tokenizer():
+    """A tokenizer with one token for each word."""
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+
+    words = Tokenizer(models.WordLevel({f"w{index}": index for index in range(VOCABULARY)}, unk_token="w0"))
+    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    return PreTrainedTokenizerFast(tokenizer_object=words, pad_token="<pad>", eos_token="<end>", model_max_length=16)
+
+
 def gpt2():
     """A tiny GPT-2 with dropout and tied embeddings."""
     from transformers import GPT2Config, GPT2LMHeadModel
 
-    sizes = {"vocab_size": VOCABULARY, "n_positions": 16, "n_embd": 16, "n_layer": 2, "n_head": 2}
+    sizes = {"vocab_size": VOCABULARY + 2, "n_positions": 16, "n_embd": 16, "n_layer": 2, "n_head": 2}
     return GPT2LMHeadModel(GPT2Config(**sizes, bos_token_id=None, eos_token_id=None))
 
 

@@ -3,10 +3,20 @@
 import torch
 from common import arguments, gpt2, save, texts, training_arguments
 from transformers import Trainer, TrainingArguments
+from transformers.trainer_utils import get_last_checkpoint
 
-given = arguments()
+given = arguments("--lora", "--resume", "--search")
 torch.manual_seed(0)
 model = gpt2()
-settings = TrainingArguments(**training_arguments(given), eval_strategy="steps", eval_steps=3)
-result = Trainer(model=model, args=settings, train_dataset=texts(40), eval_dataset=texts(4)).train()
+if given.lora:
+    from peft import LoraConfig, get_peft_model
+
+    model = get_peft_model(model, LoraConfig(r=2, lora_dropout=0.1, fan_in_fan_out=True, task_type="CAUSAL_LM"))
+saving = {"save_strategy": "epoch"} if given.resume else {}
+settings = TrainingArguments(**training_arguments(given) | saving, eval_strategy="steps", eval_steps=3)
+trainer = Trainer(model=model, args=settings, train_dataset=texts(40), eval_dataset=texts(4))
+if given.search:
+    trainer.hyperparameter_search()
+last = get_last_checkpoint(settings.output_dir) if given.resume else None
+result = trainer.train(last)
 save(given, model, result.training_loss)

@@ -1,0 +1,28 @@
+"""A short training that keeps its best checkpoint, then a longer one of the same trainer, or of another model."""
+
+import importlib
+
+import torch
+from common import arguments, gpt2, save, texts, training_arguments
+from transformers import Trainer, TrainingArguments
+
+given = arguments("--other-model", "--explicit")
+train = Trainer.train
+if given.explicit and not given.plain:
+    train = importlib.import_module("holdfast.transformers").train
+torch.manual_seed(0)
+model = gpt2()
+best = {"load_best_model_at_end": True, "greater_is_better": True, "save_strategy": "steps", "save_total_limit": 1}
+settings = training_arguments(given) | best | {"max_steps": 7, "eval_strategy": "steps", "eval_steps": 3}
+trainer = Trainer(model, TrainingArguments(**settings, save_steps=3), train_dataset=texts(40), eval_dataset=texts(4))
+first = train(trainer)
+results = [first.global_step, first.training_loss, first.metrics["train_loss"], trainer.state.best_model_checkpoint]
+results += [len(trainer.state.log_history), trainer.evaluate()["eval_loss"], torch.rand(1).item()]
+results.append(float(trainer.predict(texts(4)).predictions.sum()))
+trainer.save_model("first")
+
+if given.other_model:
+    model = gpt2()
+    trainer = Trainer(model, TrainingArguments(**training_arguments(given)), train_dataset=texts(24))
+trainer.args.max_steps = given.steps
+save(given, model, *results, train(trainer).training_loss)

@@ -1,0 +1,60 @@
+"""Each training stack ends with the original's result, with and without a kill. Generates the guide's table.
+
+    HOLDFAST_LONG=1 HOLDFAST_UPDATE_TABLE=1 pytest tests/interop/test_stacks.py [-k NAME]
+
+A script takes `--out DIR`, whose files are compared, and `--plain`, with which it does not call Holdfast.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+from pathlib import Path
+
+import pytest
+
+from support import stacks
+from support.stacks import LIGHTNING, TRANSFORMERS, Stack
+
+ON_DATASETS = (*TRANSFORMERS, "trl.trainer.sft_trainer", "sentence_transformers")
+STACKS = [
+    Stack("trainer", "transformers' `Trainer`", "trainer.py", TRANSFORMERS),
+    Stack("lora", "`Trainer` with LoRA", "trainer.py", TRANSFORMERS, arguments=("--lora",)),
+    Stack("twice", "two `train()` calls, killed in the second", "two_trains.py", TRANSFORMERS, kill_step=10),
+    Stack("trl_sft", "TRL's `SFTTrainer`", "trl_trainers.py", ON_DATASETS),
+    Stack("trl_dpo", "TRL's `DPOTrainer`", "trl_trainers.py", ON_DATASETS, arguments=("--dpo",)),
+    Stack("sentences", "sentence-transformers", "sentences.py", ON_DATASETS),
+    Stack("lightning", "Lightning's `Trainer`", "lightning_fit.py", LIGHTNING),
+    Stack("two_fits", "two `fit()` calls, killed in the second", "two_fits.py", LIGHTNING, kill_step=10),
+    Stack("accelerate", "Accelerate", "accelerate_loop.py", TRANSFORMERS, options=()),
+]
+
+
+@pytest.mark.slow("three jobs")
+@pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="set HOLDFAST_LONG")
+@pytest.mark.parametrize("stack", STACKS, ids=lambda stack: stack.name)
+def test_a_stack_ends_as_its_original_with_and_without_a_kill(stack: Stack, tmp_path: Path) -> None:
+    for package in {module.partition(".")[0] for module in stack.modules}:
+        if importlib.util.find_spec(package) is None:
+            pytest.skip(f"{package} is not installed: make test-interop")
+    original = stacks.original(stack, tmp_path / "original")
+    unbroken = stacks.protected(stack, tmp_path / "unbroken")
+    killed = stacks.protected(stack, tmp_path / "killed", *stacks.kills(stack.kill_step))
+    assert original.files
+    (recovery,) = killed.of("recovery")
+    row = {
+        "lines": stack.lines_changed(),
+        "equal": unbroken.files == original.files,
+        "identical": killed.files == unbroken.files,
+        "recovery_s": round(recovery["total_ms"] / 1000, 2),
+    }
+    assert recovery["exact"], killed.output
+    assert recovery["resume_step"] > 0, killed.output
+    assert killed.files == unbroken.files, killed.output
+    assert row["equal"] != bool(stack.why_not_equal), (original.files, unbroken.files, unbroken.output)
+    if os.environ.get("HOLDFAST_UPDATE_TABLE"):
+        stacks.store(stack, row, STACKS)
+
+
+def test_the_guide_shows_the_stored_results() -> None:
+    assert stacks.TABLE.findall(stacks.GUIDE.read_text()) == [stacks.table(STACKS)]

@@ -1,0 +1,129 @@
+"""Runs the scripts of tests/interop/stacks as jobs, and keeps the table of their results in the frameworks guide.
+
+Every process is a fork of an image that has imported the framework, as a job's own fork server has after its start.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from support import warm
+
+ROOT = Path(__file__).resolve().parents[2]
+SCRIPTS = ROOT / "tests" / "interop" / "stacks"
+RESULTS = SCRIPTS / "results"
+GUIDE = ROOT / "docs" / "guides" / "frameworks.md"
+TABLE = re.compile(r"(?<=<!-- stacks -->\n).*?(?=<!-- /stacks -->)", re.S)
+CHANGED = "# changed"
+"""Ends each line of a script that a user would add or change for Holdfast."""
+DEADLINE_S = 240.0
+
+TRANSFORMERS = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "peft")
+LIGHTNING = ("lightning",)
+
+
+@dataclass(frozen=True, slots=True)
+class Stack:
+    """One row of the table."""
+
+    name: str
+    title: str
+    script: str
+    modules: tuple[str, ...]
+    """What to import before forking. The stack is skipped without their packages. Equal tuples share one image."""
+    options: tuple[str, ...] = ("--protect",)
+    """For `holdfast run`."""
+    arguments: tuple[str, ...] = ()
+    """For the script."""
+    ranks: int = 2
+    kill_step: int = 8
+    why_not_equal: str = ""
+    """Why the result is known to differ from the original's."""
+
+    def lines_changed(self) -> int:
+        """The marked lines of the script. One without any must not import Holdfast."""
+        source = (SCRIPTS / self.script).read_text()
+        count = sum(line.endswith(CHANGED) for line in source.splitlines())
+        assert bool(count) == ("import holdfast" in source), f"end Holdfast's lines in {self.script} with {CHANGED}"
+        return count
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """What a job left."""
+
+    output: str
+    files: dict[str, bytes]
+    events: list[dict[str, Any]]
+
+    def of(self, kind: str) -> list[dict[str, Any]]:
+        return [event for event in self.events if event["event"] == kind]
+
+
+def original(stack: Stack, folder: Path) -> Job:
+    """Run the script under torchrun, without Holdfast."""
+    return _run(stack, folder, ["torch.distributed.run", "--standalone"], ["--plain"], 0)
+
+
+def protected(stack: Stack, folder: Path, *options: str, code: int = 0) -> Job:
+    """Run the script under `holdfast run`, which must exit with `code`."""
+    launcher = ["holdfast.launcher.cli", "run", "--events", str(folder / "events.jsonl"), *stack.options, *options]
+    return _run(stack, folder, launcher, [], code)
+
+
+def kills(*steps: int, rank: int = 1) -> tuple[str, str]:
+    """The options that kill a rank when it first commits each of these steps."""
+    return "--faults", ";".join(f"rank={rank},step={step},at=commit,kind=kill" for step in steps)
+
+
+def _run(stack: Stack, folder: Path, launcher: list[str], arguments: list[str], code: int) -> Job:
+    folder.mkdir(exist_ok=True)
+    command = [sys.executable, "-m", *launcher, "--nproc-per-node", str(stack.ranks), str(SCRIPTS / stack.script)]
+    command += ["--out", str(folder / "out"), *stack.arguments, *arguments]
+    environment = {
+        **os.environ,
+        "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", "")]),
+        "PYTHONPATH": os.pathsep.join([*filter(None, [os.environ.get("PYTHONPATH")]), str(SCRIPTS)]),
+        "OMP_NUM_THREADS": "1",
+        warm.MODULES: ",".join(stack.modules),
+        warm.RANKS: str(stack.ranks),
+    }
+    with open(log := folder / "output.log", "w") as file:
+        streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
+        process = warm.Popen(command, cwd=folder, env=environment, **streams)
+    try:
+        process.wait(DEADLINE_S)
+    finally:
+        process.terminate()
+    assert process.returncode == code, log.read_text()
+    events = [json.loads(line) for one in folder.glob("events.jsonl") for line in one.read_text().splitlines()]
+    return Job(log.read_text(), {one.name: one.read_bytes() for one in folder.glob("out/*") if one.is_file()}, events)
+
+
+def table(stacks: list[Stack]) -> str:
+    """The rows of the stacks that have a stored result."""
+    lines = [
+        "| stack | lines changed | equal to the original under torchrun | bit-identical after a kill | recovery |",
+        "|---|--:|---|---|--:|",
+    ]
+    for stack in stacks:
+        if (file := RESULTS / f"{stack.name}.json").exists():
+            row = json.loads(file.read_text())
+            equal = "yes" if row["equal"] else f"no: {stack.why_not_equal}"
+            identical = "yes" if row["identical"] else "no"
+            lines.append(f"| {stack.title} | {row['lines']} | {equal} | {identical} | {row['recovery_s']:.1f} s |")
+    return "\n".join(lines) + "\n"
+
+
+def store(stack: Stack, row: dict[str, Any], stacks: list[Stack]) -> None:
+    """Store a stack's result, and write the table into the guide."""
+    RESULTS.mkdir(exist_ok=True)
+    (RESULTS / f"{stack.name}.json").write_text(json.dumps(row) + "\n")
+    GUIDE.write_text(TABLE.sub(lambda _: table(stacks), GUIDE.read_text()))
