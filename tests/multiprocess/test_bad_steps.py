@@ -73,6 +73,10 @@ def test_a_fault_that_repeats_stops_the_job_with_the_last_finite_state_on_disk(
     assert redone(ended, "cause", "action") == [("data", "stopped")]
     assert ended.started() == {0: 1, 1: 1}
     assert max(path.name for path in (tmp_path / "checkpoints").glob("step-*")) == f"step-{saved:08}"
+    if "--bad-sample" in arguments:
+        resumed = run(tmp_path / "resumed", 1, *arguments, "--skip", options=(*options, "--resume", "latest"))
+        assert resumed.code == 0, resumed.err
+        assert [skipped for _, _, skipped, _ in resumed.told()] == [True, False, False, False]
 
 
 @LONG

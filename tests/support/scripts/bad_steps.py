@@ -1,4 +1,4 @@
-"""A small job with batch norm, a -inf mask and data loader workers, whose samples or updates can go wrong."""
+"""A small job with batch norm, -inf masks and data loader workers, whose samples or updates can go wrong."""
 
 from __future__ import annotations
 
@@ -42,6 +42,7 @@ class Block(nn.Module):
         super().__init__()
         self.linear, self.norm = nn.Linear(DIM, DIM), nn.BatchNorm1d(DIM)
         self.register_buffer("mask", torch.tensor([0.0] * (DIM - 1) + [-math.inf]))
+        self.linear.forbidden = nn.Parameter(torch.tensor([0.0, -math.inf]))
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         if next(CALLS) == options.die_at_call and PROCESS == (1, 0):
