@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from .protect.automatic import AutomaticProtection
 from .protect.groups.registry import ProcessGroups
 from .protect.groups.setup_record import NotRecorded, SetupRecord
 from .protect.state_adapters import bare
+from .rank.excepthook import excuse_setup
 from .state.optimizer import reserve_state
 
 _await_promotion: Callable[[], None] | None = None
@@ -39,6 +41,8 @@ def before_script(await_promotion: Callable[[], None] | None = None) -> None:
     """
     global _await_promotion
     _await_promotion = await_promotion
+    if await_promotion is None and os.environ.get(env.SETUP_ALONE, env.ALL_ALONE) != env.ALL_ALONE:
+        sys.excepthook = excuse_setup
     if os.environ.get(env.PROTECT):
         AutomaticProtection().install()
     if os.environ.get(env.WARM_STANDBYS) or os.environ.get(env.KEEP_RANKS):

@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from .. import torch_compat
+
+_UNSUPPORTED: Final = ("DeepSpeedEngine", "FullyShardedDataParallel")
+
+
+def why_not_discardable(objects: Iterable[Any]) -> str:
+    """Why discard_step() is not enough for the arguments of protect(); empty if it is."""
+    parts = [part for one in objects for part in (one.modules() if isinstance(one, nn.Module) else [one])]
+    kinds = sorted({kind.__name__ for part in parts for kind in type(part).__mro__}.intersection(_UNSUPPORTED))
+    return f"has a {kinds[0]}, which cannot discard an interrupted step" if kinds else ""
 
 
 def discard_step(objects: Iterable[Any]) -> None:

@@ -19,7 +19,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 import torch
 from torch._C._distributed_c10d import PrefixStore, TCPStore
@@ -36,6 +36,7 @@ from ..rank.session import Session
 from ..snapshot.buffer import CopyJob
 from .groups.registry import GroupAborted, ProcessGroups
 from .initial_state import InitialState
+from .interrupted_step import discard_step, why_not_discardable
 from .snapshots import ScriptSnapshots
 from .state import ScriptState
 
@@ -73,14 +74,16 @@ class Keeper:
         self._operations = 0  # The groups' count when protect() returned.
         self._formed: Form | None = None
 
-    def attach(self, state: ScriptState, snapshots: ScriptSnapshots) -> None:
+    def attach(self, state: ScriptState, snapshots: ScriptSnapshots, objects: list[Any], *, traced: bool) -> None:
         """Begin to follow the fences. Call before session.begin(), and after `snapshots.admits` is set."""
-        self._state, self._snapshots = state, snapshots
+        self._state, self._snapshots, self._objects = state, snapshots, objects
         if self._groups is None:
             return
         self._patience_s, self._param_groups = rejoin_timeout_s(), len(state.param_groups)
         if self._session.trainer > 1:
             self.refuse("has finished its first training loop")
+        if reason := "is being traced" if traced else why_not_discardable(objects):
+            self.refuse(reason)
         admits = snapshots.admits
         snapshots.admits = lambda job: self._is_clean(job) and admits(job)
         snapshots.interrupted = lambda: self.lost
@@ -284,9 +287,12 @@ class Keeper:
             self.give_up(f"could not rejoin: {type(error).__name__}: {str(error).partition(chr(10))[0][:200]}")
 
     def leave_step(self, doubt: str) -> None:
-        """Stop snapshotting the interrupted step. `doubt` says why the loader cannot go back, if it cannot."""
+        """Discard the interrupted step. `doubt` says why the loader cannot go back, if it cannot."""
         if reason := self._refusal or doubt:
             self.give_up(reason)
         if len(self._state.param_groups) != self._param_groups:
             self.give_up("has added a parameter group to an optimizer")
         self._snapshots.abandon()
+        discard_step(self._objects)
+        self._state.gradients.next_step()
+        self._state.unmark()

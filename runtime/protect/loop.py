@@ -47,7 +47,6 @@ from .ddp_buckets import fix_buckets
 from .external_launcher import Foreign, connect
 from .guard import Guard
 from .import_reporter import ImportReporter
-from .interrupted_step import discard_step
 from .keeper import Keeper
 from .resume_sources import ResumeSources
 from .sequence import Turn
@@ -139,10 +138,8 @@ class ProtectedLoop:
         self._checkpoints = Checkpoints(state, session)
         self._sources = ResumeSources(state, self._snapshots, self._checkpoints, session, device.device)
         self._register_hooks(self._objects)
-        if self._tracer is not None:
-            self.keeper.refuse("is being traced")
         self._guard.attach(state, self._snapshots, self._modules)
-        self.keeper.attach(state, self._snapshots)
+        self.keeper.attach(state, self._snapshots, self._objects, traced=self._tracer is not None)
         self._guard.interrupt = self.keeper.check
         session.on_keep(self._on_keep)
         if others is not None:
@@ -378,9 +375,6 @@ class ProtectedLoop:
         batches = self._batches
         with self.keeper.rejoining():
             self.keeper.leave_step("" if batches is None or batches.rewinds else "has a loader that cannot go back")
-            discard_step(self._objects)
-            self._state.gradients.next_step()
-            self._state.unmark()
             self.memory.clear()
             self.memory.update(self._initial_memory)
             self._session.rejoin(self, Fenced(self._session.generation, "another rank was lost"))

@@ -188,6 +188,16 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         return 0 if may_restore else self._first_epoch, batches
 
     def _run_epoch(self, *, epoch: int, **named: Any) -> None:
+        """Under --keep-ranks, an epoch that another rank's loss interrupts continues from the restored step."""
+        if self._trainer.is_deepspeed_enabled:
+            self._run.keeper.refuse("uses DeepSpeed, which cannot discard an interrupted step")
+        self._run.keeper.repeat(lambda: self._rest_of_epoch(epoch, dict(named)), lambda: self._recover(epoch))
+
+    def _recover(self, epoch: int) -> None:
+        self._run.recover(epoch)
+        self._committed, self._trainer.control.should_epoch_stop = self._trainer.state.global_step, False
+
+    def _rest_of_epoch(self, epoch: int, named: dict[str, Any]) -> None:
         """Run the rest of the epoch, or skip it if it is already finished."""
         epochs, trainer = self._epochs, self._trainer
         if trainer.control.should_training_stop or epoch < (epochs.epoch if self._run.step else self._first_epoch):

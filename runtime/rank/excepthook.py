@@ -72,6 +72,11 @@ def may_be_communication(error: BaseException) -> bool:
     return isinstance(error, dist.DistError) or (type(error) is RuntimeError and (inside or "peer" in str(error)))
 
 
+def excuse_setup(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    """The hook of a replacement until it has joined. If the script is at fault, the restart shows the traceback."""
+    print(f"holdfast: the setup cannot run alone, so all ranks restart: {told(error)['what']}", file=sys.stderr)
+
+
 def install(
     send: Callable[[dict[str, Any]], None], is_consequence: Callable[[BaseException], bool] = lambda error: False
 ) -> None:
@@ -94,5 +99,5 @@ def install(
             sys.__excepthook__(kind, error, trace)
 
     # The hook that a torch process group installs only prefixes each line with the rank, so it can be replaced.
-    if sys.excepthook is sys.__excepthook__ or sys.excepthook.__module__.startswith("torch."):
+    if sys.excepthook in (sys.__excepthook__, excuse_setup) or sys.excepthook.__module__.startswith("torch."):
         sys.excepthook = hook

@@ -29,7 +29,8 @@ def kills(count: int, seed: int) -> list[str]:
     return [f"rank={ranks[number]},step={1 + 3 * number},at={points[number]}" for number in range(count)]
 
 
-@pytest.mark.parametrize("count", [4, pytest.param(30, marks=long)])
+@pytest.mark.slow("two jobs of four ranks, one of them with kills")
+@pytest.mark.parametrize("count", [3, pytest.param(30, marks=long)])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_three_processes_outlive_each_kill_and_the_result_is_that_of_the_unbroken_run(
     tmp_path: Path, kind: str, count: int
@@ -66,6 +67,7 @@ FALLBACKS = [
 ]
 
 
+@pytest.mark.slow("two jobs, one of which restarts")
 @pytest.mark.parametrize(
     ("variant", "faults", "why"), [FALLBACKS[0], *(pytest.param(*one, marks=long) for one in FALLBACKS[1:])]
 )

@@ -201,7 +201,7 @@ class NcclRulesGroup(dist.ProcessGroup):
 
     _allgather_base, _reduce_scatter_base, alltoall_base = all_gather_single, reduce_scatter_single, all_to_all_single
 
-    def barrier(self, options=None):
+    def barrier(self, opts=None):
         work = self.allreduce([torch.zeros(1, device=self._stream.device if self._stream else device.NAME)])
         torch.accelerator.synchronize(self._stream.device)
         return work

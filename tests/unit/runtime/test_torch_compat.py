@@ -9,11 +9,15 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.overrides import TorchFunctionMode, _get_current_function_mode_stack
 from torch.utils.data import DataLoader, dataloader, get_worker_info
 
 from holdfast.runtime import torch_compat
+from holdfast.runtime.protect.ddp_buckets import fix_buckets
+from holdfast.runtime.protect.interrupted_step import discard_step
+from holdfast.runtime.state.dtensor import local_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 
@@ -195,3 +199,47 @@ def test_a_module_can_hold_plain_tensors_as_parameters():
     tensors = [torch.zeros(1, requires_grad=True), nn.Parameter(torch.zeros(1))]
     named = [(name, id(one)) for name, one in torch_compat.module_of(tensors).named_parameters()]
     assert named == [("0", id(tensors[0])), ("1", id(tensors[1]))]
+
+
+def interrupt_backward(model, layer):
+    """Raise in a backward pass, once the layers after `layer` have their gradients."""
+
+    def fail(gradient):
+        raise InterruptedError
+
+    hook = layer.register_forward_hook(lambda module, inputs, output: output.register_hook(fail) and None)
+    with pytest.raises(InterruptedError):
+        model(torch.full((1, 64), 7.0)).sum().backward()
+    hook.remove()
+
+
+@pytest.mark.parametrize("options", [{}, {"find_unused_parameters": True}, {"static_graph": True}, None], ids=str)
+def test_a_step_after_an_interrupted_one_has_the_usual_gradients(wrap, options):
+    """`options` are DDP's, or None for FSDP2."""
+    model = wrap(**options or {})
+    layers = model.module
+    if options is None:
+        model = layers = nn.Sequential(*(nn.Linear(64, 64, bias=False) for _ in range(3)))
+        fully_shard(layers[0])
+        fully_shard(model)
+
+    def gradients():
+        discard_step([model])
+        if options is not None:
+            fix_buckets(model)
+        train(model, steps=1)
+        return [local_of(one.grad).clone() for one in model.parameters()]
+
+    usual = gradients()
+    interrupt_backward(model, layers[1])
+    assert all(map(torch.equal, usual, gradients()))
+
+
+def test_a_scaler_can_unscale_again_after_an_interrupted_step():
+    scaler, optimizer = torch.amp.GradScaler("cpu"), torch.optim.SGD([weight := nn.Parameter(torch.ones(1))])
+    for _ in range(2):
+        weight.grad = None
+        scaler.scale(weight.sum()).backward()
+        scaler.unscale_(optimizer)
+        torch_compat.reset_scaler(scaler)
+    assert weight.grad.item() == 1
