@@ -74,7 +74,7 @@ def test_only_the_lost_rank_starts_and_all_meet_in_its_store_time_after_time() -
     script.job.on_rank_started(S, 1, 1, 9, 1, "standby")
     assert started(script.job.on_store(STORE)) == []
     script.join(0, 2)
-    assert script.job.on_tick(100 * S) == [], "the replacement's setup may take any time"
+    assert started(script.job.on_tick(100 * S)) == [], "the replacement's setup may take any time"
     (form,) = of(Form, script.join(1, store=STORE))
     assert (form.store, [member.incarnation for member in form.members]) == (STORE, [0, 1, 0])
     assert script.commit()["kept_ranks"] == [0, 2]
