@@ -10,6 +10,7 @@ import pytest
 from support.protect_jobs import LONG, Ended, assert_only_lost_ranks_were_replaced, different, run
 
 long = pytest.mark.skipif(not LONG, reason="set HOLDFAST_LONG")
+KILL = "rank=1,step=4,at=backward"
 POINTS = ("forward", "backward", "exchange:1", "optimizer", "user", "exchange:3", "applied", "evaluation", "commit")
 
 
@@ -54,7 +55,15 @@ def test_ranks_stay_in_other_kinds_of_loop(tmp_path: Path, variant: tuple[str, .
     assert different(job(tmp_path / "unbroken", arguments=arguments).states, broken.states) == []
 
 
-KILL = "rank=1,step=4,at=backward"
+@long
+def test_a_warm_standby_replaces_the_lost_rank(tmp_path: Path) -> None:
+    options, arguments = ("--keep-ranks", "--warm-standbys", "--faults", KILL), ("--steps", "7")
+    broken = run(tmp_path, *options, script="guarded.py", ranks=2, arguments=(*arguments, "--await-standbys"))
+    assert_only_lost_ranks_were_replaced(broken, 1)
+    assert broken.of("rank_started")[-1]["source"] == "warm"
+    assert different(job(tmp_path / "unbroken", arguments=arguments, ranks=2).states, broken.states) == []
+
+
 FALLBACKS = [
     (("--flaw", "outside"), (KILL,), "rank 0 was interrupted outside run.guard()"),
     (("--flaw", "no-guard"), (KILL,), "runs its steps without run.guard()"),

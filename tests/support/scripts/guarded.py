@@ -8,6 +8,7 @@ import itertools
 import json
 import os
 import threading
+import time
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +37,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--workers", type=int, default=0)
     parser.add_argument("--epochs", type=int, help="loop over epochs instead of steps")
     parser.add_argument("--every", type=int, default=1)
+    parser.add_argument("--await-standbys", action="store_true", help="wait for them in the third step")
     parser.add_argument("--flaw", choices=FLAWS, help="a reason to restart all ranks, or to be inexact")
     return parser.parse_args()
 
@@ -87,6 +89,19 @@ class FaultPoints:
             output.register_hook(lambda gradient: self.at("backward"))
 
 
+def await_standbys(events: Path) -> None:
+    while '"warm_standbys"' not in events.read_text():
+        time.sleep(0.02)
+
+
+def save(out: Path, states: dict[str, Any]) -> None:
+    whole = tree_map(lambda one: one.full_tensor() if isinstance(one, DTensor) else one, states)
+    whole = tree_map(lambda one: one.cpu() if torch.is_tensor(one) else one, whole)
+    out.mkdir(parents=True, exist_ok=True)
+    torch.save(whole, out / f"state{dist.get_rank()}.pt")
+    (out / f"seen{dist.get_rank()}.json").write_text(json.dumps({"pid": os.getpid(), "place": []}))
+
+
 def main() -> None:
     arguments = parse()
     flaw, is_replacement = arguments.flaw, "HOLDFAST_SETUP_ALONE" in os.environ
@@ -111,6 +126,8 @@ def main() -> None:
             with contextlib.nullcontext() if flaw == "no-guard" else run.guard():
                 if not step:
                     dist.barrier()  # A rank that is still inside protect() cannot stay.
+                if step == 2 and arguments.await_standbys:
+                    await_standbys(arguments.out.parent / "events.jsonl")
                 points.step_begins()
                 x = x.to(device) * (next(calls) if flaw == "unprotected" else 1)
                 loss = nn.functional.mse_loss(model(x), x.sin())
@@ -135,12 +152,7 @@ def main() -> None:
             if flaw == "stuck" and rank == 0 and run._implementation.keeper.lost:
                 threading.Event().wait()
     states = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "scheduler": scheduler.state_dict()}
-    whole = tree_map(lambda one: one.full_tensor() if isinstance(one, DTensor) else one, states | run.memory)
-    arguments.out.mkdir(parents=True, exist_ok=True)
-    torch.save(
-        tree_map(lambda one: one.cpu() if torch.is_tensor(one) else one, whole), arguments.out / f"state{rank}.pt"
-    )
-    (arguments.out / f"seen{rank}.json").write_text(json.dumps({"pid": os.getpid(), "place": []}))
+    save(arguments.out, states | run.memory)
     dist.destroy_process_group()
 
 
