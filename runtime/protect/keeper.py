@@ -70,6 +70,7 @@ class Keeper:
         self._stepping = False  # Whether the loop's body is running.
         self._guards = 0  # The open guards in that body.
         self._guarded = self._looping = False
+        self._awaited_fence = False  # Whether an error of this step has turned out to be the script's own.
         self._initial: InitialState | None = None
         self._operations = 0  # The groups' count when protect() returned.
         self._formed: Form | None = None
@@ -170,7 +171,7 @@ class Keeper:
     @contextmanager
     def step(self) -> Iterator[None]:
         """The context of the loop's body, in which guard() has an effect."""
-        self._stepping = True
+        self._stepping, self._awaited_fence = True, False
         try:
             yield
         finally:
@@ -225,7 +226,9 @@ class Keeper:
             self._initial = None
 
     def _is_consequence(self, error: BaseException) -> bool:
-        return self.lost or (self.active and may_be_communication(error) and self._session.fenced_soon(FENCE_S))
+        if self.active and not self.lost and may_be_communication(error) and not self._awaited_fence:
+            self._awaited_fence = not self._session.fenced_soon(FENCE_S)
+        return self.lost
 
     def _on_uncaught(self, error: BaseException) -> None:
         if self._groups is not None and self._groups.catching_up and isinstance(error, GroupAborted):

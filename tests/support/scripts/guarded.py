@@ -47,8 +47,9 @@ def make_model(arguments: argparse.Namespace, device: torch.device) -> nn.Module
     seed = [1234 if dist.get_rank() == 0 else None]
     dist.broadcast_object_list(seed, device=device)
     torch.manual_seed(seed[0] + (0 if arguments.sharded else dist.get_rank()))
+    norm = nn.BatchNorm1d if device.type == "cpu" else nn.Identity  # The simulated GPU has no batch norm for eval().
     blocks = [
-        nn.Sequential(nn.Linear(WIDTH, 50), nn.BatchNorm1d(50), nn.GELU(), nn.Dropout(0.1), nn.Linear(50, WIDTH))
+        nn.Sequential(nn.Linear(WIDTH, 50), norm(50), nn.GELU(), nn.Dropout(0.1), nn.Linear(50, WIDTH))
         for _ in range(3)
     ]
     model = nn.Sequential(*blocks).to(device)
@@ -95,10 +96,11 @@ def await_standbys(events: Path) -> None:
 
 
 def save(out: Path, states: dict[str, Any]) -> None:
-    whole = tree_map(lambda one: one.full_tensor() if isinstance(one, DTensor) else one, states)
-    whole = tree_map(lambda one: one.cpu() if torch.is_tensor(one) else one, whole)
+    dist.barrier()
+    local = tree_map(lambda one: one.to_local() if isinstance(one, DTensor) else one, states)
+    local = tree_map(lambda one: one.cpu() if torch.is_tensor(one) else one, local)
     out.mkdir(parents=True, exist_ok=True)
-    torch.save(whole, out / f"state{dist.get_rank()}.pt")
+    torch.save(local, out / f"state{dist.get_rank()}.pt")
     (out / f"seen{dist.get_rank()}.json").write_text(json.dumps({"pid": os.getpid(), "place": []}))
 
 
@@ -130,7 +132,7 @@ def main() -> None:
                     await_standbys(arguments.out.parent / "events.jsonl")
                 points.step_begins()
                 x = x.to(device) * (next(calls) if flaw == "unprotected" else 1)
-                loss = nn.functional.mse_loss(model(x), x.sin())
+                loss = (model(x) - x.sin()).square().mean()
                 loss.backward()
                 nn.utils.clip_grad_norm_(model.parameters(), 0.1)
                 points.at("optimizer")
