@@ -53,6 +53,8 @@ nav:
   - Guides:
       - guides/protect.md
       - guides/frameworks.md
+      - guides/fast-recovery.md
+      - guides/keep-ranks.md
       - guides/data-loading.md
       - guides/verification.md
       - guides/check.md

@@ -22,7 +22,7 @@ from functools import wraps
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import BuiltinCommHookType, HashStore, PrefixStore, Store, _create_work_from_future
+from torch._C._distributed_c10d import BuiltinCommHookType, HashStore, PrefixStore, Store
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
@@ -373,4 +373,4 @@ def completed_work(result: list[torch.Tensor]) -> Any:
     """The work of an operation that has already completed."""
     future: Any = torch.futures.Future()
     future.set_result(result)
-    return _create_work_from_future(future)
+    return torch._C._distributed_c10d._create_work_from_future(future)  # type: ignore[attr-defined]
