@@ -100,7 +100,7 @@ def refuse(reason: str) -> NoReturn:
 
 def announcement(trainer: object, model: torch.nn.Module, optimizers: list[Any]) -> str:
     """The line that says what --protect has found."""
-    count = sum(one.numel() for one in model.parameters())
+    count = sum(getattr(one, "ds_numel", one.numel()) for one in model.parameters())  # ZeRO-3 leaves them empty.
     names = "".join(f"{name}, " for name in dict.fromkeys(type(one).__name__ for one in optimizers))
     package = type(trainer).__module__.partition(".")[0].replace("__main__", "the script")
     return (

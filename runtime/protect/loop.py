@@ -44,6 +44,7 @@ from .data.loader import Batches
 from .data.map_style import END
 from .data.worker_seeds import OtherLoaders
 from .ddp_buckets import fix_buckets
+from .deepspeed_state import DeepSpeedState, state_of
 from .external_launcher import Foreign, connect
 from .guard import Guard
 from .import_reporter import ImportReporter
@@ -51,7 +52,7 @@ from .keeper import Keeper
 from .resume_sources import ResumeSources
 from .sequence import Turn
 from .snapshots import ScriptSnapshots
-from .state import ScriptState, tensors_in
+from .state import tensors_in
 from .state_adapters import layers_of
 from .unprotected_state import COMMITS, overlooked
 
@@ -129,7 +130,7 @@ class ProtectedLoop:
         own = {**objects, "run": self}
         ranks = {"rank": identity.rank, "world_size": identity.world_size}
         near, parity = others.near if others else None, bool(identity.protector)
-        self._state = state = ScriptState(own, device=device.devices, near=near, parity=parity, **ranks)
+        self._state = state = state_of(own, device=device.devices, near=near, parity=parity, **ranks)
         report_holds = session.holds if others is None else others.holds
         self._snapshots = ScriptSnapshots(state, session, device, every=every, tell=report_holds)
         self._snapshots.reserve()
@@ -139,6 +140,8 @@ class ProtectedLoop:
         self._sources = ResumeSources(state, self._snapshots, self._checkpoints, session, device.device)
         self._register_hooks(self._objects)
         self._guard.attach(state, self._snapshots, self._modules)
+        if isinstance(state, DeepSpeedState):
+            self.keeper.refuse("trains with DeepSpeed")
         self.keeper.attach(state, self._snapshots, self._objects, traced=self._tracer is not None)
         self._guard.interrupt = self.keeper.check
         session.on_keep(self._on_keep)
@@ -164,6 +167,7 @@ class ProtectedLoop:
         # An optimizer wrapper may have no hooks, or never call them.
         layers = [layer for one in optimizers for layer in layers_of(one) if "_optimizer_step_pre_hooks" in vars(layer)]
         self.copy_hooks = [layer.register_step_pre_hook(self.wait_for_copy) for layer in layers]
+        self.copy_hooks += self._state.hook_updates(self.wait_for_copy)
         self._updated = not self.copy_hooks
 
     def _release(self) -> None:
@@ -294,6 +298,7 @@ class ProtectedLoop:
             self._memory.restore(formed)
             self._checkpoints.restore(formed)
             self._session.lease.renew(Phase.SCRIPT)
+        self._state.gather()
         self._report_unprotected([*self._state.set_attributes(), *self._state.unrestored()])
         self._state.unmark()
 
@@ -409,6 +414,7 @@ class ProtectedLoop:
         """
         session, state, snapshots = self._session, self._state, self._snapshots
         self._turn.may_train()
+        keep = keep and state.admits_snapshot()
         session.injector.at("commit", state.step + 1)
         self.keeper.committing()
         if self._first:
@@ -519,6 +525,8 @@ class ProtectedLoop:
                 startup.check_fresh_start()
             for model in built:
                 model.initialize([] if self.keeper.reconnected else self._state.replicated)
+        else:
+            self._state.gather()
         release_reserved()
         self._start_generation()
         self.keeper.joined()

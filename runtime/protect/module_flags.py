@@ -16,6 +16,7 @@ import torch
 
 from ..state.dtensor import like, local_of
 from ..state.optimizer import OptimizerState
+from ..state.untracked import ZERO_COUNTERS
 
 Tensors = Mapping[str, torch.Tensor]
 _NUMBERS: Final = (bool, int, float, np.float64)
@@ -56,7 +57,7 @@ class Attributes:
             f"{key} of module {number} ({type(module).__name__})": (module, key, value)
             for number, module in enumerate(modules)
             for key, value in vars(module).items()
-            if type(value) in _NUMBERS and key != "training" and not key.startswith("_")
+            if type(value) in _NUMBERS and key not in ("training", *ZERO_COUNTERS) and not key.startswith("_")
         }
 
     def capture(self) -> dict[str, Any]:

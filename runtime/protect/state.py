@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
@@ -29,6 +29,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
+from torch.utils.hooks import RemovableHandle
 
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata, script_origin
@@ -46,7 +47,7 @@ from ..state.owner import Entry, Tensors, needed
 from ..state.tensor_views import DTYPES
 from ..state.untracked import Outside
 from .module_flags import Attributes, Flags, WaitingGradients
-from .param_names import Registered, is_a, named
+from .param_names import Named, Registered, is_a, named
 from .state_adapters import HookStates, Implicit, OptimizerExtras, active_layers, adapted, bare
 
 log = logging.getLogger(__name__)
@@ -155,7 +156,7 @@ class ScriptState:
 
     def _register(self) -> None:
         """Find the parameters and the optimizers that train them."""
-        self._named = found = named(self._modules)
+        self._named = found = self._find()
         self._parameters: dict[str, torch.Tensor] = {}
         self._ranges: dict[str, _Range] = {}
         for name, place in (found.parameters | found.buffers).items():
@@ -180,6 +181,9 @@ class ScriptState:
         self._still = {n: p for n, p in self._parameters.items() if id(p) not in trained and not p.is_inference()}
         self._sizes = self._group_sizes()
         self._settle()
+
+    def _find(self) -> Named:
+        return named(self._modules)
 
     def _optimizers(self) -> list[OptimizerState]:
         names = {id(parameter): name for name, parameter in self._parameters.items()}
@@ -329,7 +333,21 @@ class ScriptState:
     def watch(self) -> Watch:
         """Watch the entries that must not change before the next optimizer step. Call after entries()."""
         late = [entry for entry in self._entries if not entry.early]
-        return Watch(self.step, [(e.name, self._parameters[e.name] if e.state == "weight" else e.tensor) for e in late])
+        return Watch(self.step, [(entry.name, self._watched(entry)) for entry in late])
+
+    def _watched(self, entry: Entry) -> torch.Tensor:
+        return self._parameters[entry.name] if entry.state == "weight" else entry.tensor
+
+    def admits_snapshot(self) -> bool:
+        """Whether a snapshot would be complete now. It is not while an engine holds accumulated gradients."""
+        return True
+
+    def hook_updates(self, wait: Callable[[], None]) -> list[RemovableHandle]:
+        """Call `wait` before each update by an engine, as opposed to an optimizer."""
+        return []
+
+    def gather(self) -> None:
+        """After load(), fetch the weights that only other ranks have stored. All ranks must call this."""
 
     def copy_early(self, names: Collection[str]) -> None:
         """Mark parameters that change between optimizer steps, so that they are cloned at commit."""
@@ -493,7 +511,7 @@ class ScriptState:
 
     def mark(self) -> None:
         """Remember what was loaded, for changed()."""
-        own = [(e.name, self._parameters[e.name] if e.state == "weight" else e.tensor) for e in self.entries()]
+        own = [(entry.name, self._watched(entry)) for entry in self.entries()]
         self._loaded = _Loaded(Watch(0, own), self._fingerprints(), [flags.capture() for flags in self._flags])
 
     def changed(self) -> list[str]:

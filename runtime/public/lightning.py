@@ -96,6 +96,8 @@ def _keeping(
 ) -> Iterator[None]:
     """Protect one call of fit(), unless it is protected already. Afterwards the trainer is as it was."""
     package = _package_of(trainer)
+    if isinstance(trainer.strategy, package.strategies.DeepSpeedStrategy):
+        refuse("Lightning's DeepSpeedStrategy is not supported: use another strategy, or DeepSpeed without Lightning")
     searches = (package.callbacks.LearningRateFinder, package.callbacks.BatchSizeFinder)
     finders = [one for one in trainer.callbacks if isinstance(one, searches)]
     # The Tuner's fit() exits after its search and resets the state, so a restarted script simply repeats it.

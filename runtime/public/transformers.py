@@ -45,7 +45,7 @@ def train(
 
     Start the script with `holdfast run` instead of torchrun. The modules, optimizers, schedulers and random generators
     that the trainer and its callbacks hold are protected. After a failure, callbacks receive on_train_begin again, and
-    on_epoch_begin for all epochs so far. DeepSpeed is not supported, because its engine owns the training state.
+    on_epoch_begin for all epochs so far.
 
     Example:
         ```python
@@ -148,7 +148,8 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         kept["scheduler"] = trainer.lr_scheduler
         if trainer.accelerator.scaler is not None:
             kept["scaler"] = trainer.accelerator.scaler
-        self._run = run = ProtectedLoop(with_held(kept, self._extra, self._owners), every=self._every, skip=self._skip)
+        objects = with_held(kept, self._extra, self._owners, elsewhere=[trainer.optimizer])
+        self._run = run = ProtectedLoop(objects, every=self._every, skip=self._skip)
         if self._announce and run.is_first_process:
             run.notify(announcement(trainer, trainer.model, [kept["optimizer"]]))
         run.other_loaders.cached = True

@@ -87,12 +87,13 @@ class OptimizerState:
     def groups(self) -> list[dict[str, Any]]:
         """Return the settings of the parameter groups, with the names of their parameters."""
         return [
-            {
-                **{key: value for key, value in group.items() if _is_setting(key, value)},
-                "names": [name for p in group["params"] for name in self._names[id(p)]],
-            }
-            for group in self.optimizer.param_groups
+            {**self.settings(number), "names": [name for p in group["params"] for name in self._names[id(p)]]}
+            for number, group in enumerate(self.optimizer.param_groups)
         ]
+
+    def settings(self, number: int) -> dict[str, Any]:
+        """Return the settings of one parameter group."""
+        return {key: value for key, value in self.optimizer.param_groups[number].items() if _is_setting(key, value)}
 
     def stacked(self) -> str:
         """Return the key of a tensor that one parameter stores for its entire group, or "" if there is none."""

@@ -26,7 +26,9 @@ from torch import nn
 log = logging.getLogger(__name__)
 
 LOOKS: Final = 4
-_EVERY_MODULE_HAS: Final = frozenset(vars(nn.Module()))
+ZERO_COUNTERS: Final = ("applied_pre_backward_ref_cnt", "ds_grads_remaining")
+"""DeepSpeed's ZeRO-3 sets these on modules to decide when to fetch parameters. No result depends on them."""
+_IGNORED: Final = frozenset((*vars(nn.Module()), *ZERO_COUNTERS))
 
 
 class Outside:
@@ -72,7 +74,7 @@ def _remembered(unit: int, module: nn.Module) -> Iterator[tuple[tuple[int, str, 
         if any(kind.__module__.startswith("torchmetrics.") for kind in type(part).__mro__):
             continue  # metrics only feed logs
         for name, value in vars(part).items():
-            if name not in _EVERY_MODULE_HAS and (type(value) in (int, float) or isinstance(value, torch.Tensor)):
+            if name not in _IGNORED and (type(value) in (int, float) or isinstance(value, torch.Tensor)):
                 yield (unit, path, name), _version(value)
         for name in part._non_persistent_buffers_set:
             buffer = part._buffers.get(name)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from support import stacks
-from support.stacks import LIGHTNING, TRANSFORMERS, Stack
+from support.stacks import DEEPSPEED, LIGHTNING, TRANSFORMERS, Stack
 
 ON_DATASETS = (*TRANSFORMERS, "trl.trainer.sft_trainer", "sentence_transformers")
 STACKS = [
@@ -27,6 +27,11 @@ STACKS = [
     Stack("lightning", "Lightning's `Trainer`", "lightning_fit.py", LIGHTNING),
     Stack("two_fits", "two `fit()` calls, killed in the second", "two_fits.py", LIGHTNING, kill_step=10),
     Stack("accelerate", "Accelerate", "accelerate_loop.py", TRANSFORMERS, options=()),
+    Stack("zero1", "DeepSpeed ZeRO-1, fp32", "zero.py", DEEPSPEED, options=(), arguments=("--zero1", "--fp32")),
+    Stack("zero2", "DeepSpeed ZeRO-2, fp16", "zero.py", DEEPSPEED, options=(), arguments=("--zero2", "--fp16")),
+    Stack("zero3", "DeepSpeed ZeRO-3, bf16", "zero.py", DEEPSPEED, options=(), arguments=("--zero3",)),
+    Stack("zero_trainer", "`Trainer` with ZeRO-3", "zero_trainer.py", DEEPSPEED, arguments=("--zero3",)),
+    Stack("zero_accelerate", "Accelerate with ZeRO-2", "zero_accelerate.py", DEEPSPEED, (), ("--zero2",)),
 ]
 
 

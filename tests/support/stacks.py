@@ -27,6 +27,7 @@ DEADLINE_S = 240.0
 
 TRANSFORMERS = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "peft")
 LIGHTNING = ("lightning",)
+DEEPSPEED = (*TRANSFORMERS, "deepspeed")
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,71 @@
+"""protect() with DeepSpeed engines. The rows of test_stacks.py cover a kill under each stage and framework."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+
+from holdfast.ckpt.tensors import load
+
+from support import stacks
+from support.stacks import DEEPSPEED, Stack
+
+pytestmark = [
+    pytest.mark.usefixtures("deepspeed"),
+    pytest.mark.slow("jobs that import DeepSpeed"),
+    pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="set HOLDFAST_LONG"),
+]
+
+
+def loop(*arguments: str, ranks: int = 2) -> Stack:
+    return Stack("zero", "", "zero.py", DEEPSPEED, options=(), arguments=arguments, ranks=ranks)
+
+
+def test_a_restored_engine_trains_as_the_original_and_unsupported_ones_are_refused_by_name(tmp_path: Path) -> None:
+    """On three ranks, because the sum of two gradients does not depend on their order."""
+    job = stacks.original(replace(loop(ranks=3), script="../fixtures/deepspeed_restore.py"), tmp_path)
+    report = json.loads(job.files["report.json"])
+    for results in report["ranks"]:
+        for name, result in results.items():
+            assert result["found"] == result["expected"], name
+            assert (result["differing"], result["changed"]) == ([], []), name
+            assert {"weight", "buffer", "exp_avg", "exp_avg_sq"} <= set(result["states"]), name
+            skipped = [one[2] for one in result["found"]]
+            assert (0 < skipped[0] < skipped[-1]) == name.endswith("fp16"), (name, skipped)
+    for feature, message in report["refused"].items():
+        assert feature in message
+        assert "\n" not in message
+
+
+def test_commits_between_updates_and_overflows_lose_nothing_in_two_kills(tmp_path: Path) -> None:
+    stack = loop("--zero2", "--fp16", "--report-loss", "--own-loader", ranks=3)
+    original = stacks.original(stack, tmp_path / "original")
+    killed = stacks.protected(stack, tmp_path / "killed", *stacks.kills(8, 15))
+    assert json.loads(original.files["final.json"])["results"][1] > 0, "no step overflowed"
+    assert killed.files == original.files, killed.output
+    assert [(one["resume_step"] % 2, one["exact"]) for one in killed.of("recovery")] == [(0, True)] * 2, killed.output
+
+
+def test_a_checkpoint_resumes_exactly_and_also_under_another_stage_and_world_size(tmp_path: Path) -> None:
+    def checkpoints(name: str) -> tuple[str, ...]:
+        return "--checkpoint-dir", str(tmp_path / name)
+
+    original = stacks.original(loop("--zero3"), tmp_path / "original")
+    stacks.protected(loop("--zero3", "--steps", "5"), tmp_path / "first", *checkpoints("a"))
+    (first,) = (tmp_path / "a").glob("step-*")
+    resumed = stacks.protected(loop("--zero3"), tmp_path / "second", "--resume", str(first))
+    assert [one["resume_step"] for one in resumed.of("formed")] == [10]
+    assert resumed.files == original.files, resumed.output
+
+    other = loop("--zero1", "--steps", "6", ranks=3)
+    stacks.protected(other, tmp_path / "third", "--resume", str(first), *checkpoints("b"))
+    before, after = load(first), load(max((tmp_path / "b").glob("step-*")))
+    assert before.keys() == after.keys()
+    assert "transformer.h.0.attn.c_attn.weight" in before
+    distances = [(before[name].float() - after[name].float()).abs().max() for name in before]
+    assert 0 < torch.stack(distances).max() < 0.02, "one update moves a weight by about the learning rate"
