@@ -16,7 +16,8 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
-import torch.distributed as dist
+from torch._C._distributed_c10d import Store, TCPStore
+from torch.distributed.constants import default_pg_timeout
 from torch.optim import Optimizer
 
 from holdfast.proto import env
@@ -78,9 +79,9 @@ def check_fresh_start() -> None:
         raise NotRecorded("there is no snapshot to resume from, so all ranks must run the script's setup together")
 
 
-def _store_of_restart() -> dist.Store:
+def _store_of_restart() -> Store:
     address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
-    return dist.TCPStore(address, port, is_master=False, timeout=dist.default_pg_timeout)
+    return TCPStore(address, port, is_master=False, timeout=default_pg_timeout)
 
 
 def _record_path() -> Path:

@@ -354,6 +354,9 @@ def intercept_process_groups(make: Callable[[GroupRequest], Any], is_alone: Call
                 store.set_timeout(_LONE_STORE_TIMEOUT)
         return group, store
 
+    # inductor extends NCCL's timeouts after each cache hit, and a group that is not connected has no backend.
+    extend = _c10d._add_ephemeral_timeout_for_all_pgs
+    _c10d._add_ephemeral_timeout_for_all_pgs = lambda timeout: None if is_alone() else extend(timeout)
     _c10d.Backend.register_backend(_OUTER_BACKEND, lambda _, create: create(), extended_api=True, devices=["cpu"])
     _c10d._new_process_group_helper, _c10d.rendezvous = new_group, lone_rendezvous
 

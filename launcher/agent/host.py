@@ -276,7 +276,10 @@ class HostServices:
             supervisor.starter.pool.start()
             if options.warm_standbys:
                 supervisor.starter.warm = WarmStandbys(self._parts.loop, self.session.say)
-        elif self.run.zygote is not None:
+            return
+        if options.warm_standbys:
+            tell("warning: with --numa-binding, warm standbys need OMP_NUM_THREADS to be set")
+        if self.run.zygote is not None:
             self.run.zygote.close()  # the fork server that was started early is not needed
 
     def _start_threads(self) -> None:

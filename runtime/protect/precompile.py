@@ -136,6 +136,6 @@ def _unchanged(model: nn.Module) -> Iterator[None]:
             else:
                 container.clear()
                 container.update(content)
-        for tensor, content in tensors:
-            if not torch.equal(tensor, content):
-                tensor.data = content if tensor.shape != content.shape else tensor.data.copy_(content)
+        for tensor, before in tensors:
+            if not torch.equal(tensor, before):
+                tensor.data = before if tensor.shape != before.shape else tensor.data.copy_(before)

@@ -113,6 +113,11 @@ class Zygote:
         # In its own session it does not get Ctrl-C, which is for the agent to handle in an orderly shutdown.
         return subprocess.Popen(command, pass_fds=descriptors, env=environment, start_new_session=True)
 
+    def learn(self, learnt: Imported) -> None:
+        """Have it import these modules before its next fork. Raises OSError."""
+        with _file_of(learnt) as descriptor:
+            socket.send_fds(self.control, [LEARN], [descriptor])
+
     def fits(self, environment: Mapping[str, str], preload: Sequence[str], settings: Sequence[Setting] = ()) -> bool:
         """Whether this server was started with the given environment, modules and settings."""
         differs = {name for name, _ in self.environment.items() ^ environment.items()}
@@ -270,9 +275,9 @@ class StandbyPool:
     def learn(self, learnt: Imported) -> None:
         """Have the fork server import the ranks' modules. Existing standbys stay in use until new ones are ready."""
         self._learnt, self._lessons = learnt, self._lessons + 1
-        if self._control is not None:
-            with contextlib.suppress(OSError), _file_of(learnt) as descriptor:  # the next server starts with the list
-                socket.send_fds(self._control, [LEARN], [descriptor])
+        if self._control is not None and self._zygote is not None:
+            with contextlib.suppress(OSError):  # the next server starts with the list
+                self._zygote.learn(learnt)
             self.refill()
 
     @property
