@@ -43,7 +43,7 @@ def test_a_restored_engine_trains_as_the_original_and_unsupported_ones_are_refus
 
 
 def test_commits_between_updates_and_overflows_lose_nothing_in_two_kills(tmp_path: Path) -> None:
-    stack = loop("--zero2", "--fp16", "--report-loss", "--own-loader", ranks=3)
+    stack = loop("--zero2", "--fp16", "--report-loss", ranks=3)
     original = stacks.original(stack, tmp_path / "original")
     killed = stacks.protected(stack, tmp_path / "killed", *stacks.kills(8, 15))
     assert json.loads(original.files["final.json"])["results"][1] > 0, "no step overflowed"

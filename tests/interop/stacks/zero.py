@@ -6,16 +6,15 @@ from accelerate.utils import set_seed
 from common import gpt2, texts
 from zero_common import arguments, config, save
 
-given = arguments("--report-loss", "--own-loader")
+given = arguments("--report-loss")
 set_seed(0)
 model = gpt2()
 model.transformer.wpe.requires_grad_(False)
 optimizer = torch.optim.AdamW([one for one in model.parameters() if one.requires_grad], lr=1e-2)
 schedule = {"type": "WarmupDecayLR", "params": {"total_num_steps": 40, "warmup_max_lr": 1e-2, "warmup_num_steps": 3}}
 settings = {**config(given), "scheduler": schedule}
-engine, _, loader, _ = deepspeed.initialize(model=model, optimizer=optimizer, training_data=texts(40), config=settings)
-if not given.own_loader:
-    loader = torch.utils.data.DataLoader(texts(40), 2, sampler=torch.utils.data.DistributedSampler(texts(40)))
+engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=settings)
+loader = torch.utils.data.DataLoader(texts(40), 2, sampler=torch.utils.data.DistributedSampler(texts(40)))
 
 
 def train_on(batch):
@@ -27,8 +26,7 @@ def train_on(batch):
 
 def batches():
     for epoch in range(given.steps):
-        if not given.own_loader:
-            loader.sampler.set_epoch(epoch)
+        loader.sampler.set_epoch(epoch)
         yield from loader
 
 
