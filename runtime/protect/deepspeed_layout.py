@@ -21,7 +21,7 @@ from torch import nn
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class ParameterPart:
     """This rank's part of one parameter. It may be empty."""
 
     parameter: nn.Parameter
@@ -78,7 +78,7 @@ def flat_groups(optimizer: Any) -> list[FlatGroup]:
     return []
 
 
-def parts_of(engine: Any) -> list[Part]:
+def parts_of(engine: Any) -> list[ParameterPart]:
     """The parts of all parameters that DeepSpeed shards or keeps a master for."""
     optimizer = engine.optimizer
     if engine.zero_optimization_stage() == 3:
@@ -88,17 +88,17 @@ def parts_of(engine: Any) -> list[Part]:
     return list(_stage_0(optimizer))
 
 
-def _sliced(group: FlatGroup, number: int) -> Iterator[Part]:
+def _sliced(group: FlatGroup, number: int) -> Iterator[ParameterPart]:
     first = group.first
     for parameter in group.parameters:
         # The address accounts for any reordering and alignment within the group.
         begin = (parameter.data_ptr() - group.weights.data_ptr()) // parameter.element_size()
         start, stop, offset = overlap(begin, parameter.numel(), first, group.master.numel())
         weight = parameter.detach().view(-1)[start:stop]
-        yield Part(parameter, weight, tuple(parameter.shape), start, group.master, offset, number)
+        yield ParameterPart(parameter, weight, tuple(parameter.shape), start, group.master, offset, number)
 
 
-def _stage_3(optimizer: Any, module: nn.Module) -> Iterator[Part]:
+def _stage_3(optimizer: Any, module: nn.Module) -> Iterator[ParameterPart]:
     places: dict[int, tuple[torch.Tensor, int, int]] = {}
     for number, master in enumerate(optimizer.fp32_partitioned_groups_flat):
         for parameter, offset in _end_to_end(optimizer.fp16_groups[number]):
@@ -108,18 +108,20 @@ def _stage_3(optimizer: Any, module: nn.Module) -> Iterator[Part]:
         shard, shape = one.ds_tensor.detach(), tuple(one.ds_shape)
         first = dist.get_rank(one.ds_process_group) * shard.numel()
         start, stop, _ = overlap(0, math.prod(shape), first, shard.numel())
-        yield Part(one, shard[: stop - start], shape, start, *places.get(id(one), ()))
+        yield ParameterPart(one, shard[: stop - start], shape, start, *places.get(id(one), ()))
 
 
-def _stage_0(optimizer: Any) -> Iterator[Part]:
+def _stage_0(optimizer: Any) -> Iterator[ParameterPart]:
     for number, parameters in enumerate(vars(optimizer).get("fp16_groups", ())):
         if "fp32_groups" in vars(optimizer):
             for parameter, master in zip(parameters, optimizer.fp32_groups[number], strict=True):
-                yield Part(parameter, parameter.detach(), master=master, group=number)
+                yield ParameterPart(parameter, parameter.detach(), master=master, group=number)
             continue
         master = optimizer.fp32_groups_flat[number]
         for parameter, offset in _end_to_end(parameters):
-            yield Part(parameter, parameter.detach().view(-1), tuple(parameter.shape), 0, master, offset, number)
+            yield ParameterPart(
+                parameter, parameter.detach().view(-1), tuple(parameter.shape), 0, master, offset, number
+            )
 
 
 def _end_to_end(parameters: Iterable[nn.Parameter]) -> Iterator[tuple[nn.Parameter, int]]:

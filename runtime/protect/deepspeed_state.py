@@ -29,7 +29,7 @@ from holdfast.proto.errors import ConfigError
 from ..state.optimizer import OptimizerState
 from ..state.owner import Entry, Tensors, needed
 from .deepspeed_engine import EngineProgress, call_before, engine_among
-from .deepspeed_layout import Part, flat_groups, parts_of, stored
+from .deepspeed_layout import ParameterPart, flat_groups, parts_of, stored
 from .param_names import Named
 from .state import ScriptState
 
@@ -212,7 +212,7 @@ class DeepSpeedState(ScriptState):
             self._moments.load_groups(metadata["groups"][-len(self._inner.param_groups) :])
         super().load(step, tensors, metadata)
 
-    def _load_moment(self, part: Part, key: str, tensor: torch.Tensor, kept: dict[str, Any]) -> None:
+    def _load_moment(self, part: ParameterPart, key: str, tensor: torch.Tensor, kept: dict[str, Any]) -> None:
         """Copy a part's optimizer state into `kept`, the state of its master. Existing tensors are reused."""
         assert part.master is not None
         per_weight = tensor.dim() > 0 and (part.whole is not None or tensor.shape == part.master.shape)
@@ -241,7 +241,7 @@ class DeepSpeedState(ScriptState):
             comm.all_gather_into_tensor(weights, own.clone(), group=group.process_group)
 
 
-def _is_own_master(part: Part) -> bool:
+def _is_own_master(part: ParameterPart) -> bool:
     """Whether the optimizer updates the weights directly, as ZeRO-3 does in float32."""
     assert part.master is not None
     return part.master.untyped_storage().data_ptr() == part.weight.untyped_storage().data_ptr()
