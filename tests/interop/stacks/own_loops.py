@@ -1,12 +1,16 @@
 """Two loops of the script's own, each with a DDP wrapper and an optimizer for the same model."""
 
+import random
+
+import numpy as np
 import torch
 import torch.distributed as dist
 from common import arguments, save
 
 given = arguments("--unprotected", "--folder", "--overlap")
 dist.init_process_group("gloo")
-torch.manual_seed(dist.get_rank())
+for seed in (random.seed, np.random.seed, torch.manual_seed):
+    seed(dist.get_rank())
 model, results = torch.nn.Linear(4, 1), []
 for count in (5, given.steps):
     wrapped, optimizer = torch.nn.parallel.DistributedDataParallel(model), torch.optim.Adam(model.parameters())
