@@ -4,7 +4,8 @@
     |0 1 2 3 4 5|6 7 8 9 10 11|      Piece(..., start=0, stop=6)   Piece(..., start=6, stop=12)
 
 A piece is a range of elements of one state of one parameter, so moving state between layouts amounts to intersecting
-ranges. A piece holds no data and does not record where its data is stored. Invariants:
+ranges. A shard of tensor parallelism has a selection instead (selection.py), which the functions on ranges do not
+accept. A piece holds no data and does not record where its data is stored. Invariants:
 
 * 0 <= start <= stop <= number of elements of `shape`, and `dtype` can be snapshotted;
 * two pieces of one (name, state) that differ in dtype or shape are an error and are never converted.
@@ -15,12 +16,13 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from holdfast.proto.errors import ConfigError, SnapshotCorrupt, SnapshotIncomplete
 
 from .dtypes import ITEM_BYTES as ALL_BYTES
+from .selection import Selection, size_of
 
 ITEM_BYTES: Final[Mapping[str, int]] = {k: n for k, n in ALL_BYTES.items() if k != "F8_E8M0"}
 """Bytes per element of the dtypes that can be snapshotted. The exponent-only F8_E8M0 is supported only in files."""
@@ -39,6 +41,8 @@ class Piece:
     """Shape of the complete logical tensor, not of the piece."""
     start: int
     stop: int
+    selection: Selection | None = field(default=None, kw_only=True)
+    """The elements of a shard that is not a flat range. `start` is then 0, and `stop` is their number."""
 
     def __post_init__(self) -> None:
         if self.dtype not in ITEM_BYTES:
@@ -54,6 +58,8 @@ class Piece:
                 start=self.start,
                 stop=self.stop,
             )
+        if self.selection is not None and (self.start, self.stop) != (0, size_of(self.selection)):
+            raise ConfigError("the piece's size differs from its selection's", name=self.name, state=self.state)
 
     @property
     def elements(self) -> int:

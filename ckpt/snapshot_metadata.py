@@ -132,6 +132,8 @@ class SnapshotMetadata(TypedDict):
     """Parameters that change between optimizer steps, and are therefore cloned at commit."""
     separate: NotRequired[bool]
     """Whether replicas snapshot their full state instead of one share each."""
+    sharding: NotRequired[str]
+    """A digest of the placements and meshes of the model's DTensors. Absent if it has none."""
 
 
 def script_origin(

@@ -19,6 +19,7 @@ from typing import Any, Final
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
 
 from ..pieces import Piece
+from ..selection import from_json, to_json
 
 HEADER_BYTES: Final = 4096
 """The size of a buffer's header page. The data follows it."""
@@ -64,7 +65,10 @@ class Table:
             "fill": self.fill,
             "plan": self.plan_digest.hex(),
             "incarnation": self.incarnation,
-            "entries": [[e.name, e.state, e.dtype, e.shape, e.start, e.stop, e.offset] for e in self.entries],
+            "entries": [
+                [e.name, e.state, e.dtype, e.shape, e.start, e.stop, e.offset, *to_json(e.selection)]
+                for e in self.entries
+            ],
             "metadata": self.metadata,
         }
         return _dumps(value)
@@ -87,8 +91,8 @@ class Table:
         """
         value = json.loads(raw)
         entries = tuple(
-            entry_of(name, state, dtype, tuple(shape), start, stop, offset)
-            for name, state, dtype, shape, start, stop, offset in value["entries"]
+            entry_of(name, state, dtype, tuple(shape), start, stop, offset, selection=from_json(rest))
+            for name, state, dtype, shape, start, stop, offset, *rest in value["entries"]
         )
         for entry in entries:
             if entry.offset < data_start or entry.offset + entry.nbytes > data_stop:
@@ -131,6 +135,7 @@ def arena_bytes(entries: Sequence[Piece], metadata: Any) -> int:
     bound = 512 + len(_dumps(metadata))
     for entry in entries:
         bound += 64 + 6 * (len(entry.name) + len(entry.state)) + 21 * (len(entry.shape) + 3)
+        bound += sum(4 + 44 * len(ranges) for ranges in entry.selection or ())
     data = aligned(layout(entries)[1], ALIGN_BYTES)
     return aligned(data + aligned(bound, _TABLE_STEP_BYTES), HEADER_BYTES)
 
@@ -141,7 +146,7 @@ def place(entries: Sequence[Piece]) -> tuple[tuple[ArenaEntry, ...], int]:
         raise SnapshotError("the snapshot lists the same piece twice")
     offsets, end = layout(entries)
     placed = (
-        ArenaEntry(e.name, e.state, e.dtype, e.shape, e.start, e.stop, offset)
+        ArenaEntry(e.name, e.state, e.dtype, e.shape, e.start, e.stop, offset, selection=e.selection)
         for e, offset in zip(entries, offsets, strict=True)
     )
     return tuple(placed), end

@@ -8,7 +8,7 @@ Model state is stored once, by name, whichever rank held it. Per-rank state (RNG
 for each rank in its encoded form, so that the same layout restores it exactly. Invariants:
 
 * A tied parameter becomes an alias only if all states of both copies are bit-identical, or there is one copy.
-* Complete tensors that differ between replicas are all stored (`of_replica`). The model gets the first replica's.
+* Tensors or shards that differ between replicas are all stored (`of_replica`). The model gets the first replica's.
 * Shares from different generations are rejected.
 """
 
@@ -90,7 +90,7 @@ def compose(taken: Sequence[Taken | Description], *, job: str, time_s: float) ->
     trained = {name for group in groups for name in group.params}
     masters = shares[0].origin.get("master_weights", False)
     parts = [
-        Part(name, state, e.dtype, e.shape, e.start, e.stop, one.data(e), _role(name, state, trained, masters))
+        _part(state, e, one, _role(name, state, trained, masters))
         for (name, state), held in tensors.items()
         if name not in aliases
         for one, e in held
@@ -107,6 +107,12 @@ def compose(taken: Sequence[Taken | Description], *, job: str, time_s: float) ->
         completeness=dict.fromkeys(("params", "optimizer", "scheduler", "scaler", "data", "rng", "user"), "exact"),
     )
     return Composed(parts, details, loss, bool(first["validates"]), bool(first["validation_due"]))
+
+
+def _part(state: str, e: ArenaEntry, holder: Taken | Description, role: Role) -> Part:
+    if state != e.state and e.stop - e.start < e.elements:  # A replica's own shard is stored as a flat tensor.
+        return Part(e.name, state, e.dtype, (e.stop - e.start,), 0, e.stop - e.start, holder.data(e), role)
+    return Part(e.name, state, e.dtype, e.shape, e.start, e.stop, holder.data(e), role, e.selection)
 
 
 def _share(taken: Taken | Description) -> Share:
@@ -130,24 +136,29 @@ def of_replica(state: str, replica: int) -> str:
     return f"{state}{_REPLICA}{replica}"
 
 
+def _place(entry: ArenaEntry) -> object:
+    """Identify the elements that an entry holds. None stands for a complete tensor of any shape."""
+    return None if entry.stop - entry.start == entry.elements else (entry.start, entry.stop, entry.selection)
+
+
 def _differ(*copies: tuple[Taken | Description, ArenaEntry]) -> bool:
-    """Whether all copies are complete tensors and at least two of them differ."""
-    whole = all(entry.stop - entry.start == entry.elements for _, entry in copies)
-    return whole and len({(entry.shape, one.digest(entry)) for one, entry in copies}) > 1
+    """Whether at least two of these copies of the same elements differ."""
+    return len({(entry.shape, one.digest(entry)) for one, entry in copies}) > 1
 
 
 def _tensors(shares: Sequence[Share]) -> tuple[Held, dict[str, int | float], str]:
     """Return the holders of each state, each parameter's step count as a number, and the dtype of those counts."""
     held: Held = {}
     steps: dict[str, int | float] = {}
+    firsts: dict[object, tuple[Taken | Description, ArenaEntry]] = {}
     for share in shares:
         replica = int(share.origin["replica"])
         for entry in share.taken.entries:
             if entry.state == "extra":
                 continue
             state = entry.state
-            first = held.get((entry.name, state))
-            if first and _differ(first[0], (share.taken, entry)):
+            first = firsts.setdefault((entry.name, state, _place(entry)), (share.taken, entry))
+            if first[0] is not share.taken and _differ(first, (share.taken, entry)):
                 state = of_replica(state, replica)
             held.setdefault((entry.name, state), []).append((share.taken, entry))
         for name, values in share.meta.get("scalars", {}).items():
@@ -186,7 +197,7 @@ def _aliases(shares: Sequence[Share], held: Held, steps: Mapping[str, int | floa
 
 def _same(these: _Holders, those: _Holders) -> bool:
     """Whether two tensors are bit-identical. With remote shares, both must also be sharded alike."""
-    ours, theirs = ({(entry.start, entry.stop): (one, entry) for one, entry in held} for held in (these, those))
+    ours, theirs = ({_place(entry): (one, entry) for one, entry in held} for held in (these, those))
     if ours.keys() == theirs.keys():
         return all(one.digest(entry) == theirs[at][0].digest(theirs[at][1]) for at, (one, entry) in ours.items())
     first, second = _full_digest(these), _full_digest(those)
@@ -198,7 +209,7 @@ def _full_digest(held: _Holders) -> bytes | None:
     parts = []
     reached = 0
     for one, entry in sorted(held, key=lambda each: (each[1].start, -each[1].stop)):
-        if isinstance(one, Description):
+        if isinstance(one, Description) or entry.selection:
             return None
         if entry.stop > reached:
             item = entry.nbytes // (entry.stop - entry.start)

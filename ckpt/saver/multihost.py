@@ -39,12 +39,14 @@ from ..memory.client import HalfInfo, SmpClient
 from ..memory.deadlines import allowance_s
 from ..memory.table import ArenaEntry
 from ..remote.location import Location, Place
+from ..selection import tiles_of
 from ..universal.disk import Disk, explained
 from ..universal.errors import CheckpointError, ObjectStoreError
 from ..universal.manifest import decode, encode
 from ..universal.model import Checkpoint
 from ..universal.open import open_checkpoint
 from ..universal.retention import remove_hidden
+from ..universal.write.boxes import gathered
 from ..universal.write.object_commit import commit
 from ..universal.write.save import Part, save_universal
 from ..universal.write.upload import upload_payload
@@ -335,13 +337,17 @@ def _own(attempt: Attempt, chosen: list[tuple[Part, int, int]], taken: dict[int,
     """Yield the parts that this host writes, backed by its own memory."""
     for part, start, stop in chosen:
         assert isinstance(part.data, RemoteBytes)
-        data = partial(_bytes, attempt, taken[part.data.slot], part.data.entry, start, stop)
+        data = partial(_bytes, attempt, taken[part.data.slot], part.data.entry, part, start, stop)
         plan = written_as(part, start, stop)
         yield Part(plan.name, plan.state, plan.dtype, plan.shape, 0, stop - start, data, plan.role)
 
 
-def _bytes(attempt: Attempt, share: Taken, entry: ArenaEntry, start: int, stop: int) -> memoryview:
-    """Return elements [start, stop) of the entry's tensor. Raises if the attempt is over or has failed."""
+def _bytes(attempt: Attempt, share: Taken, entry: ArenaEntry, part: Part, start: int, stop: int) -> memoryview:
+    """Return the part's box, or elements [start, stop) of its tensor. Raises if the attempt is over or has failed."""
     attempt.wanted()
     item = ITEM_BYTES[entry.dtype]
+    if part.selection and entry.selection and part.selection != entry.selection:
+        return gathered([(tiles_of(entry.selection), partial(share.view, entry))], tiles_of(part.selection), item)
+    if part.shape != entry.shape:  # A replica's own shard, which is stored as a tensor of its own.
+        return share.view(entry)
     return share.view(entry)[(start - entry.start) * item : (stop - entry.start) * item]

@@ -5,7 +5,8 @@
                      A.part/optim/step-00001-of-00001, B.part/.. ─▶ optim/step-0000{1,2}-of-00002
 
 Each host's part is itself a checkpoint. A range of a tensor is a separate tensor in the part, and becomes a flat slab
-of the full tensor in the merged checkpoint. Invariants:
+of the full tensor in the merged checkpoint. So is each box of a shard with a selection, which becomes a box slab.
+Invariants:
 
 * Every host computes the same assignment from the same descriptions.
 * Every element of every tensor is assigned to exactly one host.
@@ -20,10 +21,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
+from ..selection import size_of, tiles_of
 from ..universal.errors import IncompleteError
+from ..universal.geometry import lengths_of
 from ..universal.layout import FileLayout
-from ..universal.model import Checkpoint, Slab, TensorState
-from ..universal.write.save import Chosen, Part, choose_parts
+from ..universal.model import Box, Checkpoint, Slab, TensorState
+from ..universal.write.save import Chosen, Part, by_tensor, choose_parts, distinct_shards
 from .share_description import RemoteBytes
 
 Work = dict[str, Chosen]
@@ -34,16 +37,33 @@ _PAYLOAD: Final = re.compile(r"(?P<family>.*?)(-\d{5}-of-\d{5})?\.safetensors\Z"
 def assign(parts: Sequence[Part], hosts: Mapping[int, str]) -> Work:
     """Assign elements to hosts. `hosts` maps each slot to the host that copied it. Raises IncompleteError for a gap."""
     work: Work = {}
-    first = {(part.name, part.state): part for part in reversed(parts)}
-    for plan, chosen in choose_parts(parts).items():
-        for part, start, stop in chosen or [(first[plan.name, plan.state], 0, 0)]:  # an empty tensor
+    for plan, members in by_tensor(parts).items():
+        chosen = choose_parts(members)[plan] if members[0].selection is None else _boxes(plan, members)
+        for part, start, stop in chosen or [(replace(members[0], selection=None), 0, 0)]:  # an empty tensor
             assert isinstance(part.data, RemoteBytes)
             work.setdefault(hosts[part.data.slot], []).append((part, start, stop))
     return work
 
 
+def _boxes(plan: TensorState, parts: Sequence[Part]) -> Chosen:
+    """Return one part for each box of the shards. Its data is still that of the entire shard."""
+    found: Chosen = []
+    for part in distinct_shards(plan, parts):
+        for tile in tiles_of(part.selection or ()):
+            box = tuple((one,) for one in tile.box)
+            found.append((replace(part, selection=box, stop=size_of(box)), 0, size_of(box)))
+    return found
+
+
+def _box_of(part: Part) -> Box:
+    return tuple(one for (one,) in part.selection or ())
+
+
 def written_as(part: Part, start: int, stop: int) -> TensorState:
     """Return the tensor under which a host's part stores elements [start, stop) of the tensor of `part`."""
+    if box := _box_of(part):
+        name = f"{part.name}[{','.join(f'{low}:{high}' for low, high in box)}]"
+        return TensorState(name, part.state, part.dtype, lengths_of(box), role=part.role)
     if (start, stop) == (0, math.prod(part.shape)):
         return part.tensor
     return TensorState(f"{part.name}[{start}:{stop}]", part.state, part.dtype, (stop - start,), role=part.role)
@@ -75,13 +95,16 @@ def merge(work: Work, parts: Mapping[str, Checkpoint], names: Mapping[tuple[str,
             tensor = part.tensor
             for slab in states[plan.name, plan.state].slabs:
                 placed = replace(slab, span=replace(slab.span, file=names[host, slab.span.file]))
-                slabs.setdefault(tensor, []).append(placed if plan == tensor else _flat(placed, start))
+                slabs.setdefault(tensor, []).append(placed if plan == tensor else _in_tensor(placed, part, start))
     merged = {tensor.key: replace(tensor, slabs=tuple(found)) for tensor, found in slabs.items()}
     return FileLayout((), dict(sorted(merged.items())))
 
 
-def _flat(slab: Slab, start: int) -> Slab:
-    """Convert a slab of the range that begins at element `start` into a slab of the full tensor."""
+def _in_tensor(slab: Slab, part: Part, start: int) -> Slab:
+    """Convert a slab of the part's box, or of its range that begins at `start`, into a slab of the full tensor."""
     assert slab.box is not None
+    if box := _box_of(part):
+        moved = ((first + low, first + high) for (first, _), (low, high) in zip(box, slab.box, strict=True))
+        return replace(slab, box=tuple(moved))
     ((low, high),) = slab.box
     return replace(slab, box=None, flat=(start + low, start + high))

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ..memory.table import ArenaEntry
+from ..selection import from_json, to_json
 from ..universal.chunks import Buffer
 from .snapshot_copy import Taken
 
@@ -62,8 +63,8 @@ class Description:
     def of(value: Any) -> Description:
         """Parse the result of describe()."""
         digests, scalars = {}, {}
-        for name, state, dtype, shape, start, stop, offset, digest, scalar in value["entries"]:
-            entry = ArenaEntry(name, state, dtype, tuple(shape), start, stop, offset)
+        for name, state, dtype, shape, start, stop, offset, digest, scalar, *rest in value["entries"]:
+            entry = ArenaEntry(name, state, dtype, tuple(shape), start, stop, offset, selection=from_json(rest))
             digests[entry] = bytes.fromhex(digest)
             if scalar is not None:
                 scalars[entry] = bytes.fromhex(scalar)
@@ -81,5 +82,6 @@ def describe(taken: Taken) -> dict[str, Any]:
     for e in taken.entries:
         scalar = (e.state == "step" and e.nbytes <= STEP_BYTES_MAX) or is_setting(e)
         small = taken.view(e).hex() if scalar else None
-        rows.append([e.name, e.state, e.dtype, e.shape, e.start, e.stop, e.offset, taken.digest(e).hex(), small])
+        place = [e.name, e.state, e.dtype, e.shape, e.start, e.stop, e.offset]
+        rows.append([*place, taken.digest(e).hex(), small, *to_json(e.selection)])
     return {"slot": taken.slot, "step": taken.step, "metadata": taken.metadata, "entries": rows}

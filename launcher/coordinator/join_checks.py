@@ -12,6 +12,10 @@ from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume
 from .exactness import WHAT_HELPS
 
 _SAME = (("recovery mode", "recovery"), ("plan", "plan"), ("numerics", "compute"), ("last step", "until"))
+_OTHER_PARAMETERS = (
+    ". protect() needs the same parameter names and shapes on all ranks, so it does not support the stages of "
+    "torch.distributed.pipelining or Megatron: use holdfast.Trainer for pipelines"
+)
 
 
 def mismatch(joins: Mapping[int, Join]) -> str:
@@ -20,7 +24,8 @@ def mismatch(joins: Mapping[int, Join]) -> str:
         value = attrgetter(field_name)
         if len(set(map(value, joins.values()))) > 1:
             listed = ", ".join(f"rank {rank}: {value(joins[rank])}" for rank in sorted(joins))
-            return f"the ranks disagree on the {what} ({listed}); all must run the same script, arguments and build"
+            advice = "all must run the same script, arguments and build" + _OTHER_PARAMETERS * (what == "plan")
+            return f"the ranks disagree on the {what} ({listed}); {advice}"
     return ""
 
 

@@ -17,7 +17,7 @@ import sys
 import tempfile
 import threading
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Any, Final
 
 from holdfast.ckpt.ipc.launch import SAVER, module_command, saver_arguments, start_daemon
 from holdfast.ckpt.ipc.sockets import readable
@@ -42,6 +42,12 @@ class CheckpointRequest:
     folder: str | os.PathLike[str] | None = None
     every: int | None = None
     compression: str = "none"
+
+    @staticmethod
+    def taken_from(named: dict[str, Any]) -> CheckpointRequest:
+        """Remove the `checkpoint_*` arguments from a function's keyword arguments, and return their request."""
+        folder, every = named.pop("checkpoint_dir", None), named.pop("checkpoint_every", None)
+        return CheckpointRequest(folder, every, named.pop("checkpoint_compression", "none"))
 
     def applied_to(self, identity: Identity) -> Identity:
         """Return an identity that saves to the folder and resumes from its newest checkpoint. Raises ConfigError."""

@@ -27,7 +27,7 @@ from holdfast.ckpt.snapshot_metadata import MASTER, SnapshotMetadata
 from holdfast.proto.errors import ConfigError
 
 from ..state.optimizer import OptimizerState
-from ..state.owner import Entry, Tensors, needed
+from ..state.owner import Entry, Region, Tensors, needed
 from .deepspeed_engine import EngineProgress, call_before, engine_among
 from .deepspeed_layout import ParameterPart, flat_groups, parts_of, stored
 from .param_names import Named
@@ -141,7 +141,7 @@ class DeepSpeedState(ScriptState):
         """See ScriptState."""
         return [*super().future_entries(at_most=at_most), *self._moments.future_entries(at_most=at_most)]
 
-    def region(self, name: str, state: str, shape: tuple[int, ...]) -> tuple[int, int] | None:
+    def region(self, name: str, state: str, shape: tuple[int, ...]) -> Region:
         """See ScriptState."""
         if (part := self._parts.get(name)) is None:
             return super().region(name, state, shape)

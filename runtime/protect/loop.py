@@ -53,7 +53,7 @@ from .resume_sources import ResumeSources
 from .sequence import Turn
 from .snapshots import ScriptSnapshots
 from .state import tensors_in
-from .state_adapters import layers_of
+from .state_adapters import layers_of, without_containers
 from .unprotected_state import COMMITS, overlooked
 
 ALONE: Final = "the state of this process is not protected: start the script with `holdfast run`"
@@ -87,6 +87,7 @@ class ProtectedLoop:
         self._turn = Turn(disk or CheckpointRequest())
         self._session = session = self._turn.session
         self._guard, self.keeper = Guard(session, skip=skip), Keeper(session)
+        objects = without_containers(objects)
         self._objects = list(objects.values())
         self._imports = ImportReporter(session)
         self._first, self._began = True, time.monotonic()

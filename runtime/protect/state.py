@@ -4,7 +4,7 @@
     optimizers   their state for those parameters (state/optimizer.py)                     ├─ entries()
     others       state_dict() of schedulers, scalers, samplers, averages, user objects     ── metadata(), with RNG state
 
-The model counts as one layer, number 0, that every rank hosts, and a rank's part of a DTensor is a range of elements.
+The model counts as one layer, number 0, that every rank hosts, and a rank's part of a DTensor is a set of its elements.
 Any number of ranks can therefore load what another number saved. Tensors are registered once: entries() only checks
 that they are still the same objects, and never calls state_dict() on modules or optimizers.
 
@@ -41,28 +41,20 @@ from ..device import rng
 from ..device.backend import Devices, numerics_identity
 from ..device.placement import on_devices, with_devices
 from ..snapshot.mutation_check import Watch, fingerprint
-from ..state.dtensor import is_sharded, local_of, replicas_of, start_of
-from ..state.optimizer import OptimizerState, is_torchs
-from ..state.owner import Entry, Tensors, needed
+from ..state.dtensor import LocalShard, is_sharded, local_of, placement_of, replicas_of, shard_of
+from ..state.optimizer import OptimizerState, is_partitioned, is_torchs, local_optimizer
+from ..state.owner import MODEL_STATES, Entry, Region, Tensors, needed
 from ..state.tensor_views import DTYPES
 from ..state.untracked import Outside
 from .module_flags import Attributes, Flags, WaitingGradients
-from .param_names import Named, Registered, is_a, named
+from .param_names import Named, Registered, named
 from .state_adapters import HookStates, Implicit, OptimizerExtras, active_layers, adapted, bare
+from .unsupported import refuse_unsupported
 
 log = logging.getLogger(__name__)
 MIRRORED_BYTES: Final = 3 << 20
 """Ranks that share a snapshot mirror their other tensors to another host in one message of at most 4 MiB."""
 _TABLES: Final = (nn.Embedding, nn.EmbeddingBag)
-
-
-@dataclass(frozen=True, slots=True)
-class _Range:
-    """The local elements of a DTensor."""
-
-    whole: tuple[int, ...]
-    start: int
-    shape: torch.Size
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +97,7 @@ class ScriptState:
         self._near = near
         self._devices = (device,) if isinstance(device, torch.device) else tuple(device)
         objects = {name: adapted(value) for name, value in objects.items()}
+        refuse_unsupported(objects)
         self._modules = {name: value for name, value in objects.items() if isinstance(value, nn.Module)}
         self._trainers = {n: bare(value) for n, value in objects.items() if isinstance(value, torch.optim.Optimizer)}
         self._only_torchs = all(is_torchs(one) for name in self._trainers for one in active_layers(objects[name]))
@@ -112,11 +105,6 @@ class ScriptState:
         for name, value in self._others.items():
             if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
                 raise ConfigError(f"{name} (a {type(value).__qualname__}) has no state_dict() and load_state_dict()")
-        for name, value in self._trainers.items():
-            if is_a(value, "ZeroRedundancyOptimizer"):
-                raise ConfigError(
-                    f"{name} is a ZeroRedundancyOptimizer, which cannot be snapshotted: use fully_shard()"
-                )
         self._moving: set[str] = set()
         self._early: set[str] = set()
         self._thawed = False
@@ -158,14 +146,14 @@ class ScriptState:
         """Find the parameters and the optimizers that train them."""
         self._named = found = self._find()
         self._parameters: dict[str, torch.Tensor] = {}
-        self._ranges: dict[str, _Range] = {}
+        self._ranges: dict[str, LocalShard] = {}
         for name, place in (found.parameters | found.buffers).items():
             tensor = place.get()
             if tensor is None:
                 continue
             _check(name, tensor)
-            if (start := start_of(tensor, name)) is not None:
-                self._ranges[name] = _Range(tuple(tensor.shape), start, local_of(tensor).shape)
+            if shard := shard_of(tensor, name):
+                self._ranges[name] = shard
             if name in found.parameters:
                 self._parameters[name] = tensor
         # With max_norm, a forward rescales the embedding rows in this rank's batch, so replicas differ.
@@ -173,6 +161,7 @@ class ScriptState:
         scaled = {id(part.weight) for part in parts if isinstance(part, _TABLES) and part.max_norm is not None}
         self._moving |= {name for name, parameter in self._parameters.items() if id(parameter) in scaled}
         self._kept = self._optimizers()
+        self._elsewhere = {name for kept in self._kept for name in kept.elsewhere()}
         trained = {id(parameter) for kept in self._kept for parameter in kept.trained.values()}
         whole = [(found.parameters[name], p) for name, p in self._parameters.items() if name not in self._ranges]
         self._places = [(place.held, place.key) for place, _ in whole]
@@ -214,18 +203,11 @@ class ScriptState:
         """Recompute the ranks with identical state, the plan digest and the origin."""
         self._peers = tuple(rank for rank in self._find_peers() if self._near is None or rank in self._near)
         self._versions = {name: parameter._version for name, parameter in self._still.items()}
-        layout = [
-            (
-                name,
-                tuple(p.shape),
-                str(p.dtype),
-                *((str(p.placements), p.device_mesh.mesh.tolist()) if is_sharded(p) else ()),
-            )
-            for name, p in self._parameters.items()
-        ]
+        layout = [(name, tuple(p.shape), str(p.dtype), *placement_of(p)) for name, p in self._parameters.items()]
+        self._sharding = hashlib.sha256(repr([one[3:] for one in layout]).encode()).hexdigest()[:16]
         shared = self._peers if self._named.replicated and len(self._peers) > 1 else len(self._peers) > 1
         self.plan_digest = hashlib.sha256(repr((self._world_size, shared, layout)).encode()).digest()
-        kinds = [f"{type(o).__module__}.{type(o).__qualname__}" for o in self._trainers.values()]
+        kinds = [f"{type(o).__module__}.{type(o).__qualname__}" for o in map(local_optimizer, self.optimizers)]
         self._origin = partial(
             script_origin,
             rank=self._rank,
@@ -380,7 +362,7 @@ class ScriptState:
             raise ConfigError(
                 f"cannot snapshot optimizer state {state}: it is sharded differently from parameter {name}"
             )
-        return Entry(name, state, part, early, cut.whole, cut.start)
+        return Entry(name, state, part, early, cut.whole, cut.start, selection=cut.selection)
 
     def future_entries(self, *, at_most: bool = False) -> list[Entry]:
         """Predict the optimizer state after the first step. `at_most` adds gradients that may accumulate."""
@@ -390,10 +372,12 @@ class ScriptState:
             piled.append(Entry(self._entries[0].name, "growth of other state", room))
         return [*piled, *(entry for kept in self._kept for entry in kept.future_entries(at_most=at_most))]
 
-    def region(self, name: str, state: str, shape: tuple[int, ...]) -> tuple[int, int] | None:
-        """Return the range of local elements, or None for the full tensor."""
+    def region(self, name: str, state: str, shape: tuple[int, ...]) -> Region:
+        """Return the local elements, or None for the full tensor."""
+        if name in self._elsewhere and state not in MODEL_STATES:
+            return 0, 0
         cut = self._ranges.get(name)
-        return (cut.start, cut.start + cut.shape.numel()) if cut is not None and cut.whole == shape else None
+        return cut.region if cut is not None and cut.whole == shape else None
 
     def metadata(self) -> SnapshotMetadata:
         """Return all state that is not an entry."""
@@ -418,6 +402,8 @@ class ScriptState:
             "early": sorted(self._early),
             "separate": self._separate,
         }
+        if self._ranges:
+            metadata["sharding"] = self._sharding
         return with_devices(metadata, self._devices)
 
     def _user_states(self) -> dict[str, Any]:
@@ -502,7 +488,8 @@ class ScriptState:
                 settings = {key: value for key, value in group.items() if key != "names"}
                 if "param_names" in optimizer.param_groups[0]:
                     settings["param_names"] = list(group["names"])
-                optimizer.param_groups.append({**settings, "params": [self._parameters[n] for n in group["names"]]})
+                add = partial(_add_if_new, optimizer) if is_partitioned(optimizer) else optimizer.param_groups.append
+                add({**settings, "params": [self._parameters[n] for n in group["names"]]})
                 vars(optimizer)["add_param_group"] = partial(_add_if_new, optimizer)
             groups = groups[count:]
         if counts:

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 from .. import torch_compat
 from ..state.dtensor import local_of
+from ..state.optimizer import local_optimizer
 from .state_values import GENERATORS, Packer, Unpacker
 
 
@@ -73,6 +74,21 @@ class _GeneratorState:
         Unpacker().unpack(state["state"], self._generator)
 
 
+def members_of(thing: Any) -> list[Any]:
+    """The optimizers in one of torchtitan's containers, which has no state of its own. Otherwise just `thing`."""
+    kinds = ((kind.__module__.partition(".")[0], kind.__name__) for kind in type(thing).__mro__)
+    return list(thing.optimizers) if ("torchtitan", "OptimizersContainer") in kinds else [thing]
+
+
+def without_containers(objects: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace each container of optimizers with its members. All but the first get a number after the name."""
+    return {
+        f"{name}.{number}" if number else name: member
+        for name, thing in objects.items()
+        for number, member in enumerate(members_of(thing))
+    }
+
+
 def layers_of(optimizer: Any) -> list[Any]:
     """An optimizer and those that it wraps, outermost first: Accelerate's, Lookahead, PostLocalSGDOptimizer."""
     inner = getattr(optimizer, "optimizer", None)
@@ -97,7 +113,7 @@ class OptimizerExtras(Implicit):
     """The result of an optimizer's state_dict(). Per-parameter tensors are stored elsewhere, and only referenced."""
 
     def __init__(self, optimizer: Optimizer) -> None:
-        self._layers = active_layers(optimizer)
+        self._layers = active_layers(local_optimizer(active_layers(optimizer)[0]))
 
     def _has_extras(self) -> bool:
         outer = self._layers[0]

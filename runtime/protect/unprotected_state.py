@@ -29,7 +29,8 @@ from torch.utils.hooks import RemovableHandle
 
 from ..data.sampler import nested
 from ..layers.tied_weights import living
-from .state_adapters import bare
+from ..state.optimizer import local_optimizer
+from .state_adapters import bare, members_of
 
 COMMITS: Final = 3
 WIDE: Final = 32
@@ -75,7 +76,7 @@ def _objects(kept: set[int]) -> list[str]:
 def _parts(thing: Any) -> Iterator[Any]:
     """The objects protected along with `thing`: its attributes, or a scheduler's parts other than its optimizer."""
     if isinstance(thing, Optimizer):
-        yield bare(thing)
+        yield from (bare(thing), local_optimizer(bare(thing)), *members_of(thing))
         return
     for value in getattr(thing, "__dict__", {}).values():
         for part in value if type(value) in (list, tuple) else (value,):

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import torch
-from accelerate.data_loader import DataLoaderShard
+from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 
 from holdfast.ckpt.deprecated import install_aliases
 from holdfast.proto.errors import ConfigError
@@ -19,6 +19,7 @@ from holdfast.runtime.data.stream import CPU
 from holdfast.runtime.device import rng
 from holdfast.runtime.protect.api import Protected, handle_for
 from holdfast.runtime.protect.checkpointing import CheckpointRequest
+from holdfast.runtime.protect.data.dispatched import Dispatched
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.map_style import END
 from holdfast.runtime.protect.labels import labelled
@@ -70,11 +71,7 @@ def protect(
         *accelerator._custom_objects,
         *([accelerator.scaler] if accelerator.scaler is not None else []),
     ]
-    disk = CheckpointRequest(
-        named.pop("checkpoint_dir", None),
-        named.pop("checkpoint_every", None),
-        named.pop("checkpoint_compression", "none"),
-    )
+    disk = CheckpointRequest.taken_from(named)
     kept = {**labelled([*prepared, *objects]), **named}
     loop = _AcceleratorLoop(accelerator, kept, every=every, disk=disk, skip=skip_nonfinite)
     loop.look_for_unprotected([*kept.values(), *accelerator._optimizers])
@@ -171,12 +168,18 @@ def follow(loader: Any, restore_rng: Callable[[], None], device: torch.device = 
     Raises:
         ConfigError: The loader was not prepared by Accelerate, or is empty.
     """
-    epochs = _position_in(loader, restore_rng, device)
+    epochs = (Dispatched if _is_dispatcher(loader) else _position_in)(loader, restore_rng, device)
     loader.base_dataloader = epochs.loader
     return epochs
 
 
+def _is_dispatcher(loader: Any) -> bool:
+    return issubclass(type(loader), DataLoaderDispatcher)
+
+
 def _position_in(loader: Any, restore_rng: Callable[[], None], device: torch.device) -> Epochs:
+    if _is_dispatcher(loader):
+        raise ConfigError("DataLoaderDispatcher is not supported: use DataLoaderConfiguration(dispatch_batches=False)")
     if not issubclass(type(loader), DataLoaderShard):
         raise ConfigError(f"the loader must come from accelerator.prepare(), got a {type(loader)}")
     return Epochs(loader.base_dataloader, restore_rng, device)

@@ -14,14 +14,14 @@ import torch
 
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.ckpt.pieces import Piece, cover
+from holdfast.ckpt.selection import shape_of, size_of, tiles_of
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
+from holdfast.ckpt.universal.geometry import Tile, copies, flat_tiles
 from holdfast.proto.errors import SnapshotIncomplete
 
-from ..state.owner import MODEL_STATES
+from ..state.owner import MODEL_STATES, Region, is_selection
+from ..state.tensor_views import TORCH
 from .remap import Old, Ref
-
-Region = tuple[int, int] | None
-"""A range of elements, or None for all."""
 
 
 class Keeper(ABC):
@@ -84,7 +84,9 @@ class Pieces:
         """Return the sources of these elements, each as (keeper, its piece, the needed part of that piece)."""
         held = self._pieces(name, state)
         one = held[0][1]
-        wished = Piece(one.name, one.state, one.dtype, one.shape, *(region or (0, one.elements)))
+        if is_selection(region) or one.selection:
+            return _overlapping(held, _wished(one, region))
+        wished = _wished(one, region)
         for keeper, piece in held:
             if piece.start <= wished.start and wished.stop <= piece.stop:
                 return [(keeper, piece, wished)]
@@ -92,8 +94,12 @@ class Pieces:
         return [(keeper, piece, part) for keeper, piece in held if (part := wished.intersect(piece))]
 
     def read(self, name: str, state: str, region: Region) -> torch.Tensor:
-        """Return a flat region, or the full tensor in its shape. Data within one piece is not copied."""
-        parts = self.parts(name, state, region)
+        """Return a flat range, or a selection or the full tensor in its shape. Data in one piece is not copied."""
+        parts, one = self.parts(name, state, region), self._pieces(name, state)[0][1]
+        if is_selection(region):
+            return _rearranged(parts, _wished(one, region)).view(shape_of(region))
+        if one.selection:
+            return _rearranged(parts, _wished(one, region)).view(one.shape if region is None else (-1,))
         start, stop = region or (0, self._pieces(name, state)[0][1].elements)
         shape = self.shape(name, state) if region is None else (stop - start,)
         if len(parts) == 1:
@@ -113,3 +119,43 @@ class Pieces:
         if not held:
             raise SnapshotIncomplete("no piece of this tensor is available", name=name, state=state)
         return held
+
+
+def _wished(one: Piece, region: Region) -> Piece:
+    """Describe a region of the tensor that `one` is a piece of."""
+    if is_selection(region):
+        return Piece(one.name, one.state, one.dtype, one.shape, 0, size_of(region), selection=region)
+    return Piece(one.name, one.state, one.dtype, one.shape, *(region or (0, one.elements)))
+
+
+def _tiles(piece: Piece) -> list[Tile]:
+    return tiles_of(piece.selection) if piece.selection else flat_tiles((piece.start, piece.stop), piece.shape)
+
+
+def _place(piece: Piece) -> object:
+    return piece.start, piece.stop, piece.selection
+
+
+def _overlapping(held: Sequence[tuple[Keeper, Piece]], wished: Piece) -> list[tuple[Keeper, Piece, Piece]]:
+    """Like Pieces.parts(), but each piece is needed entirely. The shards of one layout are equal or disjoint."""
+    distinct = {_place(piece): (keeper, piece, piece) for keeper, piece in reversed(held)}
+    if same := distinct.get(_place(wished)):
+        return [same]
+    shared = {one: sum(copy.elements for copy in copies(_tiles(one[1]), _tiles(wished))) for one in distinct.values()}
+    if missing := wished.stop - wished.start - sum(shared.values()):
+        raise SnapshotIncomplete("elements are missing", name=wished.name, state=wished.state, missing=missing)
+    return [one for one, count in shared.items() if count]
+
+
+def _rearranged(parts: Sequence[tuple[Keeper, Piece, Piece]], wished: Piece) -> torch.Tensor:
+    """Return the wished elements as a flat tensor, from the result of _overlapping()."""
+    if parts and _place(parts[0][1]) == _place(wished):
+        return parts[0][0].elements(*parts[0][1:]).reshape(-1)
+    made = torch.empty(wished.stop - wished.start, dtype=TORCH[wished.dtype])
+    for keeper, piece, _ in parts:
+        source = keeper.elements(piece, piece).reshape(-1)
+        for copy in copies(_tiles(piece), _tiles(wished)):
+            counts, source_steps, target_steps = ([dim[column] for dim in copy.dims] for column in range(3))
+            taken = source[copy.source :].as_strided(counts, source_steps)
+            made[copy.target :].as_strided(counts, target_steps).copy_(taken)
+    return made

@@ -25,8 +25,10 @@ from holdfast.ckpt.remote.retry import within
 from holdfast.ckpt.saver.compose import of_replica
 from holdfast.ckpt.saver.shared_page import published_checkpoints
 from holdfast.ckpt.saver.step_selection import BRIEF_S, KnownSteps, committed_steps, folder_of, name_of
-from holdfast.ckpt.snapshot_metadata import Origin, is_from_trainer
+from holdfast.ckpt.selection import Selection, shape_of, tiles_of
+from holdfast.ckpt.snapshot_metadata import Origin, SnapshotMetadata, is_from_trainer
 from holdfast.ckpt.universal.errors import CheckpointError, ObjectStoreError
+from holdfast.ckpt.universal.geometry import lengths_of
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
 from holdfast.ckpt.universal.nan_probe import has_nan_weights
 from holdfast.ckpt.universal.open import open_checkpoint
@@ -39,7 +41,7 @@ from holdfast.proto.messages import Fetched, Form
 
 from ..rank.session import Session
 from ..snapshot.finite import checks_finite
-from ..state.owner import MODEL_STATES, StateOwner
+from ..state.owner import MODEL_STATES, StateOwner, is_selection
 from ..state.tensor_views import TORCH, arena_entry, bytes_of
 from .remap import Old, compose, trained, wanted
 
@@ -158,7 +160,8 @@ class Checkpoints:
             raise ConfigError(f"{where} has {old.units} layers, but the script's model has {origin['units']}")
         ours = {(entry.name, entry.state): entry for entry in self._owner.entries() if entry.state in MODEL_STATES}
         for (name, state), entry in ours.items():
-            found = _own(checkpoint, old, origin, name, state) or _find(checkpoint, name, state)
+            its_own = _own(checkpoint, old, own, name, state) if entry.whole is None else None
+            found = its_own or _find(checkpoint, name, state)
             if found is None:
                 raise ConfigError(f"{where} is missing {state} {name}; it comes from a different model")
             mine = arena_entry(entry)
@@ -184,6 +187,8 @@ class Checkpoints:
                 log.warning(
                     "the %s differs from the checkpoint's; results will differ from the original run", difference
                 )
+            if old.is_resharded(own) and origin["replicas"] == old.replicas:
+                log.warning("the sharding differs from the checkpoint's; results will differ from the original run")
             apart = {of_replica("weight", replica) for replica in range(old.replicas)}
             lost = [name for name, state in checkpoint.states if state in apart]
             if lost and origin["replicas"] != old.replicas:
@@ -199,8 +204,11 @@ class Checkpoints:
         batch: list[Any] = []
         size = 0
         for name, state in wanted(self._owner.entries(), own, old):
-            found = _own(checkpoint, old, own["origin"], name, state) or checkpoint.tensor(name, state)
+            found = _own(checkpoint, old, own, name, state) or checkpoint.tensor(name, state)
             region = self._owner.region(name, state, found.shape)
+            if is_selection(region):
+                tensors[name, state] = self._selected(reader, found, region)
+                continue
             shape = found.shape if region is None else (region[1] - region[0],)
             tensors[name, state] = made = torch.empty(shape, dtype=TORCH[found.dtype])
             batch.append((found.name, found.state, region, bytes_of(made)))
@@ -212,7 +220,7 @@ class Checkpoints:
         if old.step_dtype:
             for name in trained(own, old):
                 value = checkpoint.steps.get(checkpoint.aliases.get(name, name))
-                if count := _own(checkpoint, old, own["origin"], name, "step"):
+                if count := _own(checkpoint, old, own, name, "step"):
                     tensors[name, "step"] = self._read(reader, count.name, count.state)
                 elif value is not None:
                     tensors[name, "step"] = torch.tensor(value, dtype=TORCH[old.step_dtype])
@@ -221,6 +229,17 @@ class Checkpoints:
     def _take(self, reader: Reader, batch: list[Any]) -> None:
         self._session.lease.renew(Phase.RECOVERING)  # a large state takes a while, so report progress per batch
         reader.read_many(batch)
+
+    def _selected(self, reader: Reader, found: TensorState, selection: Selection) -> torch.Tensor:
+        """Read a shard that is not a flat range, box by box."""
+        made = torch.empty(shape_of(selection), dtype=TORCH[found.dtype])
+        tiles = tiles_of(selection)
+        boxes = [made] if len(tiles) == 1 else [made.new_empty(lengths_of(tile.box)) for tile in tiles]
+        pairs = list(zip(tiles, boxes, strict=True))
+        self._take(reader, [(found.name, found.state, tile.box, bytes_of(box)) for tile, box in pairs])
+        for tile, box in pairs if len(tiles) > 1 else ():
+            made.as_strided(box.shape, tile.strides, tile.offset).copy_(box)
+        return made
 
     @staticmethod
     def _read(reader: Reader, name: str, state: str) -> torch.Tensor:
@@ -244,7 +263,8 @@ def _find(checkpoint: Checkpoint, name: str, state: str) -> TensorState | None:
     return checkpoint.states.get((checkpoint.aliases.get(name, name), state))
 
 
-def _own(checkpoint: Checkpoint, old: Old, origin: Origin, name: str, state: str) -> TensorState | None:
-    """Find this replica's own copy of a state, provided that the number of replicas is unchanged."""
-    same = origin["replicas"] == old.replicas
+def _own(checkpoint: Checkpoint, old: Old, own: SnapshotMetadata, name: str, state: str) -> TensorState | None:
+    """Find this replica's own copy of a state or shard, provided that the replicas and the sharding are unchanged."""
+    origin = own["origin"]
+    same = origin["replicas"] == old.replicas and not old.is_resharded(own)
     return _find(checkpoint, name, of_replica(state, origin["replica"])) if same else None

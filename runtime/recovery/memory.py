@@ -37,9 +37,9 @@ from holdfast.proto.plan import Partition
 
 from ..rank.session import Session
 from ..snapshot.writer import Snapshots
-from ..state.owner import MODEL_STATES, StateOwner, mark_of
+from ..state.owner import MODEL_STATES, Region, StateOwner, mark_of
 from ..state.tensor_views import tensor_of
-from .assemble import Keeper, Pieces, Region, old_of
+from .assemble import Keeper, Pieces, old_of
 from .remap import compose, wanted
 
 log = logging.getLogger(__name__)

@@ -116,6 +116,11 @@ class Old:
         """Return the settings in the new run's origin `now` that would make its results differ."""
         return [text for key, text in MATTERS.items() if self.first.get(key) != now.get(key)]
 
+    def is_resharded(self, own: SnapshotMetadata) -> bool:
+        """Whether a rank with metadata `own` is known to shard its DTensors differently."""
+        now = own.get("sharding")
+        return next(iter(self.slots.values())).get("sharding", now) != now
+
     def nearest(self, now: Origin) -> int:
         """Return the slot whose RNG state and user objects go to the rank with origin `now`."""
         hosted = now["hosted"]

@@ -36,6 +36,7 @@ class OptimizerState:
         """`trained` maps names to the parameters that the optimizer updates."""
         self.optimizer = optimizer
         self.trained = trained
+        self._local = local_optimizer(optimizer)
         self._make_entry = make_entry
         self._seen: list[Any] = []
         self._names: dict[int, list[str]] = {}
@@ -44,14 +45,21 @@ class OptimizerState:
 
     def entries(self, name: str) -> list[Entry]:
         """Return a parameter's state tensors. There are none before the first step."""
-        kept = self.optimizer.state.get(self.trained[name], {})
+        kept = self._local.state.get(self.trained[name], {})
         return [
             self._make_entry(name, str(key), value) for key, value in kept.items() if isinstance(value, torch.Tensor)
         ]
 
+    def elsewhere(self) -> set[str]:
+        """Return the names of the parameters whose state a ZeroRedundancyOptimizer keeps on other ranks."""
+        if self._local is self.optimizer:
+            return set()
+        here = {id(parameter) for group in self._local.param_groups for parameter in group["params"]}
+        return {name for name, parameter in self.trained.items() if id(parameter) not in here}
+
     def _of_parameters(self) -> list[tuple[torch.Tensor, Any]]:
         """Some optimizers also keep values under keys that are not parameters."""
-        return [(key, kept) for key, kept in self.optimizer.state.items() if isinstance(key, torch.Tensor)]
+        return [(key, kept) for key, kept in self._local.state.items() if isinstance(key, torch.Tensor)]
 
     def unchanged(self) -> bool:
         """Whether entries() has the same tensors as at the previous call. Cheap enough to run every step."""
@@ -68,19 +76,19 @@ class OptimizerState:
         class may retain its constructor arguments, so it is never given tensors other than the user's. With `at_most`
         it is assumed to keep two tensors per parameter, as Adam does.
         """
-        ours = is_torchs(self.optimizer)
+        ours, elsewhere = is_torchs(self._local), self.elsewhere()
         if not ours and not at_most:
             return []
         made: dict[tuple[torch.Size, torch.dtype], dict[str, torch.Tensor]] = {}
         found = []
         for name, parameter in self.trained.items():
-            if not parameter.requires_grad:
+            if not parameter.requires_grad or name in elsewhere:
                 continue
             part = local_of(parameter)
             kind = (part.shape, part.dtype)
             if kind not in made:
                 assumed = {"first": part.detach(), "second": part.detach()}
-                made[kind] = _tried(type(self.optimizer), self.optimizer.defaults, part) if ours else assumed
+                made[kind] = _tried(type(self._local), self._local.defaults, part) if ours else assumed
             found += [self._make_entry(name, state, tensor) for state, tensor in made[kind].items()]
         return found
 
@@ -138,11 +146,11 @@ class OptimizerState:
         for name, state in tensors:
             if state not in MODEL_STATES:
                 keys.setdefault(name, []).append(state)
-        for group in self.optimizer.param_groups:
+        for group in self._local.param_groups:
             step_apart = not (group.get("fused") or group.get("capturable"))
             for parameter in group["params"]:
                 name = self._names[id(parameter)][0]
-                old = self.optimizer.state.get(parameter, {})
+                old = self._local.state.get(parameter, {})
                 kept: dict[str, Any] = dict(scalars.get(name, {}))
                 for key in keys.get(name, ()):
                     tensor = tensors[name, key]  # just before the copy: the lookup may pull it into the cache
@@ -152,9 +160,23 @@ class OptimizerState:
                     as_it_is = keep and fits and key not in old and tensor.device == device
                     kept[key] = tensor if as_it_is else _placed(tensor, old.get(key), parameter, device)
                 if kept:
-                    self.optimizer.state[parameter] = kept
+                    self._local.state[parameter] = kept
                 else:
-                    self.optimizer.state.pop(parameter, None)
+                    self._local.state.pop(parameter, None)
+
+
+def is_partitioned(optimizer: Any) -> bool:
+    """Whether it is a ZeroRedundancyOptimizer. The class is recognized by name, because its import takes seconds."""
+    return any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
+
+
+def local_optimizer(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+    """Return the optimizer that has this rank's state.
+
+    A ZeroRedundancyOptimizer has all parameters and their settings, which it copies at each step to an inner optimizer
+    for this rank's partition.
+    """
+    return getattr(optimizer, "optim", optimizer) if is_partitioned(optimizer) else optimizer
 
 
 def is_torchs(optimizer: torch.optim.Optimizer) -> bool:

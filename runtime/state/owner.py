@@ -17,16 +17,22 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 import torch
 
+from holdfast.ckpt.selection import Selection
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.plan import Partition
 
+if TYPE_CHECKING:
+    from typing_extensions import TypeIs
+
 Tensors = Mapping[tuple[str, str], torch.Tensor]
 """Keyed by (name, state)."""
+Region = tuple[int, int] | Selection | None
+"""A flat range of elements, a selection, or None for all."""
 MODEL_STATES: Final = ("weight", "buffer")
 """The states that belong to modules. All other states belong to an optimizer."""
 
@@ -44,6 +50,13 @@ class Entry:
     start: int = 0
     frozen: bool = False
     """No optimizer updates it. A hint only: user code can still write to it, also through `.data`."""
+    selection: Selection | None = None
+    """The elements of the logical tensor that `tensor` holds, if they are not a flat range (tensor parallelism)."""
+
+
+def is_selection(region: Region) -> TypeIs[Selection]:
+    """Whether a region is a selection, and neither a flat range nor the entire tensor."""
+    return region is not None and not isinstance(region[0], int)
 
 
 def needed(tensors: Tensors, name: str, state: str) -> torch.Tensor:
@@ -90,8 +103,8 @@ class StateOwner(Protocol):
         """Predict the entries that the optimizer's first step will add. `at_most` asks for an upper estimate."""
         return []
 
-    def region(self, name: str, state: str, shape: tuple[int, ...]) -> tuple[int, int] | None:
-        """Return the owned range of a logical tensor with that shape, or None for all of it."""
+    def region(self, name: str, state: str, shape: tuple[int, ...]) -> Region:
+        """Return the owned elements of a logical tensor with that shape, or None for all of it."""
         return None
 
     def metadata(self) -> SnapshotMetadata:

@@ -24,7 +24,8 @@ def arena_entry(entry: Entry) -> ArenaEntry:
     tensor = entry.tensor
     shape = tuple(tensor.shape) if entry.whole is None else entry.whole
     start = entry.start if entry.whole is not None else 0
-    return entry_of(entry.name, entry.state, DTYPES[tensor.dtype], shape, start, start + tensor.numel())
+    stop = start + tensor.numel()
+    return entry_of(entry.name, entry.state, DTYPES[tensor.dtype], shape, start, stop, selection=entry.selection)
 
 
 def tensor_of(view: memoryview, dtype: str, shape: tuple[int, ...]) -> torch.Tensor:

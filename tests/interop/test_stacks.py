@@ -17,6 +17,16 @@ from support import stacks
 from support.stacks import DEEPSPEED, LIGHTNING, TRANSFORMERS, Stack
 
 ON_DATASETS = (*TRANSFORMERS, "trl.trainer.sft_trainer", "sentence_transformers")
+SHARDED = ("torch.distributed.fsdp", "torch.distributed.tensor.parallel", "torch.distributed.optim")
+STREAMING = (*SHARDED, "datasets", "torchdata.stateful_dataloader")
+TRAINER_STREAMING = (*TRANSFORMERS, *STREAMING)
+FABRIC = (*LIGHTNING, *SHARDED)
+
+
+def own_loop(variant: str, title: str, modules: tuple[str, ...], ranks: int = 2) -> Stack:
+    return Stack(variant, title, "own_loop.py", modules, options=(), arguments=("--variant", variant), ranks=ranks)
+
+
 STACKS = [
     Stack("trainer", "transformers' `Trainer`", "trainer.py", TRANSFORMERS),
     Stack("lora", "`Trainer` with LoRA", "trainer.py", TRANSFORMERS, arguments=("--lora",)),
@@ -32,6 +42,19 @@ STACKS = [
     Stack("zero3", "DeepSpeed ZeRO-3, bf16", "zero.py", DEEPSPEED, options=(), arguments=("--zero3",)),
     Stack("zero_trainer", "`Trainer` with ZeRO-3", "zero_trainer.py", DEEPSPEED, arguments=("--zero3",)),
     Stack("zero_accelerate", "Accelerate with ZeRO-2", "zero_accelerate.py", DEEPSPEED, (), ("--zero2",)),
+    own_loop("tensor_parallel", "FSDP2 with tensor parallelism, 2 x 2 ranks", SHARDED, ranks=4),
+    own_loop("zero", "DDP with `ZeroRedundancyOptimizer`", SHARDED),
+    own_loop("shuffle_buffer", "streaming `datasets` with a shuffle buffer and workers", STREAMING),
+    own_loop("stateful", "streaming `datasets` in a `StatefulDataLoader`", STREAMING),
+    Stack("trainer_stream", "`Trainer` on a streaming dataset", "trainer_streaming.py", TRAINER_STREAMING),
+    Stack(
+        "trainer_buffer",
+        "the same with a shuffle buffer",
+        "trainer_streaming.py",
+        TRAINER_STREAMING,
+        arguments=("--shuffle",),
+    ),
+    Stack("fabric", "Fabric, DDP with a gradient scaler", "fabric_loop.py", FABRIC, options=()),
 ]
 
 

@@ -8,11 +8,14 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 
+from holdfast.ckpt.tensors import load  # noqa: E402
 from holdfast.runtime.testing.ranks import run_ranks  # noqa: E402
 
 from support import warm  # noqa: E402
 from support.keeping import save  # noqa: E402
+from support.protect_jobs import LONG  # noqa: E402
 from support.protected import Host  # noqa: E402
+from support.scripts.layouts import digest  # noqa: E402
 
 SCRIPT = ROOT / "tests" / "support" / "scripts" / "sharded.py"
 
@@ -42,3 +45,48 @@ def test_four_ranks_state_is_the_gathered_one_on_any_number_of_ranks(
         arguments = {"mesh": other, "smp": host.smp, "folder": str(tmp_path)}
         for found in run_ranks(f"{SCRIPT}:restore", world_size, arguments, popen=warm.Popen):
             assert found == [{"state": expected, "rungs": [rung], "step": 3} for rung in ("snapshot", "disk")]
+
+
+LAYOUTS = SCRIPT.with_name("layouts.py")
+
+
+def stored(folder: Path) -> dict[str, str]:
+    """The digests of the weights in the folder's checkpoint."""
+    (path,) = folder.glob("step-*")
+    return {f"{name}@weight": digest(tensor) for name, tensor in load(path).items()}
+
+
+@pytest.mark.slow("four ranks start twice")
+@pytest.mark.parametrize(
+    ("layout", "others"),
+    [
+        ("2x2", ["2x2", "1x4", "columns", "zero"]),
+        ("zero", ["zero", "2x2"]),
+        pytest.param("columns", ["columns", "2x2", "rows"], marks=pytest.mark.skipif(not LONG, reason="HOLDFAST_LONG")),
+    ],
+)
+def test_tensor_parallel_and_partitioned_state_is_restored_in_any_layout(
+    host: Host, tmp_path: Path, layout: str, others: list[str]
+) -> None:
+    kept = run_ranks(f"{LAYOUTS}:train", 4, {"layout": layout, "smp": host.smp}, popen=warm.Popen)
+    expected = kept[0]["state"]
+    assert len(expected) == 6 * 4 + 1
+    assert len({rank["plan"] for rank in kept}) == 1
+    save(host.smp, 3, 4, tmp_path)
+    assert stored(tmp_path) == {key: value for key, value in expected.items() if key.endswith("@weight")}
+    arguments = {"layouts": others, "smp": host.smp, "folder": str(tmp_path)}
+    for before, found in zip(kept, run_ranks(f"{LAYOUTS}:restore", 4, arguments, popen=warm.Popen), strict=True):
+        assert [way["local"] for way in found[layout]] == [before["local"]] * 2
+        assert {other: [way["state"] for way in found[other]] for other in others} == dict.fromkeys(
+            others, [expected] * 2
+        )
+
+
+@pytest.mark.slow("four ranks start twice")
+@pytest.mark.skipif(not LONG, reason="HOLDFAST_LONG")
+def test_replicas_of_a_shard_that_have_drifted_apart_each_get_their_own_back(host: Host, tmp_path: Path) -> None:
+    kept = run_ranks(f"{LAYOUTS}:train", 4, {"layout": "2x2", "smp": host.smp, "drifts": True}, popen=warm.Popen)
+    save(host.smp, 3, 4, tmp_path)
+    arguments = {"layouts": ["2x2"], "smp": host.smp, "folder": str(tmp_path)}
+    for before, found in zip(kept, run_ranks(f"{LAYOUTS}:restore", 4, arguments, popen=warm.Popen), strict=True):
+        assert [way["local"] for way in found["2x2"]] == [before["local"]] * 2

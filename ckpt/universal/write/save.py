@@ -13,15 +13,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
+from typing import Final
 
 from ...dtypes import ITEM_BYTES
+from ...selection import Selection, tiles_of
 from ..chunks import Buffer
 from ..disk import Disk
 from ..errors import CorruptError, IncompleteError, UsageError
+from ..geometry import flat_of, flat_tiles, full_box, pieces_of
 from ..model import Checkpoint, Role, TensorState
+from .boxes import gathered
 from .writer import Details, WriteOptions, Writer
+
+GATHERED_BYTES: Final = 16 << 20
+"""Shards that are not flat ranges are rearranged in blocks of this size."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +44,8 @@ class Part:
     stop: int
     data: Buffer | Callable[[], Buffer]
     role: Role = "param"
+    selection: Selection | None = None
+    """See Piece. Either all parts of a tensor have a selection, or none."""
 
     @property
     def tensor(self) -> TensorState:
@@ -64,6 +74,14 @@ def save_universal(
 
 def choose_parts(parts: Sequence[Part]) -> dict[TensorState, Chosen]:
     """Choose sorted, disjoint ranges of the parts that cover each tensor. Raises IncompleteError for a gap."""
+    return {
+        plan: _disjoint(plan, members if members[0].selection is None else _in_rows(plan, members))
+        for plan, members in by_tensor(parts).items()
+    }
+
+
+def by_tensor(parts: Sequence[Part]) -> dict[TensorState, list[Part]]:
+    """Group the parts by their tensor. Raises CorruptError if they describe it differently."""
     plans: dict[tuple[str, str], TensorState] = {}
     held: dict[tuple[str, str], list[Part]] = {}
     for part in parts:
@@ -73,7 +91,32 @@ def choose_parts(parts: Sequence[Part]) -> dict[TensorState, Chosen]:
                 "two parts of one tensor disagree on its dtype, shape or role", name=part.name, state=part.state
             )
         held.setdefault(key, []).append(part)
-    return {plans[key]: _disjoint(plans[key], members) for key, members in held.items()}
+    return {plans[key]: members for key, members in held.items()}
+
+
+def distinct_shards(plan: TensorState, parts: Sequence[Part]) -> list[Part]:
+    """Return the first part with each selection. Raises IncompleteError unless they cover the tensor.
+
+    The shards of one layout are either equal or disjoint.
+    """
+    first: dict[Selection | None, Part] = {}
+    for part in parts:
+        first.setdefault(part.selection, part)
+    if missing := plan.elements - sum(part.stop for part in first.values()):
+        raise IncompleteError("elements are missing", name=plan.name, state=plan.state, missing=missing)
+    return list(first.values())
+
+
+def _in_rows(plan: TensorState, parts: Sequence[Part]) -> list[Part]:
+    """Replace parts that have selections with flat parts, whose bytes are gathered when they are needed."""
+    shards, item = distinct_shards(plan, parts), ITEM_BYTES[plan.dtype]
+    sources = [(tiles_of(one.selection or ()), partial(bytes_of, one, 0, one.stop)) for one in shards]
+    blocks = (flat_of(box, plan.shape) for box in pieces_of(full_box(plan.shape), GATHERED_BYTES // item))
+    found = []
+    for start, stop in filter(None, blocks):
+        data = partial(gathered, sources, flat_tiles((start, stop), plan.shape), item)
+        found.append(replace(parts[0], start=start, stop=stop, data=data, selection=None))
+    return found
 
 
 def _put_all(writer: Writer, chosen: Iterable[Chosen]) -> None:

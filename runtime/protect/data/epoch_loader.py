@@ -48,12 +48,15 @@ class Epochs(Batches):
 
     def __iter__(self) -> Iterator[Any]:
         """Iterate over the rest of the epoch."""
+        self._resume()
+        given, self._given = self._given, None
+        yield from self._source.batches(self.epoch, self.taken) if given is None else given
+
+    def _resume(self) -> None:
         if self._resumes:  # The restored RNG state already includes the draws of the framework's setup.
             self._resumes = False
             self._restore_rng()
             self._continue()
-        given, self._given = self._given, None
-        yield from self._source.batches(self.epoch, self.taken) if given is None else given
 
 
 class _Loader:

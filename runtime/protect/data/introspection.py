@@ -17,6 +17,7 @@ from holdfast.proto.errors import ConfigError
 
 from ...data.sampler import items_of, nested, of_torch
 from ...data.stream import CPU
+from .hugging_face import loses_samples
 from .rng_log import KINDS, of_process
 
 LOOKED_AT_MOST: Final = 5000
@@ -57,7 +58,23 @@ def _may_wrap(thing: Any) -> bool:
 def epoch_receivers(loader: Any) -> list[Any]:
     """The wrappers, samplers and datasets that have set_epoch(), each once."""
     found = [one for layer in layers(loader) for one in (*nested(layer), getattr(layer, "dataset", None))]
+    found += [_FabricEpoch(one) for one in layers(loader) if is_fabrics(one, "_FabricDataLoader")]
     return list({id(one): one for one in found if callable(getattr(one, "set_epoch", None))}.values())
+
+
+def is_fabrics(thing: Any, name: str) -> bool:
+    """isinstance() for one of Lightning Fabric's wrappers, from either of its packages."""
+    return any(kind.__name__ == name and kind.__module__.endswith("fabric.wrappers") for kind in type(thing).__mro__)
+
+
+@dataclass(frozen=True, slots=True)
+class _FabricEpoch:
+    """Fabric's loader overrides the sampler's epoch with its own count of `iter()` calls, which a restart resets."""
+
+    loader: Any
+
+    def set_epoch(self, epoch: int) -> None:
+        self.loader._num_iter_calls = epoch
 
 
 def own_generators(loader: Any) -> dict[str, Any]:
@@ -163,6 +180,8 @@ def _parts(thing: Any) -> list[tuple[str, Any]]:
 
 def keeper_of(loader: Any) -> Any:
     """The object whose state_dict() has the loader's position: the loader, its streamed dataset, or None."""
+    if any(loses_samples(one) for one in iterables_in(loader)):
+        return None
     # Accelerate's loaders have both methods, which work if the loader that they wrap has them.
     if has_state(getattr(loader, "base_dataloader", loader)):
         return loader
@@ -170,12 +189,21 @@ def keeper_of(loader: Any) -> Any:
     return loader.dataset if streams else None
 
 
+def iterables_in(loader: Any) -> list[Any]:
+    """The loader and its dataset, and the iterables that they hold in attributes."""
+    found = level = [loader]
+    for _ in range(WRAPPERS_MAX):
+        level = list({id(part): part for one in level for _, part in _parts(one) if _may_wrap(part)}.values())
+        found = found + level
+    return found
+
+
 def unsure(loader: Any, keeper: Any) -> DataDoubt:
     """Why a loader without indices may yield different batches after a restart."""
     if keeper is None:
         return DataDoubt(
-            f"a {name_of(loader)} does not expose its position: the epoch is read again up to that point, which is "
-            "exact only if the loader yields the same batches each time",
+            f"a {name_of(loader)} does not expose its exact position: the epoch is read again up to that point, "
+            "which is exact only if the loader yields the same batches each time",
             verifiable=True,
         )
     if getattr(loader, "num_workers", None):

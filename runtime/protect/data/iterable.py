@@ -21,10 +21,12 @@ from holdfast.proto.errors import ConfigError
 
 from ... import torch_compat
 from ...data.sampler import items_of, nested, of_torch
+from .hugging_face import forget_loaded_state
 from .introspection import (
     DataDoubt,
     has_history,
     has_indices,
+    iterables_in,
     keeper_of,
     layers,
     length_of,
@@ -73,6 +75,8 @@ class OwnPosition:
                 given = opened() if given is None else given
                 own = None if self.keeper is None else copy.deepcopy(self.keeper.state_dict())
                 batch = next(given, END)
+                if kept and not number:
+                    forget_loaded_state(iterables_in(self._loader))
                 if batch is END and kept and not number:  # The saved state was still at the end of the previous epoch.
                     batch = next(given := iter(self._loader), END)
             if batch is END:

@@ -39,11 +39,11 @@ from ...comm.group import Group
 from ...comm.mailbox import Work
 from ...comm.tags import MOVES
 from ...rank.heartbeat import Lease
-from ...recovery.assemble import Keeper, Pieces, Region, old_of
+from ...recovery.assemble import Keeper, Pieces, old_of
 from ...recovery.memory import Memory, Snapshot
 from ...recovery.peer import receive_json, send_json
 from ...recovery.remap import compose, trained, wanted
-from ...state.owner import MODEL_STATES, Entry
+from ...state.owner import MODEL_STATES, Entry, Region
 from ...state.tensor_views import TORCH, arena_entry, as_cpu, bytes_of, flat_bytes
 from ..engine import Engine
 

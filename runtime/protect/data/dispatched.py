@@ -1,0 +1,73 @@
+"""The data position of Accelerate's DataLoaderDispatcher, which transformers uses for iterable datasets by default.
+
+Rank 0 reads one batch for each rank and broadcasts them. The other ranks call `iter()` on their loaders, which draws a
+seed, but never read. A last batch that is too short is padded with the first samples of the epoch, so those are part of
+the position.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from accelerate.utils import recursively_apply
+
+from .epoch_loader import Epochs
+from .introspection import DataDoubt
+
+
+class Dispatched(Epochs):
+    """Epochs whose `used` counts the dispatcher's batches, and whose `taken` counts those of the loader inside it."""
+
+    def __init__(self, dispatcher: Any, restore_rng: Callable[[], None], device: torch.device) -> None:
+        """Replaces the dispatcher's `slice_fn`. See Epochs for the arguments."""
+        super().__init__(dispatcher.base_dataloader, restore_rng, device)
+        reads_once = dispatcher.split_batches or dispatcher.submesh_tp
+        self._reads_per_batch = 1 if reads_once else dispatcher.state.num_processes
+        self._is_reader, self._pads = not dispatcher.state.process_index, not dispatcher._drop_last
+        self._padding: list[torch.Tensor] = []
+        self._slices_padding = False  # Whether the next call of slice_fn takes the samples to pad with.
+        self._slice_fn, dispatcher.slice_fn = dispatcher.slice_fn, self._slice
+
+    @property
+    def doubt(self) -> DataDoubt:
+        """See Batches. Only the position of the rank that reads matters."""
+        return super().doubt if self._is_reader else DataDoubt()
+
+    @property
+    def used(self) -> int:
+        """See Epochs."""
+        return self.taken // self._reads_per_batch
+
+    @used.setter
+    def used(self, count: int) -> None:
+        before, self.taken = self.taken, count * self._reads_per_batch
+        for taken in range(before + 1, self.taken + 1) if self._is_reader else ():
+            self._source.use(taken)
+
+    def __iter__(self) -> Iterator[Any]:
+        """Iterate over the rest of the epoch. The loader is opened at once, also on ranks that never read."""
+        self._resume()
+        self._slices_padding = self._pads
+        return self._source.batches(self.epoch, self.taken, early=True)
+
+    def _slice(self, *given: Any, **named: Any) -> Any:
+        samples = self._slice_fn(*given, **named)
+        is_padding, self._slices_padding = self._slices_padding, False
+        if is_padding and self.taken and self._padding:
+            kept = iter(self._padding)
+            return recursively_apply(lambda tensor: next(kept).to(tensor.device), samples)
+        if is_padding:
+            self._padding = []
+            recursively_apply(lambda tensor: self._padding.append(tensor.to("cpu", copy=True)), samples)
+        return samples
+
+    def state_dict(self) -> dict[str, Any]:
+        """See Batches."""
+        return {**super().state_dict(), "padding": self._padding}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """See Batches."""
+        super().load_state_dict(state)
+        self._padding = state.get("padding", [])

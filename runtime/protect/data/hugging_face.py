@@ -1,0 +1,41 @@
+"""Decides whether a streaming dataset of Hugging Face `datasets` can resume from its state_dict() exactly.
+
+That state leaves out the samples that a stage has read but not yet yielded: the content of a shuffle buffer, and the
+rest of an Arrow table that map() or filter() is working through. A dataset whose stages are not known to resume exactly
+is read again from the start of the epoch instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+EXACT_STAGES: Final = (
+    frozenset(("ArrowExamplesIterable", "SelectColumnsIterable")),
+    frozenset(("ExamplesIterable", "SelectColumnsIterable", "MappedExamplesIterable", "FilteredExamplesIterable")),
+)
+"""A dataset resumes exactly if all of its stages are in one of these sets."""
+
+
+def _is_streaming(thing: Any) -> bool:
+    return any(
+        (one.__module__, one.__name__) == ("datasets.iterable_dataset", "IterableDataset")
+        for one in type(thing).__mro__
+    )
+
+
+def loses_samples(thing: Any) -> bool:
+    """Whether it is a `datasets.IterableDataset` whose state may not describe its position exactly."""
+    if not _is_streaming(thing):
+        return False
+    stages, stage = set(), getattr(thing, "_ex_iterable", thing)
+    while stage is not None:
+        stages.add(type(stage).__name__)
+        stage = getattr(stage, "ex_iterable", None)
+    return not any(stages <= exact for exact in EXACT_STAGES)
+
+
+def forget_loaded_state(things: Iterable[Any]) -> None:
+    """Call after the first read. A dataset would otherwise start every later pass of the same epoch number there."""
+    for dataset in filter(_is_streaming, things):
+        dataset.load_state_dict(None)

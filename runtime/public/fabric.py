@@ -1,0 +1,79 @@
+"""Fault tolerance for training loops that use Lightning Fabric. Start the script with `holdfast run`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from holdfast.runtime.protect.api import Protected, handle_for
+from holdfast.runtime.protect.checkpointing import CheckpointRequest
+from holdfast.runtime.protect.data.introspection import is_fabrics
+from holdfast.runtime.protect.labels import labelled
+from holdfast.runtime.protect.loop import ProtectedLoop
+
+
+def protect(fabric: Any, *objects: Any, every: int = 1, skip_nonfinite: bool = False, **named: Any) -> Protected:
+    """Protect a Fabric training loop, so that it resumes at the last committed step after a failure.
+
+    Call this once, after `fabric.setup()`. Checkpoints have the model's own parameter names.
+
+    Example:
+        ```python
+        model, optimizer = fabric.setup(model, optimizer)
+        run = holdfast.fabric.protect(fabric, model, optimizer, scheduler)
+        for step, batch in run.batches(fabric.setup_dataloaders(loader), until=10_000):
+            fabric.backward(loss_of(model, batch))
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+        ```
+
+    Args:
+        fabric: The Fabric that set up the objects. Its gradient scaler is protected too, if it has one.
+        *objects: The modules and optimizers that it returned, and other objects as for holdfast.protect().
+        every: Steps between snapshots. A failure repeats the steps since the last one.
+        skip_nonfinite: Skip updates that make the state non-finite, as for holdfast.protect().
+        **named: Additional objects by name, and the `checkpoint_*` arguments of holdfast.protect().
+
+    Returns:
+        The handle for the training loop.
+
+    Raises:
+        ConfigError: As for holdfast.protect().
+    """
+    disk = CheckpointRequest.taken_from(named)
+    scaler = getattr(fabric.strategy.precision, "scaler", None)
+    given = [*objects, *([] if scaler is None else [scaler])]
+    kept = labelled(map(_unwrapped, given)) | {name: _unwrapped(one) for name, one in named.items()}
+    loop = _FabricLoop(kept, every=every, disk=disk, skip=skip_nonfinite)
+    loop.fabric = fabric
+    loop.look_for_unprotected([*kept.values(), *given, *named.values()])
+    return handle_for(loop)
+
+
+def _unwrapped(thing: Any) -> Any:
+    """The optimizer inside Fabric's wrapper, or the module as the strategy has wrapped it."""
+    if is_fabrics(thing, "_FabricModule"):
+        return thing._forward_module
+    return thing.optimizer if is_fabrics(thing, "_FabricOptimizer") else thing
+
+
+class _FabricLoop(ProtectedLoop):
+    """Reads the DataLoader inside Fabric's wrapper, so that a restart skips the used batches without loading them."""
+
+    fabric: Any
+
+    def batches(self, loader: Any, until: int | None = None) -> Iterator[tuple[int, Any]]:
+        """See Protected.batches()."""
+        if not is_fabrics(loader, "_FabricDataLoader"):
+            return super().batches(loader, until)
+        batches = super().batches(loader._dataloader, until)
+        self._loop = batches if loader.device is None else self._on_device(batches)
+        return self._loop
+
+    def _on_device(self, batches: Iterable[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
+        for step, batch in batches:
+            yield step, self.fabric.to_device(batch)
+
+
+__all__ = ["protect"]
