@@ -53,6 +53,7 @@ nav:
   - Guides:
       - guides/protect.md
       - guides/frameworks.md
+      - guides/deepspeed.md
       - guides/fast-recovery.md
       - guides/keep-ranks.md
       - guides/data-loading.md

@@ -11,7 +11,7 @@ from functools import partial
 from types import MethodType, ModuleType
 from typing import Any, Final
 
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from holdfast.proto.errors import ConfigError
 
@@ -59,6 +59,8 @@ def epoch_receivers(loader: Any) -> list[Any]:
     """The wrappers, samplers and datasets that have set_epoch(), each once."""
     found = [one for layer in layers(loader) for one in (*nested(layer), getattr(layer, "dataset", None))]
     found += [_FabricEpoch(one) for one in layers(loader) if is_fabrics(one, "_FabricDataLoader")]
+    # A wrapper such as DeepSpeed's creates its DataLoader only when it is read, but holds the sampler from the start.
+    found += [part for _, part in _parts(loader) if isinstance(part, Sampler)]
     return list({id(one): one for one in found if callable(getattr(one, "set_epoch", None))}.values())
 
 
