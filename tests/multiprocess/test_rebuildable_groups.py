@@ -3,6 +3,7 @@
 import hashlib
 import os
 import threading
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -79,6 +80,7 @@ def three_ways(rank, kind):
     digests.append(train(rank, model, lose_a_rank))
     groups.__init__(SetupRecord.decode(record))  # as in a new process
     model = set_up(rank, kind, None)
+    dist.distributed_c10d._add_ephemeral_timeout_for_all_pgs(timedelta(seconds=1))  # as after a hit in inductor's cache
     groups.end_setup()
     groups.connect(next(stores))
     return {"digests": [*digests, train(rank, model)], "record_bytes": len(record)}

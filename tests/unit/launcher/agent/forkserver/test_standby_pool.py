@@ -8,7 +8,8 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,8 @@ from holdfast.launcher.agent.forkserver import standby_pool as standby
 from holdfast.launcher.agent.forkserver.run_script import HEADER, Assignment
 from holdfast.launcher.agent.forkserver.server import Imported
 from holdfast.launcher.agent.forkserver.standby_pool import Standby, StandbyPool, Zygote, early_environment
+from holdfast.launcher.agent.ranks.spawner import Program, Starter
+from holdfast.launcher.agent.ranks.watcher import Slot
 from holdfast.launcher.processes import append_logs
 
 pytestmark = pytest.mark.job
@@ -151,6 +154,41 @@ def test_a_claim_that_waits_too_long_gets_none_and_takes_none_later(pool: Standb
     zygote.fork()
     zygote.fork()
     assert len(pool.claim(2, 10.0)) == 2, "they were ready for the next one"
+
+
+def test_a_restart_waits_for_the_fork_server_that_is_importing_the_ranks_modules(zygote: FakeZygote) -> None:
+    loop, starter, changed = Loop(lambda error: None), Starter(), threading.Semaphore(0)
+    starter.pool = StandbyPool(
+        loop, target=1, preload=(), environment={"A": "b"}, on_ready=id, on_change=changed.release, early=zygote
+    )
+    starter.programs[0] = Program(
+        command=(), environment={}, stdout="", stderr="", error_file="", python=(("x",), False)
+    )
+    slot = Slot.vacant(0, 0, 0, 0)
+
+    def in_loop(call: Callable[[], Any]) -> Any:
+        result: Future[Any] = Future()
+        loop.post(lambda: result.set_result(call()))
+        return result.result(60.0)
+
+    starter.pool.start()
+    loop.start()
+    try:
+        zygote.fork()
+        assert changed.acquire(timeout=60.0)
+        in_loop(lambda: starter.learn(0, ["transformers"], {}, 1))
+        assert in_loop(lambda: starter.launch(slot)) is None, "the standby that is ready would import it all itself"
+        request, (descriptor,), _, _ = socket.recv_fds(zygote.theirs, 64, 1)
+        assert (request, json.loads(os.pread(descriptor, 999, 0))[0]) == (standby.LEARN, ["transformers"])
+        os.close(descriptor)
+        zygote.fork()
+        assert changed.acquire(timeout=60.0)
+        assert in_loop(lambda: starter.launch(slot)).source == "standby"
+        assert [bool(one.recv(1)) for one in zygote.asked] == [False, True], "the older one was discarded"
+    finally:
+        loop.stop()
+        starter.close()
+        slot.page.close()
 
 
 def test_a_fork_server_with_another_environment_is_not_used() -> None:
@@ -288,8 +326,9 @@ zygote.main()
 """
 
 
+@pytest.mark.parametrize("running", [False, True], ids=["at its start", "while it runs"])
 def test_the_fork_server_restarts_once_without_the_packages_that_cannot_be_shared(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], running: bool
 ) -> None:
     start = Zygote.start
 
@@ -300,7 +339,9 @@ def test_the_fork_server_restarts_once_without_the_packages_that_cannot_be_share
     for name, text in MODULES.items():
         (tmp_path / f"{name}.py").write_text(text)
     learnt = Imported(tuple(MODULES), {}, ("SCRATCH",))
-    zygote = Zygote({**importing_from(tmp_path), "SCRATCH": "x"}, learnt=learnt)
+    zygote = Zygote({**importing_from(tmp_path), "SCRATCH": "x"}, learnt=None if running else learnt)
+    if running:
+        zygote.learn(learnt)
     ours, theirs = socket.socketpair()
     try:
         with theirs:
