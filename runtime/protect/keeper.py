@@ -60,7 +60,7 @@ def rejoin_timeout_s() -> float:
     raise ConfigError(f"{env.REJOIN_TIMEOUT} must be a positive number of seconds, got {text!r}")
 
 
-class Keeper:
+class RankKeeper:
     """One rank's part in a replacement. Without --keep-ranks it does nothing. Main thread only, unless noted."""
 
     def __init__(self, session: Session) -> None:

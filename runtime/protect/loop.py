@@ -48,7 +48,7 @@ from .deepspeed_state import DeepSpeedState, state_of
 from .external_launcher import Foreign, connect
 from .guard import Guard
 from .import_reporter import ImportReporter
-from .keeper import Keeper
+from .keeper import RankKeeper
 from .resume_sources import ResumeSources
 from .sequence import Turn
 from .snapshots import ScriptSnapshots
@@ -86,7 +86,7 @@ class ProtectedLoop:
         startup.end_setup(objects.values())
         self._turn = Turn(disk or CheckpointRequest())
         self._session = session = self._turn.session
-        self._guard, self.keeper = Guard(session, skip=skip), Keeper(session)
+        self._guard, self.keeper = Guard(session, skip=skip), RankKeeper(session)
         objects = without_containers(objects)
         self._objects = list(objects.values())
         self._imports = ImportReporter(session)

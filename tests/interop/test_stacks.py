@@ -21,6 +21,8 @@ SHARDED = ("torch.distributed.fsdp", "torch.distributed.tensor.parallel", "torch
 STREAMING = (*SHARDED, "datasets", "torchdata.stateful_dataloader")
 TRAINER_STREAMING = (*TRANSFORMERS, *STREAMING)
 FABRIC = (*LIGHTNING, *SHARDED)
+TITAN = (*STREAMING, "tyro", "torch._inductor.compile_fx", "torch.distributed.pipelining")
+"""torchtitan's dependencies. The script imports torchtitan itself, to adapt it to the CPU."""
 
 
 def own_loop(variant: str, title: str, modules: tuple[str, ...], ranks: int = 2) -> Stack:
@@ -55,6 +57,8 @@ STACKS = [
         arguments=("--shuffle",),
     ),
     Stack("fabric", "Fabric, DDP with a gradient scaler", "fabric_loop.py", FABRIC, options=()),
+    Stack("fabric_parallel", "Fabric, `ModelParallelStrategy`", "fabric_loop.py", FABRIC, (), ("--model-parallel",), 4),
+    Stack("titan", "torchtitan 0.2.2's debug model, FSDP2 with tensor parallelism", "titan.py", TITAN, (), ranks=4),
 ]
 
 

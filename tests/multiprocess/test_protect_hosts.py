@@ -104,3 +104,18 @@ def test_the_ranks_of_other_hosts_keep_running_while_one_is_replaced(hosts: Host
     assert_only_lost_ranks_were_replaced(ended, 2)
     assert all(event["exact"] for event in ended.of("recovery"))
     assert different(ended.states, run(tmp_path, script="guarded.py", arguments=arguments).states) == []
+
+
+@pytest.mark.slow("three hosts start, then all ranks, and two runs on one host")
+@pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="HOLDFAST_LONG=20 runs it")
+def test_shards_of_columns_survive_a_host_and_resume_from_a_checkpoint(hosts: Hosts, tmp_path: Path) -> None:
+    arguments, saved = ("--sharded", "--columns", "--width", "24"), hosts.folder / "saved"
+    job = begin(hosts, *arguments, options=("--checkpoint-dir", str(saved), "--checkpoint-every", "25"))
+    hosts[1].kill()
+    wait_for(lambda: count(job, "recovery") == 1, DEADLINE_S, "the recovery of rank 1")
+    ended = end(job, 1)
+    assert "parity" in ended.of("recovery")[0]["sources"]
+    assert same(ended, run(tmp_path, arguments=arguments)), ended.output
+    (tmp_path / "resumed").mkdir()
+    resumed = run(tmp_path / "resumed", "--resume", str(min(saved.glob("step-*"))), arguments=arguments)
+    assert different(resumed.states, ended.states) == []

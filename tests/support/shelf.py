@@ -18,7 +18,7 @@ JOB = "job"
 DTYPES = {"float32": "F32", "float64": "F64", "int64": "I64", "uint8": "U8"}
 Array = np.ndarray[Any, Any]
 Tensors = Mapping[tuple[str, str], Array]
-Parts = Mapping[tuple[str, str], tuple[tuple[int, ...], int]]
+Parts = Mapping[tuple[str, str], tuple[tuple[int, ...], Any]]
 
 
 def origin(**changed: Any) -> dict[str, Any]:
@@ -56,7 +56,7 @@ class Shelf:
     def fill(self, slot: int, half: int, step: int, tensors: Tensors, parts: Parts | None = None, **meta: Any) -> None:
         """Copy and seal a snapshot, as a rank and its manager do.
 
-        `parts` gives the full shape and the first element for each tensor that is a shard.
+        `parts` gives the full shape and the first element or the selection for each tensor that is a shard.
         """
         self.copy(slot, half, step, tensors, parts, **meta)
         arena = self._held[slot, half].half
@@ -83,7 +83,9 @@ class Shelf:
         entries = []
         for (name, state), array in listed:
             shape, start = (parts or {}).get((name, state), (array.shape, 0))
-            entries.append(ArenaEntry(name, state, DTYPES[array.dtype.name], shape, start, start + array.size))
+            start, selection = (start, None) if isinstance(start, int) else (0, start)
+            place = shape, start, start + array.size
+            entries.append(ArenaEntry(name, state, DTYPES[array.dtype.name], *place, selection=selection))
         mapped = self._held.get((slot, half))
         if mapped is None:
             mapped = MappedHalf(create(arena_bytes(entries, encoded) + (1 << 16)), JOB, slot=slot, index=half)

@@ -49,6 +49,7 @@ def main() -> None:
     parser.add_argument("--accumulate", type=int, default=1, help="batches to an update")
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--sharded", action="store_true", help="FSDP2")
+    parser.add_argument("--columns", action="store_true", help="FSDP2 shards matrices along their last dim")
     parser.add_argument("--until", type=Path, help="steps take 0.3 s until that file is there")
     parser.add_argument("--workers", type=int, default=0, help="processes that load batches")
     parser.add_argument("--stay", default=":-1", metavar="PLACE:STEP", help="rank 0 waits there to be ended")
@@ -73,7 +74,10 @@ def main() -> None:
 
     model = holdfast.build(make) if arguments.build else make()
     buckets = {"bucket_cap_mb": arguments.bucket_mb}
-    wrapped = fully_shard(model) if arguments.sharded else DistributedDataParallel(model, **buckets)
+    along = (
+        {"shard_placement_fn": lambda one: torch.distributed.tensor.Shard(one.dim() - 1)} if arguments.columns else {}
+    )
+    wrapped = fully_shard(model, **along) if arguments.sharded else DistributedDataParallel(model, **buckets)
     torch.manual_seed(100 + rank)
     optimizer = torch.optim.AdamW(wrapped.parameters(), lr=1e-3)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, arguments.steps)

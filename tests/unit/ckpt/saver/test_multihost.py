@@ -20,6 +20,7 @@ from holdfast.ckpt.saver.step_selection import committed_steps, common, holders
 from holdfast.ckpt.universal.disk import Disk
 from holdfast.ckpt.universal.errors import IncompleteError
 from holdfast.ckpt.universal.open import open_checkpoint
+from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.retention import remove_hidden
 from holdfast.ckpt.universal.write.save import Part, save_universal
 
@@ -332,3 +333,18 @@ def test_a_tie_between_stages_on_two_hosts_is_an_alias_only_if_both_copies_are_e
     first, later = (open_checkpoint(path) for path in committed_steps(runs).values())
     assert (first.aliases, later.aliases) == ({"1.w": "0.w"}, {})
     assert ("1.w", "weight") in later.states
+
+
+def test_columns_of_two_hosts_and_a_shard_that_differs_between_replicas_are_all_stored(team: Any, runs: Path) -> None:
+    """As with tensor parallelism. Host 0 has two blocks of columns, and host 2 another version of host 1's block."""
+    hosts, whole = team(None, None, None), np.arange(24, dtype=np.float32).reshape(4, 6)
+    outer, inner = (((0, 4),), ((0, 1), (4, 6))), (((0, 4),), ((1, 4),))
+    shards = [(outer, whole[:, [0, 4, 5]]), (inner, whole[:, 1:4]), (inner, -whole[:, 1:4])]
+    for slot, (host, (selection, shard)) in enumerate(zip(hosts, shards, strict=True)):
+        where = {"origin": origin(hosted=[0], replica=slot, replicas=3), "groups": [], "scalars": {}}
+        host.shelf.fill(slot, 0, 10, {("w", "weight"): shard}, {("w", "weight"): (whole.shape, selection)}, **where)
+    hosts[0].page.reserved = 10
+    await_(lambda: hosts[0].page.due == 20, hosts[0].news)
+    with Reader(open_checkpoint(runs / "step-00000010")) as reader:
+        assert bytes(reader.read("w", "weight")) == whole.tobytes()
+        assert bytes(reader.read("w", "weight.replica2")) == shards[2][1].tobytes()

@@ -20,6 +20,7 @@ from holdfast.runtime.protect.loop import ProtectedLoop
 pytestmark = pytest.mark.job
 
 PUBLIC = {
+    "guard",
     "batch",
     "batches",
     "commit",
