@@ -134,7 +134,8 @@ interop:
 	$(MAKE) venv VENV=$(VENV)/interop
 	DS_BUILD_OPS=0 $(VENV)/interop/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
 	$(VENV)/interop/bin/pip install -q 'transformers==5.27.1' 'accelerate==1.16.0' 'lightning==2.6.6' 'peft==0.22.0' \
-		'trl==1.20.0' 'datasets==4.7.0' 'sentence-transformers==6.3.0' 'torchdata==0.11.0' 'torchtitan==0.4.0'
+		'trl==1.20.0' datasets 'sentence-transformers==6.3.0' 'torchdata==0.11.0' tyro tomli einops
+	$(VENV)/interop/bin/pip install -q --no-deps 'torchtitan==0.2.2'  # later releases need a newer torch
 
 stacks: interop  ## run each training stack with a kill, and write the table in docs/guides/frameworks.md (ARGS: -k NAME)
 	HOLDFAST_LONG=1 HOLDFAST_UPDATE_TABLE=1 $(VENV)/interop/bin/pytest -q tests/interop/test_stacks.py $(ARGS)
