@@ -47,12 +47,10 @@ def load(
 ) -> dict[str, torch.Tensor]:
     """Load tensors from a checkpoint onto the CPU, either complete or as one rank's shards.
 
-    Warns if the checkpoint contains tensors that are not understood, or if optimizer state can be matched to parameters
-    only by its order.
+    Warns about tensors that are not understood, and about optimizer state that only its order matches to parameters.
 
     Args:
-        path: The path or URL of a checkpoint in any format that `holdfast ckpt` reads. For a Holdfast run folder, its
-            latest checkpoint.
+        path: The path or URL of any checkpoint that `holdfast ckpt` reads, or of a Holdfast run folder for its latest.
         state: The state to load for each parameter, such as "fp32" (the master copy) or "exp_avg". "weight" loads the
             complete model, including buffers, and uses the master copy of any parameter saved without its weight.
         names: The tensors to load. By default, all that have `state`.

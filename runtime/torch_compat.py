@@ -44,6 +44,13 @@ def comm_hook_states(ddp: Any) -> list[Any]:
     return [state for _, state in getattr(ddp, "_comm_hooks", ())]
 
 
+def has_fused_optimizer(ddp: Any) -> bool:
+    """Whether a communication hook runs the optimizer, as after _register_fused_optim()."""
+    return any(
+        "hook_then_optimizer" in getattr(hook, "__qualname__", "") for hook, _ in getattr(ddp, "_comm_hooks", ())
+    )
+
+
 def broadcast_as_ddp(ddp: Any, tensors: list[torch.Tensor]) -> None:
     """Overwrite `tensors` with rank 0's, as DDP's constructor does with the parameters. Collective."""
     ddp._distributed_broadcast_coalesced(tensors, ddp.broadcast_bucket_size)

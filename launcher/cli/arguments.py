@@ -98,6 +98,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     checkpoint_options.add_options(parser)
     _add_hang_detection(add)
     _add_hosts(add)
+    _add_health(add)
     _add_security(add)
 
 
@@ -205,15 +206,6 @@ def _add_hosts(add: Callable[..., object]) -> None:
         metavar="CMD",
         help="run CMD every second, and stop this host as on SIGTERM once it exits with 0",
     )
-    add(
-        "--health-check",
-        default="",
-        metavar="CMD",
-        help="run CMD when a rank's device is suspected, and exclude the device unless CMD exits with 0",
-    )
-    _add_seconds(
-        add, "--health-timeout", DEFAULT.health_timeout_s, "exclude a device whose probe or health check takes longer"
-    )
     _add_seconds(
         add, "--host-wait", DEFAULT.host_wait_s, "longest wait for a new host, and for the hosts of --rdzv-file"
     )
@@ -230,6 +222,18 @@ def _add_hosts(add: Callable[..., object]) -> None:
         metavar="HOST:PORT",
         help="join a running job whose rendezvous is gone, through the coordinator that holdfast status shows; needs "
         "HOLDFAST_TOKEN or --token-file",
+    )
+
+
+def _add_health(add: Callable[..., object]) -> None:
+    add(
+        "--health-check",
+        default="",
+        metavar="CMD",
+        help="run CMD when a rank's device is suspected, and exclude the device unless CMD exits with 0",
+    )
+    _add_seconds(
+        add, "--health-timeout", DEFAULT.health_timeout_s, "exclude a device whose probe or health check takes longer"
     )
 
 

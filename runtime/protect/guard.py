@@ -16,6 +16,7 @@ import atexit
 import math
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -180,7 +181,7 @@ class Guard:
             self._session.lease.renew(Phase.WAITING)
             self._session.stopping.border()
             self.interrupt()
-            time.sleep(POLL_S)
+            threading.Event().wait(POLL_S)
         kept = "; no snapshot or checkpoint contains that state" if self._snapshots.enabled else ""
         raise JobFailed(self._found.describe() + kept)
 

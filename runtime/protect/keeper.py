@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -129,7 +130,7 @@ class RankKeeper:
         session.staying(CannotStay(session.generation, reason, waits=True))
         while time.monotonic() < until:
             session.lease.renew(Phase.WAITING)
-            time.sleep(POLL_S)
+            threading.Event().wait(POLL_S)
         os._exit(1)
 
     # ---- other threads --------------------------------------------------------------------------------

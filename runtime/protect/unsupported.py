@@ -46,7 +46,7 @@ def _of_optimizer(thing: Any) -> str:
 
 def _of_module(module: nn.Module, given: Collection[int]) -> str:
     for wrapper in (part for part in module.modules() if isinstance(part, DistributedDataParallel)):
-        if any(type(state).__name__ == "_OptimizerHookState" for state in torch_compat.comm_hook_states(wrapper)):
+        if torch_compat.has_fused_optimizer(wrapper):
             return f"has a fused optimizer (_register_fused_optim), which {_IN_BACKWARD}: call optimizer.step() instead"
     hidden = (one for parameter in module.parameters() for one in getattr(parameter, "_in_backward_optimizers", ()))
     if any(id(one) not in given for one in hidden):

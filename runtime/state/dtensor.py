@@ -36,7 +36,7 @@ class LocalShard:
         return self.selection or (self.start, self.start + self.shape.numel())
 
 
-class Split(NamedTuple):
+class AxisSplit(NamedTuple):
     """One mesh axis that shards a dim: this rank has one of `chunks` chunks in each of `blocks` blocks."""
 
     chunk: int
@@ -70,10 +70,12 @@ def shard_of(tensor: torch.Tensor, name: str) -> LocalShard | None:
     refused = f"cannot snapshot {name}: it is a DTensor placed as {list(tensor.placements)}"
     if (here := mesh.get_coordinate()) is None:
         raise ConfigError(f"{refused} on a mesh that does not include this rank")
-    splits: list[list[Split]] = [[] for _ in whole]
+    splits: list[list[AxisSplit]] = [[] for _ in whole]
     for axis, placement in enumerate(tensor.placements):
         if type(placement).__name__ in ("Shard", "_StridedShard"):
-            splits[placement.dim].append(Split(here[axis], mesh.size(axis), int(getattr(placement, "split_factor", 1))))
+            splits[placement.dim].append(
+                AxisSplit(here[axis], mesh.size(axis), int(getattr(placement, "split_factor", 1)))
+            )
         elif not placement.is_replicate():
             raise ConfigError(f"{refused}; redistribute it to Shard or Replicate placements")
     splits = [in_order(one) for one in splits]
@@ -86,7 +88,7 @@ def shard_of(tensor: torch.Tensor, name: str) -> LocalShard | None:
     return LocalShard(whole, local, first_row * math.prod(whole[1:]) if local.numel() else math.prod(whole))
 
 
-def in_order(splits: Sequence[Split]) -> list[Split]:
+def in_order(splits: Sequence[AxisSplit]) -> list[Split]:
     """Return a dim's splits in the order in which they were applied.
 
     FSDP2 shards what tensor parallelism has already sharded, although its axis comes first in the mesh. It records that
@@ -100,7 +102,7 @@ def in_order(splits: Sequence[Split]) -> list[Split]:
     return [first, *later]
 
 
-def indices_of(length: int, splits: Sequence[Split]) -> Ranges:
+def indices_of(length: int, splits: Sequence[AxisSplit]) -> Ranges:
     """Return the ranges of a dim's indices that remain after the splits."""
     ranges = [(0, length)] if length else []
     for index, count, blocks in splits:

@@ -11,10 +11,10 @@ from torch.distributed.tensor.placement_types import _StridedShard
 
 from holdfast.ckpt.selection import shape_of, tiles_of
 from holdfast.ckpt.universal.geometry import lengths_of
-from holdfast.runtime.state.dtensor import Split, in_order, indices_of
+from holdfast.runtime.state.dtensor import AxisSplit, in_order, indices_of
 
 
-def listed(length: int, *splits: Split) -> list[int]:
+def listed(length: int, *splits: AxisSplit) -> list[int]:
     return [index for start, stop in indices_of(length, in_order(splits)) for index in range(start, stop)]
 
 
@@ -26,10 +26,10 @@ def chunk(placement: Shard | _StridedShard, indices: torch.Tensor, index: int, c
 def test_the_indices_are_those_of_torchs_own_split(length: int) -> None:
     whole = torch.arange(length)
     for dp, tp in product(range(2), range(3)):
-        assert listed(length, Split(tp, 3)) == chunk(Shard(0), whole, tp, 3).tolist()
-        assert listed(length, Split(tp, 3, 2)) == chunk(_StridedShard(0, split_factor=2), whole, tp, 3).tolist()
+        assert listed(length, AxisSplit(tp, 3)) == chunk(Shard(0), whole, tp, 3).tolist()
+        assert listed(length, AxisSplit(tp, 3, 2)) == chunk(_StridedShard(0, split_factor=2), whole, tp, 3).tolist()
         under_fsdp = chunk(Shard(0), chunk(Shard(0), whole, tp, 3), dp, 2)
-        assert listed(length, Split(dp, 2, 3), Split(tp, 3)) == under_fsdp.tolist()
+        assert listed(length, AxisSplit(dp, 2, 3), Split(tp, 3)) == under_fsdp.tolist()
 
 
 def test_the_tiles_of_a_selection_place_each_box_in_the_shard() -> None:
