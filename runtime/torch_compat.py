@@ -46,9 +46,8 @@ def comm_hook_states(ddp: Any) -> list[Any]:
 
 def has_fused_optimizer(ddp: Any) -> bool:
     """Whether a communication hook runs the optimizer, as after _register_fused_optim()."""
-    return any(
-        "hook_then_optimizer" in getattr(hook, "__qualname__", "") for hook, _ in getattr(ddp, "_comm_hooks", ())
-    )
+    names = (getattr(hook, "__qualname__", "") for hook, _ in getattr(ddp, "_comm_hooks", ()))
+    return any("hook_then_optimizer" in name for name in names)
 
 
 def broadcast_as_ddp(ddp: Any, tensors: list[torch.Tensor]) -> None:

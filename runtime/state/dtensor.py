@@ -88,7 +88,7 @@ def shard_of(tensor: torch.Tensor, name: str) -> LocalShard | None:
     return LocalShard(whole, local, first_row * math.prod(whole[1:]) if local.numel() else math.prod(whole))
 
 
-def in_order(splits: Sequence[AxisSplit]) -> list[Split]:
+def in_order(splits: Sequence[AxisSplit]) -> list[AxisSplit]:
     """Return a dim's splits in the order in which they were applied.
 
     FSDP2 shards what tensor parallelism has already sharded, although its axis comes first in the mesh. It records that

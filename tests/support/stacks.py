@@ -88,10 +88,11 @@ def _run(stack: Stack, folder: Path, launcher: list[str], arguments: list[str], 
     folder.mkdir(exist_ok=True)
     command = [sys.executable, "-m", *launcher, "--nproc-per-node", str(stack.ranks), str(SCRIPTS / stack.script)]
     command += ["--out", str(folder / "out"), *stack.arguments, *arguments]
+    folders = map(str, dict.fromkeys((SCRIPTS, (SCRIPTS / stack.script).resolve().parent)))
     environment = {
         **os.environ,
         "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", "")]),
-        "PYTHONPATH": os.pathsep.join([*filter(None, [os.environ.get("PYTHONPATH")]), str(SCRIPTS)]),
+        "PYTHONPATH": os.pathsep.join([*filter(None, [os.environ.get("PYTHONPATH")]), *folders]),
         "OMP_NUM_THREADS": "1",
         warm.MODULES: ",".join(stack.modules),
         warm.RANKS: str(stack.ranks),

@@ -29,7 +29,7 @@ def test_the_indices_are_those_of_torchs_own_split(length: int) -> None:
         assert listed(length, AxisSplit(tp, 3)) == chunk(Shard(0), whole, tp, 3).tolist()
         assert listed(length, AxisSplit(tp, 3, 2)) == chunk(_StridedShard(0, split_factor=2), whole, tp, 3).tolist()
         under_fsdp = chunk(Shard(0), chunk(Shard(0), whole, tp, 3), dp, 2)
-        assert listed(length, AxisSplit(dp, 2, 3), Split(tp, 3)) == under_fsdp.tolist()
+        assert listed(length, AxisSplit(dp, 2, 3), AxisSplit(tp, 3)) == under_fsdp.tolist()
 
 
 def test_the_tiles_of_a_selection_place_each_box_in_the_shard() -> None:
