@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
-from accelerate.utils import recursively_apply
 
 from .epoch_loader import Epochs
 from .introspection import DataDoubt
@@ -53,6 +52,8 @@ class Dispatched(Epochs):
         return self._source.batches(self.epoch, self.taken, early=True)
 
     def _slice(self, *given: Any, **named: Any) -> Any:
+        from accelerate.utils import recursively_apply  # not at the top: the fork server imports this module
+
         samples = self._slice_fn(*given, **named)
         is_padding, self._slices_padding = self._slices_padding, False
         if is_padding and self.taken and self._padding:
