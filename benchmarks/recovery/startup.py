@@ -20,6 +20,7 @@ import sys
 import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from holdfast.benchmarks.harness.environments import CACHE, require
 from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN_ENVIRONMENT, job_command
@@ -92,7 +93,20 @@ def measure(contest: str, side: Side, seed: int, after: int) -> dict[str, float]
         for line in (folder / "log").read_text(errors="replace").splitlines():
             if line.startswith(("[holdfast] recovered", "[holdfast] warm")):
                 print(f"  {line}", file=sys.stderr)
-    return {**found, "lost_s": round(found["recovery_s"] - found["step_s"], 3)}
+    return found
+
+
+def summary(contest: str, found: dict[str, list[dict[str, float]]]) -> dict[str, Any]:
+    """The result line of a contest.
+
+    Every system is credited with the same step, the fastest system's. Its own would favour warm standbys, whose
+    preparation slows the steps before the kill when cores are scarce.
+    """
+    step_s = min(one["step_s"] for results in found.values() for one in results)
+    lost = {name: spread([one["recovery_s"] - step_s for one in results]) for name, results in found.items()}
+    base = lost.get("torchrun")
+    ratios = {name: round(one["median"] / base["median"], 3) for name, one in lost.items() if base}
+    return {"benchmark": "startup", "contest": contest, "lost_s": lost, "ratio": ratios, "rounds": found}
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -114,10 +128,8 @@ def main(argv: list[str] | None = None) -> int:
             for name, results in found.items():
                 results.append(measure(contest, SIDES[name], number, arguments.kill_after))
                 print(f"{contest}, round {number + 1}, {name}: {results[-1]}", file=sys.stderr, flush=True)
-        lost = {name: spread([one["lost_s"] for one in results]) for name, results in found.items()}
-        base = lost.get("torchrun")
-        ratios = {name: round(one["median"] / base["median"], 3) for name, one in lost.items() if base}
-        report.line({"benchmark": "startup", "contest": contest, "lost_s": lost, "ratio": ratios, "rounds": found})
+        report.line(line := summary(contest, found))
+        lost, ratios = line["lost_s"], line["ratio"]
         for name, results in found.items():
             twice = max(one["steps_twice"] for one in results)
             cells = (format_spread(lost[name], " s"), ratios.get(name, ""), twice)
