@@ -15,6 +15,7 @@ from support import jobs
 from support.hosts import wait_for
 from support.loopback import LoopbackJob
 
+TOKEN = "5ec2e7" * 6  # a secret of this form is the token itself, which ControlClient needs
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "gpujob.py"
 # Ranks, the launcher's options and the script's.
 KINDS = {
@@ -77,7 +78,7 @@ def test_a_hung_kernel(kind, uninterrupted, tmp_path, sim):
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_lost_host(kind, uninterrupted, tmp_path, sim, monkeypatch):
-    monkeypatch.setenv("HOLDFAST_TOKEN", "test-token")
+    monkeypatch.setenv("HOLDFAST_TOKEN", TOKEN)
     ranks, options, arguments = KINDS[kind]
     hurry = tmp_path / "hurry"
     command = ("--nproc-per-node", str(ranks // 2), *options, str(SCRIPT), *arguments, "--slow-until", str(hurry))
@@ -85,7 +86,7 @@ def test_a_lost_host(kind, uninterrupted, tmp_path, sim, monkeypatch):
         for host in range(2):
             job.start(host, *command, "--out", str(tmp_path / "out"))
         wait_for(lambda: job.events("protected"), 120, "the first parity")
-        with ControlClient(job.events("coordinator_started")[0]["address"], "test-token") as client:
+        with ControlClient(job.events("coordinator_started")[0]["address"], TOKEN) as client:
             wait_for(lambda: client.status(10.0)["redundancy"]["protected_step"] >= 2, 120, "the parity of step 2")
         job.send(job.processes(1, "host"), signal.SIGKILL)
         hurry.touch()
