@@ -21,7 +21,7 @@ ELEMENTS: Final = 1024
 def has_nan_weights(checkpoint: Checkpoint) -> bool:
     """Whether most of the sampled weights contain NaNs. A single one may be an unused placeholder.
 
-    False if they cannot be read: whoever loads the checkpoint reports that.
+    False if they cannot be read: loading the checkpoint reports that.
     """
     import numpy as np
 

@@ -1,6 +1,6 @@
 """Several protected loops in one script, one after the other.
 
-    loop 1 ends ──▶ the script goes on ──▶ loop 2 releases loop 1, and joins as the script's next trainer
+    loop 1 ends ──▶ the script continues ──▶ loop 2 releases loop 1, and joins as the script's next trainer
 
 Each loop has its own steps, snapshots and checkpoints (launcher/coordinator/trainer_sequence.py). In a restarted
 script, a loop that had ended restores its final state without the other ranks, and must not train.

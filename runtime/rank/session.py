@@ -397,7 +397,7 @@ class Session:
         self._endpoint.close()
 
     def hand_over(self) -> None:
-        """Like goodbye(), for a `protect()` script that goes on. Its ranks must still restart together."""
+        """Like goodbye(), for a `protect()` script that continues. Its ranks must still restart together."""
         self._interrupt, self._on_keep = lambda: None, lambda keep: None
         if self._seat is not None and self._member is not None:
             self._seat.late = self.solo and self._overtaken
