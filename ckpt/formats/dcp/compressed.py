@@ -27,7 +27,7 @@ EDGE_BYTES: Final = 64 << 10
 
 
 def label_of(place: Span) -> str:
-    """Return the file name that stands for the decompressed contents of an item."""
+    """Return the file name that represents the decompressed contents of an item."""
     return f"{place.file}@{place.offset}"
 
 

@@ -2,7 +2,7 @@
 
     standby ── first assignment ──▶ runs the setup from the rank's record ──▶ "warm" ── second assignment ──▶ a rank
 
-The coordinator is told which ranks have one that is ready, and orders a warm restart only if all ranks do. A standby
+The coordinator learns which ranks have one that is ready, and orders a warm restart only if all ranks do. A standby
 that fails is not replaced until the next recovery. Until it becomes a rank, its output goes to a private file.
 """
 

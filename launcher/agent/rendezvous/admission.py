@@ -104,7 +104,7 @@ class Admission:
             advice = f"{_GIVE}, and pass --require-auth to make this an error"
         else:
             problem, advice = (
-                f"{self.secret.exposure}, and whoever has that secret",
+                f"{self.secret.exposure}, and anyone with that secret",
                 "make the file private (chmod 600)",
             )
         if (self._terms.is_open or self.secret.exposure) and not self._warned:
