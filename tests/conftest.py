@@ -18,6 +18,8 @@ from typing import Any, Final
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # before anything imports torch
 os.environ.setdefault("HOLDFAST_REPORT", "0")  # a report takes 5 MB, and there are hundreds of jobs
+# Tests fork data loader workers. Once a process has used gRPC, its fork handlers crash about one child in a hundred.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 os.environ["XDG_STATE_HOME"] = str(Path(__file__).parents[1] / "build" / "state")  # no secret in the real home
 # Scripts that the tests start import `support` too.
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parent)]))
@@ -30,6 +32,9 @@ from hypothesis import settings
 for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
     if signal.getsignal(number) is signal.SIG_IGN:
         signal.signal(number, handler)
+
+# A child that collects an earlier test's process group waits forever for the group's threads.
+os.register_at_fork(after_in_child=gc.freeze)
 
 SLOW_S: Final = 20.0
 settings.register_profile("holdfast", deadline=None, derandomize=True)
