@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -376,6 +376,20 @@ def replace_store(group: Any, store: Store) -> None:
     """Set the store through which groups are created later, if this is the default group."""
     backend, _ = _c10d._world.pg_map[group]
     _c10d._world.pg_map[group] = (backend, PrefixStore(f"{group.group_name}/", store))
+
+
+def replace_sent_objects(call: Mapping[str, Any], sent: torch.Tensor, data: torch.Tensor) -> bool:
+    """Give the source of a broadcast_object_list() the objects in `data`, which only the other ranks decode.
+
+    `call` holds that function's variables. Returns False, and does nothing, unless `sent` is the source's objects.
+    """
+    if "tensor_list" not in call or call.get("object_tensor") is not sent:
+        return False
+    parts = data.split(call["object_sizes_tensor"].tolist())
+    for index, (own, part) in enumerate(zip(call["tensor_list"], parts, strict=True)):
+        if not torch.equal(own.cpu(), part):
+            call["object_list"][index] = _c10d._tensor_to_object(part, len(part), call["group"])
+    return True
 
 
 def completed_work(result: list[torch.Tensor]) -> Any:

@@ -12,7 +12,7 @@ import json
 import struct
 import sys
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from types import FrameType
 from typing import Any, Final
@@ -22,6 +22,8 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from holdfast.proto.errors import HoldfastError
+
+from ... import torch_compat
 
 RECORD_BYTES: Final = 64 << 20
 """A setup whose collectives return more than this is not recorded."""
@@ -103,6 +105,9 @@ class SetupRecord:
             if not _broadcasts_weights():
                 raise NotRecorded("the setup calls broadcast where it first broadcast the weights")
             return
+        call = _caller({"broadcast_object_list"}) if operation == "broadcast" else None
+        if call is not None and torch_compat.replace_sent_objects(call.f_locals, outputs[0], result.tensors[0]):
+            return  # A time stamp or a seed that this process has drawn anew must not differ from the other ranks'.
         if [(one.shape, one.dtype) for one in outputs] != [(one.shape, one.dtype) for one in result.tensors]:
             raise NotRecorded(f"the setup calls {operation} with other shapes than the first time")
         for output, recorded in zip(outputs, result.tensors, strict=True):
@@ -138,7 +143,12 @@ def _copies(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
 
 
 def _broadcasts_weights() -> bool:
+    return _caller(_WEIGHT_BROADCASTS) is not None
+
+
+def _caller(names: Collection[str]) -> FrameType | None:
+    """The innermost running function that has one of these names."""
     frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_code.co_name not in _WEIGHT_BROADCASTS:
+    while frame is not None and frame.f_code.co_name not in names:
         frame = frame.f_back
-    return frame is not None
+    return frame

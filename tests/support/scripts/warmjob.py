@@ -66,8 +66,9 @@ rank = dist.get_rank()
 if is_standby and (out / "next").exists() and (behaviour := (out / "next").read_text()) != "ready":
     (out / f"{behaviour}-{os.getpid()}").touch()
     dist.barrier() if behaviour == "differ" else signal.pause()
-scale = [0.5 if rank == 0 else None]
+scale = [(0.25 if is_standby else 0.5) if rank == 0 else None, "later" if is_standby else "at first"]
 dist.broadcast_object_list(scale)
+assert scale == [0.5, "at first"], "the source too gets what it sent the first time"
 torch.manual_seed(rank)
 model = nn.parallel.DistributedDataParallel(torch.compile(Model(), backend=counting_backend))
 reference = [parameter.detach().clone() for parameter in model.parameters()]
