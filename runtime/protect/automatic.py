@@ -22,13 +22,18 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from holdfast.proto.errors import ConfigError
 
 from ..device import rng
-from ..rank.session import Session
+from ..rank.session import FENCE_S, Session
 from .import_hooks import after_import
+from .lightning_files import continue_csv_logs
 
 WAY_OUT: Final = "For a loop of your own, call holdfast.protect(), or holdfast.accelerate.protect() with Accelerate"
 SEARCH: Final = (
     "Trainer.hyperparameter_search() cannot be protected, because a restarted script would draw other trials: "
     "search without protection, then train with the best values"
+)
+AFTER_EXCEPTION: Final = (
+    "a training cannot be protected after an earlier one has ended with an exception: let the exception end the "
+    "script, or stop the earlier one with control.should_training_stop or Lightning's trainer.should_stop"
 )
 
 
@@ -37,6 +42,7 @@ class AutomaticProtection:
 
     def __init__(self) -> None:
         self._inside = False  # Whether a wrapped call is running.
+        self._interrupted: Session | None = None  # Of a wrapped call that has raised.
         self._warned = False
         self._pid = os.getpid()
 
@@ -46,6 +52,7 @@ class AutomaticProtection:
         after_import(
             {"transformers.trainer": self._wrap_transformers} | dict.fromkeys(lightnings, self._wrap_lightning)
         )
+        continue_csv_logs()
         register_optimizer_step_pre_hook(self._before_update)
         atexit.register(self._at_exit)
 
@@ -59,6 +66,9 @@ class AutomaticProtection:
     def _wrapped(self, method: Callable[..., Any], integration: str) -> Callable[..., Any]:
         @functools.wraps(method)
         def protected(trainer: Any, *given: Any, **named: Any) -> Any:
+            # If a lost rank caused the exception, this process is about to be replaced.
+            if self._interrupted is not None and not self._interrupted.fenced_soon(FENCE_S):
+                refuse(AFTER_EXCEPTION)
             if self._inside or _is_protected():
                 return method(trainer, *given, **named)
             with rng.preserved(torch.device("cpu")):  # Imports may draw random numbers.
@@ -67,7 +77,7 @@ class AutomaticProtection:
             try:
                 return run(method, trainer, *given, **named)
             finally:
-                self._inside = False
+                self._inside, self._interrupted = False, Session.latest if _is_protected() else None
 
         return protected
 

@@ -18,6 +18,7 @@ from torch.amp import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 
 from ..rank.session import Session
@@ -29,6 +30,12 @@ STILL_OPEN: Final = (
 )
 NEEDS_AGENT: Final = "a second protected training in one script needs `holdfast run`: use it instead of torchrun"
 OTHER_FOLDER: Final = "a later protect() must have the checkpoint_dir of the first, or none: it gets a subfolder"
+
+
+def repeats_script() -> bool:
+    """Whether an earlier process of this rank has run the script: this one is a restart or a warm standby."""
+    names = (env.INCARNATION, env.SETUP_ALONE, "TORCHELASTIC_RESTART_COUNT")
+    return any(os.environ.get(name, "") not in ("", "0") for name in names)
 
 
 class Turn:

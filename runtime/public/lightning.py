@@ -19,12 +19,15 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils._pytree import tree_leaves
 
 from holdfast.proto.errors import ConfigError
+from holdfast.runtime import startup
 from holdfast.runtime.device import rng
 from holdfast.runtime.protect import differences
 from holdfast.runtime.protect.automatic import announcement, refuse
+from holdfast.runtime.protect.callback_values import CallbackValues
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.framework_state import Extra, named_extra, replace_until, with_held
 from holdfast.runtime.protect.labels import labelled
+from holdfast.runtime.protect.lightning_files import CheckpointFiles, continue_csv_logs
 from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.state_adapters import Implicit
 from holdfast.runtime.protect.state_values import Packer, Unpacker
@@ -96,6 +99,7 @@ def _keeping(
 ) -> Iterator[None]:
     """Protect one call of fit(), unless it is protected already. Afterwards the trainer is as it was."""
     package = _package_of(trainer)
+    continue_csv_logs()
     if isinstance(trainer.strategy, package.strategies.DeepSpeedStrategy):
         refuse("Lightning's DeepSpeedStrategy is not supported: use another strategy, or DeepSpeed without Lightning")
     searches = (package.callbacks.LearningRateFinder, package.callbacks.BatchSizeFinder)
@@ -116,6 +120,7 @@ def _keeping(
         finally:
             trainer.callbacks = [one for one in trainer.callbacks if not _is_ours(one)]
     if not keeper.begun:  # Lightning skips a fit whose checkpoint is complete, as it may be only after a restart.
+        startup.end_setup()  # A warm standby must neither join the job nor run the code after fit().
         Session.pass_over()
 
 
@@ -161,7 +166,9 @@ class _Keeper:
         others += [one for one in (scaler, trainer.datamodule) if one is not None]
         kept = labelled([trainer.strategy.model, *trainer.optimizers, *others])
         self._hooks = _CheckpointHooks(trainer, enabled=self._calls_hooks)
-        kept |= {"trainer": self, "checkpoint hooks": self._hooks}
+        savers = [one for one in trainer.callbacks if isinstance(one, _package_of(trainer).callbacks.ModelCheckpoint)]
+        self._files = {one.state_key: CheckpointFiles(one, self._undo, lists=trainer.is_global_zero) for one in savers}
+        kept |= {"trainer": self, "checkpoint hooks": self._hooks, "callback values": CallbackValues(trainer.callbacks)}
         kept = with_held(kept, self._extra, self._owners, self._averages())
         self._run = run = ProtectedLoop(kept, every=self._every, skip=self._skip)
         if self._announce and run.is_first_process:
@@ -261,6 +268,7 @@ class _Keeper:
             "epochs": loop.epoch_progress.state_dict(),
             "loops": loop.epoch_loop.state_dict(),
             "callbacks": {one.state_key: one.state_dict() for one in trainer.callbacks if not _is_ours(one)},
+            "files": {key: one.state_dict() for key, one in self._files.items()},
             "averages": [module.state_dict() for module in self._averages()],
             "metrics": dict(trainer._logger_connector._callback_metrics),  # Schedulers monitor these.
             "stops": trainer.should_stop,
@@ -274,6 +282,8 @@ class _Keeper:
         """Restore the result of state_dict()."""
         trainer, self._counts = self._trainer, state
         self._count()
+        for key in self._files.keys() & state.get("files", {}).keys():
+            self._files[key].load_state_dict(state["files"][key])
         for callback in trainer.callbacks:
             if kept := state["callbacks"].get(callback.state_key):
                 callback.load_state_dict(kept)

@@ -25,10 +25,13 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint
 
 from holdfast.proto import env
+from holdfast.runtime import startup
 from holdfast.runtime.protect.automatic import SEARCH, announcement, refuse
+from holdfast.runtime.protect.callback_values import CallbackValues
 from holdfast.runtime.protect.framework_state import Extra, named_extra, replace_until, with_held
 from holdfast.runtime.protect.labels import labelled
 from holdfast.runtime.protect.loop import ProtectedLoop
+from holdfast.runtime.protect.sequence import repeats_script
 
 from .accelerate import follow
 
@@ -83,7 +86,7 @@ def _checked(trainer: Trainer, options: dict[str, Any]) -> dict[str, Any]:
     """The arguments of train(), without a checkpoint that a lost process has left partial."""
     if options.get("trial") is not None:
         refuse(SEARCH)
-    if not (asked := options.get("resume_from_checkpoint")) or not _is_restarted():
+    if not (asked := options.get("resume_from_checkpoint")) or not repeats_script():
         return options
     named = get_last_checkpoint(trainer.args.output_dir) if asked is True else asked
     return options | {"resume_from_checkpoint": _newest_complete(Path(named)) if named else None}
@@ -99,8 +102,9 @@ def _newest_complete(checkpoint: Path) -> str | None:
     return None
 
 
-def _is_restarted() -> bool:
-    return os.environ.get(env.INCARNATION, "0") != "0" or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+def _plain(value: Any) -> Any:
+    """A logged value that JSON cannot hold. The Trainer accepts those until it saves a checkpoint."""
+    return value.tolist() if hasattr(value, "tolist") else str(value)
 
 
 @contextmanager
@@ -130,6 +134,7 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         self._log, self._logged = "", 0
         self._original_run_epoch = replace_until(undo, trainer, "_run_epoch", self._run_epoch)
         replace_until(undo, trainer, "get_resumed_dataloader", self._skip_batches)
+        self._original_begin = replace_until(undo, trainer.callback_handler, "on_train_begin", self._on_train_begin)
         self._original_step_begin = replace_until(undo, trainer.callback_handler, "on_step_begin", self._on_step_begin)
         self._original_train_end = replace_until(undo, trainer.callback_handler, "on_train_end", self._on_train_end)
         self._original_finalize = replace_until(undo, trainer, "_finalize_training", self._finalize)
@@ -146,6 +151,7 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         trainer, self._begun = self._trainer, True
         kept = {"model": trainer.model_wrapped, "optimizer": trainer.optimizer.optimizer, "trainer": self}
         kept["scheduler"] = trainer.lr_scheduler
+        kept["callback values"] = CallbackValues(trainer.callback_handler.callbacks)
         if trainer.accelerator.scaler is not None:
             kept["scaler"] = trainer.accelerator.scaler
         objects = with_held(kept, self._extra, self._owners, elsewhere=[trainer.optimizer])
@@ -185,7 +191,7 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
     def _init_state(self, *given: Any, **named: Any) -> tuple[int, int]:
         """Offer all epochs to a restarted process, because the script's checkpoint may be newer than the snapshot."""
         self._first_epoch, batches = self._original_init_state(*given, **named)
-        may_restore = _is_restarted() or bool(os.environ.get(env.RESUME))
+        may_restore = repeats_script() or bool(os.environ.get(env.RESUME))
         return 0 if may_restore else self._first_epoch, batches
 
     def _run_epoch(self, *, epoch: int, **named: Any) -> None:
@@ -231,6 +237,12 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
             replace_until(undo, trainer, "log", logged)
             return self._original_finalize(*given, **named)
 
+    def _on_train_begin(self, *given: Any, **named: Any) -> Any:
+        """Make a warm standby wait before the callbacks, which start experiment trackers and open logs."""
+        if not os.environ.get(env.KEEP_RANKS):  # Ranks that keep running would not repeat the callbacks' collectives.
+            startup.end_setup([self._trainer.model_wrapped, self._trainer.optimizer.optimizer])
+        return self._original_begin(*given, **named)
+
     def _on_train_end(self, *given: Any, **named: Any) -> Any:
         """Commit the last step once the best model is loaded, and before callbacks may take the model apart."""
         if self._final is not None:
@@ -259,16 +271,16 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         """The Trainer's state other than the model, optimizer and scheduler."""
         trainer, state = self._trainer, self._trainer.state
         for entry in state.log_history[self._logged :]:
-            self._log += json.dumps(entry) + "\n"
+            self._log += json.dumps(entry, default=_plain) + "\n"
         self._logged = len(state.log_history)
         return {
-            "state": json.dumps({name: getattr(state, name) for name in (*_STATE, *_BEST)}),
+            "state": json.dumps({name: getattr(state, name) for name in (*_STATE, *_BEST)}, default=_plain),
             "log": self._log,
             "counts": json.dumps({name: getattr(trainer, name) for name in (*_COUNTS, *_BEGAN)}),
             "loss": trainer._tr_loss,
             "callbacks": json.dumps([callback.state()["attributes"] for callback in self._callbacks()]),
             "stops": trainer.control.should_training_stop,
-            "metrics": json.dumps(self._metrics),
+            "metrics": json.dumps(self._metrics, default=_plain),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -95,8 +95,9 @@ def test_training_that_nothing_protects_is_reported_at_its_first_step(tmp_path: 
     [
         (replace(OWN_LOOPS, arguments=("--overlap",)), "protect() was already called"),
         (Stack("", "", "trainer.py", TRANSFORMERS, arguments=("--search",)), "hyperparameter_search() cannot be"),
+        (Stack("", "", "trainer.py", TRANSFORMERS, arguments=("--retry",)), "has ended with an exception"),
     ],
-    ids=["overlap", "search"],
+    ids=["overlap", "search", "retry"],
 )
 def test_what_cannot_be_protected_is_refused_by_name(stack: Stack, reason: str, tmp_path: Path) -> None:
     assert reason in stacks.protected(stack, tmp_path, code=2).output
@@ -115,3 +116,43 @@ def test_a_script_may_resume_from_its_own_newest_checkpoint(
     killed = stacks.protected(stack, tmp_path / "killed", *kills(5))
     assert killed.files == stacks.original(stack, tmp_path / "original").files
     assert [one["exact"] for one in killed.of("recovery")] == [True]
+
+
+@LONG
+@pytest.mark.slow("two jobs")
+def test_warm_standbys_start_no_tracker_and_take_over_in_a_second_training(tmp_path: Path) -> None:
+    stack = stack_of("two_trains.py", TRANSFORMERS)
+    killed = stacks.protected(stack, tmp_path / "killed", "--warm-standbys", *kills(10))
+    assert killed.files == stacks.original(stack, tmp_path / "original").files != {}
+    assert [(one["trainer"], one["exact"]) for one in killed.of("recovery")] == [(2, True)]
+    assert [one["source"] for one in killed.of("rank_started") if one["incarnation"]] == ["warm"] * 2
+    assert killed.output.partition("runs so far: ")[2].split()[0] == "4", "one for each rank and training"
+
+
+@LONG
+@pytest.mark.slow("two jobs")
+@pytest.mark.parametrize("arguments", [(), ("--arrays",)], ids=["checkpoints", "arrays"])
+def test_a_seq2seq_script_with_counting_callbacks_ends_as_its_original(
+    arguments: tuple[str, ...], tmp_path: Path
+) -> None:
+    stack = stack_of("seq2seq.py", TRANSFORMERS, "--steps", "20", *arguments)
+    killed = stacks.protected(stack, tmp_path / "killed", *kills(8))
+    assert [one["exact"] for one in killed.of("recovery")] == [True]
+    assert killed.files == stacks.original(stack, tmp_path / "original").files != {}
+
+
+@LONG
+@pytest.mark.slow("two jobs")
+@pytest.mark.parametrize(
+    ("arguments", "options"),
+    [((), ()), (("--named",), ("--warm-standbys",)), (("--named", "--idle-first"), ("--warm-standbys",))],
+    ids=["numbered", "named", "idle"],
+)
+def test_lightning_keeps_its_best_checkpoint_and_its_log(
+    arguments: tuple[str, ...], options: tuple[str, ...], tmp_path: Path
+) -> None:
+    """The first kill leaves checkpoints that the restored step has not written yet."""
+    stack = stack_of("lightning_files.py", LIGHTNING, *arguments)
+    killed = stacks.protected(stack, tmp_path / "killed", *options, *kills(4, 6, 10))
+    assert [one["exact"] for one in killed.of("recovery")] == [True] * 3
+    assert killed.files == stacks.original(stack, tmp_path / "original").files != {}

@@ -5,6 +5,7 @@ import hashlib
 import json
 import os
 import random
+import time
 from pathlib import Path
 
 import numpy as np
@@ -71,3 +72,10 @@ def save(given, model, *results):
     drawn = [torch.rand(1).item(), random.random(), np.random.random()]
     given.out.mkdir(parents=True, exist_ok=True)
     (given.out / "final.json").write_text(json.dumps({"weights": digest.hexdigest(), "rng": drawn, "results": results}))
+
+
+def wait_for_standbys():
+    """Under --warm-standbys, wait until the job has had standbys that were ready."""
+    events = Path("events.jsonl")
+    while os.environ.get("HOLDFAST_WARM_STANDBYS") and '"warm_standbys"' not in events.read_text():
+        time.sleep(0.05)

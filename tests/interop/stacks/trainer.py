@@ -1,11 +1,13 @@
 """transformers' Trainer on a tiny GPT-2, with dropout, shuffling, accumulation and evaluation."""
 
+import contextlib
+
 import torch
 from common import arguments, gpt2, save, texts, training_arguments
 from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
-given = arguments("--lora", "--resume", "--search")
+given = arguments("--lora", "--resume", "--search", "--retry")
 torch.manual_seed(0)
 model = gpt2()
 if given.lora:
@@ -17,6 +19,11 @@ settings = TrainingArguments(**training_arguments(given) | saving, eval_strategy
 trainer = Trainer(model=model, args=settings, train_dataset=texts(40), eval_dataset=texts(4))
 if given.search:
     trainer.hyperparameter_search()
+if given.retry:
+    trainer.compute_metrics = lambda _: 1 / 0
+    with contextlib.suppress(ZeroDivisionError):
+        trainer.train()
+    trainer.compute_metrics = None
 last = get_last_checkpoint(settings.output_dir) if given.resume else None
 result = trainer.train(last)
 save(given, model, result.training_loss)
