@@ -1,5 +1,7 @@
 """Seq2SeqTrainer on a tiny T5. It evaluates first, generates, stops early, and resumes from its newest checkpoint."""
 
+import os
+
 import numpy as np
 import torch
 import transformers
@@ -34,6 +36,7 @@ with settings.main_process_first():
 callbacks = [transformers.EarlyStoppingCallback(3), DecayEveryFifthStep()]
 trainer = transformers.Seq2SeqTrainer(model, settings, **data, compute_metrics=metrics, callbacks=callbacks)
 before = trainer.evaluate()["eval_loss"]
+os.makedirs(settings.output_dir, exist_ok=True)  # The Trainer does that only on rank 0.
 result = trainer.train(resume_from_checkpoint=get_last_checkpoint(settings.output_dir))
 tokens = [one["eval_tokens"] for one in trainer.state.log_history if "eval_tokens" in one]
 save(given, model, before, result.global_step, result.training_loss, tokens)

@@ -1,6 +1,7 @@
 """transformers' Trainer on a tiny GPT-2, with dropout, shuffling, accumulation and evaluation."""
 
 import contextlib
+import os
 
 import torch
 from common import arguments, gpt2, save, texts, training_arguments
@@ -24,6 +25,7 @@ if given.retry:
     with contextlib.suppress(ZeroDivisionError):
         trainer.train()
     trainer.compute_metrics = None
+os.makedirs(settings.output_dir, exist_ok=True)  # The Trainer does that only on rank 0.
 last = get_last_checkpoint(settings.output_dir) if given.resume else None
 result = trainer.train(last)
 save(given, model, result.training_loss)
