@@ -88,6 +88,15 @@ def listening(job: LoopbackJob) -> list[Any]:
     return found
 
 
+def modes_of_files_with(content: bytes, folder: Path) -> set[int]:
+    modes = set()
+    for path in folder.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):  # The agent keeps replacing its records through temporary files.
+            if path.is_file() and content in path.read_bytes():
+                modes.add(path.stat().st_mode & 0o777)
+    return modes
+
+
 def is_loopback(address: str) -> bool:
     return ipaddress.ip_address(address.removeprefix("::ffff:")).is_loopback
 
@@ -128,8 +137,7 @@ def test_a_one_host_job_listens_on_loopback_only_and_keeps_its_files_private(
         private = [path for path in private if path.name != "holdfast-runs"]
         assert len(private) >= 2, "the registry and the shared memory"
         assert [path for path in private if path.stat().st_mode & 0o077] == []
-        files = {path: path.stat().st_mode for path in own.rglob("*") if path.is_file()}
-        assert {mode & 0o777 for path, mode in files.items() if token in path.read_bytes()} == {0o600}
+        assert modes_of_files_with(token, own) == {0o600}
         assert not any(token.decode() in " ".join(one.cmdline()) for one in job.processes(0, "agent")[0].children())
         assert not (tmp_path / "state").exists()
 
