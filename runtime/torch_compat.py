@@ -25,6 +25,7 @@ import torch
 from torch._C._distributed_c10d import BuiltinCommHookType, HashStore, PrefixStore, Store
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.distributed import distributed_c10d
+from torch.distributed._composable_state import _module_state_mapping
 from torch.nn.parallel import DistributedDataParallel
 from torch.overrides import TorchFunctionMode
 from torch.utils.data import DataLoader, get_worker_info
@@ -184,12 +185,18 @@ def reset_reducer(ddp: Any) -> None:
         ddp._static_graph_delay_allreduce_enqueued = False
 
 
-def reset_fsdp(module: Any) -> None:
-    """If this is a root of FSDP2 that has run, reshard it, and drop its pending all-gathers and unreduced gradients."""
-    state = module._get_fsdp_state() if hasattr(module, "_get_fsdp_state") else None
-    if state is None or not state._is_root:
-        return
-    for group in (group for one in state._state_ctx.all_states for group in one._fsdp_param_groups):
+def reset_fsdp() -> None:
+    """Reshard every FSDP2 module of this process, and drop its pending all-gathers and unreduced gradients."""
+    modules: list[Any] = [one for one in _module_state_mapping if hasattr(one, "_get_fsdp_state")]
+    for module in modules:
+        if (is_root := module._get_fsdp_state()._is_root) is None:  # It has not run, but may have been unsharded.
+            module.reshard()
+        elif is_root:
+            _reset_root(module)
+
+
+def _reset_root(module: Any) -> None:
+    for group in (group for one in module._get_fsdp_state()._state_ctx.all_states for group in one._fsdp_param_groups):
         group._all_gather_result = None  # torch would wait for it, which raises after an abort.
         for parameter in group.fsdp_params:
             parameter.unsharded_accumulated_grad = None
@@ -365,6 +372,29 @@ def intercept_process_groups(make: Callable[[GroupRequest], Any], is_alone: Call
     _c10d._add_ephemeral_timeout_for_all_pgs = lambda timeout: None if is_alone() else extend(timeout)
     _c10d.Backend.register_backend(_OUTER_BACKEND, lambda _, create: create(), extended_api=True, devices=["cpu"])
     _c10d._new_process_group_helper, _c10d.rendezvous = new_group, lone_rendezvous
+
+
+def keep_batches_coalesced(inner_of: Callable[[Any], Any]) -> None:
+    """Have batch_isend_irecv() coalesce on the group that `inner_of` returns for the script's, unless that is None.
+
+    torch coalesces only on groups of exactly its own class. Without that, NCCL deadlocks if two ranks both send first.
+    """
+    original = _c10d.batch_isend_irecv
+
+    @wraps(original)
+    def batch_isend_irecv(p2p_op_list: list[Any]) -> Any:
+        _c10d._check_p2p_op_list(p2p_op_list)
+        inner, device = inner_of(p2p_op_list[0].group), p2p_op_list[0].tensor.device
+        if inner is None or not inner._get_backend(device).supports_coalescing:
+            return original(p2p_op_list)
+        inner._start_coalescing(device)
+        try:
+            original(p2p_op_list)
+        finally:
+            work = inner._end_coalescing(device)
+        return [work] if work else []
+
+    vars(torch.distributed)["batch_isend_irecv"] = _c10d.batch_isend_irecv = batch_isend_irecv
 
 
 def is_registered(group: Any) -> bool:

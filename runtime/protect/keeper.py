@@ -32,12 +32,13 @@ from holdfast.proto.keep_ranks import CannotStay, CanStay
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Form
 
+from .. import torch_compat
 from ..rank.excepthook import may_be_communication
 from ..rank.session import Session
 from ..snapshot.buffer import CopyJob
 from .groups.registry import GroupAborted, ProcessGroups
 from .initial_state import InitialState
-from .interrupted_step import discard_step, why_not_discardable
+from .interrupted_step import discard_step, overlooked_wrapper, why_not_discardable
 from .snapshots import ScriptSnapshots
 from .state import ScriptState
 
@@ -72,6 +73,7 @@ class RankKeeper:
         self._guards = 0  # The open guards in that body.
         self._guarded = self._looping = False
         self._awaited_fence = False  # Whether an error of this step has turned out to be the script's own.
+        self._searched = False  # Whether a process of this job has looked for wrappers that are not protected.
         self._initial: InitialState | None = None
         self._operations = 0  # The groups' count when protect() returned.
         self._formed: Form | None = None
@@ -155,7 +157,7 @@ class RankKeeper:
         """Call when protect() is about to return."""
         if self._groups is not None:
             self._operations = self._groups.operations
-            self._groups.catching_up = self.reconnected
+            self._groups.catching_up = self._searched = self.reconnected
 
     def loop_begins(self, *, copies: bool = True) -> None:
         """Call when the setup code has run. With `copies`, the loop can return to its state at step 0."""
@@ -221,10 +223,17 @@ class RankKeeper:
             return
         if not self._guarded:
             self.refuse("runs its steps without run.guard()")
-        elif self._groups is not None and self._groups.grown:
-            self.refuse("has created a process group after protect()")
+        elif reason := self._why_not_replaceable():
+            self.refuse(reason)
         elif self._snapshots.durability.sealed > 0:
             self._initial = None
+
+    def _why_not_replaceable(self) -> str:
+        """What the script has created that a new process would not have in the same state; empty for nothing."""
+        if self._groups is not None and self._groups.grown:
+            return "has created a process group after protect()"
+        searched, self._searched = self._searched, True
+        return "" if searched else overlooked_wrapper(self._objects)
 
     def _is_consequence(self, error: BaseException) -> bool:
         if self.active and not self.lost and may_be_communication(error) and not self._awaited_fence:
@@ -265,6 +274,8 @@ class RankKeeper:
             self.give_up("was started with another world size")
         self._session.lease.renew(Phase.WAITING)
         with self.rejoining():
+            if groups.alone:  # The setup may have left a module unsharded, which the other ranks no longer have.
+                torch_compat.reset_fsdp()
             if device.type != "cpu":
                 torch.accelerator.synchronize(device)  # Aborted kernels must not write after the restore.
             self._session.injector.at("build", self._state.step)
@@ -292,7 +303,7 @@ class RankKeeper:
 
     def leave_step(self, doubt: str) -> None:
         """Discard the interrupted step. `doubt` says why the loader cannot go back, if it cannot."""
-        if reason := self._refusal or doubt:
+        if reason := self._refusal or doubt or self._why_not_replaceable():
             self.give_up(reason)
         if len(self._state.param_groups) != self._param_groups:
             self.give_up("has added a parameter group to an optimizer")

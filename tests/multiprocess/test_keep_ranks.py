@@ -14,11 +14,11 @@ KILL = "rank=1,step=4,at=backward"
 POINTS = ("forward", "backward", "exchange:1", "optimizer", "user", "exchange:3", "applied", "evaluation", "commit")
 
 
-def job(folder: Path, *faults: str, arguments: tuple[str, ...], ranks: int = 4) -> Ended:
+def job(folder: Path, *faults: str, arguments: tuple[str, ...], ranks: int = 4, script: str = "guarded.py") -> Ended:
     """The run without faults has torch's own process groups."""
     folder.mkdir()
     options = ("--keep-ranks", "--max-restarts", str(len(faults)), "--faults", ";".join(faults)) if faults else ()
-    return run(folder, *options, script="guarded.py", ranks=ranks, arguments=arguments)
+    return run(folder, *options, script=script, ranks=ranks, arguments=arguments)
 
 
 def kills(count: int, seed: int) -> list[str]:
@@ -62,6 +62,40 @@ def test_a_warm_standby_replaces_the_lost_rank(tmp_path: Path) -> None:
     assert_only_lost_ranks_were_replaced(broken, 1)
     assert broken.of("rank_started")[-1]["source"] == "warm"
     assert different(job(tmp_path / "unbroken", arguments=arguments, ranks=2).states, broken.states) == []
+
+
+def interrupted_parts(folder: Path, arguments: str, *points: int, first: int = 4) -> Ended:
+    """Run guarded_parts.py with a kill in every third step, and compare the result with the unbroken run's."""
+    faults = [f"rank={number % 2},step={first + 3 * number},at=exchange:{at}" for number, at in enumerate(points)]
+    given = ("--steps", str(first + 3 * len(points)), "--parts", *arguments.split())
+    broken = job(folder / "broken", *faults, arguments=given, ranks=2, script="guarded_parts.py")
+    unbroken = job(folder / "unbroken", arguments=given, ranks=2, script="guarded_parts.py")
+    assert different(unbroken.states, broken.states) == [], broken.output
+    return broken
+
+
+@long
+@pytest.mark.parametrize(
+    ("parts", "points"),
+    [
+        ("bare", (0,)),
+        ("distilled", (1, 4, 7)),
+        ("accumulating static", (0, 2, 10, 17)),
+        ("compressed exchanging", (1, 11, 13)),
+    ],
+)
+def test_an_interrupted_step_leaves_nothing_behind(tmp_path: Path, parts: str, points: tuple[int, ...]) -> None:
+    assert_only_lost_ranks_were_replaced(interrupted_parts(tmp_path, parts, *points), len(points))
+
+
+@long
+@pytest.mark.parametrize(
+    ("arguments", "step", "why"),
+    [("unwrapped", 4, "that protect() was not given"), ("accumulating --stream", 1, "cannot go back to its start")],
+)
+def test_all_ranks_restart_for_what_cannot_be_reset(tmp_path: Path, arguments: str, step: int, why: str) -> None:
+    (recovery,) = interrupted_parts(tmp_path, arguments, 0, first=step).of("recovery")
+    assert why in recovery["why_not_kept"]
 
 
 FALLBACKS = [

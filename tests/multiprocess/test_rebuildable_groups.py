@@ -1,10 +1,12 @@
 """Process groups that are reconnected underneath DDP and FSDP2, and setups that run alone from a record."""
 
 import hashlib
+import itertools
 import os
 import threading
 from datetime import timedelta
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -63,6 +65,7 @@ def three_ways(rank, kind):
 
     def lose_a_rank():
         """Ranks 0 and 1 wait in a collective that rank 2 never enters, until each aborts it."""
+        rank.meet(f"stepped {next(meetings)}")  # An abort would also end a slower rank's last collective.
         if rank.rank < 2:
             work = dist.all_reduce(torch.ones(3), async_op=True)
             aborter = threading.Thread(target=groups.abort)
@@ -74,8 +77,9 @@ def three_ways(rank, kind):
                 dist.barrier()
         rank.meet(f"aborted {next(meetings)}")
         groups.connect(next(stores))
+        rank.meet(f"connected {next(meetings)}")  # gloo fails to connect if a faster rank has destroyed its group.
 
-    meetings, model = iter(range(9)), set_up(rank, kind, "recorded")
+    meetings, model = itertools.count(), set_up(rank, kind, "recorded")
     record = groups.end_setup().encode()
     digests.append(train(rank, model, lose_a_rank))
     groups.__init__(SetupRecord.decode(record))  # as in a new process
@@ -91,6 +95,23 @@ def test_training_has_the_bits_of_plain_gloo_after_reconnecting_and_after_a_setu
     results = run_ranks(f"{Path(__file__).resolve()}:three_ways", 3, {"kind": kind}, popen=warm.Popen)
     assert len({digest for result in results for digest in result["digests"]}) == 1
     assert all(result["record_bytes"] < 4 * 2 * 9 * 30 for result in results)  # less than the weights
+
+
+def batch_on_a_backend_that_coalesces(rank):
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    groups = ProcessGroups.install()
+    dist.init_process_group("gloo", rank=0, world_size=1, store=rank.store)
+    groups.end_setup()
+    dist.group.WORLD.inner = inner = mock.Mock()
+    inner.send.return_value = inner.recv.return_value = None  # as NCCL does within a batch
+    works = dist.batch_isend_irecv([dist.P2POp(one, torch.ones(1), 0) for one in (dist.isend, dist.irecv)])
+    calls = [name for name, *_ in inner.method_calls if name != "_get_backend"]
+    return {"calls": calls, "returns_the_batch": works == [inner._end_coalescing.return_value]}
+
+
+def test_a_batch_of_sends_and_receives_is_coalesced_on_the_inner_group():
+    (result,) = run_ranks(f"{Path(__file__).resolve()}:batch_on_a_backend_that_coalesces", 1, {}, popen=warm.Popen)
+    assert result == {"calls": ["_start_coalescing", "send", "recv", "_end_coalescing"], "returns_the_batch": True}
 
 
 def test_a_setup_that_differs_from_the_record_is_not_answered():

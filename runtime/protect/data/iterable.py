@@ -57,12 +57,14 @@ class OwnPosition:
         self._loader, self._ahead = loader, ahead
         self.keeper = keeper_of(loader)
         self.own: Any = None
+        self.opened = False
         self._before: dict[int, Any] = {}  # The state before each batch that is read but not used.
 
     def open(self) -> Iterator[Any]:
         """Load the state, if there is one, and call iter()."""
         if self.keeper is not None and self.own is not None:
             self.keeper.load_state_dict(copy.deepcopy(self.own))
+        self.opened = True
         given: Iterator[Any] = iter(self._loader)
         return given
 
@@ -228,6 +230,8 @@ class Streamed:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See BatchSource."""
+        if self._stream.opened and self._stream.keeper is not None and state["own"] is None:
+            raise ConfigError(f"a {name_of(self._stream.keeper)} that has been read cannot go back to its start")
         self._log.load_state_dict(state["reads"])
         self._stream.own, self._early = state["own"], state["early"]
         self._seeds, self._started, self._workers = state["seeds"], state["started"], state["workers"]

@@ -173,7 +173,7 @@ class Batches:
         """Resume with the batch that followed `state`.
 
         Raises:
-            ConfigError: The position was saved with another kind of loader.
+            ConfigError: The position was saved with another kind of loader, or this one cannot go back to it.
         """
         if is_legacy(state):
             self._source.close()

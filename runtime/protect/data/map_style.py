@@ -18,6 +18,8 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
+from holdfast.proto.errors import ConfigError
+
 from ...data.dataset import SampleReader, loading
 from ...data.sampler import items_of, nested, of_torch
 from ...data.stream import CPU
@@ -251,6 +253,9 @@ class Indexed:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See BatchSource."""
         self._order.load_state_dict(state["sampler"])
+        unread = not state["epoch"] and not self._order.happened(OPENING)
+        if self._next_epoch and unread and self._counters() != self._initial_counters:
+            raise ConfigError("a sampler that counts its reads cannot go back to its start")
         self._samples.load_state_dict(state["samples"])
         self._changed_counters, self._seed, self._states = state["counters"], state["seed"], state["workers"]
         self._stand_in.reset(self._seed, self._states)

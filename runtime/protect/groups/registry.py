@@ -64,6 +64,7 @@ class ProcessGroups:
         assert not dist.is_initialized(), "the script has already created its process group"
         groups = ProcessGroups.installed = ProcessGroups(record)
         torch_compat.intercept_process_groups(groups._create, lambda: groups.alone)
+        torch_compat.keep_batches_coalesced(lambda group: getattr(group, "inner", None))
         return groups
 
     @property
@@ -108,6 +109,8 @@ class ProcessGroups:
         if self.catching_up:
             raise GroupAborted("a group cannot be created while the other ranks are in their loop")
         self.grown |= not self.in_setup
+        if self.aborted:  # It would wait for the lost rank.
+            raise GroupAborted("a group cannot be created because another rank was lost")
         with self._lock:
             self._members.append(_Member(group, request.create))
         if not self.alone:

@@ -10,13 +10,15 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.overrides import TorchFunctionMode, _get_current_function_mode_stack
 from torch.utils.data import DataLoader, dataloader, get_worker_info
 
 from holdfast.runtime import torch_compat
+from holdfast.runtime.layers.tied_weights import living
 from holdfast.runtime.protect.ddp_buckets import fix_buckets
-from holdfast.runtime.protect.interrupted_step import discard_step
+from holdfast.runtime.protect.interrupted_step import discard_step, overlooked_wrapper
 from holdfast.runtime.state.dtensor import local_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
@@ -233,6 +235,25 @@ def test_a_step_after_an_interrupted_one_has_the_usual_gradients(wrap, options):
     usual = gradients()
     interrupt_backward(model, layers[1])
     assert all(map(torch.equal, usual, gradients()))
+
+
+@pytest.mark.usefixtures("wrap")
+def test_discarding_a_step_covers_a_bare_parameter_and_sharded_modules_that_are_not_protected():
+    ran, unsharded = (fully_shard(nn.Linear(64, 64)) for _ in range(2))
+    ran(torch.ones(1, 64))
+    unsharded.unshard()
+    (gain := nn.Parameter(torch.ones(1))).backward()
+    assert [type(one.weight) for one in (ran, unsharded)] == [nn.Parameter] * 2
+    discard_step([gain])
+    assert [type(one.weight) for one in (ran, unsharded)] == [DTensor] * 2
+    assert gain.grad is None
+
+
+def test_a_wrapper_around_a_protected_module_is_found(wrap):
+    ddp = wrap()
+    others = [one for one in living(DistributedDataParallel) if one is not ddp]  # left by other tests
+    assert overlooked_wrapper([nn.Sequential(ddp), *others]) == ""
+    assert "DistributedDataParallel that protect() was not given" in overlooked_wrapper([ddp.module, *others])
 
 
 def test_a_scaler_can_unscale_again_after_an_interrupted_step():

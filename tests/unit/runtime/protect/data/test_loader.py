@@ -479,3 +479,46 @@ def test_a_generator_of_a_transform_or_a_collator_is_named(
     vars(samples).update(attributes, itself=samples)
     told = Batches(DataLoader(samples, shuffle=True, generator=GIVEN, collate_fn=collator)).exact
     assert told.partition(" is a random generator")[0] == named
+
+
+class Positioned(IterableDataset[int]):
+    """A stream that continues where it was last read."""
+
+    position = 0
+
+    def __iter__(self) -> Iterator[int]:
+        while True:
+            self.position += 1
+            yield self.position
+
+    def state_dict(self) -> dict[str, int]:
+        return {"position": self.position}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self.position = state["position"]
+
+
+class Rotating:
+    """A sampler whose order depends on how often it has been read."""
+
+    def __init__(self) -> None:
+        self.reads = 0
+
+    def __iter__(self) -> Iterator[int]:
+        self.reads += 1
+        return iter([(index + self.reads) % SAMPLES for index in range(SAMPLES)])
+
+    def set_epoch(self, epoch: int) -> None:
+        pass
+
+
+@pytest.mark.parametrize("make", [lambda: DataLoader(Positioned()), lambda: DataLoader(Plain(), sampler=Rotating())])
+def test_a_loader_with_its_own_state_goes_back_to_any_batch_but_refuses_its_start(make: Callable[[], Any]) -> None:
+    batches = Batches(make())
+    start = batches.state_dict()
+    next(batches)
+    later, expected = batches.state_dict(), [next(batches) for _ in range(2)]
+    batches.load_state_dict(later)
+    assert [next(batches) for _ in range(2)] == expected
+    with pytest.raises(ConfigError, match="cannot go back to its start"):
+        batches.load_state_dict(start)
