@@ -24,6 +24,7 @@ def train(folder: Path, *options: str) -> tuple[str, list[dict]]:
     return (folder / "final.json").read_text(), [json.loads(line) for line in events.read_text().splitlines()]
 
 
+@pytest.mark.slow("jobs that import transformers")
 @pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="set HOLDFAST_LONG")
 def test_the_healthy_rank_of_a_trainer_stays_within_an_epoch_and_the_result_is_unchanged(tmp_path: Path) -> None:
     pytest.importorskip("transformers")

@@ -91,7 +91,11 @@ def test_an_interrupted_step_leaves_nothing_behind(tmp_path: Path, parts: str, p
 @long
 @pytest.mark.parametrize(
     ("arguments", "step", "why"),
-    [("unwrapped", 4, "that protect() was not given"), ("accumulating --stream", 1, "cannot go back to its start")],
+    [
+        ("unwrapped", 4, "that protect() was not given"),
+        ("accumulating --stream", 1, "cannot go back to its start"),
+        ("regrouping", 1, "has created a process group"),
+    ],
 )
 def test_all_ranks_restart_for_what_cannot_be_reset(tmp_path: Path, arguments: str, step: int, why: str) -> None:
     (recovery,) = interrupted_parts(tmp_path, arguments, 0, first=step).of("recovery")

@@ -132,6 +132,12 @@ def unwrapped():
     return plainly(model, torch.optim.AdamW(model.parameters()), given=model.module)
 
 
+def regrouping():
+    """Creates a group in each step."""
+    objects, update = bare()
+    return objects, lambda x: (dist.new_group(), update(x))
+
+
 class Stream(IterableDataset):
     def __init__(self):
         self.position = 0
