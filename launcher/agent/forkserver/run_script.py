@@ -34,6 +34,8 @@ from typing import Any, Final, NoReturn
 
 from holdfast.proto import env
 
+from .learnt_imports import repeat_effects
+
 HEADER: Final = struct.Struct("!I")
 STARTUP: Final = "holdfast.runtime.startup"
 UNFLUSHED: Final = 120  # the interpreter's exit code if a standard stream cannot be flushed
@@ -87,6 +89,7 @@ def become(assignment: Assignment, await_promotion: Callable[[], None] | None = 
         del sys.path_importer_cache[folder]  # it did not exist when the libraries were loaded, but may now
     startup = importlib.import_module(STARTUP) if has_startup(os.environ) else None
     _reset_inherited_state()
+    repeat_effects()
     if startup is not None:
         startup.before_script(await_promotion)
     if assignment.is_module:
@@ -114,8 +117,6 @@ def _reset_inherited_state() -> None:
         loaded["numpy.random"].seed(chance.getrandbits(32))
     if "torch" in loaded:
         loaded["torch"].default_generator.manual_seed(chance.getrandbits(63))
-    if {"lightning.fabric", "lightning_fabric"} & loaded.keys():  # Lightning reads the rank when it is imported
-        loaded["lightning_utilities.core.rank_zero"].rank_zero_only.rank = int(os.environ.get("RANK", "0"))
     if "tempfile" in loaded:
         loaded["tempfile"].tempdir = None
     if "multiprocessing.process" in loaded:

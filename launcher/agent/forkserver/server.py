@@ -26,8 +26,7 @@ import signal
 import socket
 import sys
 import weakref
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -35,6 +34,7 @@ from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.util.gc_pause import uncollected
 
 from .import_env import apply
+from .learnt_imports import Imported, driver_is_initialised, import_learnt
 from .run_script import HEADER, Assignment, become, run_to_exit
 
 FORK: Final = b"fork"
@@ -53,12 +53,6 @@ PRELOADED: Final = (
     "xxhash",
     "holdfast.proto.gen.control_pb2_grpc",
 )
-PER_RANK: Final = frozenset(
-    ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "CUDA_VISIBLE_DEVICES")
-)
-"""Variables whose values differ between ranks."""
-DRIVER_FILES: Final = ("/dev/nvidia-uvm", "/dev/kfd")
-"""Files that stay open once the driver of CUDA or ROCm is initialised."""
 OWN_PACKAGES: Final = ("holdfast.runtime", "holdfast.ckpt.memory", "holdfast.proto")
 
 
@@ -72,14 +66,14 @@ def preload(modules: Sequence[str]) -> str | None:
     Returns:
         The first of `modules` that initialises a GPU's driver, after which no fork could use the GPU.
     """
-    was_initialised = _driver_is_initialised()
+    was_initialised = driver_is_initialised()
     for name in (*PRELOADED, *_own_modules(), *modules):
         try:
             importlib.import_module(name)
         except Exception as error:  # a user's module may raise anything, and must not prevent the other imports
             if name in modules or not isinstance(error, ImportError):
                 print(f"[holdfast] standbys cannot preload {name}: {error}", file=sys.stderr)
-        if name in modules and not was_initialised and _driver_is_initialised():
+        if name in modules and not was_initialised and driver_is_initialised():
             print(f"[holdfast] standbys cannot preload {name}: it initialises the GPU's driver", file=sys.stderr)
             return name
     return None
@@ -95,108 +89,12 @@ def settle() -> None:
     gc.freeze()
 
 
-@dataclass(frozen=True, slots=True)
-class Imported:
-    """The modules that a job's ranks have imported, and the changes that they had made to their environment by then."""
-
-    modules: tuple[str, ...]
-    environment: dict[str, str | None]
-    """Variables that all ranks have set to the same value. None means removed."""
-    own: tuple[str, ...]
-    """Variables that the ranks have set to different values, or that only some have set."""
-
-    @staticmethod
-    def of(modules: Sequence[str], ranks: Sequence[tuple[Mapping[str, str], Mapping[str, str]]]) -> Imported:
-        """`ranks` holds each rank's initial and current environment."""
-        changed: list[dict[str, str | None]] = [
-            {name: now.get(name) for name in began.keys() | now.keys() if began.get(name) != now.get(name)}
-            for began, now in ranks
-        ]
-        names = sorted({name for one in changed for name in one})
-        own = [name for name in names if any(name not in one or one[name] != changed[0][name] for one in changed)]
-        return Imported(tuple(modules), {name: changed[0][name] for name in names if name not in own}, tuple(own))
-
-    def encode(self) -> bytes:
-        """Encode for the fork server."""
-        return json.dumps([self.modules, self.environment, self.own]).encode()
-
-    def set_environment(self) -> None:
-        """Apply the common variables, since libraries read some of them, such as HF_HOME, on import."""
-        for name, value in self.environment.items():
-            if value is None:
-                os.environ.pop(name, None)
-            else:
-                os.environ[name] = value
-
-
-@uncollected()
-def import_learnt(learnt: Imported, without: Collection[str]) -> set[str]:
-    """Import the modules that the ranks have imported, except for the packages in `without`.
-
-    Returns:
-        Packages that are unsafe to share between forks, because their import starts a thread, initialises a device or
-        reads a per-rank variable.
-    """
-    wrong: set[str] = set()
-    per_rank = PER_RANK.union(learnt.own)
-    kind: Any = type(os.environ)
-    read = kind.__getitem__
-
-    def traced(self: Any, name: str) -> Any:
-        if name in per_rank:
-            wrong.update(_being_imported())
-        return read(self, name)
-
-    kind.__getitem__ = traced
-    try:
-        for name in learnt.modules:
-            package = name.partition(".")[0]
-            if package in without or name in sys.modules:
-                continue
-            before = _threads_and_devices()
-            try:
-                importlib.import_module(name)
-            except Exception as error:  # the rank will import it itself
-                if name == package:  # a submodule may depend on the script's import order
-                    print(f"[holdfast] standbys cannot preload {name}: {error}", file=sys.stderr)
-            if _threads_and_devices() > before:
-                wrong.add(package)
-    finally:
-        kind.__getitem__ = read
-    return wrong - set(without)
-
-
-def _import_listed(descriptor: int, without: Collection[str]) -> set[str]:
+def _import_listed(descriptor: int, without: Collection[str]) -> dict[str, str]:
     """Like import_learnt(), for the list in a file."""
     learnt = Imported(*json.loads(os.pread(descriptor, 1 << 24, 0)))
-    learnt.set_environment()
     wrong = import_learnt(learnt, without)
     settle()
     return wrong
-
-
-def _threads_and_devices() -> int:
-    return len(os.listdir("/proc/self/task")) + _driver_is_initialised()
-
-
-def _driver_is_initialised() -> bool:
-    """Whether torch has used its accelerator, or any library has opened the driver, which torch does not notice."""
-    torch: Any = sys.modules.get("torch")
-    accelerator = torch.accelerator.current_accelerator() if torch is not None else None
-    if accelerator is not None and getattr(torch.get_device_module(accelerator), "is_initialized", bool)():
-        return True
-    descriptors = (f"/proc/self/fd/{number}" for number in os.listdir("/proc/self/fd"))
-    return any(os.path.realpath(descriptor) in DRIVER_FILES for descriptor in descriptors)
-
-
-def _being_imported() -> set[str]:
-    """The installed packages whose modules are being imported on the current call stack."""
-    found, frame = set(), sys._getframe(1)
-    while frame.f_back is not None:
-        frame = frame.f_back
-        if frame.f_code.co_name == "<module>":
-            found.add(str(frame.f_globals.get("__name__")).partition(".")[0])
-    return found - sys.stdlib_module_names - {"__main__", "holdfast"}
 
 
 def _own_modules() -> list[str]:
@@ -403,6 +301,8 @@ def main() -> NoReturn:
 
     def learn(descriptor: int) -> None:
         if wrong := _import_listed(descriptor, arguments.without):
+            for package, why in sorted(wrong.items()):
+                print(f"[holdfast] standbys cannot preload {package}: {why}", file=sys.stderr)
             os.set_inheritable(descriptor, True)
             restart_without(wrong, "--learnt", str(descriptor))
         os.close(descriptor)

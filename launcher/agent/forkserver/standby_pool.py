@@ -28,8 +28,9 @@ from holdfast.ckpt.ipc.daemon import stop_signals_blocked
 from ...processes import AdoptedProcess, RankHandler, append_logs, kill_group, tell
 from ..event_loop import Loop
 from .import_env import Setting, settings_of_program
+from .learnt_imports import Imported
 from .run_script import Assignment
-from .server import FORK, LEARN, Imported
+from .server import FORK, LEARN
 
 ZYGOTE_STARTS: Final = 3  # this many consecutive starts without a standby are logged
 ZYGOTE_RETRY_MOST_S: Final = 60.0

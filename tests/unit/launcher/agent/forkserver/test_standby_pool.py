@@ -7,6 +7,7 @@ import os
 import socket
 import subprocess
 import sys
+import textwrap
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -17,8 +18,8 @@ import pytest
 
 from holdfast.launcher.agent.event_loop import Loop
 from holdfast.launcher.agent.forkserver import standby_pool as standby
+from holdfast.launcher.agent.forkserver.learnt_imports import Imported
 from holdfast.launcher.agent.forkserver.run_script import HEADER, Assignment
-from holdfast.launcher.agent.forkserver.server import Imported
 from holdfast.launcher.agent.forkserver.standby_pool import Standby, StandbyPool, Zygote, early_environment
 from holdfast.launcher.agent.ranks.spawner import Program, Starter
 from holdfast.launcher.agent.ranks.watcher import Slot
@@ -268,6 +269,7 @@ MODULES = {
     "by_way_of": "import asks",
     "asks": "import os; RANK = os.getenv('RANK')",
     "scratch": "import os; FOLDER = os.environ['SCRATCH']",
+    "copies": "import os; ALL = os.environ.copy(), {**os.environ}, list(os.environ.items())",
     "broken": "raise RuntimeError('only in a rank')",
     "last": "import sys; sys.stderr.write('last\\n')",
 }
@@ -277,7 +279,6 @@ from holdfast.launcher.agent.forkserver import server as zygote
 
 os.environ["SCRATCH"] = "/of/the/zygote"
 learnt = zygote.Imported(tuple(sys.argv[1].split(",")), {"CALM_MODE": "quiet"}, ("SCRATCH",))
-learnt.set_environment()
 wrong = zygote.import_learnt(learnt, ())
 print(json.dumps([sorted(wrong), [name for name in learnt.modules if name in sys.modules]]))
 print(getattr(sys.modules.get("calm"), "MODE", None))
@@ -308,6 +309,51 @@ def test_packages_that_start_threads_or_read_per_rank_variables_are_not_shared(t
     assert "last" in there
     assert run.stdout.splitlines()[1] == "quiet", "a library reads what the script had set when it imported it"
     assert run.stderr == "[holdfast] standbys cannot preload broken: only in a rank\nlast\n"
+
+
+HARMLESS = {
+    "pool": """
+        import os, threading
+        stop = threading.Event()
+        (thread := threading.Thread(target=stop.wait, daemon=True)).start()
+        os.register_at_fork(before=lambda: (stop.set(), thread.join()))
+    """,
+    "arrow": """
+        import pathlib, threading
+        (thread := threading.Thread(target=threading.Event().wait, daemon=True)).start()
+        pathlib.Path(f"/proc/self/task/{thread.native_id}/comm").write_text("jemalloc_bg_thd")
+    """,
+    "sets": """
+        import os
+        os.environ["SET"] = "on import"
+        os.environ.setdefault("ALREADY", "on import")
+        os.environ.setdefault("MASTER_PORT", "1")
+    """,
+    "torchmetrics/utilities/prints": """
+        import os, types
+        rank_zero_only = types.SimpleNamespace(rank=int(os.environ.get("LOCAL_RANK", 0)))
+    """,
+}
+BECOME = """
+import os, sys
+from holdfast.launcher.agent.forkserver import learnt_imports, run_script
+
+of_ranks = {"ALREADY": "on import", "OF_THE_SCRIPT": "1"}
+assert learnt_imports.import_learnt(learnt_imports.Imported(tuple(sys.argv[1:]), of_ranks, ()), ()) == {}
+run_script.become(run_script.Assignment({"LOCAL_RANK": "3", "MASTER_PORT": "2"}, ["train.py"], False, os.getcwd()))
+print(*map(os.environ.get, ("SET", "ALREADY", "MASTER_PORT", "OF_THE_SCRIPT")), sep=",")
+print(sys.modules["torchmetrics.utilities.prints"].rank_zero_only.rank)
+"""
+
+
+def test_harmless_threads_and_reads_are_shared_and_a_fork_has_the_effects_of_the_imports(tmp_path: Path) -> None:
+    (tmp_path / "torchmetrics" / "utilities").mkdir(parents=True)
+    (tmp_path / "torchmetrics" / "__init__.py").touch()
+    for name, text in HARMLESS.items():
+        (tmp_path / f"{name}.py").write_text(textwrap.dedent(text))
+    command = [sys.executable, "-c", BECOME, *(name.replace("/", ".") for name in HARMLESS)]
+    run = subprocess.run(command, capture_output=True, text=True, timeout=120, env=importing_from(tmp_path))
+    assert run.stdout == "on import,on import,2,None\n3\n", run.stderr
 
 
 def test_only_variables_that_all_ranks_set_alike_are_set_for_standbys() -> None:
