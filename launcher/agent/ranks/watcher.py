@@ -298,10 +298,10 @@ class Slot:
             stat = parse_stat(os.pread(self.stat_fd, 1024, 0))
         except (OSError, ValueError):
             return self._collect(), False
-        if stat.state == "Z":
-            return self._collect(), False
+        if stat.state == "Z" and (status := self._collect()) is not None:
+            return status, False
         if stat.exiting and stat.status != 0:
-            return stat.status, False  # there is no need to wait while its memory is torn down
+            return stat.status, False  # there is no need to wait while its last thread tears down its memory
         return None, stat.state == "T"
 
     def _collect(self) -> int | None:

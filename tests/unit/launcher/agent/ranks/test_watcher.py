@@ -116,6 +116,19 @@ def test_each_stop_of_a_rank_is_counted_from_its_own_beginning(monkeypatch: pyte
     page.close()
 
 
+@pytest.mark.parametrize(("status", "seen"), [(signal.SIGKILL, signal.SIGKILL), (0, None)])
+def test_a_death_is_seen_while_a_thread_other_than_the_main_one_frees_the_memory(tmp_path, status, seen) -> None:
+    page = Page.create(0, 0)
+    slot = watched(page)
+    fields = ["Z", "1", "20", "30", "0", "-1", "4", *["0"] * 42, str(int(status))]
+    (tmp_path / "stat").write_text(f"12 (python) {' '.join(fields)}")
+    with (tmp_path / "stat").open() as stat:
+        os.dup2(stat.fileno(), slot.stat_fd)
+    assert slot.sample(S).status == seen, "a main thread that returned 0 may have left others running"
+    slot.close()
+    page.close()
+
+
 def test_the_stack_of_a_rank_is_cut_where_holdfast_called_the_users_code() -> None:
     page = Page.create(0, 0)
     slot = watched(page)
