@@ -260,6 +260,8 @@ class Fingerprint:
     """Digests by the names in fingerprint.py."""
     peers: tuple[int, ...] = ()
     """Its neighbours among the ranks that share a snapshot with it, and so must have the same state."""
+    passive: bool = False
+    """Whether the user has asked that no step is recomputed only to compare it."""
 
 
 @dataclass(frozen=True, slots=True)

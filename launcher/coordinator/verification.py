@@ -67,6 +67,8 @@ class Verifier:
 
     def wants_earlier(self, newest: int) -> bool:
         """Whether to resume before `newest`. Each step is redone only once, so frequent failures allow progress."""
+        if any(one.passive for one in self._record.get(newest, {}).values()):
+            return False
         return self._is_recorded(newest) and newest > self._redone and not self._comparable(newest)
 
     def accepts(self, earlier: int) -> bool:

@@ -442,7 +442,7 @@ class Goodbye(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., ledger: _Optional[int] = ...) -> None: ...
 
 class Fingerprint(_message.Message):
-    __slots__ = ("generation", "step", "parts", "peers")
+    __slots__ = ("generation", "step", "parts", "peers", "passive")
     class PartsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -454,11 +454,13 @@ class Fingerprint(_message.Message):
     STEP_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
+    PASSIVE_FIELD_NUMBER: _ClassVar[int]
     generation: int
     step: int
     parts: _containers.ScalarMap[str, int]
     peers: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., parts: _Optional[_Mapping[str, int]] = ..., peers: _Optional[_Iterable[int]] = ...) -> None: ...
+    passive: bool
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., parts: _Optional[_Mapping[str, int]] = ..., peers: _Optional[_Iterable[int]] = ..., passive: _Optional[bool] = ...) -> None: ...
 
 class Holds(_message.Message):
     __slots__ = ("generation", "step", "steps", "placement", "parity", "due", "protected", "last", "fingerprint")

@@ -24,11 +24,11 @@ from .fingerprints import Fingerprinter
 from .state import ScriptState
 
 
-def verifies() -> bool:
-    """Whether the user has left verification on. Raises ConfigError."""
-    if (value := os.environ.get(env.VERIFY) or "on") not in ("on", "off"):
-        raise ConfigError(f"{env.VERIFY} must be on or off, got {value!r}")
-    return value == "on"
+def verification_mode() -> str:
+    """How the user wants recoveries to be verified. Raises ConfigError."""
+    if (value := os.environ.get(env.VERIFY) or "on") not in ("on", "passive", "off"):
+        raise ConfigError(f"{env.VERIFY} must be on, passive or off, got {value!r}")
+    return value
 
 
 class Reporter:
@@ -37,7 +37,8 @@ class Reporter:
     def __init__(self, state: ScriptState, session: Session, device: Device, send: Callable[[Holds], None]) -> None:
         """`send` must not block. Raises ConfigError."""
         self._state, self._session, self._send = state, session, send
-        self._enabled = verifies() and session.managed and session.identity.snapshots
+        self._mode = verification_mode()
+        self._enabled = self._mode != "off" and session.managed and session.identity.snapshots
         self._fingerprinter = Fingerprinter(device)
         self._updates = 0  # Since the last snapshot.
         waits = self._enabled and device.mark() is not None
@@ -81,7 +82,7 @@ class Reporter:
         parts, peers = self._fingerprinter.take(state.listed, entries, state.param_groups), state.peers()
         place = peers.index(self._session.identity.rank)
         neighbours = (*peers[max(0, place - 1) : place], *peers[place + 1 : place + 2])
-        return lambda: Fingerprint(generation, step, parts(), neighbours)
+        return lambda: Fingerprint(generation, step, parts(), neighbours, passive=self._mode == "passive")
 
     def _in_order(self, send: Callable[[], None]) -> None:
         if self._thread is None:

@@ -18,8 +18,8 @@ RANKS = (0, 1)
 class Script:
     """Two ranks of a script, played against the coordinator."""
 
-    def __init__(self, every=1):
-        self.every = every
+    def __init__(self, every=1, passive=False):
+        self.every, self.passive = every, passive
         self.coordinator, self.actions, self.first = Job(2), [], set()
         self.join({}, live=0)
 
@@ -47,7 +47,7 @@ class Script:
             digests = {"weights": step, "batch": step, **parts}
             neighbours = (1 - rank,) if peers else ()
             self.actions += job.on_fingerprint(
-                1, rank, Fingerprint(job.membership.generation, step, digests, neighbours)
+                1, rank, Fingerprint(job.membership.generation, step, digests, neighbours, self.passive)
             )
 
     def train(self, *steps):
@@ -85,6 +85,15 @@ def test_no_step_is_given_up_if_a_recorded_one_is_recomputed_anyway():
     job = Script()
     job.train(4, 5, 6)
     assert job.restart(4, 5) == 5
+
+
+@pytest.mark.parametrize(("held", "outcome"), [((5, 6), "restored"), ((4, 5), "verified")])
+def test_passive_verification_gives_up_no_step_and_compares_those_that_run_again(held, outcome):
+    job = Script(passive=True)
+    job.train(4, 5, 6)
+    assert job.restart(*held) == held[1]
+    job.step(held[1] + 1)
+    assert [event["outcome"] for event in job.events()] == [outcome]
 
 
 def test_a_difference_on_one_rank_names_the_step_the_rank_and_the_earliest_part():
