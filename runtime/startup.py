@@ -29,6 +29,7 @@ from .protect.groups.setup_record import NotRecorded, SetupRecord
 from .protect.state_adapters import bare
 from .rank.excepthook import excuse_setup
 from .state.optimizer import reserve_state
+from .state.reserved_memory import reserve_heap
 
 _await_promotion: Callable[[], None] | None = None
 
@@ -68,6 +69,7 @@ def end_setup(objects: Collection[Any] = ()) -> None:
     if _await_promotion is not None:
         for optimizer in [one for one in objects if isinstance(one, Optimizer)]:
             reserve_state(bare(optimizer))
+        reserve_heap()
         _await_promotion()
     if os.environ.get(env.SETUP_ALONE) == env.ALL_ALONE:
         groups.connect(_store_of_restart())

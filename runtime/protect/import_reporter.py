@@ -20,7 +20,8 @@ class ImportReporter:
 
     def report(self) -> None:
         """Report all modules that the script has imported, if there are new ones."""
-        modules = imported(self._session.identity.preloaded)
+        preloaded = self._session.identity.preloaded
+        modules = imported(preloaded) if len(sys.modules) > preloaded + FEW_MODULES else []
         if len(modules) > self._reported:
             self._reported = len(modules)
             self._session.imported(modules)

@@ -24,8 +24,8 @@ from holdfast.proto.messages import Adopt
 
 from ...processes import RankHandler, has_descriptors, spawn_rank
 from ..forkserver.fresh import fresh_arguments
+from ..forkserver.learnt_imports import Imported
 from ..forkserver.run_script import Assignment
-from ..forkserver.server import Imported
 from ..forkserver.standby_pool import Standby, StandbyPool
 from ..forkserver.warm_standbys import WarmStandbys
 from ..gpus import place_variables
@@ -35,7 +35,7 @@ from .watcher import Slot, SlotState
 
 REFILL_S: Final = 2.0  # the pool is refilled once the new rank has committed a step, or after this long
 FIRST_FORKS_S: Final = 60.0  # longest wait for the fork server's imports; a fresh rank would need as long
-SETTLED_NS: Final = 1_000_000_000  # warm standbys start this long after a first step, to leave the cores to a recovery
+CATCH_UP_STEPS: Final = 3  # warm standbys start after this many steps, to leave the cores to those that are recomputed
 FORK_WAIT_S: Final = 1.0  # longest wait for a warm fork server before a fresh process is started
 
 
@@ -217,13 +217,13 @@ class Starter:
             self._taught = len(self._modules)
             self.pool.learn(Imported.of(list(self._modules), list(self._environments.values())))
 
-    def prepare_warm_standbys(self, slots: Collection[Slot], clock_ns: int) -> None:
+    def prepare_warm_standbys(self, slots: Collection[Slot]) -> None:
         """Start the missing warm standbys, once the ranks are training and the fork server has all their modules."""
         if self.warm is None or self.pool is None or self.pool.learning:
             return
         slots = [slot for slot in slots if slot.state is not SlotState.RETIRED]
         missing = [slot for slot in slots if self.warm.wants(slot.local_rank)]
-        if not missing or not all(_is_training(slot, clock_ns) for slot in slots) or not has_descriptors():
+        if not missing or not all(map(_has_caught_up, slots)) or not has_descriptors():
             return
         self.pool.refill(at_least=len(missing))
         for slot, standby in zip(missing, self.pool.take(len(missing)), strict=False):
@@ -253,9 +253,8 @@ class Starter:
                 part.close()
 
 
-def _is_training(slot: Slot, clock_ns: int) -> bool:
-    committed = 0 <= slot.marks.committed_at_ns <= clock_ns - SETTLED_NS
-    return slot.state is SlotState.RUNNING and not slot.done and committed
+def _has_caught_up(slot: Slot) -> bool:
+    return slot.state is SlotState.RUNNING and not slot.done and slot.page.lease.get(Word.COMMITS) >= CATCH_UP_STEPS
 
 
 def may_fork(numa_options: Any) -> bool:

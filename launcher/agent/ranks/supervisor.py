@@ -349,7 +349,7 @@ class Supervisor:
             self._replacer.retry_pending()
             self.starter.refill_if_due()
             if self._replacer.together:
-                self.starter.prepare_warm_standbys(self.watcher.slots.values(), self.watcher.clock_ns)
+                self.starter.prepare_warm_standbys(self.watcher.slots.values())
         self._session.report(self.watcher.beat)
         silence_s = self._session.silence_s if self._status.decided_by_coordinator else 0.0
         if silence_s > self._fence_s and self.watcher.slots:
