@@ -72,18 +72,18 @@ def ddp(rounds: int) -> Sides:
     """DDP loop on 2 ranks: SIGKILL to the next new step
 
     The model is a decoder with 1.7 M parameters. Holdfast uses protect(), and recomputes one step to verify the
-    recovery unless HOLDFAST_VERIFY is off; its rows among the baselines show what its options change. DCP saves every 5
-    steps. lm-resiliency copies every 10 steps, its default, and runs without its fault detection, which needs NCCL.
-    These three resume with both ranks and redo the lost steps. torchft continues with the surviving replica at half the
-    batch size; restoring the other replica is not counted against it. Tuned means a heartbeat timeout of 0.5 s (default
-    5), a quorum tick of 20 ms (100) and timeouts of 10 s (60). All run on gloo, although torchft and lm-resiliency are
-    designed for NCCL. torchft's gradients go through Manager.allreduce, because its DDP wrapper fails an assertion on
-    gloo when a peer dies.
+    recovery unless HOLDFAST_VERIFY is passive; its rows among the baselines show what its options change. DCP saves
+    every 5 steps. lm-resiliency copies every 10 steps, its default, and runs without its fault detection, which needs
+    NCCL. These three resume with both ranks and redo the lost steps. torchft continues with the surviving replica at
+    half the batch size; restoring the other replica is not counted against it. Tuned means a heartbeat timeout of 0.5 s
+    (default 5), a quorum tick of 20 ms (100) and timeouts of 10 s (60). All run on gloo, although torchft and
+    lm-resiliency are designed for NCCL. torchft's gradients go through Manager.allreduce, because its DDP wrapper fails
+    an assertion on gloo when a peer dies.
     """
     sides = {
         OURS: partial(restarted, "holdfast"),
         f"{OURS}, --warm-standbys": warm,
-        f"{OURS}, --warm-standbys, HOLDFAST_VERIFY=off": partial(warm, HOLDFAST_VERIFY="off"),
+        f"{OURS}, --warm-standbys, HOLDFAST_VERIFY=passive": partial(warm, HOLDFAST_VERIFY="passive"),
         "torchrun + DCP": partial(restarted, "torchrun_dcp"),
         "lm-resiliency": partial(restarted, "lm-resiliency"),
         "torchft, default (at half the batch)": partial(torchft, []),

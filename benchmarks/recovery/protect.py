@@ -78,13 +78,15 @@ def kill_one(
             after = max(after, len(lines(log)) + 1)
         await_line(log, lambda line: line["step"] >= after, process)
         time.sleep(chance.uniform(0.0, max(0.3, _step_s(lines(log)))))
-        victim, old = lines(folder / f"steps-{chance.randrange(RANKS)}.jsonl")[-1]["pid"], lines(log)[-1]["pid"]
-        killed_ns = time.monotonic_ns()
+        log = folder / f"steps-{chance.randrange(RANKS)}.jsonl"
+        victim, killed_ns = lines(log)[-1]["pid"], time.monotonic_ns()
         os.kill(victim, signal.SIGKILL)
-        again = await_line(log, lambda line: line["pid"] != old, process)
-        done = [line for line in lines(log) if line["pid"] == old]
-        before, step_s = done[-1]["step"], _step_s(done)
-        new = await_line(log, lambda line: line["pid"] != old and line["step"] > before, process)
+        again = await_line(log, lambda line: line["pid"] != victim, process)
+        step_s = _step_s([line for line in lines(log) if line["pid"] == victim])
+        # A survivor may complete a step just after the kill. That step is not new when it is computed again.
+        earlier = [line for one in folder.glob("steps-*.jsonl") for line in lines(one)]
+        before = max(line["step"] for line in earlier if line["ns"] < max(killed_ns, again["ns"] - step_s * 0.5e9))
+        new = await_line(log, lambda line: line["pid"] != victim and line["step"] > before, process)
     finally:
         process.terminate()
         process.wait()

@@ -45,7 +45,7 @@ SIDES = {
     "torchrun": Side("torchrun", RESTARTING),
     "holdfast": Side("Holdfast", HOLDFAST_RUN),
     "warm": Side("Holdfast, --warm-standbys", WARM_RUN),
-    "unverified": Side("Holdfast, --warm-standbys, HOLDFAST_VERIFY=off", WARM_RUN, {env.VERIFY: "off"}),
+    "passive": Side("Holdfast, --warm-standbys, HOLDFAST_VERIFY=passive", WARM_RUN, {env.VERIFY: "passive"}),
 }
 CONTESTS = ("trainer", "compiled")
 
