@@ -1,11 +1,12 @@
-"""The parts of a step's fingerprint, and what a difference in them suggests. No I/O.
+"""A step's fingerprint, its parts, and what a difference in them suggests. No I/O.
 
 Ranks take fingerprints (runtime/protect/fingerprints.py) and the coordinator compares them (verification.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from typing import Final
 
 BATCH: Final = "batch"
@@ -23,6 +24,20 @@ _CAUSES: Final = {
     GENERATORS: "the step drew different random numbers, for example to refill a buffer that is not protected",
 }
 """Ordered from the start of a step to its end, because an earlier difference explains the later ones."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fingerprint:
+    """Digests of what a rank of a `protect()` script computed in a step. For a snapshotted step it is sent in Holds."""
+
+    generation: int
+    step: int
+    parts: Mapping[str, int]
+    """Digests by the names above."""
+    peers: tuple[int, ...] = ()
+    """Its neighbours among the ranks that share a snapshot with it, and so must have the same state."""
+    passive: bool = False
+    """Whether the user has asked that no step is recomputed only to compare it."""
 
 
 def likely_cause(parts: Collection[str]) -> str:

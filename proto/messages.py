@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 
 from .bad_device import BadDevice
 from .bad_steps import StepRedone
+from .fingerprint import Fingerprint
 from .ids import NO_STEP
 from .keep_ranks import CannotStay, CanStay
 from .nonfinite import NonFinite
@@ -248,20 +249,6 @@ class Goodbye:
     step: int
     ledger: int = 0
     """Running hash of the data of all steps so far (StepResult.ledger)."""
-
-
-@dataclass(frozen=True, slots=True)
-class Fingerprint:
-    """Digests of what a rank of a `protect()` script computed in a step. For a snapshotted step it is sent in Holds."""
-
-    generation: int
-    step: int
-    parts: Mapping[str, int]
-    """Digests by the names in fingerprint.py."""
-    peers: tuple[int, ...] = ()
-    """Its neighbours among the ranks that share a snapshot with it, and so must have the same state."""
-    passive: bool = False
-    """Whether the user has asked that no step is recomputed only to compare it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,6 +30,7 @@ from dataclasses import replace
 from typing import Any
 
 from holdfast.proto.bad_steps import StepRedone
+from holdfast.proto.fingerprint import Fingerprint
 from holdfast.proto.keep_ranks import CannotStay, CanStay
 from holdfast.proto.messages import (
     Address,
@@ -38,7 +39,6 @@ from holdfast.proto.messages import (
     Beat,
     Committed,
     Fence,
-    Fingerprint,
     HeldBefore,
     Hello,
     Holds,

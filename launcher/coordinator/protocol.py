@@ -20,6 +20,7 @@ from math import inf
 from typing import Any, Final
 
 from holdfast.proto.bad_steps import StepRedone
+from holdfast.proto.fingerprint import Fingerprint
 from holdfast.proto.keep_ranks import CannotStay, CanStay
 from holdfast.proto.messages import (
     Address,
@@ -31,7 +32,6 @@ from holdfast.proto.messages import (
     Beat,
     Committed,
     Fence,
-    Fingerprint,
     Form,
     Goodbye,
     Hello,

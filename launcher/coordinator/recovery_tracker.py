@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from holdfast.proto.messages import Announce, Fingerprint, Holds, Join, Keep, Restored
+from holdfast.proto.fingerprint import Fingerprint
+from holdfast.proto.messages import Announce, Holds, Join, Keep, Restored
 from holdfast.proto.nonfinite import NonFinite
 from holdfast.proto.recovery.fallback import stages
 from holdfast.proto.recovery.resume_step import Reachable, Resume, decide_before

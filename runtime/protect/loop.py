@@ -578,6 +578,7 @@ class ProtectedLoop:
             self._formed = formed
         self._session.lease.joined(formed.generation, formed.resume_step)
         self._snapshots.resume_from_step(formed.resume_step, formed.kept.number)
+        self._snapshots.suspect_step = formed.suspect_step
         self._guard.entered(formed)
         rungs = {source.rung for source in sources}
         self.source = next((rung for rung in ("disk", "parity") if rung in rungs), "memory" if self.step else "fresh")

@@ -14,8 +14,8 @@ from typing import Any
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.fingerprint import COMPARED_STEPS
-from holdfast.proto.messages import Fingerprint, Holds
+from holdfast.proto.fingerprint import COMPARED_STEPS, Fingerprint
+from holdfast.proto.messages import Holds
 
 from ..device.backend import Device
 from ..rank.session import Session

@@ -36,6 +36,8 @@ PAUSE_S: Final = 0.05
 POLL_S: Final = 0.002
 SOON_S: Final = 0.25
 """Wait for a decision. Ranks that all-reduce gradients are in step, so it comes soon; others may be far apart."""
+REDO_S: Final = 5.0
+"""The same wait before a bad step is redone. If the job stops there, its last checkpoint is the previous step."""
 
 
 def free_half(steps: Mapping[int, int], keep: Keep) -> int | None:
@@ -70,6 +72,8 @@ class ScriptSnapshots(Snapshots):
         self._mixed = NO_STEP  # the step that was skipped because the replicas differed
         self._keep = Keep()
         self._late = False  # a decision was late, so do not wait again until one arrives
+        self.suspect_step = 0
+        """The step that this generation redoes because its state was not finite; 0 for none."""
         self.interrupted: Callable[[], bool] = lambda: False
         """Whether the generation is over, so that no decision will come. Call wake() when that becomes true."""
 
@@ -165,7 +169,7 @@ class ScriptSnapshots(Snapshots):
         """Before the state changes, wait for its copy, or skip the snapshot if the copy does not start soon."""
         if self._superseded:
             self.whole()
-        until = time.monotonic() + SOON_S
+        until = time.monotonic() + (REDO_S if self._owner.step < self.suspect_step else SOON_S)
         with self._gate:
             # If a recomputed step differs, some ranks must not hold its first version and others its second.
             while self._superseded:

@@ -20,12 +20,12 @@ from dataclasses import replace
 
 from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import Fenced
+from holdfast.proto.fingerprint import Fingerprint
 from holdfast.proto.messages import (
     Address,
     Addresses,
     Committed,
     Fence,
-    Fingerprint,
     Form,
     Goodbye,
     Hello,

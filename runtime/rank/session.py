@@ -29,12 +29,12 @@ from holdfast.proto import env
 from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import ConfigError, Fenced, JobFailed, PeerLost, SnapshotError
 from holdfast.proto.faults import ScriptedFault, parse_faults
+from holdfast.proto.fingerprint import Fingerprint
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.keep_ranks import CannotStay, CanStay
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase
 from holdfast.proto.messages import (
     Committed,
-    Fingerprint,
     Form,
     Holds,
     Join,
