@@ -14,7 +14,7 @@ import os
 import sys
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from torch._C._distributed_c10d import Store, TCPStore
 from torch.distributed.constants import default_pg_timeout
@@ -31,6 +31,7 @@ from .rank.excepthook import excuse_setup
 from .state.optimizer import reserve_state
 from .state.reserved_memory import reserve_heap
 
+Prepared = TypeVar("Prepared")
 _await_promotion: Callable[[], None] | None = None
 
 
@@ -51,11 +52,14 @@ def before_script(await_promotion: Callable[[], None] | None = None) -> None:
         ProcessGroups.install(_read_record() if os.environ.get(env.SETUP_ALONE) else None)
 
 
-def end_setup(objects: Collection[Any] = ()) -> None:
-    """The script has reached protect() with these objects. Only the first call has an effect. Raises NotRecorded."""
-    groups = ProcessGroups.installed
+def end_setup(objects: Collection[Any] = (), prepare: Callable[[], Prepared | None] = lambda: None) -> Prepared | None:
+    """The script has reached protect() with these objects. Only the first call has an effect. Raises NotRecorded.
+
+    A warm standby calls `prepare` before it waits, and returns the result. Any other process returns None.
+    """
+    groups, prepared = ProcessGroups.installed, None
     if groups is None or not groups.in_setup:
-        return
+        return None
     record = groups.end_setup()
     if not groups.alone:
         _write_record(record)
@@ -69,10 +73,12 @@ def end_setup(objects: Collection[Any] = ()) -> None:
     if _await_promotion is not None:
         for optimizer in [one for one in objects if isinstance(one, Optimizer)]:
             reserve_state(bare(optimizer))
+        prepared = prepare()
         reserve_heap()
         _await_promotion()
     if os.environ.get(env.SETUP_ALONE) == env.ALL_ALONE:
         groups.connect(_store_of_restart())
+    return prepared
 
 
 def check_fresh_start() -> None:

@@ -37,18 +37,19 @@ from ..snapshot.mutation_check import refill
 from ..state.reserved_memory import release_reserved
 from ..trace.writer import Tracer
 from . import differences
-from .build import Built, claim
+from .build import Built
 from .checkpointing import CheckpointRequest
 from .data.epoch_loader import Epochs
 from .data.loader import Batches
 from .data.map_style import END
 from .data.worker_seeds import OtherLoaders
 from .ddp_buckets import fix_buckets
-from .deepspeed_state import DeepSpeedState, state_of
+from .deepspeed_state import DeepSpeedState
 from .external_launcher import Foreign, connect
 from .guard import Guard
 from .import_reporter import ImportReporter
 from .keeper import RankKeeper
+from .registration import OWN_NAME, Registration, register, register_in_advance
 from .resume_sources import ResumeSources
 from .sequence import Turn
 from .snapshots import ScriptSnapshots
@@ -83,11 +84,11 @@ class ProtectedLoop:
         """
         self.source = "fresh"
         """Where the initial state came from: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
-        startup.end_setup(objects.values())
+        given, objects = objects.values(), without_containers(objects)
+        early = startup.end_setup(given, lambda: register_in_advance(objects))
         self._turn = Turn(disk or CheckpointRequest())
         self._session = session = self._turn.session
         self._guard, self.keeper = Guard(session, skip=skip), RankKeeper(session)
-        objects = without_containers(objects)
         self._objects = list(objects.values())
         self._imports = ImportReporter(session)
         self._first, self._began = True, time.monotonic()
@@ -116,9 +117,9 @@ class ProtectedLoop:
         """Whether the loop announces its start. A loop that only calls commit() does not."""
         self._updated = True
         """Whether an optimizer has stepped since the last snapshot. Always true without optimizer hooks."""
-        session.guarded(lambda: self._set_up(objects, every))
+        session.guarded(lambda: self._set_up(objects, every, early))
 
-    def _set_up(self, objects: dict[str, Any], every: int) -> None:
+    def _set_up(self, objects: dict[str, Any], every: int, early: Registration | None) -> None:
         """Register the state, join the job, and restore the state if there is one. Raises ConfigError."""
         session = self._session
         self._turn.begin(self._objects, self._release)
@@ -126,12 +127,9 @@ class ProtectedLoop:
         session.lease.watch(device.device)
         self._external = others = self._connect(self._turn.disk)
         session.check_faults()
-        identity = session.identity
-        built = claim(value for value in objects.values() if isinstance(value, torch.nn.Module))
-        own = {**objects, "run": self}
-        ranks = {"rank": identity.rank, "world_size": identity.world_size}
-        near, parity = others.near if others else None, bool(identity.protector)
-        self._state = state = state_of(own, device=device.devices, near=near, parity=parity, **ranks)
+        registered = early or register(objects, session.identity, others.near if others else None)
+        self._state = state = registered.state
+        state.keep(OWN_NAME, self)
         report_holds = session.holds if others is None else others.holds
         self._snapshots = ScriptSnapshots(state, session, device, every=every, tell=report_holds)
         self._snapshots.reserve()
@@ -149,7 +147,7 @@ class ProtectedLoop:
         if others is not None:
             others.on_keep, others.copied = self._snapshots.kept, self._snapshots.copied
         session.begin()
-        self._join(built)
+        self._join(registered.built)
 
     def look_for_unprotected(self, given: Iterable[Any]) -> None:
         """Warn during the job's first commits about state that is not among the `given` objects."""

@@ -128,6 +128,10 @@ class ScriptState:
             self.keep_separately()
         blob.encode(self.metadata(), is_tensor=lambda each: isinstance(each, torch.Tensor))
 
+    def keep(self, name: str, value: Any) -> None:
+        """Add an object with state_dict() and load_state_dict(), before the first snapshot or restore."""
+        self._others[name] = value
+
     def _check_others(self) -> int:
         """Return the size of the tensors in the other objects' state dicts. Raises ConfigError if unsupported."""
         nbytes = 0

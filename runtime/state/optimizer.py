@@ -14,7 +14,8 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
 from operator import is_
-from typing import Any
+from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
@@ -25,6 +26,7 @@ from .reserved_memory import empty_like, reserve_like
 
 MakeEntry = Callable[[str, str, torch.Tensor], Entry]
 """Creates an Entry from a parameter's name, an optimizer state key and the tensor."""
+_EXAMPLES: Final = WeakKeyDictionary[torch.optim.Optimizer, dict[tuple[Any, ...], dict[str, Any]]]()
 
 
 class OptimizerState:
@@ -79,17 +81,13 @@ class OptimizerState:
         ours, elsewhere = is_torchs(self._local), self.elsewhere()
         if not ours and not at_most:
             return []
-        made: dict[tuple[torch.Size, torch.dtype], dict[str, torch.Tensor]] = {}
         found = []
         for name, parameter in self.trained.items():
             if not parameter.requires_grad or name in elsewhere:
                 continue
             part = local_of(parameter)
-            kind = (part.shape, part.dtype)
-            if kind not in made:
-                assumed = {"first": part.detach(), "second": part.detach()}
-                made[kind] = _tried(type(self._local), self._local.defaults, part) if ours else assumed
-            found += [self._make_entry(name, state, tensor) for state, tensor in made[kind].items()]
+            examples = _examples(self._local, part) if ours else dict.fromkeys(("first", "second"), part.detach())
+            found += [self._make_entry(name, state, tensor) for state, tensor in examples.items()]
         return found
 
     def groups(self) -> list[dict[str, Any]]:
@@ -188,7 +186,7 @@ def reserve_state(optimizer: torch.optim.Optimizer) -> None:
     """Touch the host memory into which the per-element state of one of torch's own optimizers will be restored."""
     for group in optimizer.param_groups if is_torchs(optimizer) else ():
         for part in [local_of(parameter).detach() for parameter in group["params"] if parameter.requires_grad]:
-            examples = _tried(type(optimizer), optimizer.defaults, part) if part.device.type == "cpu" else {}
+            examples = _examples(optimizer, part) if part.device.type == "cpu" else {}
             for example in [one for one in examples.values() if one.shape == part.shape]:
                 reserve_like(part, example.dtype)
 
@@ -226,6 +224,14 @@ def _placed(tensor: torch.Tensor, current: Any, parameter: nn.Parameter, device:
     made = empty_like(model, tensor.dtype, device)
     made.copy_(tensor)
     return like(made, parameter) if tensor.dim() else made
+
+
+def _examples(optimizer: torch.optim.Optimizer, part: torch.Tensor) -> dict[str, Any]:
+    """The result of _tried(), which runs once for each optimizer and kind of parameter."""
+    known, kind = _EXAMPLES.setdefault(optimizer, {}), (part.shape, part.dtype, part.device)
+    if kind not in known:
+        known[kind] = _tried(type(optimizer), optimizer.defaults, part)
+    return known[kind]
 
 
 def _tried(kind: type[torch.optim.Optimizer], defaults: Mapping[str, Any], part: torch.Tensor) -> dict[str, Any]:
