@@ -107,7 +107,7 @@ class SetupRecord:
             return
         call = _caller({"broadcast_object_list"}) if operation == "broadcast" else None
         if call is not None and torch_compat.replace_sent_objects(call.f_locals, outputs[0], result.tensors[0]):
-            return  # A time stamp or a seed that this process has drawn anew must not differ from the other ranks'.
+            return  # The source must use the recorded time stamp or seed too, as the other ranks do.
         if [(one.shape, one.dtype) for one in outputs] != [(one.shape, one.dtype) for one in result.tensors]:
             raise NotRecorded(f"the setup calls {operation} with other shapes than the first time")
         for output, recorded in zip(outputs, result.tensors, strict=True):
