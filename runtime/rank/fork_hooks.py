@@ -26,6 +26,7 @@ def install_fork_hooks() -> None:
     """Install the fork hooks. Call this before the rank opens its connections."""
     # Otherwise gRPC delays each fork until its threads pause, and complains on stderr when they do not.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # it would log a refused handshake, which Holdfast reports itself
     scripts, rank, libc = frozenset(socket_inodes()), os.getpid(), ctypes.CDLL(None)
     lasting = False
 
