@@ -16,7 +16,7 @@ class Count(lightning.Callback):
     def on_train_batch_end(self, trainer, module, *_):
         self.batches += 1
         module.log("batches", float(self.batches))
-        if trainer.global_step == 3:
+        if trainer.global_step == 4:  # standbys start after three committed steps
             wait_for_standbys()
 
 
