@@ -115,10 +115,12 @@ def test_hosts_that_die_while_they_write_cost_that_checkpoint_only_and_sigterm_l
 def test_sigterm_to_every_host_leaves_the_last_state_of_all(run: Any, tmp_path: Path) -> None:
     """This also holds while snapshots are skipped because parity lags behind on a slow link."""
     folder = tmp_path / "runs"
-    job = run(2, *saving(folder, 1000), "--redundancy", "mirror", "--host-lease", "30", step_s=0.2)
+    endless = ("--steps", "100000")
+    job = run(2, *saving(folder, 100000), "--redundancy", "mirror", "--host-lease", "30", step_s=0.2, layout=endless)
     if Hosts.can_shape() is None:
         job.hosts[1].shape(rate_mbit=8)
-    wait_for(lambda: steps_of(job) >= 4, START_S, "training")
+    shaped_at = steps_of(job)
+    wait_for(lambda: steps_of(job) >= shaped_at + 4, START_S, "training")
     for process in job.processes.values():
         process.send_signal(signal.SIGTERM)
     ended = job.wait(END_S)

@@ -8,20 +8,15 @@
     start_job(hosts, script, arguments).wait(60.0)             `holdfast run` on every host
 
 This module adds warm processes, jobs and link shaping to launcher/chaos/namespaces.py. shape() uses tc's netem if the
-kernel has it. Otherwise this file runs as a relay process that delays frames between the host's port and the switch.
+kernel has it. Otherwise relay.py delays frames between the host's port and the switch.
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
-import heapq
 import json
 import os
-import random
 import secrets
-import select
-import socket
 import subprocess
 import sys
 import threading
@@ -45,7 +40,8 @@ from holdfast.launcher.chaos.namespaces import (
     _run,
 )
 
-from support import jobs, warm
+from support import jobs, relay, warm
+from support.relay import Shape
 
 Found = TypeVar("Found")
 TAIL: Final = 3000
@@ -89,20 +85,6 @@ class Process(warm.Popen):
 
 def _read(path: Path) -> str:
     return path.read_text(errors="replace") if path.exists() else ""
-
-
-@dataclass(frozen=True, slots=True)
-class Shape:
-    """A link's properties, in each direction."""
-
-    delay_ms: float = 0.0
-    loss_pct: float = 0.0
-    rate_mbit: float = 0.0
-
-    def netem(self) -> list[str]:
-        """Return the arguments for tc. The limit counts packets and must cover all packets in flight."""
-        rate = ["rate", f"{self.rate_mbit}mbit"] if self.rate_mbit else []
-        return ["netem", "limit", "20000", "delay", f"{self.delay_ms}ms", "loss", f"{self.loss_pct}%", *rate]
 
 
 class Host(EmulatedHost):
@@ -243,7 +225,7 @@ class Hosts(EmulatedHosts):
         if reason is None or netem:
             return reason
         try:
-            _frames("lo").close()
+            relay.packet_socket("lo").close()
         except OSError as error:
             return f"{reason}; and no relay: {error}"
         return None
@@ -264,9 +246,9 @@ class Hosts(EmulatedHosts):
     def close(self) -> None:
         with contextlib.ExitStack() as stack:
             stack.callback(super().close)
-            for relay in self._relays.values():
-                stack.callback(_reap, relay)
-                stack.callback(relay.kill)
+            for process in self._relays.values():
+                stack.callback(_reap, process)
+                stack.callback(process.kill)
 
     def names_of(self, index: int) -> list[str]:
         """Lines for the hosts file of host `index`."""
@@ -325,15 +307,15 @@ class Hosts(EmulatedHosts):
             pair = f"link add name q{index} type veth peer name r{index}"
             _ip([pair, f"link set dev q{index} up", f"link set dev r{index} up"], self.switch)
             numbers = [str(number) for number in (shape.delay_ms, shape.loss_pct, shape.rate_mbit, index)]
-            command = [sys.executable, str(Path(__file__).resolve()), f"p{index}", f"r{index}", *numbers]
-            relay = self._relays[index] = subprocess.Popen(
+            command = [sys.executable, "-I", "-S", relay.__file__, f"p{index}", f"r{index}", *numbers]
+            process = self._relays[index] = subprocess.Popen(
                 ["nsenter", f"--net={NAMESPACES / self.switch}", *command],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 start_new_session=True,
             )
-            assert relay.stdout is not None
-            with relay.stdout as told:
+            assert process.stdout is not None
+            with process.stdout as told:
                 if told.readline() != b"ready\n":
                     raise HostsError(f"the relay of host {index} did not start")
         self.wire()
@@ -448,57 +430,3 @@ def start_job(
     for index in on if on is not None else range(len(hosts)):
         started.start(index)
     return started
-
-
-# ---- the relay ---------------------------------------------------------------------------------------------
-
-
-def _frames(device: str) -> socket.socket:
-    """Open a raw packet socket on a device. Python has no names for these constants of linux/if_packet.h."""
-    end = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
-    end.setsockopt(263, 15, 1)  # SOL_PACKET, PACKET_VNET_HDR
-    end.setsockopt(263, 23, 1)  # PACKET_IGNORE_OUTGOING, or sent frames would be received again
-    end.setsockopt(socket.SOL_SOCKET, 33, 1 << 26)  # SO_RCVBUFFORCE
-    end.setblocking(False)
-    end.bind((device, 3))  # ETH_P_ALL
-    return end
-
-
-def relay(devices: tuple[str, str], shape: Shape, seed: int) -> None:
-    """Forward frames between two devices with delay and loss, until killed.
-
-    Frames keep their 10-byte virtio header, because one may carry 64 KB of a connection without a computed checksum.
-    Loss and delay apply per frame.
-    """
-    ends = [_frames(device) for device in devices]
-    chance, late, count = random.Random(seed), list[tuple[float, int, int, bytes]](), 0
-    free_at = [0.0, 0.0]  # when each direction will have drained its queue
-    watched = select.poll()
-    for end in ends:
-        watched.register(end, select.POLLIN)
-    print("ready", flush=True)
-    while True:
-        pause_ms = 1000 * max(0.0, late[0][0] - time.monotonic()) if late else None
-        ready = {descriptor for descriptor, _ in watched.poll(pause_ms)}
-        now = time.monotonic()
-        for end in [end for end in ends if end.fileno() in ready]:
-            with contextlib.suppress(BlockingIOError):
-                frame = end.recv(1 << 18)
-                way = ends.index(end)
-                sending_s = 8e-6 * len(frame) / shape.rate_mbit if shape.rate_mbit else 0.0
-                if chance.random() < shape.loss_pct / 100.0 or free_at[way] > now + 1.0:
-                    continue  # random loss, or the queue is longer than a switch would buffer
-                free_at[way] = max(now, free_at[way]) + sending_s
-                count += 1
-                heapq.heappush(late, (free_at[way] + shape.delay_ms / 1000.0, count, 1 - way, frame))
-        while late and late[0][0] <= time.monotonic():
-            _, _, way, frame = heapq.heappop(late)
-            try:
-                ends[way].send(frame)
-            except OSError as error:
-                if error.errno not in (errno.ENOBUFS, errno.ENETDOWN, errno.EAGAIN, errno.ENXIO):
-                    raise
-
-
-if __name__ == "__main__":
-    relay((sys.argv[1], sys.argv[2]), Shape(*map(float, sys.argv[3:6])), int(sys.argv[6]))
