@@ -18,7 +18,6 @@ from typing import Any
 
 import pytest
 
-from holdfast.ckpt.ipc.sockets import listen
 from holdfast.launcher.agent.rendezvous.bootstrap import is_ours
 from holdfast.launcher.cli import run
 from holdfast.launcher.processes import read_stat
@@ -31,6 +30,9 @@ from support import warm  # noqa: E402
 SCRIPTS = HELPERS / "scripts"
 MANAGED = str(SCRIPTS / "managed.py")
 PLAIN = str(SCRIPTS / "plain.py")
+HELD = (MANAGED, "10", "0.1", "wait=*:*:1")
+"""A job that does not get past its first step before Job.release()."""
+ENDLESS = (MANAGED, "10000", "0.1")
 DEADLINE_S = 240.0
 
 
@@ -76,6 +78,9 @@ class Job:
     def wait(self) -> int:
         assert self.proc is not None
         return self.proc.wait(DEADLINE_S)
+
+    def release(self) -> None:
+        (self.folder / "go").touch()
 
     def run(self, *arguments: str) -> int:
         return self.start(*arguments).wait()
@@ -180,11 +185,12 @@ def test_all_ranks_of_a_plain_script_restart_as_often_as_max_restarts_allows(job
 
 
 def test_a_killed_rank_is_replaced_alone_by_a_standby_and_its_log_continues(job: Job) -> None:
-    job.start("--nproc-per-node", "3", "--tee", "3", "--log-dir", "logs", MANAGED, "60", "0.1")
+    job.start("--nproc-per-node", "3", "--tee", "3", "--log-dir", "logs", *HELD)
     before = job.await_ups((0, 0), (1, 0), (2, 0))
     wait_until(lambda: standbys(job), "a standby")
     os.kill(before[1, 0], signal.SIGKILL)
     after = job.await_ups((1, 1))
+    job.release()
     assert job.wait() == 0, job.err
     assert {key for key in after if key not in before} == {(1, 1)}, "only the killed rank came up again"
     events = [event for event in job.events() if event["event"] in ("rank_lost", "rank_started")]
@@ -243,12 +249,13 @@ def test_stopped_and_hung_ranks_are_killed_and_replaced_but_not_slow_ones(job: J
 
 
 def test_two_ranks_killed_at_once_are_both_replaced_with_one_standby(job: Job) -> None:
-    job.start("--nproc-per-node", "3", MANAGED, "50", "0.1")
+    job.start("--nproc-per-node", "3", *HELD)
     ups = job.await_ups((0, 0), (1, 0), (2, 0))
     wait_until(lambda: standbys(job), "a standby")
     os.kill(ups[1, 0], signal.SIGKILL)
     os.kill(ups[2, 0], signal.SIGKILL)
     job.await_ups((1, 1), (2, 1))
+    job.release()
     assert job.wait() == 0, job.err
     started = [event for event in job.events() if event["event"] == "rank_started" and event["incarnation"] == 1]
     assert [event["source"] for event in started] == ["standby", "standby"]
@@ -281,7 +288,7 @@ def test_a_config_error_of_the_ranks_is_reported_once_with_exit_code_2(job: Job)
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_to_the_agent_ends_everything(job: Job, number: signal.Signals) -> None:
-    job.start("--nproc-per-node", "2", MANAGED, "1000", "0.1")
+    job.start("--nproc-per-node", "2", *ENDLESS)
     job.await_ups((0, 0), (1, 0))
     wait_until(lambda: standbys(job), "a standby")
     assert job.proc is not None
@@ -292,7 +299,7 @@ def test_a_signal_to_the_agent_ends_everything(job: Job, number: signal.Signals)
 
 
 def test_a_signal_in_the_middle_of_the_start_leaves_nothing(job: Job) -> None:
-    job.start("--nproc-per-node", "2", MANAGED, "1000", "0.1")
+    job.start("--nproc-per-node", "2", *ENDLESS)
     wait_until(lambda: len(job.processes()) > 1, "the first child")
     assert job.proc is not None
     job.proc.send_signal(signal.SIGTERM)
@@ -301,7 +308,7 @@ def test_a_signal_in_the_middle_of_the_start_leaves_nothing(job: Job) -> None:
 
 
 def test_sigkill_of_the_agent_leaves_no_process(job: Job) -> None:
-    job.start("--nproc-per-node", "2", MANAGED, "1000", "0.1")
+    job.start("--nproc-per-node", "2", *ENDLESS)
     job.await_ups((0, 0), (1, 0))
     wait_until(lambda: standbys(job), "a standby")
     assert len(job.processes()) >= 6, "agent, coordinator, zygote, standby, two ranks"
@@ -335,18 +342,19 @@ def test_a_killed_coordinator_is_restarted_and_the_ranks_learn_its_address(job: 
 
 
 def test_a_killed_fork_server_is_replaced_and_costs_only_the_warm_start(job: Job) -> None:
-    job.start("--nproc-per-node", "1", MANAGED, "30", "0.1")
+    job.start("--nproc-per-node", "1", *HELD)
     job.await_ups((0, 0))
     zygote = next(pid for pid, command in job.processes().items() if command.startswith("holdfast zygote"))
     os.kill(zygote, signal.SIGKILL)
     os.kill(job.ups()[0, 0], signal.SIGKILL)
     job.await_ups((0, 1))
+    job.release()
     assert job.wait() == 0, job.err
     job.assert_nothing_is_left()
 
 
 def test_a_forged_hello_is_refused(job: Job) -> None:
-    job.start("--nproc-per-node", "1", "--job-id", f"forge-{job.mark[:8]}", MANAGED, "40", "0.1")
+    job.start("--nproc-per-node", "1", "--job-id", f"forge-{job.mark[:8]}", *HELD)
     job.await_ups((0, 0))
     with socket.socket(socket.AF_UNIX) as stranger:
         stranger.connect(f"\0forge-{job.mark[:8]}-agent-{socket.gethostname()}")
@@ -356,6 +364,7 @@ def test_a_forged_hello_is_refused(job: Job) -> None:
         stranger.connect(f"\0forge-{job.mark[:8]}-agent-{socket.gethostname()}")
         stranger.sendall(b"no json\n")
         assert stranger.recv(100) == b""
+    job.release()
     assert job.wait() == 0, job.err
 
 
@@ -450,7 +459,7 @@ PER_RUN = {
 
 
 def test_process_titles_show_what_ranks_run(job: Job) -> None:
-    job.start("--nproc-per-node", "2", MANAGED, "50", "0.1")
+    job.start("--nproc-per-node", "2", *ENDLESS)
     job.await_ups((0, 0), (1, 0))
     titles = [command for command in job.processes().values() if command.startswith("holdfast rank ")]
     assert job.proc is not None
@@ -461,11 +470,18 @@ def test_process_titles_show_what_ranks_run(job: Job) -> None:
     job.assert_nothing_is_left()
 
 
-def test_a_rank_of_a_second_host_is_replaced_by_its_own_agent(job: Job) -> None:
+@pytest.fixture
+def endpoint() -> Iterator[str]:
+    """A loopback port that is bound and not listening: a store can share it, and no other test is given it."""
+    ipv6 = is_ours("[::1]")
+    with socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET) as reserved:
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind(("::1" if ipv6 else "127.0.0.1", 0))
+        yield f"{'[::1]' if ipv6 else '127.0.0.1'}:{reserved.getsockname()[1]}"
+
+
+def test_a_rank_of_a_second_host_is_replaced_by_its_own_agent(job: Job, endpoint: str) -> None:
     """Uses IPv6 if the machine has it. The multi-host tests in test_host_losses.py use IPv4."""
-    host = "::1" if is_ours("[::1]") else "127.0.0.1"
-    free, endpoint = listen(host)
-    free.close()
     arguments = ["--nnodes", "2", "--nproc-per-node", "1", "--rdzv-backend", "c10d", "--rdzv-id", job.mark]
     arguments += ["--rdzv-endpoint", endpoint, "--events", "none", MANAGED, "30", "0.1", "kill=1:0:10"]
     first = job.start(*arguments).proc
@@ -479,9 +495,9 @@ def test_a_rank_of_a_second_host_is_replaced_by_its_own_agent(job: Job) -> None:
 
 
 def test_the_children_of_a_rank_are_killed_when_it_exits(job: Job) -> None:
-    job.start("--nproc-per-node", "1", "--standbys", "0", MANAGED, "200", "0.1", "orphan=0:0:3")
+    job.start("--nproc-per-node", "1", "--standbys", "0", *ENDLESS, "orphan=0:0:3")
     job.await_ups((0, 1))
-    wait_until(lambda: not any("sleep 1000" in command for command in job.processes().values()), "no orphan", 10.0)
+    wait_until(lambda: not any("sleep 1000" in command for command in job.processes().values()), "no orphan")
     assert job.proc is not None
     assert job.proc.poll() is None, "not only at the end of the job"
     job.proc.terminate()
@@ -489,7 +505,7 @@ def test_the_children_of_a_rank_are_killed_when_it_exits(job: Job) -> None:
 
 
 def test_status_answers_for_a_running_job(job: Job) -> None:
-    job.start("--nproc-per-node", "1", "--job-id", "here", MANAGED, "60", "0.1")
+    job.start("--nproc-per-node", "1", "--job-id", "here", *ENDLESS)
     job.await_ups((0, 0))
     folder = job.temporary / f"holdfast-{os.getuid()}"
     assert (folder.stat().st_mode & 0o777, (folder / "here.json").stat().st_mode & 0o777) == (0o700, 0o600)

@@ -1,7 +1,7 @@
 """Pretends to train: managed.py STEPS SECONDS_PER_STEP [what=rank:incarnation:step ...]
 
 what: exit (code 3), kill, stop, hang (a wake-up that never comes), slow (1.5 s in one phase), config, orphan (leaves a
-child behind), hear (waits for a message of the agent).
+child behind), hear (waits for a message of the agent), wait (for the file "go").
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def fail(what: str, client: Client) -> None:
         threading.Event().wait()
     if what == "slow":
         time.sleep(1.5)
-    while what == "hear" and not client.told:
+    while (what == "hear" and not client.told) or (what == "wait" and not os.path.exists("go")):
         client.renew(Phase.FORWARD)
         time.sleep(0.02)
     if what == "config":
@@ -43,13 +43,14 @@ def fail(what: str, client: Client) -> None:
 def main() -> None:
     steps, seconds = int(sys.argv[1]), float(sys.argv[2])
     client = Client()
+    client.renew(Phase.FORWARD)
     print(f"up rank={client.rank} incarnation={client.incarnation} pid={os.getpid()}", flush=True)
     for step in range(1, steps + 1):
         client.renew(Phase.FORWARD)
         for order in sys.argv[3:]:
             what, _, where = order.partition("=")
             rank, incarnation, at = where.split(":")
-            if int(rank) == client.rank and incarnation in ("*", str(client.incarnation)) and int(at) == step:
+            if rank in ("*", str(client.rank)) and incarnation in ("*", str(client.incarnation)) and int(at) == step:
                 fail(what, client)
         time.sleep(seconds)
         # With unlimited steps, the step number comes from the clock, so that a replacement continues where the job is.
