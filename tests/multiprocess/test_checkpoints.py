@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import torch
 
@@ -156,7 +157,7 @@ def test_a_resumed_run_survives_failures_and_keeps_saving(saved: Saved, tmp_path
     folder = tmp_path / "checkpoints"
     shutil.copytree(saved.at(10), folder / "step-00000010")
     options = ("--resume", "latest", "--checkpoint-dir", str(folder), "--checkpoint-every", "10")
-    arguments = ("--step-seconds", "0.05", "--out", str(tmp_path / "out"))
+    arguments = ("--await-saved", str(folder), "--out", str(tmp_path / "out"))
     run = job(tmp_path, 2, SAVEJOB, *arguments, faults=faults, options=options)
     assert_same(run, saved.unbroken, since=10)
     assert run.started() == {0: 1, 1: 3}
@@ -168,7 +169,8 @@ def test_a_resumed_run_survives_failures_and_keeps_saving(saved: Saved, tmp_path
 def test_streams_buffers_user_objects_and_loss_scales_are_restored(case: str, ranks: int, tmp_path: Path) -> None:
     alone = reference(tmp_path / "alone", FEATURES, case, "--steps", "24")
     options = ("--checkpoint-dir", str(tmp_path / "checkpoints"), "--checkpoint-every", "8", "--checkpoint-keep", "9")
-    run = job(tmp_path / "run", 3, FEATURES, case, "--steps", "24", options=options)
+    paced = ("--await-saved", str(tmp_path / "checkpoints"))
+    run = job(tmp_path / "run", 3, FEATURES, case, "--steps", "24", *paced, options=options)
     assert run.code == 0, run.err
     step = int(committed(tmp_path / "checkpoints")[0].removeprefix("step-"))
     options = ("--resume", str(tmp_path / f"checkpoints/step-{step:08}"))
@@ -182,7 +184,8 @@ def test_buffers_that_differ_between_replicas_are_restored_per_replica(tmp_path:
     """Batch statistics depend on the replica's microbatches, so the reference run uses the same layout."""
     grid = ("--replicas", "2", "--stages", "2", "--steps", "24")
     options = ("--checkpoint-dir", str(tmp_path / "checkpoints"), "--checkpoint-every", "8", "--checkpoint-keep", "9")
-    whole = job(tmp_path / "run", 4, FEATURES, "odd", *grid, "--out", str(tmp_path / "run/out"), options=options)
+    paced = ("--await-saved", str(tmp_path / "checkpoints"), "--out", str(tmp_path / "run/out"))
+    whole = job(tmp_path / "run", 4, FEATURES, "odd", *grid, *paced, options=options)
     assert whole.code == 0, whole.err
     step = int(committed(tmp_path / "checkpoints")[0].removeprefix("step-"))
     path, out = tmp_path / f"checkpoints/step-{step:08}", tmp_path / "resumed/out"
@@ -219,7 +222,7 @@ class Live:
 
     def events(self, kind: str) -> list[dict[str, Any]]:
         try:
-            listed = (self.root / "events.jsonl").read_text().splitlines()
+            listed = (self.root / "events.jsonl").read_text().split("\n")[:-1]
         except FileNotFoundError:
             return []
         return [event for line in listed if (event := json.loads(line))["event"] == kind]
@@ -236,10 +239,16 @@ class Live:
             time.sleep(pause_s)
         return found
 
+    def release(self, *steps: int) -> None:
+        """Let the job continue after these steps of its --gates."""
+        for step in steps:
+            (self.root / f"go-{step}").touch()
+
     def await_writing(self) -> str:
-        """The name of a checkpoint that is being written right now."""
+        """The name of a checkpoint that is being written right now. If one is missed, the job trains to the next."""
 
         def writing() -> str:
+            self.release(*BETWEEN_WRITES[:-1][: len(committed(self.folder))])
             return next((p.name for p in self.folder.glob(".step-*") if not (p / "COMMIT").exists()), "")
 
         return str(self.await_(writing, "write under way", 0.0005))[1:14]
@@ -260,6 +269,8 @@ def wide(tmp_path_factory: pytest.TempPathFactory) -> Ended:
 
 
 WIDE = ("--width", "400", "--step-seconds", "0.1", "--steps", "40")
+BETWEEN_WRITES = (15, 25, 35)
+GATES = ("--gates", *map(str, BETWEEN_WRITES))
 
 
 @pytest.fixture
@@ -280,9 +291,12 @@ def live(tmp_path: Path) -> Iterator[Callable[..., Live]]:
 def test_a_saver_killed_in_the_middle_of_a_write_costs_that_checkpoint_only(
     live: Callable[..., Live], wide: Ended
 ) -> None:
-    run = live(*WIDE)
+    run = live(*WIDE, *GATES)
     name = run.await_writing()
     os.kill(run.events("saver_started")[-1]["pid"], signal.SIGKILL)
+    run.release(*BETWEEN_WRITES[:-1])
+    run.await_(lambda: run.events("saver_started")[1:] and run.events("checkpoint_written"), "second saver")
+    run.release(*BETWEEN_WRITES)
     ended = run.end()
     assert_same(ended, wide, since=0)
     assert len(run.events("saver_started")) == 2
@@ -295,9 +309,10 @@ def test_a_saver_killed_in_the_middle_of_a_write_costs_that_checkpoint_only(
 
 
 def test_a_rank_killed_while_a_checkpoint_is_written_changes_neither(live: Callable[..., Live], wide: Ended) -> None:
-    run = live(*WIDE)
+    run = live(*WIDE, *GATES)
     name = run.await_writing()
     os.kill(run.events("rank_started")[-1]["pid"], signal.SIGKILL)
+    run.release(*BETWEEN_WRITES)
     ended = run.end()
     assert_same(ended, wide, since=0)
     assert len(run.events("recovery")) == 1
@@ -314,7 +329,10 @@ def test_a_full_disk_is_reported_once_and_training_continues(
     if mounted.returncode:
         pytest.skip("cannot mount a small file system here")
     try:
-        run = live(*WIDE, folder=small / "checkpoints")
+        run = live(*WIDE, "--step-seconds", "0", "--gates", "10", "20", "30", folder=small / "checkpoints")
+        for failures, step in enumerate((10, 20, 30)):
+            run.await_(lambda before=failures: run.events("checkpoint_failed")[before:], f"failure at step {step}")
+            run.release(step)
         ended = run.end()
         assert ended.code == 1
         assert "the state after step 40 is not in" in ended.errors[0]
@@ -336,7 +354,7 @@ def test_sigterm_writes_a_final_checkpoint_from_which_the_run_resumes(
     live: Callable[..., Live], saved: Saved, tmp_path: Path
 ) -> None:
     """The signal is sent to every process of the job, as schedulers do."""
-    run = live("--step-seconds", "0.1", every=1000)
+    run = live("--step-seconds", "0.1", "--gates", "25", every=1000)
     run.await_(lambda: run.step() >= 7, "step 7")
     for pid in [*descendants(run.process.pid), run.process.pid]:
         with contextlib.suppress(ProcessLookupError):
@@ -357,11 +375,15 @@ def test_sigterm_writes_a_final_checkpoint_from_which_the_run_resumes(
 
 def test_state_that_is_lost_from_memory_is_restored_from_disk(live: Callable[..., Live], wide: Ended) -> None:
     """A rank and the snapshot manager die together, so only the checkpoint holds the rank's state."""
-    run = live(*WIDE)
-    run.await_(lambda: run.events("checkpoint_written") and run.step() >= 14, "a checkpoint, and steps after it")
+    run = live(*WIDE, "--step-seconds", "0.05", "--gates", "10", "19")
+    run.await_(lambda: run.events("checkpoint_written"), "checkpoint")
     manager = manager_of(run.process.pid)
+    run.release(10)
+    run.await_(lambda: run.step() >= 14, "steps after the checkpoint")
+    os.kill(manager, signal.SIGSTOP)  # so that it cannot serve the replacement
     os.kill(run.events("rank_started")[-1]["pid"], signal.SIGKILL)
     os.kill(manager, signal.SIGKILL)
+    run.release(19)
     ended = run.end()
     assert_same(ended, wide, since=0)
     (recovery,) = run.events("recovery")
@@ -376,9 +398,11 @@ def manager_of(agent: int) -> int:
 
 def descendants(agent: int) -> dict[int, list[str]]:
     """Map the pid of each descendant, in any session, to its command."""
-    import psutil
-
-    return {child.pid: " ".join(child.cmdline()).split() for child in psutil.Process(agent).children(recursive=True)}
+    found = {}
+    for child in psutil.Process(agent).children(recursive=True):
+        with contextlib.suppress(psutil.NoSuchProcess):  # the agent replaces its standbys
+            found[child.pid] = " ".join(child.cmdline()).split()
+    return found
 
 
 @pytest.mark.parametrize(

@@ -33,6 +33,8 @@ from holdfast.launcher.coordinator_client import ControlClient
 from holdfast.runtime import Trainer
 from holdfast.runtime.trainer import step_timing as pace
 
+from support.scripts.gates import await_saved
+
 DIM, WORDS, CONTEXT = 16, 32, 4
 AWAIT_S = 60.0
 SLOW_S = 0.02
@@ -105,7 +107,7 @@ def obey(orders: str) -> None:
                 (SHARED / rank).touch()
                 until(lambda: not (SHARED / rank).exists(), order)  # noqa: B023
             elif what == "saved":
-                until((Path(os.environ["HOLDFAST_CHECKPOINTS"]) / f"step-{int(rank):08}" / "COMMIT").exists, order)
+                await_saved(Path(os.environ["HOLDFAST_CHECKPOINTS"]), int(rank))
             else:
                 assert client.inject(int(rank), what, 0, 10.0), order
 

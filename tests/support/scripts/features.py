@@ -23,6 +23,8 @@ from torch import nn
 
 from holdfast.runtime import Trainer
 
+from support.scripts.gates import await_saved
+
 DIM, WORDS, CONTEXT = 8, 16, 4
 
 
@@ -261,6 +263,7 @@ def main() -> None:
     for name in ("stages", "replicas", "interleave"):
         parser.add_argument(f"--{name}", type=int)
     parser.add_argument("--schedule")
+    parser.add_argument("--await-saved", type=Path, metavar="DIR", help="after step 8 wait for its checkpoint")
     arguments = parser.parse_args()
     layout = {
         name: getattr(arguments, name)
@@ -275,6 +278,8 @@ def main() -> None:
         result = step.run()
         told.append({"step": result.step, "loss": result.loss, "validation": result.validation_loss,
                      "norm": result.grad_norm, "skipped": result.skipped})  # fmt: skip
+        if arguments.await_saved is not None and result.step == 8:
+            await_saved(arguments.await_saved, 8)
     if trainer.rank == arguments.die_after_the_loop and os.environ.get("HOLDFAST_INCARNATION") == "0":
         os.kill(os.getpid(), signal.SIGKILL)
     if arguments.out is not None:

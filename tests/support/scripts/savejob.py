@@ -1,7 +1,7 @@
 """A job to save and resume. Its 8 small layers use everything that a checkpoint must carry to another layout.
 
     savejob.py [--steps N] [--step-seconds S] [--width N] [--layers N] [--stages N] [--replicas N] [--split A,B,..]
-               [--interleave N] [--sgd] [--await-saved DIR] [--out DIR]
+               [--interleave N] [--sgd] [--await-saved DIR] [--gates STEP ...] [--out DIR]
 
 It has a tied embedding and head, dropout, two parameter groups, nested schedulers, clipping, validation, and data that
 draws random numbers. One process without an agent is the reference. Each rank prints a line per step.
@@ -13,7 +13,6 @@ import argparse
 import json
 import random
 import threading
-import time
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +21,8 @@ from safetensors.torch import save_file
 from torch import nn
 
 from holdfast.runtime import Trainer
+
+from support.scripts.gates import await_file, await_saved
 
 WORDS, CONTEXT, SAMPLES = 32, 4, 37
 
@@ -108,16 +109,9 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--await-saved", type=Path, metavar="DIR", help="after every tenth step wait for its checkpoint"
     )
+    parser.add_argument("--gates", type=int, nargs="+", default=[], help="after step N wait for the file go-N")
     parser.add_argument("--out", type=Path)
     return parser.parse_args()
-
-
-def await_saved(commit: Path) -> None:
-    """Wait for the checkpoint, because a saver that is slower than training skips checkpoints."""
-    deadline = time.monotonic() + 60.0
-    while not commit.exists():
-        assert time.monotonic() < deadline, f"{commit} does not come"
-        threading.Event().wait(0.01)
 
 
 def main() -> None:
@@ -148,7 +142,9 @@ def main() -> None:
                      "norm": result.grad_norm, "lr": result.lr, "skipped": result.skipped})  # fmt: skip
         print(f"savejob: rank {trainer.rank} step {result.step}", flush=True)
         if arguments.await_saved is not None and step.every(10) and result.step < arguments.steps:
-            await_saved(arguments.await_saved / f"step-{result.step:08}" / "COMMIT")
+            await_saved(arguments.await_saved, result.step)
+        if result.step in arguments.gates:
+            await_file(Path(f"go-{result.step}"))
     if arguments.out is not None:
         arguments.out.mkdir(parents=True, exist_ok=True)
         save_file(trainer.final_state(), arguments.out / f"rank-{trainer.rank}.safetensors")
