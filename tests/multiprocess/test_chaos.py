@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -12,15 +13,26 @@ import pytest
 
 HELPERS = Path(__file__).resolve().parents[1] / "support"
 
-from support import jobs  # noqa: E402
+from support import jobs, warm  # noqa: E402
+from support.hosts import wait_for  # noqa: E402
 
 HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli"]
 
 
 def chaos(folder: Path, options: str, run: str, steps: int) -> tuple[jobs.Ended, dict]:
-    script = [str(HELPERS / "scripts" / "hostjob.py"), "--steps", str(steps), "--step-seconds", "0.2"]
+    """Run a job that does not finish before the last fault has been survived."""
+    script = [str(HELPERS / "scripts" / "heldjob.py"), "--steps", str(steps), "--step-seconds", "0.2", "--hurry", "go"]
     command = [*HOLDFAST, "chaos", "--json", "chaos.json", *options.split(), "--", *HOLDFAST, "run", *run.split()]
-    ended = jobs.execute(folder, [*command, *script])
+    environment, log = {**os.environ, "PYTHONSAFEPATH": "1", "XDG_RUNTIME_DIR": str(folder)}, folder / "err"
+    with log.open("wb") as err:
+        streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL, "stderr": err}
+        process = warm.Popen([*command, *script], cwd=folder, env=environment, start_new_session=True, **streams)
+    try:
+        wait_for(lambda: "no more faults" in log.read_text() or process.poll() is not None, jobs.DEADLINE_S, "faults")
+        (folder / "go").touch()
+        ended = jobs.Ended(process.wait(jobs.DEADLINE_S), "", log.read_text(), [], folder)
+    finally:
+        process.terminate()
     return ended, json.loads((folder / "chaos.json").read_text())
 
 

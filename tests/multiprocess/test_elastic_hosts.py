@@ -63,9 +63,9 @@ def saving(hosts: Hosts) -> tuple[str, ...]:
 
 
 def begin(hosts: Hosts, *options: str) -> HostJob:
-    """Steps are slow until the file `hurry` exists."""
+    """The job does not finish before the file `hurry` exists."""
     steps = ["--steps", str(STEPS), "--step-seconds", "0.2", "--hurry", str(hosts.folder / "hurry")]
-    job = start_job(hosts, SCRIPT, steps, nnodes="1:3", options=[*OPTIONS, *saving(hosts), *options])
+    job = start_job(hosts, SCRIPTS / "heldjob.py", steps, nnodes="1:3", options=[*OPTIONS, *saving(hosts), *options])
     wait_for(lambda: is_protected(job) and steps_of(job) >= 3, DEADLINE_S, "training under parity")
     return job
 

@@ -15,6 +15,7 @@ SECRET, DEADLINE_S = "5ec2e7" * 6, 240.0
 CAPTURE = """
 import socket, sys
 tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+tap.setsockopt(socket.SOL_SOCKET, 33, 1 << 25)  # SO_RCVBUFFORCE: lose no packet while this process is not running
 print("capturing", flush=True)
 with open(sys.argv[1], "wb", buffering=0) as file:
     while True:
@@ -58,7 +59,7 @@ def test_the_network_shows_no_secret_message_or_state_and_strangers_are_refused_
     files = Authority(tmp_path).issue("trainers.example.org")
     certificates = [f"--tls-{name.rpartition('_')[2].lower()}={path}" for name, path in files.items()]
     certificates = [*certificates, "--tls-name=trainers.example.org"] if site else []
-    options = [*options_of("1+1", "spread"), "--require-auth", *certificates]
+    options = [*options_of("1+1", "spread", lease_s=30.0), "--require-auth", *certificates]
     with Hosts(2) as hosts:
         hosts[1].popen(hosts[1].python(CAPTURE, str(tmp_path / "capture")))
         hosts[1].wait_for("capturing", DEADLINE_S)

@@ -42,7 +42,7 @@ def run(tmp_path: Path) -> Iterator[Any]:
     def begin(size: int, *options: str, nproc: int = 1, step_s: float = 0.05, layout: tuple[str, ...] = ()) -> HostJob:
         hosts = Hosts(size).__enter__()
         arguments = ["--steps", str(STEPS), "--step-seconds", str(step_s), *WIDTH, *layout]
-        job = start_job(hosts, SCRIPT, arguments, options=options, nproc=nproc)
+        job = start_job(hosts, SCRIPT.with_name("heldjob.py"), arguments, options=options, nproc=nproc)
         opened.append((hosts, job))
         return job
 
@@ -62,19 +62,18 @@ def test_a_checkpoint_of_two_hosts_resumes_on_one_host_in_another_layout(
 ) -> None:
     """The replicas are on different hosts, so each host snapshots half of each stage's state."""
     folder = tmp_path / "runs"
-    layout = ("--stages", "2", "--replicas", "2")
-    ended = run(2, *saving(folder, 12), "--redundancy", "none", nproc=2, layout=layout).wait(END_S)
+    layout = ("--stages", "2", "--replicas", "2", "--await-saver")
+    ended = run(2, *saving(folder, 16), "--redundancy", "none", nproc=2, layout=layout).wait(END_S)
     assert ended.code == 0, ended.err
     assert compare(ended, unbroken) == []
-    steps = set(committed_steps(folder))
-    assert {12, 30} <= steps <= {12, 24, 30}, "a disk that is slower than training gets fewer"
+    assert list(committed_steps(folder)) == [16, 30]
     assert {path.name for path in folder.iterdir()} >= {"latest", "step-00000030"}
     for path in committed_steps(folder).values():
         assert verify(path) == []
         assert len(list((path / "optim").glob("exp_avg-*"))) == 2, "each host wrote what it held"
     resumed = on_one_host(
         tmp_path / "one", 3, SCRIPT, "--steps", str(STEPS), *WIDTH, "--out", str(tmp_path / "one/out"),
-        options=("--resume", str(folder / "step-00000012")),
+        options=("--resume", str(folder / "step-00000016")),
     )  # fmt: skip
     assert resumed.code == 0, resumed.err
     assert compare(resumed, unbroken) == []
@@ -84,10 +83,10 @@ def test_a_checkpoint_of_two_hosts_resumes_on_one_host_in_another_layout(
 def test_hosts_that_die_while_they_write_cost_that_checkpoint_only_and_sigterm_leaves_a_last_one(
     run: Any, tmp_path: Path
 ) -> None:
-    folder, steps = tmp_path / "runs", 150  # the job must outlast the 10 s that savers wait for a lost host
+    folder, steps = tmp_path / "runs", 150
     unbroken = reference(tmp_path / "unbroken", SCRIPT, "--steps", str(steps), *WIDTH)
-    run = partial(run, layout=("--steps", str(steps)))
-    job = run(3, *saving(folder, 4), *options_of("2+1", "spread"), step_s=0.3)
+    run = partial(run, layout=("--steps", str(steps), "--hurry", str(tmp_path / "hurry")))
+    job = run(3, *saving(folder, 4), *options_of("2+1", "spread", lease_s=30.0), step_s=0.3)
     wait_for(lambda: is_protected(job) and leftovers(folder), START_S, "an attempt, under parity")
     job.hosts[1].kill()
     wait_for(lambda: count(job, "recovery") == 1 and is_protected(job), END_S, "recovery")
@@ -105,7 +104,8 @@ def test_hosts_that_die_while_they_write_cost_that_checkpoint_only_and_sigterm_l
     assert max(there) >= step, (there, ended.errs[2])
     assert [path for path in there.values() if verify(path)] == []
     assert [path for path in leftovers(folder) if path.name.startswith(".step-")] == []
-    again = run(2, *saving(folder, 1000), "--redundancy", "none", "--resume", "latest", step_s=0.0).wait(END_S)
+    (tmp_path / "hurry").touch()
+    again = run(2, *saving(folder, 1000), "--redundancy", "none", "--resume", "latest").wait(END_S)
     assert again.code == 0, again.err
     assert compare(again, unbroken) == []
     assert max(committed_steps(folder)) == steps

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
+import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,11 +15,14 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 
 from long.host_losses import SCRIPT, compare, count, is_protected, options_of, steps_of  # noqa: E402
-from support.hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
+from support.hosts import HostJob, Hosts, HostsEnded, start_job, wait_for  # noqa: E402
 from support.jobs import reference  # noqa: E402
 
 START_S, END_S = 240.0, 240.0
-STEPS = 30
+STEPS = 40
+HELD = SCRIPT.with_name("heldjob.py")
+LEASE_S = 5.0
+"""The host lease of the tests that wait for it to expire. In the others, a starved host must not be declared lost."""
 
 pytestmark = pytest.mark.skipif(Hosts.available() is not None, reason=f"no namespaces: {Hosts.available()}")
 
@@ -33,13 +39,12 @@ def run() -> Iterator[Any]:
     opened: list[tuple[Hosts, HostJob]] = []
 
     def begin(
-        code: str, size: int, *more: str, policy: str = "spread", on: range | None = None, step_s: float = 0.2
+        code: str, size: int, *, policy: str = "spread", on: range | None = None, lease_s: float = 30.0
     ) -> HostJob:
         hosts = Hosts(size).__enter__()
-        arguments = ["--steps", str(STEPS), "--step-seconds", str(step_s)]
+        arguments = ["--steps", str(STEPS), "--step-seconds", "0.2", "--hurry", str(hosts.folder / "hurry")]
         nnodes = len(on) if on is not None else size
-        options = [*options_of(code, policy), *more]
-        job = start_job(hosts, SCRIPT, arguments, options=options, on=on, nnodes=nnodes)
+        job = start_job(hosts, HELD, arguments, options=options_of(code, policy, lease_s), on=on, nnodes=nnodes)
         opened.append((hosts, job))
         wait_for(lambda: is_protected(job) and steps_of(job) > 4, START_S, "parity")
         return job
@@ -51,15 +56,26 @@ def run() -> Iterator[Any]:
 
 
 def lose(job: HostJob, *indices: int) -> None:
+    """Kill these hosts. All are stopped first, so that none takes part in the recovery from another."""
+    for pid in [pid for index in indices for pid in job.hosts[index].pids()]:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGSTOP)
     for index in indices:
         job.hosts[index].kill()
+
+
+def finish(job: HostJob, only: set[int] | None = None) -> HostsEnded:
+    """Let the job run its last steps, and wait for it."""
+    (job.hosts.folder / "hurry").touch()
+    return job.wait(END_S, only)
 
 
 @pytest.mark.smoke
 def test_a_lost_host_is_rebuilt_from_parity_and_its_rank_resumes_elsewhere(run: Any, unbroken: Any) -> None:
     job = run("2+1", 3)
     lose(job, 1)
-    ended = job.wait(END_S, only={0, 2})
+    wait_for(lambda: count(job, "recovery") and is_protected(job), END_S, "parity on the hosts that are left")
+    ended = finish(job, only={0, 2})
     assert ended.code == 0, ended.err
     assert compare(ended, unbroken) == []
     recovery = next(event for event in ended.events if event["event"] == "recovery")
@@ -71,7 +87,7 @@ def test_a_lost_host_is_rebuilt_from_parity_and_its_rank_resumes_elsewhere(run: 
 def test_the_host_of_the_coordinator_may_be_lost_too(run: Any, unbroken: Any) -> None:
     job = run("1+1", 2)
     lose(job, 0)
-    ended = job.wait(END_S, only={1})
+    ended = finish(job, only={1})
     assert ended.code == 0, ended.err
     assert compare(ended, unbroken) == []
     assert [event["on"] for event in ended.events if event["event"] == "coordinator_took_over"] == [1]
@@ -82,7 +98,7 @@ def test_two_hosts_lost_at_once_and_then_a_third_after_parity_was_rebuilt(run: A
     lose(job, 0, 3)
     wait_for(lambda: count(job, "recovery") == 1 and is_protected(job), END_S, "parity on two hosts")
     lose(job, 1)
-    ended = job.wait(END_S, only={2})
+    ended = finish(job, only={2})
     assert ended.code == 0, ended.err
     assert compare(ended, unbroken) == []
 
@@ -92,7 +108,7 @@ def test_a_host_lost_during_the_recovery_from_another(run: Any, unbroken: Any) -
     lose(job, 3)
     wait_for(lambda: count(job, "host_lost") == 1, END_S, "detection")
     lose(job, 2)
-    ended = job.wait(END_S, only={0, 1})
+    ended = finish(job, only={0, 1})
     assert ended.code == 0, ended.err
     assert compare(ended, unbroken) == []
 
@@ -101,7 +117,7 @@ def test_more_losses_than_parity_tolerates_end_in_one_clear_line(run: Any) -> No
     job = run("2+1", 3)
     lose(job, 1, 2)
     began = time.monotonic()
-    ended = job.wait(END_S, only={0})
+    ended = finish(job, only={0})
     assert ended.code == 1
     assert time.monotonic() - began < 60.0
     lines = [line for line in ended.errs[0].splitlines() if "holdfast: error:" in line]
@@ -114,15 +130,17 @@ def test_more_losses_than_parity_tolerates_end_in_one_clear_line(run: Any) -> No
 def test_a_host_that_is_cut_off_stops_within_its_lease_and_serves_as_a_spare_when_it_is_back(
     run: Any, unbroken: Any
 ) -> None:
-    job = run("2+1", 3)
+    job = run("2+1", 3, lease_s=LEASE_S)
     job.hosts[2].cut()
     cut = time.monotonic()
-    wait_for(lambda: "killing this host's ranks" in (job.folder / "host2" / "run.err").read_text(), 30.0, "the fence")
+    wait_for(lambda: "killing this host's ranks" in (job.folder / "host2" / "run.err").read_text(), END_S, "the fence")
     stopped_s = time.monotonic() - cut
-    assert stopped_s < 5.0 + 2.0, f"its ranks went on for {stopped_s:.1f} s, the lease is 5 s"
-    wait_for(lambda: count(job, "recovery") == 1, 30.0, "the others going on")
+    assert stopped_s < LEASE_S + 2.0, f"its ranks went on for {stopped_s:.1f} s, the lease is {LEASE_S} s"
+    wait_for(lambda: count(job, "recovery") == 1, END_S, "the others going on")
+    joined = count(job, "host_joined")
     job.hosts[2].join()
-    ended = job.wait(END_S)
+    wait_for(lambda: count(job, "host_joined") > joined, END_S, "its return")
+    ended = finish(job)
     assert ended.codes == {0: 0, 1: 0, 2: 0}, ended.err
     assert compare(ended, unbroken) == []
     lost = [event for event in ended.events if event["event"] == "host_lost"]
@@ -132,11 +150,11 @@ def test_a_host_that_is_cut_off_stops_within_its_lease_and_serves_as_a_spare_whe
 
 @pytest.mark.slow("waits for a host's lease")
 def test_a_majority_that_loses_the_coordinator_in_a_partition_continues_without_it(run: Any, unbroken: Any) -> None:
-    job = run("2+1", 3)
+    job = run("2+1", 3, lease_s=LEASE_S)
     job.hosts.partition({0}, {1, 2})
-    wait_for(lambda: count(job, "recovery") == 1, 60.0, "the majority going on")
+    wait_for(lambda: count(job, "recovery") == 1, END_S, "the majority going on")
     assert "killing this host's ranks" in (job.folder / "host0" / "run.err").read_text()
-    ended = job.wait(END_S, only={1, 2})
+    ended = finish(job, only={1, 2})
     assert ended.code == 0, ended.err
     assert compare(ended, unbroken) == []
     formed = [event for event in ended.events if event["event"] == "formed"]
@@ -145,20 +163,20 @@ def test_a_majority_that_loses_the_coordinator_in_a_partition_continues_without_
 
 @pytest.mark.slow("waits for a host's lease")
 def test_a_host_that_loses_power_is_declared_lost_after_its_lease(run: Any, unbroken: Any) -> None:
-    job = run("2+1", 3)
+    job = run("2+1", 3, lease_s=LEASE_S)
     job.hosts[1].power_off()
-    ended = job.wait(END_S, only={0, 2})
+    ended = finish(job, only={0, 2})
     assert ended.code == 0, ended.err
     assert compare(ended, unbroken) == []
 
 
 @pytest.mark.slow("four hosts start, one is lost and another one starts all ranks again")
 def test_a_spare_takes_the_ranks_of_a_lost_host(run: Any, unbroken: Any) -> None:
-    job = run("2+1", 4, on=range(3), step_s=0.5)
+    job = run("2+1", 4, on=range(3))
     spare = job.start(3)
     wait_for(lambda: "ready to take ranks" in spare.err.read_text(), START_S, "the spare")
     lose(job, 1)
-    ended = job.wait(END_S, only={0, 2, 3})
+    ended = finish(job, only={0, 2, 3})
     assert ended.code == 0, ended.err
     assert compare(ended, unbroken) == []
     assert [event["host"] for event in ended.events if event["event"] == "rank_moved"] == [3]
@@ -169,7 +187,7 @@ def test_ranks_wait_for_a_host_that_comes_back_when_that_is_asked_for(run: Any, 
     lose(job, 2)
     wait_for(lambda: count(job, "host_lost") == 1, END_S, "detection")
     job.restart(2)
-    ended = job.wait(END_S)
+    ended = finish(job)
     assert ended.code == 0, ended.err
     assert compare(ended, unbroken) == []
     assert [event["host"] for event in ended.events if event["event"] == "rank_moved"] == [3]
