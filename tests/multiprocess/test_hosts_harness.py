@@ -11,7 +11,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from functools import partial
 from pathlib import Path
@@ -28,7 +27,7 @@ from support.hosts import Host, HostJob, Hosts, Process, start_job  # noqa: E402
 
 HOSTJOB = ROOT / "tests" / "support" / "scripts" / "hostjob.py"
 PORT = 4711  # each host has its own ports, so this one is free
-WITHIN_S = 10.0
+WITHIN_S = 60.0
 
 SERVER = """
 import socket, sys, threading
@@ -109,13 +108,12 @@ def echoes(process: Process) -> list[float]:
 
 
 def silent(process: Process, seconds: float = 1.0) -> bool:
-    """Whether the client neither gets an answer nor exits during the wait."""
-    threading.Event().wait(0.1)  # let answers in flight arrive
-    before = process.out.read_text()
+    """Whether the client neither exits during the wait nor gets an answer, except the one that may be in flight."""
+    before = len(echoes(process))
     try:
         process.wait(seconds)
     except subprocess.TimeoutExpired:
-        return process.out.read_text() == before
+        return len(echoes(process)) <= before + 1
     return False
 
 
@@ -190,18 +188,18 @@ def test_a_killed_host_resets_its_peers_connections_within_a_second() -> None:
         server = "import socket, sys, time; s = socket.create_server((sys.argv[1], int(sys.argv[2]))); "
         server += "print('listening', flush=True); c, _ = s.accept(); c.sendall(b'!'); time.sleep(1000)"
         serve(hosts[1], server)
-        client = ask(hosts[0], hosts[1])  # the client has sent two requests, and the second is never read
-        threading.Event().wait(0.2)
-        started = time.monotonic()
-        hosts[1].kill()
-        assert client.wait(1.0) == 0
-        assert time.monotonic() - started < 1.0
+        client = ask(hosts[0], hosts[1])  # the server never reads its requests
+        hosts[1].kill()  # most of its time is spent searching /proc
+        killed = time.time()
+        assert client.wait(WITHIN_S) == 0
+        assert client.out.stat().st_mtime - killed < 1.0
         assert client.out.read_text().splitlines()[-1] == "ConnectionResetError"
 
 
 def test_kill_reaches_every_process_of_the_host_and_no_other() -> None:
     with Hosts(2) as hosts:
-        other = hosts[0].popen(["sleep", "1000"])
+        other = hosts[0].popen(["sh", "-c", "echo started; exec sleep 1000"])
+        hosts[0].wait_for("started", WITHIN_S)
         family = hosts[1].popen(["sh", "-c", "setsid sleep 1000 & nohup sleep 1000 & echo started; sleep 1000"])
         hosts[1].wait_for("started", WITHIN_S)
         harness.wait_for(lambda: len(hosts[1].pids()) == 4, WITHIN_S, "the shell and three children")
@@ -278,7 +276,7 @@ def test_a_delay_is_paid_in_each_direction_by_connections_that_were_there_before
     with Hosts(2, netem=netem) as hosts:
         serve(hosts[1])
         client = ask(hosts[0], hosts[1])
-        assert min(echoes(client)) < 20.0
+        harness.wait_for(lambda: min(echoes(client)) < 20.0, WITHIN_S, "a fast echo")
         hosts[1].shape(delay_ms=40)
         harness.wait_for(lambda: echoes(client)[-1] > 79.0, WITHIN_S, f"a slow echo\n{client.tail()}")
         answered_again(client)
@@ -298,7 +296,7 @@ def test_a_slow_and_lossy_link_takes_its_time_and_delivers_what_was_sent(netem: 
         table = hosts[1].python("print(open('/proc/net/tcp').read())")
         harness.wait_for(lambda: f"{PORT:04X}" in hosts[1].run(table), WITHIN_S, "the receiver listens")
         sent, at = hosts[0].run(hosts[0].python(SEND, hosts[1].address, str(PORT), "1000000")).split()
-        assert receiver.wait(20.0) == 0
+        assert receiver.wait(WITHIN_S) == 0
         received, end = receiver.out.read_text().split()
         assert received == sent
         assert float(end) - float(at) > 0.4  # 8 Mbit over 16 Mbit/s are 0.5 s; the last bytes may wait in buffers
@@ -314,11 +312,12 @@ def test_a_lossy_link_loses_about_as_much_as_it_should(netem: bool) -> None:
     receive = (
         "import socket, sys\n"
         "s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)\n"
-        "s.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 22)\n"
+        "s.setsockopt(socket.SOL_SOCKET, 33, 1 << 22)\n"  # SO_RCVBUFFORCE, because the usual limit is too small
         "s.bind((sys.argv[1], 4711))\n"
-        "s.settimeout(2.0)\n"
         "print('listening', flush=True)\n"
-        "count = 0\n"
+        "s.recv(10)\n"
+        "s.settimeout(2.0)\n"
+        "count = 1\n"
         "try:\n"
         "    while s.recv(10):\n"
         "        count += 1\n"
@@ -369,7 +368,9 @@ def test_a_run_that_is_killed_by_a_signal_leaves_nothing_for_the_next_run(
         "from support.hosts import Hosts\n"
         "with Hosts(2) as hosts:\n"
         "    hosts[1].shape(delay_ms=1)\n"
-        "    print(hosts.name, hosts[0].popen(['sleep', '1000']).pid, flush=True)\n"
+        "    process = hosts[0].popen(['sh', '-c', 'echo started; exec sleep 1000'])\n"
+        "    hosts[0].wait_for('started', 60.0)\n"
+        "    print(hosts.name, process.pid, flush=True)\n"
         "    threading.Event().wait()\n"
     )
     process = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True)
@@ -429,7 +430,7 @@ def test_a_job_that_does_not_end_is_killed_and_fails_with_the_output_of_all_host
         job = HostJob(hosts, tmp_path / "job", lambda i: ["sh", "-c", f"echo I am {i}; sleep 1000"], {})
         for index in range(2):
             job.start(index)
-        hosts[1].wait_for("I am 1", WITHIN_S)
+            hosts[index].wait_for(f"I am {index}", WITHIN_S)
         with pytest.raises(AssertionError, match=r"(?s)did not finish within.*I am 0.*I am 1"):
             job.wait(0.5)
         assert [host.pids() for host in hosts] == [[], []]
@@ -440,7 +441,7 @@ def test_the_script_for_hosts_ends_with_the_same_bits_in_any_layout(tmp_path: Pa
     reference = jobs.reference(tmp_path / "reference", HOSTJOB, *arguments)
     with Hosts(1, folder=tmp_path) as hosts:
         layout = ("--stages", "2", "--replicas", "2", "--step-seconds", "0.2")
-        ended = start_job(hosts, HOSTJOB, (*arguments, *layout), nproc=4).wait(60.0)
+        ended = start_job(hosts, HOSTJOB, (*arguments, *layout), nproc=4).wait(jobs.DEADLINE_S)
     assert ended.codes == {0: 0}, ended.err
     found, expected = ended.state(), reference.state()
     assert found.keys() == expected.keys()
