@@ -138,7 +138,9 @@ def test_a_one_host_job_listens_on_loopback_only_and_keeps_its_files_private(
         assert len(private) >= 2, "the registry and the shared memory"
         assert [path for path in private if path.stat().st_mode & 0o077] == []
         assert modes_of_files_with(token, own) == {0o600}
-        assert not any(token.decode() in " ".join(one.cmdline()) for one in job.processes(0, "agent")[0].children())
+        for child in job.processes(0, "agent")[0].children():
+            with contextlib.suppress(psutil.NoSuchProcess):  # the agent replaces its standbys
+                assert token.decode() not in " ".join(child.cmdline())
         assert not (tmp_path / "state").exists()
 
 

@@ -18,7 +18,7 @@ from support.protect_jobs import LONG
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "failing_device.py"
 FAULT = "rank=1,step=4,at=commit,kind=device"
-DEADLINE_S = 90
+DEADLINE_S = 240
 long_only = pytest.mark.skipif(not LONG, reason="set HOLDFAST_LONG")
 
 

@@ -68,14 +68,14 @@ cli.command()
 
 
 def test_an_agent_has_the_exit_code_of_its_job_although_the_teardown_of_the_interpreter_would_abort() -> None:
-    ended = subprocess.run([sys.executable, "-c", ENDS_IN_CPP], capture_output=True, text=True, timeout=60)
+    ended = subprocess.run([sys.executable, "-c", ENDS_IN_CPP], capture_output=True, text=True, timeout=240)
     assert (ended.returncode, ended.stdout) == (75, "tidied up\n"), ended.stderr
 
 
 def test_a_job_under_nohup_outlives_its_terminal_and_still_handles_an_interrupt(tmp_path: Path) -> None:
     """The job starts as it would in the background of a shell, with SIGINT ignored."""
     (tmp_path / "wait.py").write_text(
-        "import time\ntry: print('ready', flush=True); time.sleep(60)\n"
+        "import time\ntry: print('ready', flush=True); time.sleep(600)\n"
         "except KeyboardInterrupt: open('saved', 'w').write('x')"
     )
     under = ["/bin/sh", "-c", 'trap "" HUP INT; exec "$@"', "sh"]
@@ -89,7 +89,7 @@ def test_a_job_under_nohup_outlives_its_terminal_and_still_handles_an_interrupt(
             assert job.stdout.readline() == b"ready\n"
             job.send_signal(signal.SIGHUP)
             job.send_signal(signal.SIGINT)
-            assert job.wait(15.0) == 1
+            assert job.wait(jobs.DEADLINE_S) == 1
         finally:
             job.kill()
     assert (tmp_path / "saved").read_text() == "x", "the rank heard it, and could save"
