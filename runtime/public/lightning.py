@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 
 _MODULE_ATTRIBUTES: Final = frozenset(vars(torch.nn.Module()))
 _TENSORS: Final = (torch.Tensor, torch.nn.Parameter)
+_RESTART_FLAGS: Final = ("_restarting", "_loaded_from_state_dict", "_resuming_from_checkpoint", "_restart_stage")
+"""The fit loop has these set for one epoch after it loads a checkpoint. It then skips hooks and plateau schedulers."""
 
 
 def fit(
@@ -254,6 +256,7 @@ class _Keeper:
         """Replaces the epoch loop's on_run_start(), which follows its reset() for a new epoch."""
         if self._waits:
             self._waits = False
+            self._epochs.begin(self._trainer.current_epoch)  # A checkpoint may have suppressed on_train_epoch_start.
             if self._counts is not None:
                 self._count()
                 self._run.undo_setup()
@@ -267,6 +270,7 @@ class _Keeper:
         return {
             "epochs": loop.epoch_progress.state_dict(),
             "loops": loop.epoch_loop.state_dict(),
+            "restart": {name: getattr(loop, name) for name in _RESTART_FLAGS if hasattr(loop, name)},
             "callbacks": {one.state_key: one.state_dict() for one in trainer.callbacks if not _is_ours(one)},
             "files": {key: one.state_dict() for key, one in self._files.items()},
             "averages": [module.state_dict() for module in self._averages()],
@@ -282,6 +286,8 @@ class _Keeper:
         """Restore the result of state_dict()."""
         trainer, self._counts = self._trainer, state
         self._count()
+        trainer.fit_loop.on_iteration_done()  # A restarted script may have loaded a checkpoint that the first did not.
+        vars(trainer.fit_loop).update(state.get("restart", {}))
         for key in self._files.keys() & state.get("files", {}).keys():
             self._files[key].load_state_dict(state["files"][key])
         for callback in trainer.callbacks:
@@ -293,7 +299,7 @@ class _Keeper:
         trainer.should_stop = state["stops"]
 
     def _count(self) -> None:
-        """Restore the loops' counters but not their restart flags, which serve checkpoints taken at any moment."""
+        """Restore the counters but not the inner loops' restart flags, which serve checkpoints taken at any moment."""
         assert self._counts is not None
         loop = self._trainer.fit_loop
         loop.epoch_progress.load_state_dict(self._counts["epochs"])

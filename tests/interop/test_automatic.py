@@ -119,6 +119,31 @@ def test_a_script_may_resume_from_its_own_newest_checkpoint(
 
 
 @LONG
+@pytest.mark.slow("two or three jobs")
+@pytest.mark.parametrize(
+    ("earlier_steps", "arguments", "killed_at"),
+    [(0, (), (8,)), (0, ("--epoch-hook",), (8, 11, 16)), (7, (), (3, 8)), (7, ("--epoch-hook",), (2, 5))],
+    ids=["scheduler", "hook", "resumed", "resumed hook"],
+)
+def test_a_lightning_checkpoint_from_within_an_epoch_does_not_change_a_recovery(
+    earlier_steps: int, arguments: tuple[str, ...], killed_at: tuple[int, ...], tmp_path: Path
+) -> None:
+    """After it loads one, Lightning skips on_train_epoch_start and the plateau schedulers for one epoch.
+
+    A job that begins from a checkpoint starts its loader twice, so its reference is a protected job without a kill.
+    """
+    if earlier_steps:
+        earlier = stack_of("lightning_resume.py", LIGHTNING, *arguments, "--steps", str(earlier_steps))
+        stacks.original(earlier, tmp_path / "original")
+        shutil.copytree(tmp_path / "original", tmp_path / "killed")
+    stack = stack_of("lightning_resume.py", LIGHTNING, *arguments, "--steps", "22")
+    killed = stacks.protected(stack, tmp_path / "killed", *kills(*killed_at))
+    unbroken = stacks.protected if earlier_steps else stacks.original
+    assert killed.files == unbroken(stack, tmp_path / "original").files != {}
+    assert [one["exact"] for one in killed.of("recovery")] == [True] * len(killed_at)
+
+
+@LONG
 @pytest.mark.slow("two jobs")
 def test_warm_standbys_start_no_tracker_and_take_over_in_a_second_training(tmp_path: Path) -> None:
     stack = stack_of("two_trains.py", TRANSFORMERS)
