@@ -94,11 +94,11 @@ class Stopping:
 
     def _end_if_alone(self, number: int) -> None:
         pause, since = threading.Event(), time.monotonic()
-        while (age_s := time.monotonic() - since) < ALONE_S or (self._page.get(Word.OWED) and age_s < COPY_S):
-            if self._page.get(Word.HOLD):
-                return
+        while not self._page.get(Word.HOLD):  # before the deadline, which this thread may have been stalled past
+            age_s = time.monotonic() - since
+            if age_s >= ALONE_S and not (self._page.get(Word.OWED) and age_s < COPY_S):
+                return die_of(number)
             pause.wait(POLL_S)
-        die_of(number)
 
     def excuse_workers(self, names: Iterable[str]) -> None:
         """Suppress torch's error when a job-wide stop signal kills a data loader worker. Main thread only.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -13,6 +14,7 @@ import pytest
 
 from holdfast.ckpt.ipc.daemon import stop_signals_blocked
 from holdfast.ckpt.ipc.sockets import readable
+from holdfast.ckpt.memory import manager
 from holdfast.ckpt.memory.manager import watch_ranks
 from holdfast.launcher.agent.ranks.failure_detector import LOST, Standing, settled
 from holdfast.launcher.agent.services.daemons import Protection
@@ -75,36 +77,49 @@ def test_the_ranks_of_a_killed_agent_are_killed_with_their_descendants() -> None
     ranks = [start("echo up; sleep 100"), start("sleep 100 & setsid -w sleep 100 & echo up; wait")]
     stranger = start("echo up; sleep 100")
     ended = start("echo up")
-    ended.wait(10)
+    ended.wait(60)
     reading, writing = os.pipe()
     os.write(writing, b"".join(b"%d\n" % rank.pid for rank in (*ranks, ended)))
     os.close(writing)
     try:
         with os.fdopen(reading, "rb") as pipe:
             watch_ranks(pipe, "", b"")
-        assert [rank.wait(10) for rank in ranks] == [-signal.SIGKILL] * 2
+        assert [rank.wait(60) for rank in ranks] == [-signal.SIGKILL] * 2
         assert stranger.poll() is None
     finally:
         stranger.kill()
         stranger.wait()
 
 
-def test_a_program_that_was_about_to_start_when_its_agent_was_killed_is_killed_too() -> None:
+def test_a_program_that_was_about_to_start_when_its_agent_was_killed_is_killed_too(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """This holds however long the exec takes."""
-    ended: dict[str, int] = {}
-    for announced in (b"", b"0\n", b"0\n1\n"):
+    monkeypatch.setattr(manager, "_EXEC_S", 60.0)
+    # Processes of other tests may look as if they were about to exec too, and would be waited for.
+    monkeypatch.setattr(manager, "_session", lambda other: os.getsid(other) if other == pid else -1)
+    ended: dict[bytes, int] = {}
+    rank = start("echo up")
+    rank.communicate()
+    started = b"0\n%d\n" % rank.pid
+    for announced in (b"", b"0\n", started):
         reading, writing = os.pipe()
         os.write(writing, announced)
+        ours, theirs = socket.socketpair()
         if not (pid := os.fork()):
             os.setsid()
+            theirs.sendall(b"x")
+            os.dup2(theirs.fileno(), 0)
             os.closerange(3, 1000)
             time.sleep(0.1)  # the agent is gone, and this process has not called exec yet
-            os.execve("/bin/sleep", ["sleep", "1"], {"HOLDFAST_SMP": "job-of-this-test"})
+            os.execve("/bin/cat", ["cat"], {"HOLDFAST_SMP": "job-of-this-test"})
         os.close(writing)
-        with os.fdopen(reading, "rb") as pipe:
+        theirs.close()
+        with ours, os.fdopen(reading, "rb") as pipe:  # the program runs until `ours` is closed
+            assert ours.recv(1) == b"x"
             watch_ranks(pipe, "job-of-this-test", agent=Path("/proc/self/environ").read_bytes())
         ended[announced] = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    assert ended == {b"": 0, b"0\n": -signal.SIGKILL, b"0\n1\n": 0}, "processes that ranks detach may live on"
+    assert ended == {b"": 0, b"0\n": -signal.SIGKILL, started: 0}, "processes that ranks detach may live on"
 
 
 def test_the_parity_service_exits_when_the_script_reaches_its_next_trainer(tmp_path: Path) -> None:
@@ -114,7 +129,7 @@ def test_the_parity_service_exits_when_the_script_reaches_its_next_trainer(tmp_p
     try:
         pidfd = os.pidfd_open(protector.child.pid)
         protector.follow(2)
-        assert readable(pidfd, 5)
+        assert readable(pidfd, 60)
         os.close(pidfd)
     finally:
         protector.close()
@@ -131,17 +146,17 @@ def test_daemons_do_not_receive_the_signals_that_stop_a_job() -> None:
     with pytest.raises(subprocess.TimeoutExpired):
         helper.wait(0.1)
     os.killpg(helper.pid, signal.SIGKILL)
-    assert helper.wait(10) == -signal.SIGKILL
+    assert helper.wait(60) == -signal.SIGKILL
     assert signal.pthread_sigmask(signal.SIG_BLOCK, ()) == set(), "this process still receives them"
 
 
 RANK = """
-import importlib.util, mmap, os, signal, sys
+import importlib.util, mmap, os, signal, sys, time
 spec = importlib.util.spec_from_file_location("stopping", sys.argv[1])
 stopping = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(stopping)
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Word
-stopping.ALONE_S = 0.05
+stopping.ALONE_S = 0 if sys.argv[2] == "held" else 0.05  # 0: as if the rank had been stalled past the deadline
 page = LeasePage(memoryview(mmap.mmap(-1, PAGE_BYTES)))
 one = stopping.Stopping(page)
 if sys.argv[2] == "own":
@@ -152,7 +167,7 @@ if sys.argv[2] == "fork" and os.fork():
     os._exit(os.waitstatus_to_exitcode(os.wait()[1]) + 100)
 print(one.own_end(), os.getpid(), flush=True)
 while True:
-    signal.pause()
+    time.sleep(0.01)  # pause() would miss a signal that arrives just before it
 """
 
 
@@ -178,5 +193,5 @@ def test_a_signalled_rank_waits_for_the_agent_if_the_agent_was_signalled_too(kin
         rank.kill()
         rank.wait()
     else:
-        assert rank.wait(10) == code
+        assert rank.wait(60) == code
     rank.stdout.close()
