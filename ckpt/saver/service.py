@@ -114,6 +114,7 @@ class Saver:
 
     def run(self) -> bool:
         """Run until stop() or until the snapshot manager is gone. Returns whether the newest state is on disk."""
+        self._page.beat_ns = time.monotonic_ns()  # the thread may first run after a step has become due
         beats = threading.Thread(target=self._beat, name="saver-beat", daemon=True)
         beats.start()
         try:

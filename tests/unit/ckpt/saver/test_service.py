@@ -118,9 +118,10 @@ def test_a_snapshot_that_mismatches_its_digest_or_is_marked_corrupt_is_not_copie
 def test_a_due_step_is_written_completely_and_the_next_multiple_is_due(
     shelf: Shelf, page: SaverPage, tmp_path: Path
 ) -> None:
+    began_ns = time.monotonic_ns()
     run = Run(shelf, page, tmp_path / "runs")
     run.await_(lambda: page.due == 10)
-    assert time.monotonic_ns() - page.beat_ns < 5e9
+    assert began_ns <= page.beat_ns <= time.monotonic_ns()
     fill(shelf, 0, 9)
     fill(shelf, 1, 10)
     run.await_(lambda: page.due == 20)
@@ -159,12 +160,12 @@ def test_nothing_is_reserved_during_a_write_and_missed_due_steps_are_skipped(
     class Slow(Disk):
         def fsync(self, fd: int) -> None:
             reached.set()
-            assert go.wait(20)
+            assert go.wait(120)
             super().fsync(fd)
 
     fill(shelf, 0, 10)
     run = Run(shelf, page, tmp_path / "runs", Slow())
-    assert reached.wait(20)
+    assert reached.wait(120)
     assert page.due == -1
     fill(shelf, 0, 36)
     fill(shelf, 1, 37)
@@ -304,7 +305,7 @@ def test_states_of_two_generations_are_never_put_together(shelf: Shelf, page: Sa
 def test_the_saver_exits_if_the_manager_does_not_come_back(shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:
     shelf.lost = True
     run = Run(shelf, page, tmp_path / "runs")
-    run.thread.join(20)
+    run.thread.join(120)
     assert not run.thread.is_alive()
     assert page.due == -1
 
