@@ -72,7 +72,7 @@ class Run:
         self.thread.start()
 
     def await_(self, ready: Any) -> None:
-        limit = time.monotonic() + 20
+        limit = time.monotonic() + 120
         while not ready():
             assert time.monotonic() < limit, self.news
             time.sleep(0.005)
@@ -80,6 +80,6 @@ class Run:
     def end(self) -> list[str]:
         """Stop the saver and return its events as "name step"."""
         self.saver.stop()
-        self.thread.join(20)
+        self.thread.join(120)
         assert not self.thread.is_alive()
         return [f"{event['event']} {event['step']}" for event in self.news]

@@ -62,7 +62,7 @@ class HostOf:
         return self.ended()
 
     def ended(self) -> list[str]:
-        self.thread.join(40)
+        self.thread.join(120)
         assert not self.thread.is_alive()
         return [f"{event['event']} {event['step']}" for event in self.news]
 
@@ -76,7 +76,10 @@ def runs(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def team(tmp_path: Path, runs: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """A factory of hosts, one per disk, that poll their folder more often than real ones."""
+    """A factory of hosts, one per disk, that poll more often than real ones and wait longer for a slow host."""
+    waits = [f"holdfast.ckpt.saver.multihost.{name}" for name in ("GATHER_S", "FOLLOW_S", "AGAIN_S")]
+    for name in waits:
+        monkeypatch.setattr(name, 60.0)
     monkeypatch.setattr("holdfast.ckpt.saver.attempt.POLL_S", 0.02)
     monkeypatch.setattr("holdfast.ckpt.saver.multihost.LOOK_S", 0.05)
     made: list[HostOf] = []
@@ -87,12 +90,12 @@ def team(tmp_path: Path, runs: Path, monkeypatch: pytest.MonkeyPatch) -> Iterato
         return made
 
     yield make
-    for name in ("GATHER_S", "FOLLOW_S"):
-        monkeypatch.setattr(f"holdfast.ckpt.saver.multihost.{name}", 0.3)
+    for name in waits:
+        monkeypatch.setattr(name, 0.3)
     for host in made:
         host.saver.stop()
     for host in made:
-        host.thread.join(40)
+        host.thread.join(120)
         host.page.close()
         host.shelf.free()
 
@@ -105,7 +108,7 @@ def keep(hosts: list[HostOf], half: int, step: int) -> None:
 
 
 def await_(ready: Any, what: Any = "") -> None:
-    limit = time.monotonic() + 20
+    limit = time.monotonic() + 120
     while not ready():
         assert time.monotonic() < limit, what
         threading.Event().wait(0.005)

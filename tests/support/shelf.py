@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -118,6 +119,7 @@ class Shelf:
         return tuple(rows)
 
     def watch(self, since: int, wait_s: float) -> tuple[int, tuple[HalfInfo, ...]]:
+        time.sleep(min(wait_s, 0.002))  # a spinning saver would make every other thread wait for the GIL
         return since + 1, self.list()
 
     def open(self, slot: int, half: int) -> MappedHalf:

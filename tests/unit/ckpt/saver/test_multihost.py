@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import itertools
 import os
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -74,11 +75,19 @@ def test_the_last_state_that_all_hosts_have_is_saved_at_the_end(team: Any, runs:
 
 
 def test_hosts_stopped_while_a_checkpoint_is_due_write_it_completely_and_once(team: Any, runs: Path) -> None:
-    hosts = team(None, None)
+    stopped = threading.Event()
+
+    class Held(Disk):
+        def fsync(self, fd: int) -> None:
+            assert stopped.wait(120), "the attempt must not end before the hosts are stopped"
+            super().fsync(fd)
+
+    hosts = team(None, Held())
     keep(hosts, 0, 10)
     await_(lambda: begun(runs, RUN))
     for host in hosts:
         host.saver.stop()
+    stopped.set()
     assert [host.ended() for host in hosts] == [["checkpoint_written 10"], []]
     check(runs / "step-00000010", 10, ["0.w", "1.w"])
     assert names_in(runs) == {"latest", "step-00000010"}
@@ -295,6 +304,7 @@ def test_a_host_stopped_alone_makes_all_hosts_save_its_newest_step_even_if_one_i
     team: Any, runs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("holdfast.ckpt.saver.multihost.NEWEST_S", 30.0)
+    monkeypatch.setattr("holdfast.ckpt.saver.multihost.FOLLOW_S", 0.3)
     hosts = team(None, None)
     for slot, host in enumerate(hosts):
         host.fill(slot, 0, 5, f"{slot}.w")
