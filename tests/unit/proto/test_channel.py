@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import socket
 import struct
@@ -62,7 +63,8 @@ class Leaving:
                 if head[3] == HEADERS:
                     break
             self.called.set()
-            connection.sendall(last_words(int.from_bytes(head[5:], "big")))
+            with contextlib.suppress(OSError):  # the client may have left since `called` was set
+                connection.sendall(last_words(int.from_bytes(head[5:], "big")))
             stream.close()
 
 

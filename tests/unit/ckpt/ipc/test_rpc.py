@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import secrets
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -18,6 +18,7 @@ from holdfast.ckpt.ipc.rpc import WIDE, Call, Channel, Client, FrameLimits, Loca
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, ProtocolViolation, SnapshotCorrupt
 
 SMALL = FrameLimits(1000, 100)
+DEADLINE_S = 60.0
 
 
 @pytest.fixture
@@ -34,7 +35,7 @@ def serve(listener: socket.socket, key: Key, then: Callable[[Channel], None]) ->
 
     def run() -> None:
         sock, _ = listener.accept()
-        channel = Channel(sock, 0.5)
+        channel = Channel(sock, DEADLINE_S)
         try:
             key.welcome(channel)
             then(channel)
@@ -61,7 +62,7 @@ def test_frames_go_both_ways_with_payloads_of_any_size(listener: socket.socket) 
 
     key = Key("job", "token")
     thread, ended = serve(listener, key, echo)
-    channel = connect(address(listener), key, patience_s=5.0)
+    channel = connect(address(listener), key, patience_s=DEADLINE_S)
     for nbytes in (0, 1, 70_000, 5_000_000):
         data = random.Random(nbytes).randbytes(nbytes)
         assert channel.ask({"n": nbytes}, data) == ({"n": nbytes}, data)
@@ -75,7 +76,7 @@ def test_frames_go_both_ways_with_payloads_of_any_size(listener: socket.socket) 
 def test_each_side_refuses_the_other_without_the_key(listener: socket.socket, job: str, token: str) -> None:
     thread, ended = serve(listener, Key(job, token), lambda channel: None)
     with pytest.raises(PeerLost, match="does not have the job key"):
-        connect(address(listener), Key("job", "token"), patience_s=5.0)
+        connect(address(listener), Key("job", "token"), patience_s=DEADLINE_S)
     thread.join()
     assert isinstance(ended[0], EOFError | OSError)
 
@@ -90,20 +91,20 @@ def test_a_server_without_the_key_cannot_borrow_the_proof_of_its_client(listener
 
 
 def test_a_peer_that_trickles_bytes_misses_the_frame_deadline(listener: socket.socket) -> None:
+    def receive(channel: Channel) -> None:
+        channel.patience_s = 0.5
+        channel.receive()
+
     key = Key("job", "token")
-    thread, ended = serve(listener, key, lambda channel: channel.receive())
-    channel = connect(address(listener), key, patience_s=5.0)
-    began = time.monotonic()
-    turn = threading.Event()
-    while thread.is_alive() and time.monotonic() - began < 5.0:
-        try:
-            channel.sock.send(b"\0")
-        except OSError:
-            break
-        turn.wait(0.2)
-    thread.join(5.0)
+    thread, ended = serve(listener, key, receive)
+    channel = connect(address(listener), key, patience_s=DEADLINE_S)
+    frame = channel.packed({"long": "x" * 10_000})
+    for byte in frame[:600]:  # for half a minute, with pauses that a deadline for each byte would allow
+        with contextlib.suppress(OSError):
+            channel.sock.send(bytes([byte]))
+        thread.join(0.05)
+    assert not thread.is_alive()
     assert isinstance(ended[0], TimeoutError)
-    assert time.monotonic() - began < 3.0
     channel.close()
 
 
@@ -124,7 +125,7 @@ class Service:
             "echo": (everybody, lambda call: {"n": call.integer("n", 10), "nbytes": len(call.payload)}),
             "fail": (everybody, self._fail),
             "pipe": (everybody, lambda call: call.answer({}, fd=call.channel.take_fd())),
-            "block": (everybody, lambda call: {"ended": self.blocked.wait(10.0)}),
+            "block": (everybody, lambda call: {"ended": self.blocked.wait(DEADLINE_S)}),
             "end": (("agent",), lambda call: {}),
         }
         doorman = LocalAuthenticator("test service", "job", "token", everybody)
@@ -136,7 +137,7 @@ class Service:
 
     def client(self, **changed: Any) -> Client:
         hello = {"job": "job", "token": "token", "role": "rank", **changed}
-        return Client(self.name, "test service", limits=SMALL, timeout_s=5.0, hello_s=5.0, **hello)
+        return Client(self.name, "test service", limits=SMALL, timeout_s=DEADLINE_S, hello_s=DEADLINE_S, **hello)
 
 
 @pytest.fixture
@@ -164,7 +165,7 @@ def test_a_slow_request_delays_only_its_own_caller(service: Service) -> None:
             quick._call("echo", n=number)
         assert waiting.is_alive()
         service.blocked.set()
-        waiting.join(5.0)
+        waiting.join(DEADLINE_S)
 
 
 def test_a_descriptor_travels_with_its_request_and_with_its_answer(service: Service) -> None:
@@ -215,7 +216,7 @@ def test_peers_are_served_over_tcp_once_they_have_shown_the_key(listener: socket
     operations = {"add": (("peer",), lambda call: {"sum": call.integer("a") + call.integer("b")})}
     server = Server(listener, key.welcome, operations, limits=WIDE)
     threading.Thread(target=server.run, daemon=True).start()
-    channel = connect(address(listener), key, patience_s=5.0)
+    channel = connect(address(listener), key, patience_s=DEADLINE_S)
     for number in range(5):
         channel.request({"op": "add", "a": number, "b": 1})
     assert [channel.answer()[0]["sum"] for _ in range(5)] == [1, 2, 3, 4, 5]

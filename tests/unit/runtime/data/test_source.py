@@ -247,9 +247,11 @@ def test_a_signal_to_the_job_stops_the_data_workers_but_not_the_rank(
     read(source, 1, 1)  # Now the worker runs, with torch's signal handlers.
     ended = os.pidfd_open(worker.pid)  # its first thread is a zombie before the process has ended
     # The signal must not come from the worker's parent, which torch's workers treat specially.
-    told = subprocess.Popen(["sh", "-c", f"kill -TERM {worker.pid}"])
+    told = subprocess.Popen(["sh", "-c", f"read go; kill -TERM {worker.pid}"], stdin=subprocess.PIPE)
+    assert told.stdin is not None
     try:
         with contextlib.nullcontext() if stopped else pytest.raises(RuntimeError, match="killed by signal: Terminated"):
+            told.stdin.close()  # the error may be raised at any line from here on
             assert readable(ended, 60.0)
             time.sleep(0.05)
     finally:

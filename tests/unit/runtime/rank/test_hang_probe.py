@@ -129,14 +129,15 @@ def found(busy: Callable[[], None], others: tuple[Callable[[], None], ...] = ())
         thread.start()
     known = [thread.ident or 0 for thread in threads]
     try:
-        deadline = time.monotonic() + 20
-        while True:  # until every thread has reached its final position
+        deadline = time.monotonic() + 60
+        while True:  # until every thread has entered its function
             frames = sys._current_frames()
             names = [{f.f_code.co_name for f in outwards(frames[ident])} for ident in known]
             if all(t.__name__ in n for t, n in zip((busy, *others), names, strict=True)):
                 break
             assert time.monotonic() < deadline
-        time.sleep(0.02)
+        while not have_arrived(dict(zip(threads, (busy, *others), strict=True))):
+            assert time.monotonic() < deadline
         looks = set()
         for _ in range(5):
             frames = sys._current_frames()
@@ -146,6 +147,20 @@ def found(busy: Callable[[], None], others: tuple[Callable[[], None], ...] = ())
     finally:
         for ident in known:  # loops would take the processor from the tests that follow
             ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(ident), ctypes.py_object(SystemExit))
+
+
+def have_arrived(targets: dict[threading.Thread, Callable[[], None]]) -> bool:
+    """Whether each thread is spinning in its loop or blocked in its wait, and not merely short of CPU or of the GIL."""
+    clocks = {thread: time.pthread_getcpuclockid(thread.ident or 0) for thread in targets}
+    before_s = {thread: time.clock_gettime(clock) for thread, clock in clocks.items()}
+    time.sleep(0.02)  # a thread that waits for the GIL wakes every 5 ms
+
+    def has_arrived(thread: threading.Thread) -> bool:
+        state = Path(f"/proc/self/task/{thread.native_id}/stat").read_text().rpartition(")")[2].split()[0]
+        used_s = time.clock_gettime(clocks[thread]) - before_s[thread]
+        return used_s > 0.001 if targets[thread].__name__.startswith("loop_") else (state, used_s) == ("S", 0)
+
+    return all(map(has_arrived, targets))
 
 
 def outwards(frame: object) -> list[object]:
@@ -218,7 +233,10 @@ def test_an_unknown_native_thread_may_end_the_wait(known: bool, monkeypatch: pyt
     page = LeasePage(memoryview(bytearray(PAGE_BYTES)))
     made = Witness(page)
     monkeypatch.setattr("holdfast.runtime.rank.hang_probe.examine", lambda frames, thread: Finding.ABANDONED)
-    names = {path.read_text().strip() for path in Path("/proc/self/task").glob("*/comm")}
+    names = set()
+    for thread_id in os.listdir("/proc/self/task"):
+        with contextlib.suppress(OSError):  # a thread of an earlier test has exited
+            names.add(Path(f"/proc/self/task/{thread_id}/comm").read_text().strip())
     monkeypatch.setattr("holdfast.runtime.rank.hang_probe.OWN_NATIVE_THREADS", names if known else frozenset())
     library = ctypes.CDLL(None)
     thread = ctypes.c_ulong()

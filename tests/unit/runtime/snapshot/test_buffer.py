@@ -334,6 +334,8 @@ def test_ranks_that_restore_together_verify_each_snapshot_once(host: Host, monke
 
 @pytest.mark.parametrize("reader", [0, 1])
 def test_damaged_weights_leave_no_state_whichever_rank_kept_them(host: Host, reader: int) -> None:
+    assert host.protector is not None
+    host.protector.kill()  # it might find the damage first
     rank = replicas(host)[reader]
     assert host.writer is not None
     flip(host, 1, "frozen", slot=max(host.writer.list(), key=lambda half: half.nbytes).slot)

@@ -338,6 +338,7 @@ BECOME = """
 import os, sys
 from holdfast.launcher.agent.forkserver import learnt_imports, run_script
 
+learnt_imports.THREAD_END_S = 60.0  # on a busy machine a joined thread is slow to exit
 of_ranks = {"ALREADY": "on import", "OF_THE_SCRIPT": "1"}
 assert learnt_imports.import_learnt(learnt_imports.Imported(tuple(sys.argv[1:]), of_ranks, ()), ()) == {}
 run_script.become(run_script.Assignment({"LOCAL_RANK": "3", "MASTER_PORT": "2"}, ["train.py"], False, os.getcwd()))
