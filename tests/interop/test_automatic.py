@@ -120,6 +120,22 @@ def test_a_script_may_resume_from_its_own_newest_checkpoint(
 
 @LONG
 @pytest.mark.slow("two or three jobs")
+@pytest.mark.parametrize(("earlier_steps", "killed_at"), [(0, (6, 8, 12)), (7, (2, 5))], ids=["fresh", "resumed"])
+def test_a_transformers_checkpoint_from_within_an_epoch_does_not_change_a_recovery(
+    earlier_steps: int, killed_at: tuple[int, ...], tmp_path: Path
+) -> None:
+    arguments = ("--resume", "--within-epochs", "--steps")
+    if earlier_steps:
+        stacks.original(stack_of("trainer.py", TRANSFORMERS, *arguments, str(earlier_steps)), tmp_path / "original")
+        shutil.copytree(tmp_path / "original", tmp_path / "killed")
+    stack = stack_of("trainer.py", TRANSFORMERS, *arguments, "18")
+    killed = stacks.protected(stack, tmp_path / "killed", *kills(*killed_at))
+    assert killed.files == stacks.original(stack, tmp_path / "original").files != {}
+    assert [one["exact"] for one in killed.of("recovery")] == [True] * len(killed_at)
+
+
+@LONG
+@pytest.mark.slow("two or three jobs")
 @pytest.mark.parametrize(
     ("earlier_steps", "arguments", "killed_at"),
     [(0, (), (8,)), (0, ("--epoch-hook",), (8, 11, 16)), (7, (), (3, 8)), (7, ("--epoch-hook",), (2, 5))],
