@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from support import jobs
 
 SCRIPT = """
 import atexit, os, sys, torch, holdfast
@@ -24,8 +25,7 @@ if sys.argv[1] == "True":
 
 @pytest.mark.parametrize("broken", [False, True])
 def test_the_exit_code_says_whether_the_last_checkpoint_was_written(broken: bool, tmp_path: Path) -> None:
-    command = [sys.executable, "-c", SCRIPT, str(broken)]
-    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=240)
-    assert (ended.returncode, ended.stdout) == (int(broken), "the script's own exit handler\n"), ended.stderr
+    ended = jobs.execute(tmp_path, [sys.executable, "-c", SCRIPT, str(broken)])
+    assert (ended.code, ended.out) == (int(broken), "the script's own exit handler\n"), ended.err
     assert (tmp_path / "ck/step-00000003/COMMIT").exists() != broken
-    assert ("the last checkpoint was not written" in ended.stderr) == broken
+    assert ("the last checkpoint was not written" in ended.err) == broken
