@@ -63,7 +63,8 @@ def entries(folder: Path) -> list[OwnCheckpoint]:
                 found.append(
                     OwnCheckpoint(path, max(one.st_mtime for one in inside), sum(one.st_size for one in inside))
                 )
-    return sorted(found, key=lambda entry: entry.changed_s)
+    # File times have the resolution of a kernel tick, within which a small script can write several entries.
+    return sorted(found, key=lambda entry: (entry.changed_s, [*map(int, re.findall(r"\d+", entry.path.name))]))
 
 
 def is_complete(entry: OwnCheckpoint, *, followed: bool, lived_until_s: float) -> bool:

@@ -55,6 +55,13 @@ def torn(path: Path) -> None:
         file.truncate(30_000)
 
 
+def test_entries_with_the_same_time_are_ordered_by_their_numbers(tmp_path: Path) -> None:
+    for step in (9, 100, 8, 10):
+        (path := tmp_path / f"step-{step}.pt").touch()
+        os.utime(path, (1, 1))
+    assert [one.path.stem for one in memory_folder.entries(tmp_path)] == ["step-8", "step-9", "step-10", "step-100"]
+
+
 def test_a_partial_torch_file_is_removed_and_the_previous_one_stays(memory: MemoryFolder) -> None:
     torch.save({"step": 10}, memory.path / "step-10.pt")
     torn(memory.path / "step-20.pt")
