@@ -91,11 +91,10 @@ def run_ranks(
     Raises:
         RuntimeError: A rank failed. The message includes the error output of the first failing rank.
     """
-    with tempfile.TemporaryDirectory() as folder:
-        with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(("127.0.0.1", 0))
-            port = probe.getsockname()[1]
+    with tempfile.TemporaryDirectory() as folder, socket.socket() as reserved:
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind(("127.0.0.1", 0))  # bound and not listening: only rank 0's store can share the port
+        port = reserved.getsockname()[1]
         request = json.dumps([target, world_size, port, arguments or {}, folder])
         parent = popen(
             [sys.executable, "-m", __name__, request],
