@@ -85,12 +85,16 @@ def test_a_lost_host(kind, uninterrupted, tmp_path, sim, monkeypatch):
     with LoopbackJob(tmp_path, 2) as job:
         for host in range(2):
             job.start(host, *command, "--out", str(tmp_path / "out"))
-        wait_for(lambda: job.events("protected"), 120, "the first parity")
+        wait_for(lambda: job.events("protected"), jobs.DEADLINE_S, "the first parity")
         with ControlClient(job.events("coordinator_started")[0]["address"], TOKEN) as client:
-            wait_for(lambda: client.status(10.0)["redundancy"]["protected_step"] >= 2, 120, "the parity of step 2")
+            wait_for(
+                lambda: client.status(10.0)["redundancy"]["protected_step"] >= 2,
+                jobs.DEADLINE_S,
+                "the parity of step 2",
+            )
         job.send(job.processes(1, "host"), signal.SIGKILL)
         hurry.touch()
-        assert job.wait([0], 120) == [0], job.output()
+        assert job.wait([0], jobs.DEADLINE_S) == [0], job.output()
         assert job.events("host_lost"), job.output()
         assert job.events("recovery")[0]["resume_step"] >= 1
     assert_same(jobs.Ended(0, "", "", [], tmp_path).state(), uninterrupted(kind))

@@ -17,7 +17,7 @@ HELPERS = Path(__file__).resolve().parents[1] / "support"
 
 from long.host_losses import is_protected, steps_of  # noqa: E402
 from support.hosts import Hosts, start_job, wait_for  # noqa: E402
-from support.jobs import Ended, job, reference  # noqa: E402
+from support.jobs import DEADLINE_S, Ended, job, reference  # noqa: E402
 
 SCRIPT = HELPERS / "scripts" / "lossy.py"
 
@@ -147,13 +147,15 @@ def test_hosts_of_adjacent_stages_lost_together_find_both_copies_on_surviving_ho
     arguments = ["--steps", "24"]
     with Hosts(4) as hosts:
         options = ["--recovery", "stale", "--stale-every", "3", "--lease-min", "4", "--host-lease", "5"]
-        job = start_job(hosts, SCRIPT, [*arguments, "--step-seconds", "0.3"], options=options)
-        wait_for(lambda: is_protected(job) and steps_of(job) > 3, 90.0, "copies on other hosts")
+        hurry = hosts.folder / "hurry"
+        job = start_job(hosts, SCRIPT, [*arguments, "--step-seconds", "0.3", "--hurry", str(hurry)], options=options)
+        wait_for(lambda: is_protected(job) and steps_of(job) > 3, DEADLINE_S, "copies on other hosts")
         # Each host's output names its rank, and a rank is a stage here.
         host_of = {int((job.folder / f"host{i}" / "run.out").read_text().split()[2]): i for i in range(4)}
         for rank in (1, 2):
             hosts[host_of[rank]].kill()
-        ended = job.wait(90.0, only={host_of[0], host_of[3]})
+        hurry.touch()
+        ended = job.wait(DEADLINE_S, only={host_of[0], host_of[3]})
         found = recoveries(ended)
         lost = [(event["resume_step"], rank, one) for event in found for rank, one in event["inexact"].items()]
         assert {(rank, one["rung"]) for _, rank, one in lost} == {("1", "stale"), ("2", "stale")}

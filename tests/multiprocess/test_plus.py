@@ -63,7 +63,8 @@ def test_a_checkpoint_of_swapped_stages_with_shadows_resumes_bit_identically(tmp
     saving = ("--checkpoint-dir", str(tmp_path / "checkpoints"), "--checkpoint-every", "4")
     plus = ("--recovery", "neighbours+")
     out = ("--out", str(tmp_path / "whole" / "out"))
-    whole = job(tmp_path / "whole", 4, SCRIPT, *arguments, *out, options=(*plus, *saving))
+    waiting = ("--await-saved", str(tmp_path / "checkpoints"))
+    whole = job(tmp_path / "whole", 4, SCRIPT, *arguments, *out, *waiting, options=(*plus, *saving))
     assert whole.code == 0, whole.err
     begin = ("--resume", str(tmp_path / "checkpoints" / "step-00000004"))
     out = ("--out", str(tmp_path / "resumed" / "out"))

@@ -43,7 +43,7 @@ def test_faults_at_any_point_leave_no_trace_in_weights_moments_losses_and_sample
     unbroken: Ended, tmp_path: Path, seed: int
 ) -> None:
     faults = [*seeded(seed, RANKS), "rank=1,at=restore,kind=kill"]
-    leaves_no_trace(unbroken, run(tmp_path, "--faults", ";".join(faults)), faults)
+    leaves_no_trace(unbroken, run(tmp_path, "--faults", ";".join(faults), arguments=("--skip-no-snapshot",)), faults)
 
 
 @pytest.mark.slow("four jobs with nine failures each, and one without")
@@ -82,7 +82,9 @@ def test_accumulated_gradients_are_accumulated_again(tmp_path: Path) -> None:
 def test_three_ranks_with_several_buckets_end_bit_identical_after_a_kill(tmp_path: Path) -> None:
     def with_faults(name: str, *options: str) -> Ended:
         (tmp_path / name).mkdir()
-        return run(tmp_path / name, *options, arguments=("--bucket-mb", "0.0002", "--steps", "12"))
+        return run(
+            tmp_path / name, *options, arguments=("--bucket-mb", "0.0002", "--steps", "12", "--skip-no-snapshot")
+        )
 
     unbroken, faults = with_faults("unbroken"), ["rank=1,step=6,at=backward,kind=kill"]
     leaves_no_trace(unbroken, with_faults("broken", "--faults", *faults), faults)

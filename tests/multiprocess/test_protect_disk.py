@@ -18,6 +18,8 @@ from support.protect_jobs import DEADLINE_S, SCRIPTS, Ended, different, run
 
 TIMES = int(os.environ.get("HOLDFAST_LONG", "1"))
 RANKS = 3
+UNENDING = ("--stay", "forward:50")
+"""The job cannot finish before the signal, however late that is."""
 
 
 class Stopped:
@@ -29,7 +31,7 @@ class Stopped:
         command = [
             sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", str(ranks),
             "--events", str(folder / "events.jsonl"), "--checkpoint-dir", str(self.checkpoints),
-            str(SCRIPTS / "ddpjob.py"), "--steps", "60", "--out", str(self._out), *arguments,
+            str(SCRIPTS / "ddpjob.py"), "--steps", "60", "--out", str(self._out), "--skip-no-snapshot", *arguments,
         ]  # fmt: skip
         with (folder / "output").open("w") as output:
             job = warm.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=folder)
@@ -80,7 +82,7 @@ def test_a_step_that_one_rank_has_passed_is_saved_if_the_others_finish_it_soon(n
 def test_a_stopped_job_resumes_as_if_it_had_not_been_stopped(tmp_path: Path) -> None:
     (tmp_path / "unbroken").mkdir()
     unbroken = run(tmp_path / "unbroken")
-    job = Stopped(tmp_path, until="20")
+    job = Stopped(tmp_path, *UNENDING, until="20")
     assert job.saved() >= [max(job.committed())], "what any loop saw committed is there"
     resumed = run(tmp_path, "--checkpoint-dir", str(job.checkpoints), "--resume", "latest")
     assert different(unbroken.states, resumed.states) == []
@@ -95,7 +97,7 @@ def test_sharded_state_resumes_on_the_same_ranks_and_loads_identically_on_others
 
     whole = sharded("whole", "--checkpoint-dir", str(tmp_path / "kept"))
     (tmp_path / "stopped").mkdir()
-    job = Stopped(tmp_path / "stopped", "--sharded", until="20")
+    job = Stopped(tmp_path / "stopped", "--sharded", *UNENDING, until="20")
     resumed = sharded("stopped", "--checkpoint-dir", str(job.checkpoints), "--resume", "latest")
     assert different(whole.states, resumed.states) == []
     assert resumed.seen == whole.seen

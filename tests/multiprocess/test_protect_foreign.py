@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -33,9 +33,18 @@ def script(folder: Path, steps: int = STEPS) -> list[str]:
     return [str(SCRIPTS / "ddpjob.py"), "--steps", str(steps), "--out", str(folder / "out")]
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
+@pytest.fixture
+def free_port() -> Iterator[Callable[[], int]]:
+    """Each port stays bound without listening, so that only a server that asks for its number can get it."""
+    with ExitStack() as stack:
+
+        def reserve() -> int:
+            reserved = stack.enter_context(socket.socket())
+            reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            reserved.bind(("127.0.0.1", 0))
+            return reserved.getsockname()[1]
+
+        yield reserve
 
 
 @contextmanager
@@ -109,14 +118,16 @@ def test_nothing_is_left_of_a_job_whose_launcher_is_killed(tmp_path: Path) -> No
         assert sum("--life-fd" in one.cmdline() for one in left) == 1
         assert len(left) == RANKS + 1
         process.send_signal(signal.SIGKILL)
-        _, alive = psutil.wait_procs(left, timeout=20)
+        _, alive = psutil.wait_procs(left, timeout=DEADLINE_S)
         for one in alive:
             one.kill()
     assert alive == []
 
 
 @pytest.mark.slow("ranks that import torch are started twice")
-def test_srun_tasks_that_restart_themselves_resume(unbroken: tuple[list[Any], list[Any]], tmp_path: Path) -> None:
+def test_srun_tasks_that_restart_themselves_resume(
+    unbroken: tuple[list[Any], list[Any]], tmp_path: Path, free_port: Callable[[], int]
+) -> None:
     again = f"until {sys.executable} {' '.join(script(tmp_path))}; do :; done"
     tasks = [f"(export SLURM_STEP_ID=0 RANK={rank}; {again}) &" for rank in range(RANKS)]
     group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(RANKS)}
@@ -136,7 +147,7 @@ def saved(folder: Path) -> list[int]:
 @pytest.mark.slow("torchrun's ranks import torch, twice")
 @pytest.mark.parametrize("launcher", ["holdfast run", "two hosts' torchrun", *["torchrun"] * LONG])
 def test_a_script_with_a_checkpoint_dir_saves_on_sigterm_and_resumes(
-    unbroken: tuple[list[Any], list[Any]], tmp_path: Path, launcher: str
+    unbroken: tuple[list[Any], list[Any]], tmp_path: Path, launcher: str, free_port: Callable[[], int]
 ) -> None:
     def commands(*more: str) -> list[list[str]]:
         hosts = [*TORCHRUN[:3], "--nnodes", "2", "--master-port", str(free_port()), "--node-rank"]

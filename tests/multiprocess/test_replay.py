@@ -48,7 +48,8 @@ def assert_reproduces(run: Ended, step: int, *arguments: str) -> Ended:
 @pytest.fixture(scope="module")
 def grid(tmp_path_factory: pytest.TempPathFactory) -> Ended:
     faults = ["rank=0,step=6,at=backward:0,kind=kill"]
-    ended = job(tmp_path_factory.mktemp("grid") / "run", 4, SCRIPT, GRID, faults=faults, options=SAVING)
+    folder = tmp_path_factory.mktemp("grid") / "run"
+    ended = job(folder, 4, SCRIPT, GRID, faults=faults, options=SAVING, env={"AWAIT_SAVED": str(folder / "ckpt")})
     assert ended.code == 0, ended.err
     assert ended.started()[0] == 2, ended.err
     return ended

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,10 +16,11 @@ ROOT = Path(__file__).resolve().parents[2]
 from holdfast.proto import env  # noqa: E402
 
 from long.host_losses import SCRIPT, compare, count, is_protected, options_of, steps_of  # noqa: E402
-from support.hosts import Host, HostJob, Hosts, start_job, wait_for  # noqa: E402
+from support.hosts import Host, HostJob, Hosts, HostsEnded, start_job, wait_for  # noqa: E402
 from support.jobs import reference  # noqa: E402
 
 START_S, END_S = 240.0, 240.0
+HELD = SCRIPT.with_name("unending_hostjob.py")
 STEPS = 24
 WIDTH = 300  # 6.5 MB of state: images of several blocks
 TOKEN = "0123456789abcdef" * 2  # a secret of this form is the job's token
@@ -40,8 +42,18 @@ def status_of(host: Host) -> dict[str, Any]:
             commands[pid] = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ").split()
     words = next(words for words in commands.values() if "holdfast.ckpt.parity" in words)
     name, job = words[words.index("--control") + 1], words[words.index("--job") + 1]
-    status: dict[str, Any] = json.loads(host.run(host.python(ASK, name, job, TOKEN)))
+    status: dict[str, Any] = json.loads(host.run(host.python(ASK, name, job, TOKEN), deadline_s=END_S))
     return status
+
+
+def counters_of(job: HostJob) -> list[dict[str, int]]:
+    return [status_of(host)["counters"] for host in job.hosts]
+
+
+def finish(job: HostJob, only: set[int] | None = None) -> HostsEnded:
+    """Let the job run to its end."""
+    (job.hosts.folder / "hurry").touch()
+    return job.wait(END_S, only)
 
 
 @pytest.fixture
@@ -55,7 +67,8 @@ def run() -> Iterator[Any]:
         hosts = Hosts(size).__enter__()
         options = [*options_of(code, "spread"), *more]
         steps = ["--steps", str(STEPS), "--step-seconds", "0.2", "--width", str(WIDTH)]
-        job = start_job(hosts, SCRIPT, [*steps, *arguments], options=options, nproc=nproc, env={env.TOKEN: TOKEN})
+        steps += ["--hurry", str(hosts.folder / "hurry")]
+        job = start_job(hosts, HELD, [*steps, *arguments], options=options, nproc=nproc, env={env.TOKEN: TOKEN})
         opened.append((hosts, job))
         if protected:
             wait_for(lambda: is_protected(job) and steps_of(job) > 4, START_S, "parity")
@@ -80,17 +93,22 @@ def test_replicated_state_is_protected_without_the_network_and_survives_a_host(
 ) -> None:
     """Each host runs one replica of a pipeline with `nproc` stages."""
     job = run(code, size, "--replicas", str(size), "--stages", str(nproc), nproc=nproc)
-    found = [status_of(host) for host in job.hosts]
+
+    def once_delivered(host: Host) -> dict[str, Any] | None:
+        status = status_of(host)
+        return status if status["counters"]["delivered_rows"] > 0 else None
+
+    found = [wait_for(partial(once_delivered, host), END_S, "a complete delivery") for host in job.hosts]
     assert [status["mismatch"] for status in found] == [""] * size
     counters = [status["counters"] for status in found]
-    assert all(one["delivered_rows"] > 0 for one in counters), counters
     names = ("encoded_bytes", "pushed_bytes", "read_bytes", "written_bytes", "not_delivered", "replica_mismatches")
     moved = {name: sum(one[name] for one in counters) for name in names}
     # Training does not wait for deliveries, so an update may interrupt one. Only then does the rest cross the network.
     assert moved["replica_mismatches"] == 0
-    assert moved["not_delivered"] or set(moved.values()) == {0}, moved
+    # The hosts are asked in turn, so the host that fetched may have been asked before it did.
+    assert set(moved.values()) == {0} or any(one["not_delivered"] for one in counters_of(job)), moved
     job.hosts[1].kill()
-    ended = job.wait(END_S, only=set(range(size)) - {1})
+    ended = finish(job, only=set(range(size)) - {1})
     assert ended.code == 0, ended.err
     assert compare(ended, unbroken) == []
     assert count(job, "recovery") == 1
@@ -100,11 +118,11 @@ def test_replicated_state_is_protected_without_the_network_and_survives_a_host(
 def test_optimizer_state_that_only_a_lost_host_had_is_decoded_from_parity(run: Any, unbroken: Any) -> None:
     """With ZeRO-1 no replica has that state, so parity is computed from the owners' data and crosses the network."""
     job = run("1+1", 2, "--replicas", "2", "--stages", "1", more=("--zero", "1"))
-    for one in [status_of(host)["counters"] for host in job.hosts]:
+    for one in counters_of(job):
         assert one["encoded_bytes"] > 0, one
         assert one["delivered_rows"] == one["replica_mismatches"] == 0, one
     job.hosts[1].kill()
-    ended = job.wait(END_S, only={0})
+    ended = finish(job, only={0})
     assert ended.code == 0, ended.err
     assert compare(ended, unbroken) == []
     assert any("@exp_avg[" in name for name in ended.state_by_rank()), "nothing was sharded"
@@ -123,6 +141,6 @@ def test_a_diverged_replica_is_reported_and_its_steps_are_not_protected(run: Any
     seen = steps_of(job)
     wait_for(lambda: steps_of(job) >= min(seen + 4, STEPS - 2), END_S, "training goes on")
     assert min(status_of(host)["protected"] for host in job.hosts) <= flip
-    ended = job.wait(END_S)
+    ended = finish(job)
     assert ended.code == 0, ended.err
     assert "warning: replicas differ after step" in ended.err

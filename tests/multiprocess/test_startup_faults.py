@@ -51,12 +51,11 @@ def start(job: LoopbackJob, script: str, stage: str, victim: int) -> Path:
     """Start two hosts, and return the file that blocks the victim's host at that stage for as long as it exists."""
     text = (HELPERS / "scripts" / SCRIPTS[script]).read_text()
     main = 'if __name__ == "__main__":'
-    (job.folder / "train.py").write_text(text.replace(main, GATE + main) if stage == "script" else text)
+    (job.folder / "train.py").write_text(text.replace(main, GATE + main) if stage != "zygote" else text)
     options = ["--host-wait", "8", "--host-lease", "6"]
     gate = job.folder / f"host{victim}" / "gate"
     gate.parent.mkdir()
-    if stage != "services":
-        gate.touch()
+    gate.touch()  # services cannot be blocked, so then it blocks the rank, and the job cannot start before the fault
     for host in range(2):
         preload = ["--preload", "startup_gate"] if (host, stage) == (victim, "zygote") else []
         arguments = [str(job.folder / "train.py"), "--steps", "6", "--out", str(job.folder / "out")]

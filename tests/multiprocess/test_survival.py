@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +17,9 @@ import psutil
 import pytest
 
 from holdfast.ckpt.memory.client import SmpClient
+from holdfast.ckpt.saver.step_selection import common, holdings
 from holdfast.launcher import job_registry as registry
+from holdfast.proto.errors import PeerLost
 from holdfast.runtime.testing.final_state import put_together
 from holdfast.runtime.testing.report import lines
 from holdfast.runtime.testing.scripted_faults import LAYOUTS, SCRIPT, FaultedRun, plan_faults, run_job, verify
@@ -94,7 +98,7 @@ class Live:
         command = [
             sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", "4", "--standbys", "1",
             "--job-id", self.name, "--events", str(self.events_path), *options,
-            str(SCRIPT), "--preset", "nano", "--steps", "600",
+            str(SCRIPT), "--preset", "nano", "--steps", "1000000",
             "--microbatches", "8", "--microbatch-size", "2", "--context", "32", "--stages", "4",
             "--step-log", str(folder / "steps.jsonl"), "--out", str(folder / "state"),
         ]  # fmt: skip
@@ -138,9 +142,17 @@ class Live:
                 continue
         return found
 
+    def manager(self) -> tuple[psutil.Process, str]:
+        """The snapshot manager, and the name of its socket, which its successors use too."""
+        (process,) = [p for p in self.members() if "holdfast.ckpt.memory.manager" in " ".join(p.cmdline())]
+        return process, " ".join(process.cmdline()).partition("--socket")[2].split()[0]
+
+    def connect(self, socket: str) -> SmpClient:
+        return SmpClient(socket, job=self.name, token=registry.find(self.name).token, role="rank")
+
     def end(self) -> None:
         self.process.terminate()
-        self.process.wait(30)
+        self.process.wait(DEADLINE_S)
         self.output.close()
 
 
@@ -164,8 +176,8 @@ def test_a_lost_coordinator_costs_no_step_and_the_next_rank_failure_is_survived(
     assert live.events("recovery") == [], "training never waited for it"
     assert [event["generation"] for event in live.events("formed")] == [1]
     command = [sys.executable, "-m", "holdfast.launcher.cli", "status", "--job", live.name]
-    status = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
-    assert status.stdout.count("training") == 4, "the new one knows everybody"
+    status = partial(subprocess.check_output, command, text=True, timeout=DEADLINE_S)
+    live.await_(lambda: status().count("training") == 4, "connection of every rank to the new coordinator")
     before = live.last_step()
     os.kill(live.pid_of(1), signal.SIGKILL)
     live.await_(lambda: live.events("recovery"), "recovery after the restart")
@@ -179,11 +191,18 @@ def test_a_lost_coordinator_costs_no_step_and_the_next_rank_failure_is_survived(
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_lost_snapshot_manager_is_replaced_and_protects_again(live: Live, how: signal.Signals) -> None:
     live.await_step(5)
-    managers = [p for p in live.members() if "holdfast.ckpt.memory.manager" in " ".join(p.cmdline())]
-    assert len(managers) == 1
-    managers[0].send_signal(how)
-    live.await_(lambda: managers[0].pid not in {p.pid for p in live.members()}, "end of the manager")
-    live.await_step(live.last_step() + 8)
+    manager, socket = live.manager()
+    manager.send_signal(how)
+    live.await_(lambda: manager.pid not in {p.pid for p in live.members()}, "end of the manager")
+    lost_at = live.last_step()
+
+    def protects_again() -> bool:
+        with contextlib.suppress(PeerLost), live.connect(socket) as client:
+            return any(step > lost_at for step in common([holdings(client.list())], range(4)))
+        return False
+
+    live.await_(protects_again, "snapshots in the new manager")
+    live.await_step(lost_at + 8)
     before = live.last_step()
     os.kill(live.pid_of(2), signal.SIGKILL)
     live.await_(lambda: live.events("recovery"), "recovery")
@@ -192,17 +211,16 @@ def test_a_lost_snapshot_manager_is_replaced_and_protects_again(live: Live, how:
 
 
 def test_a_bit_that_flipped_in_the_newest_snapshot_of_a_lost_rank_costs_one_step_more(tmp_path: Path) -> None:
-    live = Live(tmp_path, "--stop-grace", "5", "--faults", "rank=1,step=30,at=commit,kind=stop")
+    live = Live(tmp_path, "--stop-grace", "600", "--faults", "rank=1,step=30,at=commit,kind=stop")
     try:
         live.await_step(29)
         live.await_(lambda: psutil.Process(live.pid_of(1)).status() == psutil.STATUS_STOPPED, "fault")
-        manager = next(p for p in live.members() if "holdfast.ckpt.memory.manager" in " ".join(p.cmdline()))
-        name = " ".join(manager.cmdline()).partition("--socket")[2].split()[0]
-        with SmpClient(name, job=live.name, token=registry.find(live.name).token, role="rank") as client:
+        with live.connect(live.manager()[1]) as client:
             half = next(half.half for half in client.list() if (half.slot, half.step) == (1, 29))
             client.open(1, half).close()  # the snapshot is sealed after this, whichever process was late
             with client.arena(1, half, 1) as mapped:
                 mapped.half.view(mapped.half.read(29).entries[0])[0] ^= 1
+        os.kill(live.pid_of(1), signal.SIGKILL)
         live.await_(lambda: live.events("recovery"), "recovery")
         assert live.events("recovery")[-1]["resume_step"] == 28
     finally:
@@ -217,9 +235,12 @@ def test_after_sigkill_of_the_agent_nothing_of_the_job_is_left(live: Live, ranks
     folders = {p for p in Path(os.environ.get("TMPDIR", "/tmp")).glob("holdfast-*") if p.is_dir()}
     victims = [live.process.pid, *([live.pid_of(rank) for rank in range(4)] if ranks_too else [])]
     for pid in victims:
-        os.kill(pid, signal.SIGKILL)
-    _, alive = psutil.wait_procs(members, timeout=10)
-    assert alive == [], f"left after 10 s: {[p.cmdline() for p in alive]}"
+        with contextlib.suppress(ProcessLookupError):  # the snapshot manager kills the ranks of a dead agent too
+            os.kill(pid, signal.SIGKILL)
+    _, alive = psutil.wait_procs(members, timeout=DEADLINE_S)
+    assert alive == [], f"left: {[p.cmdline() for p in alive]}"
     assert live.members() == []
-    left = [str(p) for folder in folders for p in folder.rglob(f"*{live.name}*") if p.exists()]
+    # Unlike rglob(), os.walk() tolerates that other jobs remove their folders meanwhile.
+    names = [name for folder in folders for _, inner, files in os.walk(folder) for name in (*inner, *files)]
+    left = [name for name in names if live.name in name]
     assert left == [], f"files left: {left}"

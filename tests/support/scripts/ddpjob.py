@@ -21,6 +21,7 @@ from torch.utils._pytree import tree_map
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, default_collate
 
 import holdfast
+from holdfast.proto.lease import Word
 
 PLACE = ("LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE")
 
@@ -53,7 +54,7 @@ def main() -> None:
     parser.add_argument("--until", type=Path, help="steps take 0.3 s until that file is there")
     parser.add_argument("--workers", type=int, default=0, help="processes that load batches")
     parser.add_argument("--stay", default=":-1", metavar="PLACE:STEP", help="rank 0 waits there to be ended")
-    parser.add_argument("--patience", type=float, metavar="S", help="longest that it does")
+    parser.add_argument("--patience", type=float, metavar="S", help="it continues this long after the job is stopped")
     parser.add_argument("--saves", type=Path, help="the script's own folder for checkpoints, of each 40th step")
     parser.add_argument("--bucket-mb", type=float, help="DDP's bucket_cap_mb")
     parser.add_argument("--build", action="store_true", help="construct the model with holdfast.build()")
@@ -61,7 +62,12 @@ def main() -> None:
     parser.add_argument("--bad", type=int, help="in this step, the batch of the last rank always contains a NaN")
     parser.add_argument("--skip", action="store_true", help="skip_nonfinite")
     parser.add_argument("--every", type=int, default=1, help="steps between snapshots")
+    parser.add_argument("--skip-no-snapshot", action="store_true", help="even if the coordinator is starved")
     arguments = parser.parse_args()
+    if arguments.skip_no_snapshot:
+        from support.pacing import skip_no_snapshot
+
+        skip_no_snapshot()
     place, _, at = arguments.stay.partition(":")
     dist.init_process_group("gloo")
     rank = dist.get_rank()
@@ -108,6 +114,8 @@ def main() -> None:
         run._implementation._session.injector.at(point, step)
         if (point, step) == (place, stays):
             print("stays", file=told, flush=True)
+            while arguments.patience and not run._implementation._session.lease.page.get(Word.HOLD):
+                time.sleep(0.02)
             threading.Event().wait(arguments.patience)
 
     losses, seen = run.memory.setdefault("losses", []), run.memory.setdefault("seen", [])
@@ -116,6 +124,10 @@ def main() -> None:
         print(run.step, file=told, flush=True)
         if arguments.until is not None and not arguments.until.exists():
             time.sleep(0.3)
+        if arguments.saves and step == 36:
+            from support.pacing import await_saver
+
+            await_saver(run._implementation._session.identity.saver, rank)
         comes_to("forward", step)
         if step + 1 == arguments.bad and rank == dist.get_world_size() - 1:
             x[0, 0] = torch.nan

@@ -59,6 +59,9 @@ def before_step(arguments, rank, step):
         device.hang()
     if arguments.slow_until is not None and not arguments.slow_until.exists():
         time.sleep(0.3 * step)
+        last = arguments.steps if arguments.kind == "trainer" else arguments.steps - 1  # protect() counts from 0
+        while step == last and not arguments.slow_until.exists():
+            time.sleep(0.05)
 
 
 def pipeline(arguments):

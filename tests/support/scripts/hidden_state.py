@@ -13,6 +13,8 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 
 import holdfast
 
+from support.pacing import skip_no_snapshot
+
 parser = argparse.ArgumentParser()
 parser.add_argument("--kind")
 parser.add_argument("--steps", type=int)
@@ -20,6 +22,7 @@ parser.add_argument("--every", type=int)
 parser.add_argument("--out", type=Path)
 arguments = parser.parse_args()
 kind = arguments.kind
+skip_no_snapshot()
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()

@@ -1,7 +1,7 @@
 """A small pipeline whose stages are lost, and a single-process reference for the expected result.
 
     lossy.py [--model blocks|edges] [--steps N] [--out DIR] [--split 1,1,1,1] [--cut RANK:STEP] [--swapped]
-             [--step-seconds S]
+             [--step-seconds S] [--hurry FILE] [--await-saved DIR]
     lossy.py --plain '[{"step": 5, "stage": 2, "how": "average"}, ...]' ...
 
 `--plain` trains all layers on one rank and, after the given step, applies the expected recovery to a stage by hand:
@@ -28,6 +28,8 @@ from torch import nn
 
 from holdfast.proto.errors import PeerLost
 from holdfast.runtime import NeighbourOptions, Trainer
+
+from support.pacing import await_checkpoint, hold_back
 
 DIM, WORDS = 8, 16
 FACTOR, FLOOR = 1.1, 1e-4
@@ -166,6 +168,8 @@ def main() -> None:
     parser.add_argument("--swapped", action="store_true")
     parser.add_argument("--exponent", type=float, default=1.0)
     parser.add_argument("--step-seconds", type=float, default=0.0, help="sleep so long after each step, and print it")
+    parser.add_argument("--hurry", type=Path, help="the job does not end before this file exists")
+    parser.add_argument("--await-saved", type=Path, metavar="DIR", help="after step 4, wait for its checkpoint")
     arguments = parser.parse_args()
     split = [int(part) for part in arguments.split.split(",")]
     edges = arguments.model == "edges"
@@ -203,6 +207,9 @@ def main() -> None:
         if arguments.step_seconds:
             print(f"hostjob: rank {trainer.rank} step {result.step}", flush=True)
             time.sleep(arguments.step_seconds)
+        hold_back(result.step - arguments.steps // 2, arguments.hurry)
+        if arguments.await_saved and result.step == 4:
+            await_checkpoint(arguments.await_saved)
     if arguments.out:
         arguments.out.mkdir(parents=True, exist_ok=True)
         save_file(trainer.final_state(), arguments.out / f"rank-{trainer.rank}.safetensors")

@@ -13,6 +13,8 @@ from torch import nn
 
 import holdfast
 
+from support.pacing import await_checkpoint
+
 OPTIONS, VARIANTS = json.loads(sys.argv[1]), set(sys.argv[2:])
 BAD_SAMPLE = 75
 """In microbatch 2 of step 5, if the job has 4 microbatches of 4 samples that are not shuffled."""
@@ -95,6 +97,8 @@ def train(model):
             group["lr"] = 0.001 * step.number * trainer.world_size * int(os.environ["WORLD_SIZE"])
         result = step.run()
         print(f"script: {step.number} {result.loss!r} {result.grad_norm!r}\n", end="", flush=True)
+        if step.number == 2 and "AWAIT_SAVED" in os.environ:
+            await_checkpoint(Path(os.environ["AWAIT_SAVED"]))
         if "model" in VARIANTS:
             trainer.save_pretrained("saved")
 
