@@ -101,6 +101,7 @@ def test_gradient_norms_keep_their_order_across_sizes_and_matrices(device_type):
 
 def test_layers_are_timed_on_the_device_without_waiting_for_it(sim):
     timer = LayerTimer(torch.device("sim", torch.accelerator.current_device_index()))
+    start = time.monotonic()
     with sim.lag(60_000):
         for layer, seconds in enumerate((0.0, 0.2)):
             began = timer.now()
@@ -111,4 +112,4 @@ def test_layers_are_timed_on_the_device_without_waiting_for_it(sim):
         timer.backward([1], began)
         assert timer.seconds() is None
         torch.accelerator.synchronize()
-    assert timer.seconds()[0] < 0.2 < 0.3 <= timer.seconds()[1]
+    assert 0.3 <= timer.seconds()[1] <= time.monotonic() - start - timer.seconds()[0]

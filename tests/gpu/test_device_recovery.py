@@ -69,6 +69,7 @@ def test_ranks_on_an_accelerator_recover_with_the_same_bits_as_a_single_rank(
     smp = host.smp if rung == "snapshot" else ""
     crew = Crew(layout["stages"] * layout.get("replicas", 1), "exact", smp=smp, **arguments(**layout))
     crew.train(9, ["rank=1,step=2,at=exchange"])
+    crew.leave()  # the copy of step 1 may still be in progress
     assert crew.recover().step == 1  # type: ignore[union-attr]
     assert [source.rung for source in crew.restored[1].sources] == [rung]
     crew.train(3)
@@ -143,6 +144,7 @@ def test_a_replacement_gets_loop_memory_and_a_tensor_lr_on_the_device(host: Host
     loop.values().update(there=torch.ones(2, device=device_type), here=torch.ones(2))
     loop.capture(1)
     crew.train(9, ["rank=1,step=2,at=exchange"])
+    crew.leave()  # the copy of step 1 may still be in progress
     crew.recover()
     engine = crew.engines[1]
     assert engine.loop is not loop

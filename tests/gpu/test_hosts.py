@@ -16,7 +16,7 @@ LEASE = ("--lease-device", "1.5")
 
 
 def train(folder, *arguments):
-    ended = jobs.job(folder, 2, SCRIPT, "trainer", "--out", "out", *arguments, options=LEASE, deadline_s=90)
+    ended = jobs.job(folder, 2, SCRIPT, "trainer", "--out", "out", *arguments, options=LEASE)
     assert ended.code == 0, ended.err
     return ended
 
@@ -55,7 +55,7 @@ def test_a_preloaded_module_that_uses_the_gpu_is_left_out_of_the_standbys(tmp_pa
 
 
 def wait_for(job, condition):
-    deadline = time.monotonic() + 90
+    deadline = time.monotonic() + jobs.DEADLINE_S
     while not condition():
         assert time.monotonic() < deadline, job.output()
         time.sleep(0.05)
@@ -76,7 +76,7 @@ def test_a_lost_hosts_rank_waits_for_a_host_with_a_free_gpu(sim, uninterrupted, 
         resume.touch()
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "6,7")
         job.start(2, "--spare", "--node-rank", "1", *program)
-        assert job.wait([0, 2], 90) == [0, 0], job.output()
+        assert job.wait([0, 2], jobs.DEADLINE_S) == [0, 0], job.output()
         assert [(event["rank"], event["host"]) for event in job.events("rank_moved")] == [(1, 2)]
     assert json.loads((out / "place-1.json").read_text())[1:] == ["0", "6"]
     torch.testing.assert_close(jobs.Ended(0, "", "", [], tmp_path).state(), uninterrupted.state(), rtol=0, atol=0)

@@ -15,7 +15,7 @@ def train_on_two_hosts(folder, *arguments):
     with LoopbackJob(folder, 2) as job:
         for host in range(2):
             job.start(host, "--lease-device", "1.5", str(SCRIPT), "protect", "--out", str(folder / "out"), *arguments)
-        assert job.wait([0, 1], 90) == [0, 0], job.output()
+        assert job.wait([0, 1], jobs.DEADLINE_S) == [0, 0], job.output()
         return jobs.Ended(0, "", job.output(), job.events("rank_started"), folder)
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.ckpt.saver.bucket import prepare
 from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.tools.verify import verify
@@ -56,10 +57,12 @@ def test_three_hosts_are_killed_and_a_job_with_another_layout_resumes_from_their
         job.send([process for host in range(3) for process in job.processes(host, "host")], signal.SIGKILL)
         assert job.wait(range(3), DEADLINE_S) == [-signal.SIGKILL] * 3, job.output()
     assert not list(tmp_path.rglob("*.safetensors")), "nothing is staged on disk"
-    step, path = max(committed_steps(folder).items())
+    _, path = max(committed_steps(folder).items())
     assert verify(download(path, tmp_path / "copy")) == []
     assert len([name for name in open_checkpoint(path).files if name.startswith("optim/exp_avg-")]) == 3
 
+    prepare(folder)  # like the next job, it finishes a commit that the kill has interrupted
+    step = max(committed_steps(folder))
     script = (SCRIPT, "--steps", str(step + 3))
     out = ("--replicas", "2", "--stages", "1", "--out", str(tmp_path / "again/out"))
     resumed = jobs.job(tmp_path / "again", 2, *script, *out, options=(*saving, "--standbys", "0"))

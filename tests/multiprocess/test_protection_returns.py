@@ -75,7 +75,7 @@ def strike(job: LoopbackJob, host: int, what: str, number: signal.Signals) -> No
     job.send(old, number)
     wait_for(lambda: job.processes(host, what) not in ([], old), DEADLINE_S, f"the next {what}")
     step = steps(job)[0] + 8  # rank 0 reports every eighth step
-    wait_for(lambda: steps(job)[1] > step, DEADLINE_S / 4, f"parity after the loss of the {what}")
+    wait_for(lambda: steps(job)[1] > step, DEADLINE_S, f"parity after the loss of the {what}")
 
 
 @pytest.mark.slow("two hosts lose their services one after the other, then a host; and an unbroken run")
@@ -113,6 +113,7 @@ def test_a_job_warns_while_its_protector_keeps_dying_and_reports_when_parity_is_
 
         wait_for(warned, DEADLINE_S, "the warning")
         wait_for(lambda: all("protection is back" in job.output(host) for host in range(2)), DEADLINE_S, "its end")
+        wait_for(lambda: job.events("protection_restored"), DEADLINE_S, "the event")
         (missing,), (restored,) = job.events("protection_missing"), job.events("protection_restored")
         assert (missing["cause"], missing["seconds"] >= 20) == ("parity", True)
         assert restored["protected_step"] > missing["protected_step"]

@@ -107,15 +107,15 @@ def test_one_loss_too_many_gives_an_error_that_names_what_is_missing(k: int, m: 
         began = time.monotonic()
         for slot in lost:
             with survivor.client() as client, pytest.raises(SnapshotIncomplete) as caught:
-                client.rebuild(slot, 3, deadline_s=10.0)
+                client.rebuild(slot, 3, deadline_s=DEADLINE_S)
             said = str(caught.value)
             assert f"needed={k}" in said
             assert "found=" in said
             assert "missing=" in said
             assert "silent=[" in said
-        assert time.monotonic() - began < 10.0 * len(lost)
+        assert time.monotonic() - began < DEADLINE_S, "it does not wait for the deadline"
         with survivor.client() as client, pytest.raises(SnapshotIncomplete, match="there is no parity of that step"):
-            client.rebuild(0, 99, deadline_s=10.0)
+            client.rebuild(0, 99, deadline_s=DEADLINE_S)
 
 
 def test_an_empty_replacement_rebuilds_from_what_the_other_hosts_report() -> None:
@@ -481,7 +481,7 @@ def lone() -> Iterator[Cluster]:
 
 def lives(made: Cluster) -> bool:
     """Check that a peer with the key still gets an answer."""
-    channel = connect(made.hosts[0].address, Key(JOB, TOKEN), patience_s=5.0)
+    channel = connect(made.hosts[0].address, Key(JOB, TOKEN), patience_s=DEADLINE_S)
     answer, _ = channel.ask({"op": "inventory", "since": 0, "wait_ms": 0})
     channel.close()
     return answer["slots"] == []
@@ -503,7 +503,7 @@ def ends(sock: socket.socket) -> bool:
 def test_a_peer_without_the_key_or_of_another_job_is_refused(lone: Cluster) -> None:
     for key in (Key(JOB, "other"), Key("other", TOKEN)):
         with pytest.raises(PeerLost, match="does not have the job key"):
-            connect(lone.hosts[0].address, key, patience_s=5.0)
+            connect(lone.hosts[0].address, key, patience_s=DEADLINE_S)
     assert lives(lone)
 
 
@@ -545,7 +545,7 @@ def test_garbage_ends_its_own_connection_only(lone: Cluster, seed: int) -> None:
         struct.pack("!II", 13, 5) + b'{"op":"read"}12345',
         struct.pack("!II", 64, 0) + rng.randbytes(64),
     ):
-        channel = connect(lone.hosts[0].address, Key(JOB, TOKEN), patience_s=5.0)
+        channel = connect(lone.hosts[0].address, Key(JOB, TOKEN), patience_s=DEADLINE_S)
         channel.sock.sendall(frame)
         channel.sock.settimeout(10.0)
         assert ends(channel.sock)
@@ -577,7 +577,7 @@ def test_the_control_socket_requires_the_token_the_job_and_a_role(lone: Cluster)
     name = lone.hosts[0].control
     for values in ({"token": "no"}, {"job": "no"}, {"role": "protector"}):
         with pytest.raises(ConfigError):
-            ProtectorClient(name, **{"job": JOB, "token": TOKEN, "role": "agent", "timeout_s": 5.0, **values})
+            ProtectorClient(name, **{"job": JOB, "token": TOKEN, "role": "agent", "timeout_s": DEADLINE_S, **values})
     with lone.hosts[0].client("rank") as rank:
         rank.keep(3)
         with pytest.raises(PeerLost):
@@ -621,7 +621,7 @@ def test_what_the_placement_says_can_be_decoded_is_what_is_rebuilt() -> None:
             for slot in [slot for slot, home in made.home.items() if home in lost]:
                 try:
                     with host.client() as client:
-                        client.rebuild(slot, 1, deadline_s=10.0)
+                        client.rebuild(slot, 1, deadline_s=DEADLINE_S)
                     came = True
                 except HoldfastError:
                     came = False

@@ -19,15 +19,24 @@ SCRIPT = re.compile(r'^```python title="(.+?)"\n(.*?)^```', re.MULTILINE | re.DO
 COMMAND = re.compile(r"^\$ (.+)\n((?:(?!\$ |```).*\n)*)", re.MULTILINE)
 TIMING = re.compile(r"in [\d.]+ m?s|resumed from step \d+, step \d+ committed")
 """Durations, and the step that a recovery resumes from, which depends on how far the last snapshot got."""
+RECOVERED = re.compile(r"\[holdfast\] recovered .*\n")
+"""The agent prints this while the ranks continue, so it has no fixed place among their lines."""
+STRAGGLER = re.compile(r"\[holdfast\] rank \d+ on .* (?:times as long as expected|is no longer slow)\n")
+
+
+def comparable(output: str) -> str:
+    """The output without what depends on the machine's speed, and with the lines about recoveries first."""
+    output = TIMING.sub("TIMING", STRAGGLER.sub("", output))
+    return "".join(RECOVERED.findall(output)) + RECOVERED.sub("", output)
 
 
 def matches(shown: str, printed: str) -> bool:
     """Compare output with the page, where `...` is any text within a line or, on its own, any number of lines."""
     pattern = "".join(
         r"(?:.*\n)*" if line == "..." else ".*".join(map(re.escape, line.split("..."))) + r"\n"
-        for line in TIMING.sub("TIMING", shown).splitlines()
+        for line in comparable(shown).splitlines()
     )
-    return re.fullmatch(pattern, TIMING.sub("TIMING", printed)) is not None
+    return re.fullmatch(pattern, comparable(printed)) is not None
 
 
 def run(command: str, folder: Path) -> str:

@@ -18,19 +18,32 @@ from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.ckpt.parity.options import BLOCK_BYTES
 from holdfast.proto.errors import SnapshotError, SnapshotIncomplete
 
+from support import warm
+from support.protect_jobs import SCRIPTS
 from support.protected import DEADLINE_S, Cluster, Host, wait_for
 from support.replicated import Replica, Replicated
 
 KIB = 1024
 
 
+class PatientHost(Host):
+    @staticmethod
+    def popen(command: list[str], **options: Any) -> warm.Popen:
+        python, _, _, *arguments = command  # python -m MODULE
+        return warm.Popen([python, str(SCRIPTS / "patient_protector.py"), *arguments], **options)
+
+
+class PatientReplicated(Replicated):
+    host_class = PatientHost
+
+
 @pytest.fixture
 def start() -> Iterator[Any]:
-    """Start clusters, and stop them afterwards."""
+    """Start clusters, and stop them afterwards. Unless `patient`, a protector gives up on a delivery after 2 s."""
     opened: list[Cluster] = []
 
-    def begin(sizes: dict[int, int], hosts: int, code: tuple[int, int]) -> Replicated:
-        made = Replicated(sizes, hosts)
+    def begin(sizes: dict[int, int], hosts: int, code: tuple[int, int], *, patient: bool = True) -> Replicated:
+        made = (PatientReplicated if patient else Replicated)(sizes, hosts)
         opened.append(made)
         made.start()
         made.tell(made.place(code))
@@ -74,7 +87,7 @@ def test_replicas_compute_the_same_parity_as_the_network_path_and_send_only_reco
     assert crossed < 100 * KIB * (k + m), "more than records and tails"
     here = {host.number: parity_of(host, 1) for host in made.hosts}
 
-    other = start(sizes, k + m, code)
+    other = start(sizes, k + m, code, patient=False)
     other.write(1)  # the ranks announce nothing, so the data is fetched over the network at once
     other.wait_protected(1)
     assert total(other, "delivered_rows") == 0
@@ -150,7 +163,7 @@ def test_a_replica_that_differs_in_one_bit_is_reported_and_its_step_is_never_pro
 
 
 def test_a_rank_that_stops_delivering_is_replaced_by_the_network(start: Any) -> None:
-    made = start({0: 9_000_001, 1: 9_000_001}, 2, (1, 1))
+    made = start({0: 9_000_001, 1: 9_000_001}, 2, (1, 1), patient=False)
     works = {slot: made.announce(slot, 1) for slot in (0, 1)}
     made.write(1)
     made.deliver(0, works[0])
@@ -186,6 +199,7 @@ def test_the_next_update_waits_for_the_block_that_is_read_and_the_network_brings
         delivering = pool.submit(made.deliveries[1].deliver, works[1], images)
         assert reading.wait(DEADLINE_S)
         stopping = pool.submit(made.deliveries[1].stop)
+        wait_for(lambda: made.deliveries[1]._stopped, "stop() has not begun")
         assert not stopping.done()
         go_on.set()
         stopping.result(DEADLINE_S)

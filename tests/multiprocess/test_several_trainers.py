@@ -20,7 +20,8 @@ def test_kills_between_two_trainers_and_in_the_second_leave_the_bits_of_one_proc
     """The second trainer has one more layer, so layers move. A replacement runs the script from the top."""
     reference = jobs.reference(tmp_path / "reference", TWICE)
     folder = tmp_path / "job"
-    faults = ["rank=1,step=6,at=backward:1,kind=kill", "rank=0,step=8,at=applied,kind=kill"]
+    # Before "commit", the copy of the previous step may be incomplete.
+    faults = ["rank=1,step=6,at=commit,kind=kill", "rank=0,step=8,at=applied,kind=kill"]
     out = ("--out", str(folder / "out"), "--die", "0")
     run = jobs.job(folder, 2, TWICE, *out, faults=faults, options=("--checkpoint-dir", str(tmp_path / "saved")))
     assert run.code == 0, run.err

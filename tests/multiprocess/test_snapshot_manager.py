@@ -89,6 +89,12 @@ class Smp:
         return len(os.listdir(f"/proc/{self.process.pid}/fd"))
 
 
+@pytest.fixture(autouse=True)
+def patient_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A starved manager is not a lost one. The tests of deadlines set their own, once they are connected."""
+    monkeypatch.setattr("holdfast.ckpt.memory.client.QUICK_S", DEADLINE_S)
+
+
 @pytest.fixture
 def smp(tmp_path: Path) -> Iterator[Smp]:
     manager = Smp(f"holdfast-test-{secrets.token_hex(8)}", ttl_s=60.0, cleanup=[])
@@ -298,6 +304,7 @@ def test_a_copy_that_the_manager_does_not_hold_is_refused(smp: Smp) -> None:
 
 def test_only_a_protector_can_seal_a_buffer_with_the_digest_that_it_computed(smp: Smp) -> None:
     with smp.client() as client, smp.client("protector") as protector, client.arena(0, 0, NBYTES) as mapped:
+        protector.list()  # the manager counts a connection only after it has answered the hello
         write(mapped, 4)
         client.copied(0, 0, 4)
         assert states(client) == {(0, 0): ("COPIED", 4)}, "the protector digests it, and nobody else"
@@ -558,7 +565,7 @@ def test_a_wrong_token_job_or_role_is_refused(smp: Smp) -> None:
     with pytest.raises(ConfigError, match="unknown role"):
         smp.client("king")
     with smp.client() as client:
-        assert client.stats()["connections"] == {"rank": 1}
+        wait_for(lambda: client.stats()["connections"] == {"rank": 1}, "no refused client is counted")
 
 
 def test_only_an_agent_ends_the_job_and_only_ranks_have_arenas(smp: Smp) -> None:
@@ -697,7 +704,7 @@ def test_descriptors_stay_flat_over_200_openings(smp: Smp) -> None:
             client.arena(0, 0, NBYTES).close()
             if number % 10 == 0:
                 smp.client().close()
-        assert len(os.listdir("/proc/self/fd")) == ours
+        assert len(os.listdir("/proc/self/fd")) <= ours, "an earlier test's descriptor may have been collected"
         assert smp.fds(client) == theirs
 
 
@@ -720,7 +727,8 @@ def stop(smp: Smp) -> None:
 
 
 def test_a_call_ends_by_its_deadline_although_the_manager_is_stopped(smp: Smp) -> None:
-    client = smp.client(timeout_s=0.3)
+    client = smp.client()
+    client._quick_s = 0.3
     stop(smp)
     try:
         with pytest.raises(PeerLost, match="no answer in time"):
@@ -734,11 +742,9 @@ def test_a_call_ends_by_its_deadline_although_the_manager_is_stopped(smp: Smp) -
     smp.client().close()
 
 
-def test_a_call_that_takes_work_may_take_longer_than_one_that_does_not(
-    smp: Smp, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("holdfast.ckpt.memory.client.QUICK_S", 0.2)
+def test_a_call_that_takes_work_may_take_longer_than_one_that_does_not(smp: Smp) -> None:
     with smp.client() as client:
+        client._quick_s = 0.2
         stop(smp)
         timer = threading.Timer(0.5, smp.process.send_signal, [signal.SIGCONT])
         timer.start()

@@ -6,6 +6,7 @@ ownsaves.py OUT STEPS STEP [WRITER]
 
 from __future__ import annotations
 
+import io
 import os
 import signal
 import sys
@@ -39,10 +40,11 @@ def main() -> None:
         optimizer.step()
         optimizer.zero_grad()
         if rank == writer:
-            path = memory / f"step-{step + 1:04}.pt"
-            torch.save({"step": step + 1, "model": model.state_dict(), "optimizer": optimizer.state_dict()}, path)
+            file = io.BytesIO()
+            torch.save({"step": step + 1, "model": model.state_dict(), "optimizer": optimizer.state_dict()}, file)
             if step + 1 == abs(hurt) and first == 0:
-                path.write_bytes(path.read_bytes()[:-100])  # as if it were still writing
+                file.truncate(file.tell() - 100)  # as if it were still writing
+            (memory / f"step-{step + 1:04}.pt").write_bytes(file.getvalue())
         dist.barrier()
         if step + 1 == abs(hurt) and first == 0:
             if hurt > 0 and rank == 1:
