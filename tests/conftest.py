@@ -47,6 +47,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--sample", type=int, default=1, metavar="N", help=text)
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Give each xdist worker its own session.
+
+    Linux may share the CPU equally between sessions (`sched_autogroup_enabled`), and nearly every process of a job has
+    one. Workers in a common session would run several times slower than the jobs that they have to keep up with.
+    """
+    if hasattr(config, "workerinput"):
+        os.setsid()
+
+
 def _sample(config: pytest.Config, items: list[pytest.Item]) -> None:
     variants: dict[str, list[pytest.Item]] = {}
     for item in items:
