@@ -67,6 +67,8 @@ def describe(job: str, events: str, state: dict[str, Any]) -> list[str]:
         activity = (
             "finished"
             if row["finished"]
+            else "waiting for a host"
+            if row["rank"] in state.get("waiting", ())
             else "being replaced"
             if not row["alive"]
             else "starting"
@@ -128,7 +130,7 @@ def _describe_hosts(state: dict[str, Any]) -> list[str]:
         )
         lines += [f"warning: {warning}" for warning in redundancy["warnings"]]
     for host in hosts:
-        ranks = ", ".join(map(str, host["ranks"])) or "none (spare)"
+        ranks = ", ".join(map(str, host["ranks"])) or ("none (drained)" if host.get("drained") else "none (spare)")
         detail = f"lost: {host['lost']}" if host["lost"] else f"ranks {ranks}" if host["connected"] else "silent"
         lines.append(f"host {host['host']}  {host['name']:<16} {host['address']:<15} {host['domain']:<12} {detail}")
     if state.get("waiting"):

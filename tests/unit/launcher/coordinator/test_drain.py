@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.launcher.cli.status import describe
 from holdfast.launcher.coordinator.job import Job
 from holdfast.proto.messages import Adopt
 
@@ -42,6 +43,12 @@ def test_an_undo_leaves_other_drains_in_place(target: str, left: list[str]) -> N
     job = drained("0", "host2").job
     job.on_drain(S, target, undo=True)
     assert unused(job) == left
+
+
+def test_the_status_shows_a_drained_host_and_its_rank_without_a_host() -> None:
+    lines = describe("job", "", drained("host2").job.status())
+    assert [line.split()[0] for line in lines if line.endswith("  waiting for a host")] == ["2"]
+    assert [line.split()[2] for line in lines if line.endswith("ranks none (drained)")] == ["host2"]
 
 
 def test_the_next_coordinator_can_undo_it() -> None:
