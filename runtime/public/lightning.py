@@ -172,11 +172,11 @@ class _Keeper:
         self._files = {one.state_key: CheckpointFiles(one, self._undo, lists=trainer.is_global_zero) for one in savers}
         kept |= {"trainer": self, "checkpoint hooks": self._hooks, "callback values": CallbackValues(trainer.callbacks)}
         kept = with_held(kept, self._extra, self._owners, self._averages())
+        self._starts_twice = self._early is None or trainer.ckpt_path is not None  # A restore replaces this.
         self._run = run = ProtectedLoop(kept, every=self._every, skip=self._skip)
         if self._announce and run.is_first_process:
             run.notify(announcement(trainer, pl_module, trainer.optimizers))
         self._epochs = run.track_position(lambda: self._early or self._follow())
-        self._starts_twice = self._early is None or trainer.ckpt_path is not None
         if self._starts_twice:
             differences.note("the training loader is started a second time when Lightning continues an earlier fit")
         elif run.step and not self._epochs.epoch:
@@ -271,6 +271,7 @@ class _Keeper:
             "epochs": loop.epoch_progress.state_dict(),
             "loops": loop.epoch_loop.state_dict(),
             "restart": {name: getattr(loop, name) for name in _RESTART_FLAGS if hasattr(loop, name)},
+            "starts_twice": self._starts_twice,
             "callbacks": {one.state_key: one.state_dict() for one in trainer.callbacks if not _is_ours(one)},
             "files": {key: one.state_dict() for key, one in self._files.items()},
             "averages": [module.state_dict() for module in self._averages()],
@@ -288,6 +289,7 @@ class _Keeper:
         self._count()
         trainer.fit_loop.on_iteration_done()  # A restarted script may have loaded a checkpoint that the first did not.
         vars(trainer.fit_loop).update(state.get("restart", {}))
+        self._starts_twice = state.get("starts_twice", self._starts_twice)
         for key in self._files.keys() & state.get("files", {}).keys():
             self._files[key].load_state_dict(state["files"][key])
         for callback in trainer.callbacks:

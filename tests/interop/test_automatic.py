@@ -138,7 +138,7 @@ def test_a_transformers_checkpoint_from_within_an_epoch_does_not_change_a_recove
 @pytest.mark.slow("two or three jobs")
 @pytest.mark.parametrize(
     ("earlier_steps", "arguments", "killed_at"),
-    [(0, (), (8,)), (0, ("--epoch-hook",), (8, 11, 16)), (7, (), (3, 8)), (7, ("--epoch-hook",), (2, 5))],
+    [(0, (), (8,)), (0, ("--epoch-hook",), (5, 8, 11, 16)), (7, (), (3, 8)), (7, ("--epoch-hook",), (2, 5))],
     ids=["scheduler", "hook", "resumed", "resumed hook"],
 )
 def test_a_lightning_checkpoint_from_within_an_epoch_does_not_change_a_recovery(

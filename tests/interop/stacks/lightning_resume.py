@@ -8,7 +8,14 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 
 given = arguments("--epoch-hook")
 lightning.seed_everything(0)
-module, loaders = module_and_loaders(lightning.LightningModule)
+module, (_, validation) = module_and_loaders(lightning.LightningModule)
+
+
+class Shifted(torch.utils.data.TensorDataset):
+    shift = 0.0
+
+    def __getitem__(self, index):
+        return [self.tensors[0][index] + (self.shift if given.epoch_hook else 0.0)]
 
 
 class Plateau(type(module)):
@@ -16,6 +23,7 @@ class Plateau(type(module)):
 
     def on_train_epoch_start(self):
         self.noise = 0.1 * self.current_epoch
+        samples.shift = 1.0 + self.current_epoch  # The first epoch's workers have started, and do not see it.
 
     def training_step(self, batch):
         return super().training_step([batch[0] + (self.noise if given.epoch_hook else 0.0)])
@@ -26,8 +34,9 @@ class Plateau(type(module)):
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": never_better, "monitor": "loss"}}
 
 
-module = Plateau()
+module, samples = Plateau(), Shifted(torch.rand(80, 8))
+loader = torch.utils.data.DataLoader(samples, batch_size=4, shuffle=True, num_workers=int(given.epoch_hook))
 saver = ModelCheckpoint("checkpoints", save_last=True, every_n_train_steps=3)
 trainer = lightning.Trainer(max_steps=given.steps, callbacks=[saver], **trainer_arguments())
-trainer.fit(module, *loaders, ckpt_path="last")
+trainer.fit(module, loader, validation, ckpt_path="last")
 save(given, module, trainer.global_step, trainer.optimizers[0].param_groups[0]["lr"])
