@@ -272,6 +272,7 @@ class Replacer:
             return
         if order.together:
             self.together = True
+            self._cancel_starts_before(incarnation)
             self._starter.meet(order.store or self._starter.open_store(self._session.own_address), order)
             if known is not None:
                 self._rejoining[known.local_rank] = incarnation if order.alone else -1
@@ -302,6 +303,12 @@ class Replacer:
         self._checks.close()
         self._watcher.close()
         self._starter.forget()
+
+    def _cancel_starts_before(self, incarnation: int) -> None:
+        """A process of an earlier restart must not start now: it would leave its address in this restart's store."""
+        for slot in self._watcher.slots.values():
+            if slot.state is SlotState.REPLACING and slot.incarnation + 1 < incarnation:
+                slot.state = SlotState.LOST
 
     def _free_place(self, rank: int) -> int:
         me, slots = self._session.me, self._watcher.slots
