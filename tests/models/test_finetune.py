@@ -9,10 +9,9 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from support import jobs
+
 ROOT = Path(__file__).resolve().parents[2]
-
-from support import jobs  # noqa: E402
-
 PLAIN, OURS = (ROOT / "examples" / name for name in ("finetune_plain.py", "finetune.py"))
 ARGUMENTS = (str(ROOT / "LICENSE"), "--steps", "8", "--context", "32")
 

@@ -13,12 +13,12 @@ import pytest
 import torch
 
 from support import jobs
+from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob
 from support.protect_jobs import LONG
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "failing_device.py"
 FAULT = "rank=1,step=4,at=commit,kind=device"
-DEADLINE_S = 240
 long_only = pytest.mark.skipif(not LONG, reason="set HOLDFAST_LONG")
 
 
@@ -118,7 +118,7 @@ def test_a_job_with_no_other_place_saves_its_state_and_blames_the_device(tmp_pat
 
 @long_only
 def test_a_bug_in_a_protected_script_with_no_other_place_ends_the_job_with_one_traceback(tmp_path: Path) -> None:
-    ended = jobs.job(tmp_path, 2, SCRIPT, "protect", "--out", "out", "--bug", "1", deadline_s=DEADLINE_S)
+    ended = jobs.job(tmp_path, 2, SCRIPT, "protect", "--out", "out", "--bug", "1")
     assert (ended.code, ended.err.count("Traceback")) == (1, 1), ended.err
     assert "rank 1 raised the same error again" in ended.errors[0]
 

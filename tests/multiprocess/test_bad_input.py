@@ -17,12 +17,11 @@ from types import ModuleType
 
 import pytest
 
+from holdfast.proto.errors import ConfigError
+
+from support import jobs
+
 ROOT = Path(__file__).resolve().parents[2]
-
-from holdfast.proto.errors import ConfigError  # noqa: E402
-
-from support import jobs  # noqa: E402
-
 BAD = ROOT / "tests" / "support" / "scripts" / "bad.py"
 PRETRAIN = ROOT / "examples" / "pretrain.py"
 SECONDS_MAX = 30.0

@@ -11,11 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from support import jobs, warm
+from support.hosts import wait_for
+
 HELPERS = Path(__file__).resolve().parents[1] / "support"
-
-from support import jobs, warm  # noqa: E402
-from support.hosts import wait_for  # noqa: E402
-
 HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli"]
 
 

@@ -14,15 +14,14 @@ from pathlib import Path
 import psutil
 import pytest
 
+from holdfast.launcher import cli
+
+from support import warm
+from support.protected import wait_for
+from support.scripts.forgetful import LOST
+
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ROOT / "tests" / "support" / "scripts"
-
-from holdfast.launcher import cli  # noqa: E402
-
-from support import warm  # noqa: E402
-from support.protected import wait_for  # noqa: E402
-from support.scripts.forgetful import LOST  # noqa: E402
-
 FORGETFUL, EXAMPLES = str(SCRIPTS / "forgetful.py"), ROOT / "examples"
 SHORT = ("--steps", "10", "--kills", "2")
 long = pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="three more jobs")

@@ -19,13 +19,11 @@ import psutil
 import pytest
 import torch
 
+from support import warm
+from support.jobs import DEADLINE_S, Ended, job, reference
+
 SCRIPTS = Path(__file__).resolve().parents[1] / "support" / "scripts"
-
-from support import warm  # noqa: E402
-from support.jobs import Ended, job, reference  # noqa: E402
-
 SAVEJOB, FEATURES = SCRIPTS / "savejob.py", SCRIPTS / "features.py"
-DEADLINE_S = 240.0
 
 
 @dataclass(frozen=True)

@@ -11,11 +11,10 @@ from typing import Any
 import pytest
 import torch
 
+from support import jobs
+from support.hosts import Hosts, start_job, wait_for
+
 ROOT = Path(__file__).resolve().parents[2]
-
-from support import jobs  # noqa: E402
-from support.hosts import Hosts, start_job, wait_for  # noqa: E402
-
 FEATURES = ROOT / "tests" / "support" / "scripts" / "features.py"
 ELASTIC = ROOT / "tests" / "support" / "scripts" / "elastic.py"
 LONG = int(os.environ.get("HOLDFAST_LONG", "0"))

@@ -12,17 +12,16 @@ from typing import Any
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+from holdfast.ckpt.saver.step_selection import committed_steps
+from holdfast.launcher.observe.records import open_run
 
-from holdfast.ckpt.saver.step_selection import committed_steps  # noqa: E402
-from holdfast.launcher.observe.records import open_run  # noqa: E402
+from long.host_losses import SCRIPT, come_back, compare, count, is_protected, leader, steps_of
+from support import jobs
+from support.hosts import HostJob, Hosts, start_job, wait_for
+from support.jobs import DEADLINE_S
+from support.protect_jobs import SCRIPTS, different, left_in, run
 
-from long.host_losses import SCRIPT, come_back, compare, count, is_protected, leader, steps_of  # noqa: E402
-from support import jobs  # noqa: E402
-from support.hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
-from support.protect_jobs import SCRIPTS, different, left_in, run  # noqa: E402
-
-STEPS, DEADLINE_S, GRACE_S = 120, 180.0, 40.0
+STEPS, GRACE_S = 120, 40.0
 OPTIONS = (
     "--host-lease",
     "15",

@@ -9,9 +9,10 @@ import pytest
 
 from long.host_losses import SCRIPT, is_protected, options_of, steps_of
 from support.hosts import Hosts, start_job, wait_for
+from support.jobs import DEADLINE_S
 from support.site_certificates import Authority
 
-SECRET, DEADLINE_S = "5ec2e7" * 6, 240.0
+SECRET = "5ec2e7" * 6
 CAPTURE = """
 import socket, sys
 tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))

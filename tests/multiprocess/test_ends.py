@@ -21,11 +21,10 @@ from holdfast.ckpt.tensors import load
 from holdfast.proto import env
 from holdfast.proto.lease import PAGE_BYTES
 
+from support import warm
+from support.protected import wait_for
+
 HELPERS = Path(__file__).resolve().parents[1] / "support"
-
-from support import warm  # noqa: E402
-from support.protected import wait_for  # noqa: E402
-
 SCRIPT = HELPERS / "scripts/ends.py"
 DEADLINE_S = 240.0
 

@@ -7,11 +7,9 @@ from typing import Any
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+from holdfast.runtime.testing.ranks import Rank, run_ranks
 
-from holdfast.runtime.testing.ranks import Rank, run_ranks  # noqa: E402
-
-from support import warm  # noqa: E402
+from support import warm
 
 HERE = str(Path(__file__).resolve())
 DIM, CONTEXT, MICROBATCH = 16, 8, 2

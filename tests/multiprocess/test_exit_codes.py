@@ -17,11 +17,10 @@ from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.launcher.agent.rendezvous.file_format import RendezvousFile
 from holdfast.launcher.chaos.schedule import events_in
 
+from support import warm
+from support.protected import wait_for
+
 HELPERS = Path(__file__).resolve().parents[1] / "support"
-
-from support import warm  # noqa: E402
-from support.protected import wait_for  # noqa: E402
-
 DEADLINE_S = 240.0
 long = pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="a variant of another test: HOLDFAST_LONG")
 

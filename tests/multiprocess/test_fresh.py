@@ -16,10 +16,9 @@ from typing import Any
 
 import pytest
 
+from support import jobs
+
 SCRIPTS = Path(__file__).parents[1] / "support" / "scripts"
-
-from support import jobs  # noqa: E402
-
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli", "run"]
 OURS = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "TORCHELASTIC_USE_AGENT_STORE", "MASTER_ADDR", "GLOO_SOCKET_IFNAME"}

@@ -14,12 +14,10 @@ from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.ckpt.universal.retention import leftovers
 from holdfast.ckpt.universal.tools.verify import verify
 
-ROOT = Path(__file__).resolve().parents[2]
-
-from long.host_losses import SCRIPT, compare, count, is_protected, options_of, steps_of  # noqa: E402
-from support.hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
-from support.jobs import job as on_one_host  # noqa: E402
-from support.jobs import reference  # noqa: E402
+from long.host_losses import SCRIPT, compare, count, is_protected, options_of, steps_of
+from support.hosts import HostJob, Hosts, start_job, wait_for
+from support.jobs import job as on_one_host
+from support.jobs import reference
 
 START_S, END_S = 240.0, 240.0
 STEPS = 30

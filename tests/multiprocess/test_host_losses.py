@@ -7,16 +7,13 @@ import os
 import signal
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
-
-from long.host_losses import SCRIPT, compare, count, is_protected, options_of, steps_of  # noqa: E402
-from support.hosts import HostJob, Hosts, HostsEnded, start_job, wait_for  # noqa: E402
-from support.jobs import reference  # noqa: E402
+from long.host_losses import SCRIPT, compare, count, is_protected, options_of, steps_of
+from support.hosts import HostJob, Hosts, HostsEnded, start_job, wait_for
+from support.jobs import reference
 
 START_S, END_S = 240.0, 240.0
 STEPS = 40

@@ -17,14 +17,13 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.launcher.chaos import namespaces
+
+from support import hosts as harness
+from support import jobs
+from support.hosts import Host, HostJob, Hosts, Process, start_job
+
 ROOT = Path(__file__).resolve().parents[2]
-
-from holdfast.launcher.chaos import namespaces  # noqa: E402
-
-from support import hosts as harness  # noqa: E402
-from support import jobs  # noqa: E402
-from support.hosts import Host, HostJob, Hosts, Process, start_job  # noqa: E402
-
 HOSTJOB = ROOT / "tests" / "support" / "scripts" / "hostjob.py"
 PORT = 4711  # each host has its own ports, so this one is free
 WITHIN_S = 60.0

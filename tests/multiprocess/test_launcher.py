@@ -23,17 +23,16 @@ from holdfast.launcher.cli import run
 from holdfast.launcher.processes import read_stat
 from holdfast.proto.channel import VIA
 
+from support import warm
+from support.jobs import DEADLINE_S
+
 HELPERS = Path(__file__).parents[1] / "support"
-
-from support import warm  # noqa: E402
-
 SCRIPTS = HELPERS / "scripts"
 MANAGED = str(SCRIPTS / "managed.py")
 PLAIN = str(SCRIPTS / "plain.py")
 HELD = (MANAGED, "10", "0.1", "wait=*:*:1")
 """A job that does not get past its first step before Job.release()."""
 ENDLESS = (MANAGED, "10000", "0.1")
-DEADLINE_S = 240.0
 
 
 def wait_until(true: Callable[[], Any], what: str, deadline_s: float = DEADLINE_S) -> Any:

@@ -13,12 +13,11 @@ from typing import Any
 import pytest
 import torch
 
+from long.host_losses import is_protected, steps_of
+from support.hosts import Hosts, start_job, wait_for
+from support.jobs import DEADLINE_S, Ended, job, reference
+
 HELPERS = Path(__file__).resolve().parents[1] / "support"
-
-from long.host_losses import is_protected, steps_of  # noqa: E402
-from support.hosts import Hosts, start_job, wait_for  # noqa: E402
-from support.jobs import DEADLINE_S, Ended, job, reference  # noqa: E402
-
 SCRIPT = HELPERS / "scripts" / "lossy.py"
 
 
@@ -62,7 +61,7 @@ def test_stages_lost_at_every_point_alone_and_together_are_rebuilt_from_what_is_
     # Stage 1 also misses the end of the second barrier, which kills no rank.
     ended = job(
         tmp_path, 6, SCRIPT, *arguments, "--cut", "1:2", "--out", str(tmp_path / "out"),
-        faults=faults, options=("--recovery", "neighbours", "--standbys", "2"), deadline_s=240.0,
+        faults=faults, options=("--recovery", "neighbours", "--standbys", "2"),
     )  # fmt: skip
     found = recoveries(ended)
     assert [event["exact"] for event in found] == [True] + [False] * 7

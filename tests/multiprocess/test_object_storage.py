@@ -17,13 +17,13 @@ from holdfast.ckpt.universal.tools.verify import verify
 from long.host_losses import compare
 from support import jobs, object_store
 from support.hosts import wait_for
+from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob
 from support.object_store import Seaweed, download
 from support.protect_jobs import LONG, SCRIPTS
 
 seaweed = object_store.seaweed
 SCRIPT = SCRIPTS / "savejob.py"
-DEADLINE_S = 240.0
 ENDLESS = ("--steps", "100000", "--step-seconds", "0.1")
 
 PROTECTED = """

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 import torch
 
+from support import warm
+from support.hosts import Hosts, start_job, wait_for
+from support.jobs import DEADLINE_S
+
 HELPERS = Path(__file__).parents[1] / "support"
-
-from support import warm  # noqa: E402
-from support.hosts import Hosts, start_job, wait_for  # noqa: E402
-
-STEPS, HURT_AT, DEADLINE_S = 8, 5, 240.0
+STEPS, HURT_AT = 8, 5
 
 
 def start(folder: Path, *options: str, hurt: int = 0) -> subprocess.Popen[str]:

@@ -7,10 +7,9 @@ from pathlib import Path
 
 import torch
 
+from support.jobs import job, reference
+
 HELPERS = Path(__file__).resolve().parents[1] / "support"
-
-from support.jobs import job, reference  # noqa: E402
-
 SCRIPT = HELPERS / "scripts" / "lossy.py"
 STAGES = 6
 

@@ -20,9 +20,10 @@ import torch
 
 from support import jobs, warm
 from support.hosts import wait_for
+from support.jobs import DEADLINE_S
 from support.protect_jobs import LONG, SCRIPTS, different, seeded
 
-STEPS, RANKS, DEADLINE_S = 66, 2, 300.0
+STEPS, RANKS = 66, 2
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(RANKS)]
 ENVIRONMENT = {**os.environ, "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 """Without it torch's restarts of any script fail now and then (pytorch issue 135712)."""

@@ -10,13 +10,12 @@ import pytest
 
 from holdfast.launcher.observe.records import open_run
 
-ROOT = Path(__file__).resolve().parents[2]
+from long.host_losses import count, is_protected, options_of
+from support.hosts import HostJob, Hosts, start_job, wait_for
+from support.jobs import DEADLINE_S
+from support.protect_jobs import SCRIPTS, STEPS, Ended, assert_only_lost_ranks_were_replaced, different, left_in, run
 
-from long.host_losses import count, is_protected, options_of  # noqa: E402
-from support.hosts import HostJob, Hosts, start_job, wait_for  # noqa: E402
-from support.protect_jobs import SCRIPTS, STEPS, Ended, assert_only_lost_ranks_were_replaced, different, left_in, run  # noqa: E402
-
-RANKS, DEADLINE_S = 3, 240.0
+RANKS = 3
 
 pytestmark = pytest.mark.skipif(Hosts.available() is not None, reason=f"no namespaces: {Hosts.available()}")
 

@@ -8,13 +8,11 @@ from pathlib import Path
 
 import pytest
 
-HELPERS = Path(__file__).resolve().parents[1] / "support"
+from holdfast.launcher.coordinator_client import ControlClient
 
-from holdfast.launcher.coordinator_client import ControlClient  # noqa: E402
-
-from support import jobs  # noqa: E402
-from support.hosts import wait_for  # noqa: E402
-from support.loopback import LoopbackJob  # noqa: E402
+from support import jobs
+from support.hosts import wait_for
+from support.loopback import LoopbackJob
 
 DEADLINE_S = 120.0
 TOKEN = "0123456789abcdef" * 2  # a secret of this form is the job's token

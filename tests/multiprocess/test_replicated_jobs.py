@@ -11,13 +11,11 @@ from typing import Any
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+from holdfast.proto import env
 
-from holdfast.proto import env  # noqa: E402
-
-from long.host_losses import SCRIPT, compare, count, is_protected, options_of, steps_of  # noqa: E402
-from support.hosts import Host, HostJob, Hosts, HostsEnded, start_job, wait_for  # noqa: E402
-from support.jobs import reference  # noqa: E402
+from long.host_losses import SCRIPT, compare, count, is_protected, options_of, steps_of
+from support.hosts import Host, HostJob, Hosts, HostsEnded, start_job, wait_for
+from support.jobs import reference
 
 START_S, END_S = 240.0, 240.0
 HELD = SCRIPT.with_name("unending_hostjob.py")

@@ -9,10 +9,9 @@ import torch
 
 from holdfast.launcher.observe.records import open_run
 
+from support import jobs
+
 ROOT = Path(__file__).resolve().parents[2]
-
-from support import jobs  # noqa: E402
-
 TWICE = ROOT / "tests" / "support" / "scripts" / "twice.py"
 
 

@@ -6,17 +6,16 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.ckpt.tensors import load
+from holdfast.runtime.testing.ranks import run_ranks
+
+from support import warm
+from support.keeping import save
+from support.protect_jobs import LONG
+from support.protected import Host
+from support.scripts.layouts import digest
+
 ROOT = Path(__file__).resolve().parents[2]
-
-from holdfast.ckpt.tensors import load  # noqa: E402
-from holdfast.runtime.testing.ranks import run_ranks  # noqa: E402
-
-from support import warm  # noqa: E402
-from support.keeping import save  # noqa: E402
-from support.protect_jobs import LONG  # noqa: E402
-from support.protected import Host  # noqa: E402
-from support.scripts.layouts import digest  # noqa: E402
-
 SCRIPT = ROOT / "tests" / "support" / "scripts" / "sharded.py"
 
 

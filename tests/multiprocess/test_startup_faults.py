@@ -20,11 +20,10 @@ import pytest
 from holdfast.launcher.agent.rendezvous import store_deadlines as store
 from holdfast.proto.errors import TryAgain
 
+from support.hosts import wait_for
+from support.loopback import LoopbackJob
+
 HELPERS = Path(__file__).resolve().parents[1] / "support"
-
-from support.hosts import wait_for  # noqa: E402
-from support.loopback import LoopbackJob  # noqa: E402
-
 DEADLINE_S = 150.0
 GATE = (HELPERS / "scripts" / "startup_gate.py").read_text()
 SCRIPTS = {"trainer": "hostjob.py", "protect": "ddpjob.py"}

@@ -25,8 +25,7 @@ from holdfast.runtime.testing.report import lines
 from holdfast.runtime.testing.scripted_faults import LAYOUTS, SCRIPT, FaultedRun, plan_faults, run_job, verify
 
 from support import warm
-
-DEADLINE_S = 240.0
+from support.jobs import DEADLINE_S
 
 
 @pytest.fixture(scope="module")

@@ -9,10 +9,9 @@ import pytest
 
 from holdfast.launcher.cli import main
 
+from support import warm
+
 HELPERS = Path(__file__).resolve().parents[1] / "support"
-
-from support import warm  # noqa: E402
-
 KILLS = "rank=1,step=9,at=commit,kind=kill;rank=0,step=14,at=commit,kind=kill"
 
 

@@ -25,9 +25,7 @@ from holdfast.ckpt.formats.torch_files.write import Tensor, write_torch
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.read import Reader
 
-ROOT = Path(__file__).resolve().parents[2]
-
-from support.tensor_parallel import saved  # noqa: E402
+from support.tensor_parallel import saved
 
 ODD: list[Any] = [
     None,

@@ -21,7 +21,8 @@ from holdfast.runtime.testing.final_state import read_state
 
 from support import warm
 
-DEADLINE_S = 240.0
+DEADLINE_S = 480.0
+"""Ends a job that hangs. The longest jobs take a fifth of this on a fast machine, and a half on a slow one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,9 +14,10 @@ from typing import Any
 import torch
 
 from support import warm
+from support.jobs import DEADLINE_S
 
 SCRIPTS = Path(__file__).resolve().parent / "scripts"
-STEPS, RANKS, DEADLINE_S = 60, 3, 240.0
+STEPS, RANKS = 60, 3
 POINTS = ("snapshot", "loading", "forward", "backward", "optimizer", "applied", "evaluation", "commit", "user")
 KINDS = ("kill", "stop", "raise", "oom")
 LONG = "HOLDFAST_LONG" in os.environ

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from support import warm
+from support.jobs import DEADLINE_S
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ROOT / "tests" / "interop" / "stacks"
@@ -23,7 +24,6 @@ GUIDE = ROOT / "docs" / "guides" / "frameworks.md"
 TABLE = re.compile(r"(?<=<!-- stacks -->\n).*?(?=<!-- /stacks -->)", re.S)
 CHANGED = "# changed"
 """Ends each line of a script that a user would add or change for Holdfast."""
-DEADLINE_S = 240.0
 
 TRANSFORMERS = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "peft")
 LIGHTNING = ("lightning",)

@@ -12,7 +12,7 @@ from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto import env
 from holdfast.proto.ids import NO_STEP
 
-DEADLINE_S = 200.0
+DEADLINE_S = 440.0
 
 
 def await_file(path: Path, patience_s: float = math.inf) -> None:

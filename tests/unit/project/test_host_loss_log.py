@@ -6,10 +6,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parents[3]
-
-
-from long.host_losses import Clock, Log, combinations  # noqa: E402
+from long.host_losses import Clock, Log, combinations
 
 
 def result(lost: list[list[int]], wrong: list[str] | None = None, policy: str = "wait") -> dict[str, Any]:

@@ -29,9 +29,7 @@ from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools.verify import verify
 
-ROOT = Path(__file__).resolve().parents[4]
-
-from support.tensor_parallel import INFO, SHAPES, TRAINED, affine, numbers, rewritten, saved  # noqa: E402
+from support.tensor_parallel import INFO, SHAPES, TRAINED, affine, numbers, rewritten, saved
 
 
 @pytest.fixture

@@ -16,9 +16,7 @@ from holdfast.ckpt.formats.torch_files.write import Tensor, write_torch
 from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, IncompleteError, LossyError, MappingError
 from holdfast.ckpt.universal.read import Reader
 
-ROOT = Path(__file__).resolve().parents[4]
-
-from support.tensor_parallel import INFO, SHAPES, affine, numbers, rewritten, saved  # noqa: E402
+from support.tensor_parallel import INFO, SHAPES, affine, numbers, rewritten, saved
 
 
 @pytest.fixture

@@ -27,9 +27,9 @@ from holdfast.launcher.observe.steps import BUCKETS, STEP, StepHistory
 from holdfast.launcher.observe.summary import RunSummary, summarize
 from holdfast.proto.gen import control_pb2 as pb
 
-ROOT = Path(__file__).resolve().parents[4]
+from support.synthetic_run import SyntheticRun
 
-from support.synthetic_run import SyntheticRun  # noqa: E402
+ROOT = Path(__file__).resolve().parents[4]
 
 
 @pytest.fixture

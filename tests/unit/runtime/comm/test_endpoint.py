@@ -13,22 +13,19 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from queue import SimpleQueue
 
 import pytest
 import torch
 
-HELPERS = Path(__file__).resolve().parents[3] / "support"
+from holdfast.proto.address import split
+from holdfast.proto.errors import Fenced, PeerLost, ProtocolViolation
+from holdfast.runtime.comm import mailbox
+from holdfast.runtime.comm.endpoint import INLINE_BYTES, SECRET_BYTES
+from holdfast.runtime.comm.group import Group
+from holdfast.runtime.rank import hang_probe
 
-from holdfast.proto.address import split  # noqa: E402
-from holdfast.proto.errors import Fenced, PeerLost, ProtocolViolation  # noqa: E402
-from holdfast.runtime.comm import mailbox  # noqa: E402
-from holdfast.runtime.comm.endpoint import INLINE_BYTES, SECRET_BYTES  # noqa: E402
-from holdfast.runtime.comm.group import Group  # noqa: E402
-from holdfast.runtime.rank import hang_probe  # noqa: E402
-
-from support.network import Network  # noqa: E402
+from support.network import Network
 
 LONG = int(os.environ.get("HOLDFAST_LONG", "1"))
 

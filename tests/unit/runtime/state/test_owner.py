@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,22 +12,20 @@ import pytest
 import torch
 from torch import nn
 
-HELPERS = Path(__file__).resolve().parents[3] / "support"
+from holdfast.ckpt.parity.replica_delivery import Delivery, ParityRow, ParityWork
+from holdfast.proto.errors import SnapshotError
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.lease import Word
+from holdfast.proto.messages import Form, Participant, Source
+from holdfast.runtime.device.backend import CpuDevice, _address
+from holdfast.runtime.rank.config import Identity
+from holdfast.runtime.recovery.memory import Memory
+from holdfast.runtime.snapshot.writer import Snapshots
+from holdfast.runtime.state.owner import Entry, StateOwner
 
-from holdfast.ckpt.parity.replica_delivery import Delivery, ParityRow, ParityWork  # noqa: E402
-from holdfast.proto.errors import SnapshotError  # noqa: E402
-from holdfast.proto.ids import NO_STEP  # noqa: E402
-from holdfast.proto.lease import Word  # noqa: E402
-from holdfast.proto.messages import Form, Participant, Source  # noqa: E402
-from holdfast.runtime.device.backend import CpuDevice, _address  # noqa: E402
-from holdfast.runtime.rank.config import Identity  # noqa: E402
-from holdfast.runtime.recovery.memory import Memory  # noqa: E402
-from holdfast.runtime.snapshot.writer import Snapshots  # noqa: E402
-from holdfast.runtime.state.owner import Entry, StateOwner  # noqa: E402
-
-from support.crew import Crew, FakeSession, assert_equal  # noqa: E402
-from support.protected import JOB, TOKEN, Host  # noqa: E402
-from support.scripts.lossy import DIM, WORDS, Block, Pairs  # noqa: E402
+from support.crew import Crew, FakeSession, assert_equal
+from support.protected import JOB, TOKEN, Host
+from support.scripts.lossy import DIM, WORDS, Block, Pairs
 
 pytestmark = pytest.mark.job
 

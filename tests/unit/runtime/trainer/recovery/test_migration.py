@@ -9,28 +9,25 @@ import threading
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from torch import nn
 
-HELPERS = Path(__file__).resolve().parents[4] / "support"
+from holdfast.proto.errors import ConfigError, PeerLost
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.messages import Form, Participant, Source
+from holdfast.proto.plan import INITIAL_PARTITION, Partition, Stage
+from holdfast.proto.planner import grid_plan, share
+from holdfast.runtime.comm.tags import MOVES
+from holdfast.runtime.trainer.config import TrainerConfig
+from holdfast.runtime.trainer.recovery import migration
+from holdfast.runtime.trainer.worker import Worker
 
-from holdfast.proto.errors import ConfigError, PeerLost  # noqa: E402
-from holdfast.proto.ids import NO_STEP  # noqa: E402
-from holdfast.proto.messages import Form, Participant, Source  # noqa: E402
-from holdfast.proto.plan import INITIAL_PARTITION, Partition, Stage  # noqa: E402
-from holdfast.proto.planner import grid_plan, share  # noqa: E402
-from holdfast.runtime.comm.tags import MOVES  # noqa: E402
-from holdfast.runtime.trainer.config import TrainerConfig  # noqa: E402
-from holdfast.runtime.trainer.recovery import migration  # noqa: E402
-from holdfast.runtime.trainer.worker import Worker  # noqa: E402
-
-from support.crew import Crew, FakeSession, PostGroup, assert_equal  # noqa: E402
-from support.protected import Host  # noqa: E402
-from support.scripts.lossy import DIM, WORDS, Block, Pairs  # noqa: E402
+from support.crew import Crew, FakeSession, PostGroup, assert_equal
+from support.protected import Host
+from support.scripts.lossy import DIM, WORDS, Block, Pairs
 
 pytestmark = pytest.mark.job
 

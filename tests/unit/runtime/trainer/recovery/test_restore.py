@@ -6,20 +6,17 @@ The reference is a single engine that trains normally, and to whose layers the t
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from torch import nn
 
-HELPERS = Path(__file__).resolve().parents[4] / "support"
+from holdfast.proto.recovery.fallback import Mode
+from holdfast.proto.recovery.resume_step import Impossible, Resume
 
-from holdfast.proto.recovery.fallback import Mode  # noqa: E402
-from holdfast.proto.recovery.resume_step import Impossible, Resume  # noqa: E402
-
-from support.crew import Crew, assert_equal  # noqa: E402
-from support.scripts.lossy import DIM, WORDS, Block, Pairs, Plain, Stepped, cuts  # noqa: E402
+from support.crew import Crew, assert_equal
+from support.scripts.lossy import DIM, WORDS, Block, Pairs, Plain, Stepped, cuts
 
 pytestmark = pytest.mark.job
 

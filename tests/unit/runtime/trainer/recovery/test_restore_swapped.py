@@ -6,19 +6,16 @@ engine that trains in the swapped order, and to which the test applies the expec
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from torch import nn
 
-HELPERS = Path(__file__).resolve().parents[4] / "support"
+from holdfast.proto.recovery.resume_step import Impossible, Resume
 
-from holdfast.proto.recovery.resume_step import Impossible, Resume  # noqa: E402
-
-from support.crew import Crew, assert_equal  # noqa: E402
-from support.scripts.lossy import DIM, WORDS, Block, Pairs, Plain, Stepped  # noqa: E402
+from support.crew import Crew, assert_equal
+from support.scripts.lossy import DIM, WORDS, Block, Pairs, Plain, Stepped
 
 pytestmark = pytest.mark.job
 
