@@ -270,6 +270,8 @@ class Replacer:
         known = next((slot for slot in slots if slot.rank == rank and slot.state is not SlotState.RETIRED), None)
         if template is None or (known is not None and known.incarnation >= incarnation):
             return
+        if any(slot.state is SlotState.REFUSED for slot in slots):
+            return  # the job is ending, which the coordinator did not yet know when it sent the order
         if order.together:
             self.together = True
             self._cancel_starts_before(incarnation)

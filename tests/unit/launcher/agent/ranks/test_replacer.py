@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from holdfast.launcher.agent.ranks.job_status import JobStatus
 from holdfast.launcher.agent.ranks.replacer import Replacer
 from holdfast.launcher.agent.ranks.spawner import Starter
 from holdfast.launcher.agent.ranks.watcher import Slot, SlotState
@@ -13,34 +14,53 @@ from holdfast.launcher.options import JobOptions
 from holdfast.proto.messages import Adopt
 
 
+class Agent:
+    """Two slots that have lost their processes. A start is only recorded."""
+
+    def __init__(self):
+        self.slots, self.started = {rank: Slot.vacant(rank, rank, 0, 0) for rank in (0, 1)}, []
+        self.slots[0].state = self.slots[1].state = SlotState.LOST
+        watcher = SimpleNamespace(slots=self.slots)
+        self.starter, self.status = Starter(), JobStatus(watcher)
+        self.replacer = Replacer(
+            JobOptions(budget=3),
+            None,
+            watcher=watcher,
+            starter=self.starter,
+            processes=SimpleNamespace(launch=self.launch, terminate=lambda slot: None, is_released=None),
+            status=self.status,
+            held=tuple,
+            devices=None,
+        )
+        self.replacer.template = object()
+
+    def launch(self, slot):
+        slot.state, slot.incarnation = SlotState.RUNNING, slot.incarnation + 1
+        self.started.append((slot.rank, slot.incarnation, self.starter.store))
+
+    def order(self, rank, incarnation, store, alone=False):
+        self.replacer.adopt(Adopt(0, rank, incarnation, True, store, (2, 0, 1), 2, 0, alone))
+
+
 @pytest.mark.parametrize("alone", [True, False])
 def test_a_start_that_is_still_pending_does_not_use_the_store_of_the_next_restart(alone):
     """The process would publish its address there and be killed, and the other ranks would connect to that address."""
-    starter, slots, started = Starter(), {rank: Slot.vacant(rank, rank, 0, 0) for rank in (0, 1)}, []
-    slots[0].state = slots[1].state = SlotState.LOST
+    agent = Agent()
+    exited, agent.slots[1].proc = agent.slots[1].proc, SimpleNamespace(poll=lambda: None)
+    agent.order(1, 1, "here:1", alone)
+    agent.order(0, 2, "here:2")
+    agent.slots[1].proc = exited
+    agent.replacer.retry_pending()
+    agent.order(1, 2, "here:2")
+    assert agent.started == [(0, 2, "here:2"), (1, 2, "here:2")]
 
-    def launch(slot):
-        slot.state, slot.incarnation = SlotState.RUNNING, slot.incarnation + 1
-        started.append((slot.rank, slot.incarnation, starter.store))
 
-    def order(rank, incarnation, store, alone=False):
-        replacer.adopt(Adopt(0, rank, incarnation, True, store, (2, 0, 1), 2, 0, alone))
-
-    replacer = Replacer(
-        JobOptions(budget=3),
-        None,
-        watcher=SimpleNamespace(slots=slots),
-        starter=starter,
-        processes=SimpleNamespace(launch=launch, terminate=lambda slot: None, is_released=None),
-        status=None,
-        held=tuple,
-        devices=None,
-    )
-    replacer.template = object()
-    exited, slots[1].proc = slots[1].proc, SimpleNamespace(poll=lambda: None)
-    order(1, 1, "here:1", alone)
-    order(0, 2, "here:2")
-    slots[1].proc = exited
-    replacer.retry_pending()
-    order(1, 2, "here:2")
-    assert started == [(0, 2, "here:2"), (1, 2, "here:2")]
+@pytest.mark.parametrize("refused", [0, 1])
+def test_a_restart_order_does_not_revive_a_job_that_has_given_up(refused):
+    """The coordinator orders the restart as soon as it hears of the loss, before it hears of the refusal."""
+    agent = Agent()
+    agent.status.give_up(agent.slots[refused])
+    agent.order(0, 1, "here:1")
+    agent.order(1, 1, "here:1")
+    assert agent.started == []
+    assert agent.status.view(managed=True).ended
