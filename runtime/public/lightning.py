@@ -28,6 +28,7 @@ from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.framework_state import Extra, named_extra, replace_until, with_held
 from holdfast.runtime.protect.labels import labelled
 from holdfast.runtime.protect.lightning_files import CheckpointFiles, continue_csv_logs
+from holdfast.runtime.protect.lightning_metrics import EpochMetrics
 from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.state_adapters import Implicit
 from holdfast.runtime.protect.state_values import Packer, Unpacker
@@ -55,9 +56,8 @@ def fit(
     """Run `trainer.fit(module, *loaders, **options)` so that it resumes at the last committed step after a failure.
 
     Start the script with `holdfast run` instead of torchrun. The modules, optimizers and random generators that the
-    callbacks hold are protected, and so is whatever the module and the callbacks add in on_save_checkpoint(). Metrics
-    that are not `persistent` are not protected. A training mean from `self.log(on_epoch=True)` covers only the steps
-    since the failure.
+    callbacks hold are protected, and so is whatever the module and the callbacks add in on_save_checkpoint(). So are
+    the module's torchmetrics, up to 1 MiB, and the training means of `self.log(on_epoch=True)`.
 
     Example:
         ```python
@@ -171,6 +171,7 @@ class _Keeper:
         savers = [one for one in trainer.callbacks if isinstance(one, _package_of(trainer).callbacks.ModelCheckpoint)]
         self._files = {one.state_key: CheckpointFiles(one, self._undo, lists=trainer.is_global_zero) for one in savers}
         kept |= {"trainer": self, "checkpoint hooks": self._hooks, "callback values": CallbackValues(trainer.callbacks)}
+        kept["epoch metrics"] = EpochMetrics(trainer)
         kept = with_held(kept, self._extra, self._owners, self._averages())
         self._starts_twice = self._early is None or trainer.ckpt_path is not None  # A restore replaces this.
         self._run = run = ProtectedLoop(kept, every=self._every, skip=self._skip)

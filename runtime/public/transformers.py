@@ -32,6 +32,7 @@ from holdfast.runtime.protect.framework_state import Extra, named_extra, replace
 from holdfast.runtime.protect.labels import labelled
 from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.sequence import repeats_script
+from holdfast.runtime.protect.trl_rollouts import Rollouts, has_rollouts
 
 from .accelerate import follow
 
@@ -152,6 +153,8 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         kept = {"model": trainer.model_wrapped, "optimizer": trainer.optimizer.optimizer, "trainer": self}
         kept["scheduler"] = trainer.lr_scheduler
         kept["callback values"] = CallbackValues(trainer.callback_handler.callbacks)
+        if has_rollouts(trainer):
+            kept["generated completions"] = Rollouts(trainer)
         if trainer.accelerator.scaler is not None:
             kept["scaler"] = trainer.accelerator.scaler
         objects = with_held(kept, self._extra, self._owners, elsewhere=[trainer.optimizer])
