@@ -13,6 +13,7 @@ from holdfast.ckpt import tensors
 
 from support import (
     jobs,
+    warm,
     zoo,
 )
 
@@ -21,6 +22,14 @@ HELPERS = Path(__file__).resolve().parents[1] / "support"
 
 SCRIPT = HELPERS / "scripts" / "modeljob.py"
 PRELOAD = ("--preload", "peft,transformers.models.llama.modeling_llama")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def shared_imports():
+    """Importing transformers would take longer than most of these jobs."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(warm.MODULES, PRELOAD[1])
+        yield
 
 
 @pytest.fixture(scope="module")
@@ -41,13 +50,14 @@ def assert_equal(found, expected):
     assert [name for name in expected if not torch.equal(found[name], expected[name])] == []
 
 
-@pytest.mark.slow("ten models, and a replacement builds all those before its own again")
-def test_every_architecture_over_three_stages_with_a_kill_ends_as_on_one_rank(alone, tmp_path):
+@pytest.mark.slow("a replacement builds all the models before its own again, so they are divided among jobs")
+@pytest.mark.parametrize("names", [zoo.NAMES[:3], zoo.NAMES[3:6], zoo.NAMES[6:]], ids="-".join)
+def test_every_architecture_over_three_stages_with_a_kill_ends_as_on_one_rank(alone, tmp_path, names):
     options = (*PRELOAD, "--max-restarts", "20")
-    ended = jobs.job(tmp_path, 3, SCRIPT, *zoo.NAMES, "--kill", options=options)
+    ended = jobs.job(tmp_path, 3, SCRIPT, *names, "--kill", options=options)
     assert ended.code == 0, ended.err
-    assert sum(ended.started().values()) == 3 + len(zoo.NAMES)
-    for name in zoo.NAMES:
+    assert sum(ended.started().values()) == 3 + len(names)
+    for name in names:
         assert_equal(weights(ended, name), weights(alone, name))
         assert weights(alone, name).keys() == zoo.build(name).state_dict().keys()
         assert [row[0] for row in history(alone, name)] == [1, 2, 3, 4]
