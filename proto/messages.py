@@ -374,7 +374,7 @@ class Form:
 
     @property
     def sources(self) -> dict[int, Source]:
-        """Rank -> the source of its state. A rank that is not listed uses its live state."""
+        """Rank -> the source of its state. Ranks that do not concern the recipient are omitted, and appear live."""
         return _Sources({member.rank: member.source for member in self.members})
 
 

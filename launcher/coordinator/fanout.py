@@ -7,6 +7,7 @@ nothing from the recipient, so messages do not grow with the number of ranks. In
 
 * A rank that must send or receive state finds both ends of the transfer in its message.
 * If stages are rebuilt from other stages, every rank gets every source, because all of them take part.
+* Every rank can tell whether any rank has a source that needs a collective.
 """
 
 from __future__ import annotations
@@ -14,12 +15,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from math import inf
-from typing import Any
+from typing import Any, Final
 
 from holdfast.proto.codec import envelope, to_proto
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.messages import Addresses, Form, Join, Participant
 from holdfast.proto.recovery.fallback import INEXACT
+
+_COLLECTIVE_SOURCES: Final = ("ready", "disk")
+"""If one rank has such a source, all ranks exchange the step's barrier result, or which tensors are non-finite."""
 
 
 def rank_messages(form: Form) -> Iterator[tuple[int, Any]]:
@@ -52,11 +56,10 @@ def _concerned(members: Iterable[Participant]) -> dict[int, tuple[Participant, .
     for member in moved:
         for rank in {member.rank, member.source.peer} - {-1}:
             found[rank] = (*found.get(rank, ()), member)
-    # Listing one "ready" rank in every message makes all ranks pass on the result of the step's barrier.
-    ready = next((member for member in moved if member.source.rung == "ready"), None)
-    if ready is not None:
-        found[-1] = (ready,)
-        found[ready.rank] = tuple(member for member in found[ready.rank] if member is not ready)
+    for rung in _COLLECTIVE_SOURCES:
+        if (first := next((member for member in moved if member.source.rung == rung), None)) is not None:
+            found[-1] += (first,)
+            found[first.rank] = tuple(member for member in found[first.rank] if member is not first)
     return found
 
 

@@ -270,7 +270,7 @@ class Worker:
                 share_initial_weights(engine.model, engine.state.modules, group)
             engine.shadows.start(group)
         if engine.step == 0 or any(source.rung == "disk" for source in formed.sources.values()):
-            self._state_check.starts(group)
+            self._state_check.starts(group, from_disk=formed.sources[engine.rank].rung == "disk")
         if self.gatherer is not None:
             self.gatherer.attach(group)
         engine.begun = self._first = True

@@ -105,7 +105,11 @@ def test_at_the_time_limit_tasks_save_requeue_themselves_and_resume(slurm: Slurm
 def test_two_of_three_tasks_preempted_lose_no_step_though_parity_covers_one(slurm: Slurm, training: Training) -> None:
     job = slurm.submit("--array=0-2", ARRAY, *training.program)
     training.goes_on()
-    others = sorted(slurm.running().keys() - {f"host{leader(slurm, training)}"})
+    # A host that is alone on its switch holds a copy of both other hosts' state, so it must not be the one that stays.
+    switches = {host: int(host.removeprefix("host")) // 2 for host in slurm.running()}
+    paired = [host for host, switch in switches.items() if list(switches.values()).count(switch) == 2]
+    coordinator = f"host{leader(slurm, training)}"
+    others = sorted(switches.keys() - {coordinator if coordinator in paired else paired[0]})
     slurm.submit("--partition=urgent", "--exclusive", "-N2", f"--nodelist={','.join(others)}", "--wrap=true")
     training.wait(lambda: len(training.codes()) == 2, "the preemption")
     assert training.codes() == [75] * 2, training.log()

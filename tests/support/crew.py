@@ -22,11 +22,13 @@ from typing import Any
 import torch
 
 from holdfast.launcher.coordinator.exactness import Exactness
+from holdfast.launcher.coordinator.fanout import rank_messages
+from holdfast.proto.codec import body_of
 from holdfast.proto.errors import JobFailed, PeerLost
 from holdfast.proto.faults import CORRUPTIONS, FaultKind, parse_faults
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
-from holdfast.proto.messages import Fetched, Form, Join, Participant, Restored, Source
+from holdfast.proto.messages import Fetched, Form, Join, Participant, RankOrder, Restored, Source
 from holdfast.proto.recovery.fallback import Mode, decide, stages
 from holdfast.proto.recovery.resume_step import Impossible, Resume
 from holdfast.runtime.comm.data_plane import SocketPlane
@@ -248,12 +250,14 @@ class Crew:
         self.present = formed.ranks
         self.post = Post(self.present)
         self.groups = {rank: PostGroup(self.post, rank, self.generation) for rank in self.present}
+        # As in a job, a rank's message omits the sources that do not concern it.
+        forms = {rank: body_of(RankOrder, order) for rank, order in rank_messages(formed)}
 
         def enter(rank: int) -> None:
             worker = self.workers[rank]
             worker.snapshots.held()
             worker.session.injector.at("restore", worker.step)
-            self.restored[rank] = worker.enter(formed, self.groups[rank])  # type: ignore[arg-type]
+            self.restored[rank] = worker.enter(forms[rank], self.groups[rank])  # type: ignore[arg-type]
 
         self._together(enter)
 

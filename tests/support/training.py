@@ -79,7 +79,7 @@ class Training:
     def leader(self) -> str:
         """Return the address of the leader's host, from the rendezvous file."""
         bootstrap = json.loads(json.loads((self.run / "rendezvous").read_text())["bootstrap"])
-        return str(bootstrap["coordinator"].rpartition(":")[0])
+        return str(bootstrap["value"]["job"]["coordinator"].rpartition(":")[0])
 
     def hurry(self) -> None:
         (self.folder / "hurry").touch()

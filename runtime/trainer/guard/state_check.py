@@ -45,13 +45,14 @@ class StateCheck:
         if self._enabled:
             snapshots.admits = self._admits
 
-    def starts(self, group: Group) -> None:
+    def starts(self, group: Group, *, from_disk: bool) -> None:
         """Note what is non-finite by design in the script's initial state or in a checkpoint. Collective.
 
         Every rank records the tensors of all ranks, so that they are known wherever a layer is later restored.
         """
         engine, lease = self._engine, self._session.lease
-        own = self._scanner.by_design(engine.entries(), fresh=not engine.step) if self._enabled else {}
+        scans = self._enabled and (from_disk or not engine.step)  # An infinity in a live state may be a fault.
+        own = self._scanner.by_design(engine.entries(), fresh=not engine.step) if scans else {}
         lease.renew(Phase.WAITING)
         rows = map(json.loads, group.allgather_bytes(json.dumps(own).encode()).values())
         found = {name: has_nan for row in rows for name, has_nan in row.items()}

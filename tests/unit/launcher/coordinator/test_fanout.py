@@ -33,6 +33,15 @@ def test_all_ranks_learn_that_one_needs_the_barrier_result() -> None:
     assert forms[4].sources[4].rung == forms[3].sources[3].rung == "ready"
 
 
+def test_all_ranks_learn_that_one_restores_from_disk() -> None:
+    sources = {3: Source("disk"), 4: Source("disk"), 5: Source("ready"), 6: Source("peer", peer=3)}
+    forms = formed(sources)
+    assert all({"disk", "ready"} <= {source.rung for source in form.sources.values()} for form in forms.values())
+    assert {rank: forms[rank].sources[rank] for rank in sources} == sources
+    assert forms[3].sources[6] == sources[6]
+    assert all(len(form.members) == len(form.sources) <= 3 for form in forms.values())
+
+
 def test_all_know_all_sources_when_stages_are_rebuilt_from_others() -> None:
     forms = formed({3: Source("neighbours"), 4: Source("snapshot")})
     assert {form.members for form in forms.values()} == {forms[3].members}

@@ -174,6 +174,18 @@ def test_a_checkpoint_resumes_in_other_layouts_with_the_same_bits(host, tmp_path
         assert_same(state_of(crew), expected)
 
 
+def test_one_rank_restores_from_a_checkpoint_while_the_other_keeps_its_live_state(host, tmp_path, expected):
+    checkpoint(host, tmp_path, 2, 3, **arguments())
+    crew = Crew(2, "exact", **arguments())
+    crew.train(3)
+    crew.workers[1] = crew._worker(1, incarnation=1)
+    crew.workers[1].checkpoints._folder = tmp_path
+    members = (Participant(0, 0, 0, Source("live")), Participant(1, 1, 0, Source("disk")))
+    crew.enter(Form(crew.generation + 1, members, 3))
+    crew.train(STEPS)
+    assert_same(state_of(crew), expected)
+
+
 @pytest.mark.parametrize("written", [False, True])
 def test_a_checkpoint_with_the_other_setting_is_refused(host, tmp_path, written):
     checkpoint(host, tmp_path, 1, 1, **arguments(master_weights=written))
