@@ -173,7 +173,7 @@ def test_a_script_that_cannot_start_twice_fails_the_check_with_its_error(check):
     [
         (("--kind", "raises"), ("ValueError: a batch is malformed", "the job fails without any kill")),
         (("--kind", "nothing", "--steps", 3), ("ends after 3 steps",)),
-        pytest.param(("--kind", "nothing", "--every", 50), ("a snapshot every 50 steps: give --steps 55",), marks=long),
+        pytest.param(("--kind", "nothing", "--every", 50), ("a snapshot every 50 steps: pass --steps 55",), marks=long),
     ],
 )
 def test_a_script_that_allows_no_verdict_is_an_error(check, arguments, expected):
