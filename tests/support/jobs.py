@@ -22,7 +22,7 @@ from holdfast.runtime.testing.final_state import read_state
 from support import warm
 
 DEADLINE_S = 480.0
-"""Ends a job that hangs. The longest jobs take a fifth of this on a fast machine, and a half on a slow one."""
+"""Ends a job that hangs. It leaves room for the longest job on a slow, busy machine."""
 
 
 @dataclass(frozen=True, slots=True)
