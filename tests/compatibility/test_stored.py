@@ -1,7 +1,8 @@
 """Checkpoints and run folders that earlier releases wrote still open with the values that those jobs had.
 
 Each folder in stored/ was written by the commit that it is named after, running stored/train.py with one injected kill.
-Only the host name and absolute paths in the event records were replaced. Never regenerate them; add a folder instead.
+`bucket` holds the objects that it wrote to S3. Only the host name and absolute paths in the event records were replaced.
+Never regenerate them; add a folder instead.
 """
 
 import csv
@@ -15,22 +16,35 @@ import pytest
 from holdfast.ckpt.tensors import load
 
 from compatibility.surface import COMMAND, call, clean_environment
+from support.object_store import copy_folder, s3  # noqa: F401
 
 STORED = Path(__file__).parent / "stored"
-each_release = pytest.mark.parametrize("release", [STORED / "b113258", STORED / "39506fa"], ids=lambda path: path.name)
+RELEASES = [STORED / name for name in ("b113258", "39506fa", "a6affdf6")]
+CHECKPOINTS = [
+    path for release in RELEASES for path in sorted(release.iterdir()) if path.is_dir() and path.name != "run"
+]
+each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
 
 
 def expected(release):
     return json.loads((release / "expected.json").read_text())
 
 
-@each_release
-@pytest.mark.parametrize("name", ["checkpoints", "archive"])
-def test_a_stored_checkpoint_verifies_and_has_the_weights_of_its_job(release, name):
-    code, output = call("ckpt", "verify", release / name, "--json")
+def assert_intact(checkpoint, release):
+    code, output = call("ckpt", "verify", checkpoint, "--json")
     assert (code, json.loads(output)["proven"]) == (0, True)
-    weights = {key: tensor.flatten().tolist() for key, tensor in load(release / name).items()}
+    weights = {key: tensor.flatten().tolist() for key, tensor in load(checkpoint).items()}
     assert weights == expected(release)["weights"]["4"]
+
+
+@pytest.mark.parametrize("checkpoint", CHECKPOINTS, ids=lambda path: f"{path.parent.name}-{path.name}")
+def test_a_stored_checkpoint_verifies_and_has_the_weights_of_its_job(checkpoint):
+    assert_intact(checkpoint, checkpoint.parent)
+
+
+def test_a_stored_checkpoint_in_object_storage_verifies_and_has_the_weights_of_its_job(s3):  # noqa: F811
+    release = STORED / "a6affdf6"
+    assert_intact(str(copy_folder(release / "bucket", s3.root / "job")), release)
 
 
 @each_release
@@ -61,8 +75,8 @@ def test_a_stored_run_folder_reports_its_recovery(release, tmp_path):
     assert f"stored-{release.name}" in (tmp_path / "report.html").read_text(encoding="utf-8")
 
 
-def test_stored_step_records_have_the_losses_of_their_job(tmp_path):
-    release = STORED / "39506fa"  # the first that kept them
+@pytest.mark.parametrize("release", RELEASES[1:], ids=lambda path: path.name)  # the first release kept none
+def test_stored_step_records_have_the_losses_of_their_job(release, tmp_path):
     assert call("export", release / "run", "--csv", tmp_path / "steps.csv")[0] == 0
     losses = {row["step"]: float(row["loss"]) for row in csv.DictReader((tmp_path / "steps.csv").read_text().split())}
     assert losses == {step: expected(release)["losses"][step] for step in "1234"}
