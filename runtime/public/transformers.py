@@ -12,6 +12,7 @@ import inspect
 import json
 import math
 import os
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -38,8 +39,8 @@ from .accelerate import follow
 
 _STATE: Final = ("epoch", "global_step", "num_input_tokens_seen", "total_flos")
 _BEST: Final = ("best_metric", "best_global_step", "best_model_checkpoint")
-_COUNTS: Final = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos")
 _BEGAN: Final = ("_initial_global_step", "_initial_num_input_tokens_seen")
+_COUNTS: Final = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos", *_BEGAN)
 
 
 def train(
@@ -134,7 +135,10 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         self._trainer, self._every, self._extra, self._skip = trainer, every, extra, skip
         self._log, self._logged = "", 0
         self._original_run_epoch = replace_until(undo, trainer, "_run_epoch", self._run_epoch)
-        replace_until(undo, trainer, "get_resumed_dataloader", self._skip_batches)
+        if hasattr(trainer, "get_resumed_dataloader"):
+            replace_until(undo, trainer, "get_resumed_dataloader", self._skip_batches)
+        else:  # Before 5.25, the Trainer calls Accelerate's function directly.
+            replace_until(undo, sys.modules[Trainer.__module__], "skip_first_batches", self._skip_batches)
         self._original_begin = replace_until(undo, trainer.callback_handler, "on_train_begin", self._on_train_begin)
         self._original_step_begin = replace_until(undo, trainer.callback_handler, "on_step_begin", self._on_step_begin)
         self._original_train_end = replace_until(undo, trainer.callback_handler, "on_train_end", self._on_train_end)
@@ -279,7 +283,7 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         return {
             "state": json.dumps({name: getattr(state, name) for name in (*_STATE, *_BEST)}, default=_plain),
             "log": self._log,
-            "counts": json.dumps({name: getattr(trainer, name) for name in (*_COUNTS, *_BEGAN)}),
+            "counts": json.dumps({name: getattr(trainer, name) for name in _COUNTS if name in vars(trainer)}),
             "loss": trainer._tr_loss,
             "callbacks": json.dumps([callback.state()["attributes"] for callback in self._callbacks()]),
             "stops": trainer.control.should_training_stop,

@@ -1,8 +1,8 @@
 """Checkpoints and run folders that earlier releases wrote still open with the values that those jobs had.
 
 Each folder in stored/ was written by the commit that it is named after, running stored/train.py with one injected kill.
-`bucket` holds the objects that it wrote to S3. Only the host name and absolute paths in the event records were replaced.
-Never regenerate them; add a folder instead.
+`bucket` holds the objects that it wrote to S3. Only the host name and absolute paths in the event records were
+replaced. Never regenerate them; add a folder instead.
 """
 
 import csv
