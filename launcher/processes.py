@@ -1,4 +1,4 @@
-"""Process handling on Linux: /proc, pidfd, sessions, orphans, and ranks that another process forked.
+"""Process handling on Linux: /proc, sessions, orphans, and ranks that another process forked.
 
     subreaper    A process whose parent has died becomes a child of this one, which can then wait for it. That applies
                  to standbys, which the fork server forks twice on purpose, and to the leftovers of dead ranks.
@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -26,6 +25,7 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from holdfast.proto.inputs.terminal import printable
+from holdfast.proto.linux import ProcessHandle
 
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _PF_EXITING: Final = 0x4
@@ -190,13 +190,8 @@ class AdoptedProcess:
         code = self.poll()
         if code is not None:
             return code
-        pidfd = os.pidfd_open(self.pid)
-        try:
-            poller = select.poll()
-            poller.register(pidfd, select.POLLIN)
-            poller.poll(None if timeout is None else max(0.0, timeout * 1000))
-        finally:
-            os.close(pidfd)
+        with ProcessHandle(self.pid) as process:
+            process.exited(timeout)
         code = self.poll()
         if code is None:
             raise subprocess.TimeoutExpired(self.args, timeout or 0.0)

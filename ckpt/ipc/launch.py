@@ -33,10 +33,10 @@ def module_command(module: str) -> tuple[str, ...]:
     return (sys.executable, "-m", module)
 
 
-def manager_arguments(socket: str, *, ttl_s: int, cleanup: Sequence[Path] = (), life_fd: int = -1) -> list[str]:
+def manager_arguments(socket: str, *, ttl_s: int, cleanup: Sequence[Path] = (), life_pid: int = 0) -> list[str]:
     """Return the arguments of a snapshot manager (memory/manager.py)."""
     arguments = ["--socket", socket, "--ttl", str(ttl_s)]
-    arguments += ["--life-fd", str(life_fd)] if life_fd >= 0 else []
+    arguments += ["--life-pid", str(life_pid)] if life_pid else []
     arguments += ["--cleanup", *map(str, cleanup)] if cleanup else []
     return arguments
 

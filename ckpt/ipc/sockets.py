@@ -23,7 +23,7 @@ class HasDescriptor(Protocol):
 
 
 def readable(what: int | HasDescriptor, timeout_s: float = 0.0) -> bool:
-    """Whether data or end of file arrives within `timeout_s`. For a pidfd, whether the process has exited.
+    """Whether data or end of file arrives within `timeout_s`.
 
     Uses poll(), because select() rejects descriptors above 1023, which a process with many open files has.
     """

@@ -1,7 +1,7 @@
 """The snapshot manager process. It owns the snapshot memory, so that state outlives the ranks and the agent.
 
     python -m holdfast.ckpt.memory.manager --socket NAME --job ID --ttl SECONDS --token-env VARIABLE
-                                           [--life-fd N] [--cleanup PATH ...] [--news-fd N] [--nice N]
+                                           [--life-pid N] [--cleanup PATH ...] [--news-fd N] [--nice N]
 
     agent, ranks, saver (hold a lease) ─┬─▶ abstract Unix socket ─▶ Manager ─▶ the trainer's ArenaStore (store.py)
     admin, parity service (no lease) ───┘
@@ -13,14 +13,14 @@ service holds no lease, because its lifetime depends on the manager's. If the ag
 the manager kills the remaining ranks, whose scripts might never notice. All decisions about buffers are in store.py.
 
 The exit code is 0 after the agent's `bye`, on SIGTERM (which an agent disables), after `ttl` seconds without a lease,
-or when the --life-fd process exits (ranks without an agent pass that option). It is 2 for bad arguments, and 3 if
+or when the --life-pid process exits (ranks without an agent pass that option). It is 2 for bad arguments, and 3 if
 another manager owns the socket. Invariants:
 
 * there is one manager per socket name, because the name is bound before anything else is touched;
 * while an agent, rank, standby or saver is connected, the manager exits only on `bye` or SIGTERM;
 * --cleanup paths are removed when the job is over, never while a live agent may use them, and never by a second manager
   that finds the first one running;
-* ranks are tracked by pidfd, so a process that reuses a dead rank's pid is never mistaken for it.
+* ranks are tracked by handle, so a process that reuses a dead rank's pid is never mistaken for it.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ from typing import IO, Any, Final
 
 from holdfast.proto import env
 from holdfast.proto.errors import ProtocolViolation
+from holdfast.proto.linux import ProcessHandle
 
 from ..ipc import daemon
 from ..ipc.rpc import Call, Channel, LocalAuthenticator, Operations, Server, integer
-from ..ipc.sockets import readable
 from .arena import SPARES
 from .client import LIMITS
 from .digest import DIGEST_BYTES, DigestWorker, from_hex
@@ -239,18 +239,18 @@ def watch_ranks(pipe: IO[bytes], name: str, agent: bytes) -> None:
     is this manager's socket name, and `agent` is the agent's own environment. After an orderly shutdown no ranks
     remain.
     """
-    ranks: dict[int, int] = {}
+    ranks: dict[int, ProcessHandle] = {}
     announced = False
     for line in pipe:
         announced = not int(line)
         if announced:
             continue
-        for pid in [pid for pid, pidfd in ranks.items() if readable(pidfd)]:
-            os.close(ranks.pop(pid))
+        for pid in [pid for pid, rank in ranks.items() if rank.exited()]:
+            ranks.pop(pid).close()
         if int(line) not in ranks:
             with contextlib.suppress(ProcessLookupError):
-                ranks[int(line)] = os.pidfd_open(int(line))
-    _kill_sessions({pid for pid, pidfd in ranks.items() if not readable(pidfd)})
+                ranks[int(line)] = ProcessHandle(int(line))
+    _kill_sessions({pid for pid, rank in ranks.items() if not rank.exited()})
     if announced:
         _kill_sessions(_started_with(f"{env.SMP}={name}".encode(), agent))
 
@@ -264,10 +264,9 @@ def _started_with(variable: bytes, agent: bytes) -> set[int]:
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         if _session(pid) != pid:
             continue
-        with contextlib.suppress(ProcessLookupError), contextlib.ExitStack() as stack:
-            stack.callback(os.close, pidfd := os.pidfd_open(pid))
+        with contextlib.suppress(ProcessLookupError), ProcessHandle(pid) as process:
             while (environment := _environment(pid)) in (agent, b"") and time.monotonic() < deadline:
-                if readable(pidfd, _EXEC_POLL_S):  # wait for its exit with a timeout; the kernel has no exec event
+                if process.exited(_EXEC_POLL_S):  # wait for its exit with a timeout; the kernel has no exec event
                     break
             if variable in environment.split(b"\0"):
                 found.add(pid)
@@ -320,9 +319,9 @@ def _remove(paths: Sequence[str]) -> None:
             log.warning("cannot remove %s: %s", path, error)
 
 
-def _watch_launcher(pidfd: int, manager: Manager) -> None:
-    while not readable(pidfd, 3600.0):
-        pass
+def _watch_launcher(pid: int, manager: Manager) -> None:
+    with contextlib.suppress(ProcessLookupError), ProcessHandle(pid) as launcher:
+        launcher.exited(None)
     manager.orphan()
 
 
@@ -331,7 +330,7 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     add = parser.add_argument
     add("--socket", required=True, metavar="NAME", help="abstract socket name, without the NUL")
     add("--ttl", required=True, type=float, metavar="SECONDS", help="exit after this long without a lease")
-    add("--life-fd", type=int, metavar="N", help="pidfd of a process; exit when it exits")
+    add("--life-pid", type=int, metavar="N", help="exit when this process exits")
     add(
         "--cleanup",
         nargs="*",
@@ -356,9 +355,9 @@ def main(argv: Sequence[str]) -> int:
     threading.Thread(
         target=watch_ranks, args=(ranks, arguments.socket, _environment(os.getppid())), name="smp-ranks", daemon=True
     ).start()
-    if arguments.life_fd is not None:
+    if arguments.life_pid is not None:
         threading.Thread(
-            target=_watch_launcher, args=(arguments.life_fd, manager), name="smp-life", daemon=True
+            target=_watch_launcher, args=(arguments.life_pid, manager), name="smp-life", daemon=True
         ).start()
     daemon.tell(arguments, {"pid": os.getpid()})
     try:

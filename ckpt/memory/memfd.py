@@ -6,8 +6,8 @@
 The memory exists as long as any process holds a descriptor or a mapping. Only MappedHalf, which combines a descriptor,
 its mapping and a Half, depends on the contents. Invariants:
 
-* the size of memory from create() never changes (F_SEAL_SHRINK), so no process can cause a SIGBUS in another that maps
-  it; is_sealed() detects memory without this guarantee;
+* the size of memory from create() never changes, so no process can cause a SIGBUS in another that maps it; a seal
+  enforces this where the platform has seals;
 * create() either returns fully populated memory, or raises and leaves nothing behind;
 * a mapping outlives close() while a view of it is alive.
 """
@@ -15,7 +15,6 @@ its mapping and a Half, depends on the contents. Invariants:
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import mmap
 import os
 from collections.abc import Iterator
@@ -23,13 +22,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
+from holdfast.proto.linux import memory_file, seal_size
 
 from .arena import Half
 
 RESERVE_BYTES: Final = 128 << 20
 """Memory left free for the workers, whose own usage grows while snapshot buffers are being allocated."""
 _CHUNK_BYTES: Final = 4 << 20
-_SEALS: Final = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
 _UNLIMITED: Final = 1 << 62
 """cgroup v1 writes "no limit" as a number near 2**63."""
 
@@ -73,9 +72,8 @@ def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES, 
             reserve_bytes=reserve_bytes,
             limit=available.limit,
         )
-    fd = os.memfd_create("holdfast-arena", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    fd = memory_file("holdfast-arena", nbytes)
     try:
-        os.ftruncate(fd, nbytes)
         # fallocate reserves the memory or fails cleanly. Each page is then written once, because a first touch would
         # cost a rank many times as much as its copy. write() releases the GIL, whereas madvise() would hold it.
         with running_on(node, root):
@@ -84,7 +82,7 @@ def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES, 
         done = 0
         while done < nbytes:
             done += os.pwrite(fd, zeros[: nbytes - done], done)
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, _SEALS)
+        seal_size(fd)
     except BaseException:
         os.close(fd)
         raise
@@ -105,14 +103,6 @@ def running_on(node: int | None, root: str = "/") -> Iterator[None]:
     finally:
         if near:
             os.sched_setaffinity(0, allowed)
-
-
-def is_sealed(fd: int) -> bool:
-    """Whether `fd` is memory that cannot shrink under a mapping."""
-    try:
-        return bool(fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK)
-    except OSError:
-        return False
 
 
 def read_only(fd: int) -> int:

@@ -26,11 +26,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from holdfast.proto.errors import HoldfastError, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
+from holdfast.proto.linux import lacks_seal
 
 from .arena import HALVES, HEADER_BYTES, RESTORABLE, SPARES, HalfState
 from .budget import PARITY_SLOT, Budget
 from .digest import DigestWorker, digest_while
-from .memfd import RESERVE_BYTES, MappedHalf, create, is_sealed, read_only, room
+from .memfd import RESERVE_BYTES, MappedHalf, create, read_only, room
 
 
 @dataclass(slots=True)
@@ -174,7 +175,7 @@ class ArenaStore:
             if held is not None and held.mapped.same_memory(fd):
                 os.close(fd)
                 return True
-            if not is_sealed(fd):
+            if lacks_seal(fd):
                 os.close(fd)
                 raise SnapshotCorrupt(
                     "the offered snapshot buffer is not sealed against shrinking", slot=slot, half=half

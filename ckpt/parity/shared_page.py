@@ -12,17 +12,16 @@ always gets a pair that was stored together, and a new page reads as (-1, -1).
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import mmap
 import os
 from typing import Final
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
+from holdfast.proto.linux import memory_file, seal_size
 
 NO_DUTY: Final = (1 << 62) - 1
 """The step of a host that holds no parity. It exceeds every real step, so a minimum over hosts ignores it."""
 PAGE_BYTES: Final = 4096
-_SEALS: Final = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
 _TRIES: Final = 1 << 16
 _ALARMS: Final = 3
 
@@ -69,9 +68,8 @@ class ProtectedPageWriter:
     """The writer of the page, owned by the parity service. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._fd = os.memfd_create("holdfast-page", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-        os.ftruncate(self._fd, PAGE_BYTES)
-        fcntl.fcntl(self._fd, fcntl.F_ADD_SEALS, _SEALS)
+        self._fd = memory_file("holdfast-page", PAGE_BYTES)
+        seal_size(self._fd)
         self._map = mmap.mmap(self._fd, PAGE_BYTES)
         self._words = memoryview(self._map).cast("Q")
 

@@ -21,7 +21,6 @@ import os
 import random
 import re
 import secrets
-import select
 import shutil
 import signal
 import subprocess
@@ -32,6 +31,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final, Self
+
+from holdfast.proto.linux import ProcessHandle
 
 from ..processes import read_stat
 
@@ -99,22 +100,15 @@ def _kill_all(namespace: tuple[int, int] | None) -> None:
     end = time.monotonic() + END_S
     while namespace is not None and (pids := _pids_in(namespace)):
         with contextlib.ExitStack() as stack:
-            handles: dict[int, int] = {}
+            killed = []
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
-                    handles[pid] = os.pidfd_open(pid)
-                    stack.callback(os.close, handles[pid])
-            poll, watched = select.poll(), set[int]()
-            for pid, handle in handles.items():
-                if _identity(f"/proc/{pid}/ns/net") == namespace:  # the pid was not reused before pidfd_open
-                    with contextlib.suppress(ProcessLookupError):
-                        signal.pidfd_send_signal(handle, signal.SIGKILL)
-                    poll.register(handle, select.POLLIN)
-                    watched.add(handle)
-            while watched and time.monotonic() < end:
-                for handle, _ in poll.poll(1000.0):
-                    poll.unregister(handle)
-                    watched.discard(handle)
+                    process = stack.enter_context(ProcessHandle(pid))
+                    if _identity(f"/proc/{pid}/ns/net") == namespace:  # the pid was not reused since the scan
+                        process.send_signal(signal.SIGKILL)
+                        killed.append(process)
+            for process in killed:
+                process.exited(end - time.monotonic())
         if time.monotonic() > end:
             raise HostsError(f"processes {pids} did not exit after SIGKILL")
 

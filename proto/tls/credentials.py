@@ -16,6 +16,7 @@ from pathlib import Path
 
 from .. import env
 from ..errors import ConfigError
+from ..linux import memory_file
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +103,7 @@ def _context(credentials: Credentials, server: bool) -> ssl.SSLContext:
     if server:
         context.num_tickets = 0  # a ticket that a sender never reads would turn its close() into a reset
     context.load_verify_locations(cadata=credentials.authorities.decode("ascii", errors="ignore"))
-    with open(os.memfd_create("holdfast-key", os.MFD_CLOEXEC), "wb", buffering=0) as file:  # ssl takes only paths
+    with open(memory_file("holdfast-key"), "wb", buffering=0) as file:  # ssl takes only paths
         file.write(credentials.key + b"\n" + credentials.chain)
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")  # never prompt for a passphrase
     return context

@@ -29,6 +29,7 @@ from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, KnownS
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.proto import env, exit_codes
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.linux import ProcessHandle, memory_file
 
 from ..rank.config import Identity
 
@@ -86,7 +87,7 @@ class SharedSaver:
         pid, page = address.split()
         self.address: Final = address
         self.page: Final = f"/proc/{pid}/fd/{page}"
-        self._process = os.pidfd_open(int(pid))
+        self._process = ProcessHandle(int(pid))
         self._mapped = SaverPage(self.page)  # the path disappears when the saver exits
         self._holding = [os.open(f"/proc/{pid}/fd/0", os.O_WRONLY)]
         self._released = os.open(f"/proc/{pid}/fd/0", os.O_RDONLY)
@@ -96,8 +97,7 @@ class SharedSaver:
     @staticmethod
     def start(identity: Identity, request: CheckpointRequest, run: str) -> SharedSaver:
         """Start the host's saver. `run` is an ID shared by all hosts of the job, or empty for a single host."""
-        page = os.memfd_create("holdfast-saver-page")
-        os.ftruncate(page, PAGE_BYTES)
+        page = memory_file("holdfast-saver-page", PAGE_BYTES)
         arguments = saver_arguments(
             smp=identity.smp,
             page=f"/proc/self/fd/{page}",
@@ -126,7 +126,7 @@ class SharedSaver:
             self._let_go()
         if not readable(self._released):
             return
-        if not readable(self._process, END_S + allowance_s(host_bytes)) or self._mapped.failed:
+        if not self._process.exited(END_S + allowance_s(host_bytes)) or self._mapped.failed:
             fail_at_exit()
             print("holdfast: error: the last checkpoint was not written", file=sys.stderr)
 

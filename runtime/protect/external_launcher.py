@@ -1,6 +1,6 @@
 """protect() without `holdfast run`: torchrun, accelerate or srun starts the ranks, and restarts all if one dies.
 
-    launcher on this host ◀─ pidfd ─ snapshot manager: started by the first local rank, exits with the launcher
+    launcher on this host ◀─ watches ─ snapshot manager: started by the first local rank, exits with the launcher
         └── ranks ═══ torch's store ═══ which step can all ranks resume from? has each step been snapshotted by all?
 
 There is no agent and no coordinator, so the ranks agree through counters in the store. Snapshots stay on their own
@@ -42,6 +42,7 @@ from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
+from holdfast.proto.linux import ProcessHandle
 from holdfast.proto.messages import Holds, Keep
 from holdfast.proto.recovery.durability import Durability, reserved
 
@@ -116,7 +117,7 @@ class Foreign:
         self.copied: Callable[[float], bool] = lambda patience_s: True
         """Waits up to the given time for the copy in progress, and returns whether it is complete."""
         self.on_keep: Callable[[Keep], None] = lambda keep: None
-        self._launcher, self._name = os.pidfd_open(launcher), name
+        self._launcher, self._name = ProcessHandle(launcher), name
         grouped = dist.is_initialized()
         self._rank, self._world_size = (dist.get_rank(), dist.get_world_size()) if grouped else (0, 1)
         store: Any = _get_default_store() if grouped else _own_store()
@@ -133,7 +134,7 @@ class Foreign:
         number = self._store.add(name, 1)
         self._store.set(f"{name} {number}", str(self._rank))
         if number == 1:
-            _need_manager(name, self._launcher)
+            _need_manager(name, launcher)
         if grouped:
             dist.all_reduce(attempt)  # barrier: every rank has registered its host
         here = range(1, self._store.add(name, 0) + 1)
@@ -252,7 +253,7 @@ class Foreign:
         poller.register(signals, select.POLLIN)
         while True:
             ready = {descriptor for descriptor, _ in poller.poll()}
-            if self._launcher in ready:
+            if self._launcher.fileno() in ready:
                 os._exit(1)  # an orphaned rank must not keep training
             if signal.SIGTERM in os.read(signals, 4096) and handler.handles(signal.SIGTERM):
                 break
@@ -287,13 +288,12 @@ def _need_manager(name: str, launcher: int) -> None:
     with contextlib.closing(NewsPipe()) as news:
         process = start_daemon(
             module_command(SNAPSHOT_MANAGER),
-            manager_arguments(name, ttl_s=LEFT_S, life_fd=launcher),
+            manager_arguments(name, ttl_s=LEFT_S, life_pid=launcher),
             job=name,
             token=name,  # no secret is needed: the kernel identifies the user of each local client
             news=news,
             stdin=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
-            pass_fds=[launcher],
         )
         if not news.wait():
             raise ConfigError(f"the snapshot manager did not start: exit code {process.wait()}")

@@ -116,7 +116,7 @@ def test_nothing_is_left_of_a_job_whose_launcher_is_killed(tmp_path: Path) -> No
             with pytest.raises(subprocess.TimeoutExpired):
                 process.wait(0.1)
         left = torchrun.children(recursive=True)
-        assert sum("--life-fd" in one.cmdline() for one in left) == 1
+        assert sum("--life-pid" in one.cmdline() for one in left) == 1
         assert len(left) == RANKS + 1
         process.send_signal(signal.SIGKILL)
         _, alive = psutil.wait_procs(left, timeout=DEADLINE_S)

@@ -30,6 +30,7 @@ from holdfast.ckpt.memory.arena import ArenaEntry, Half, HalfState, arena_bytes
 from holdfast.ckpt.memory.client import LIMITS, HalfInfo, MappedHalf, SmpClient
 from holdfast.ckpt.memory.memfd import create
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
+from holdfast.proto.linux import ProcessHandle, memory_file
 
 DEADLINE_S = 120.0
 JOB = "job-1"
@@ -55,17 +56,17 @@ class Smp:
     def start(self) -> None:
         """Start it and wait until it listens."""
         self.process = self.spawn(stderr=None)
-        pidfd = os.pidfd_open(self.process.pid)
+        manager = ProcessHandle(self.process.pid)
         deadline = time.monotonic() + DEADLINE_S
         try:
             while True:
                 with contextlib.suppress(PeerLost):
                     self.client("admin").close()
                     return
-                assert not readable(pidfd, 0.01), "the manager ended"
+                assert not manager.exited(0.01), "the manager ended"
                 assert time.monotonic() < deadline, "the manager does not listen"
         finally:
-            os.close(pidfd)
+            manager.close()
 
     def spawn(self, **options: Any) -> subprocess.Popen[bytes]:
         command = [sys.executable, "-m", "holdfast.ckpt.memory.manager", "--socket", self.name, "--job", JOB]
@@ -424,8 +425,7 @@ def _offer(fd: int) -> MappedHalf:
 def test_memory_that_is_not_a_valid_arena_is_not_adopted(smp: Smp, tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(bytes(8192))
-    loose = os.memfd_create("loose")
-    os.ftruncate(loose, 8192)
+    loose = memory_file("loose", 8192)
     with smp.client() as client:
         for fd in (os.open(path, os.O_RDWR), loose):
             with _offer(fd) as mapped, pytest.raises(SnapshotCorrupt, match="not sealed against shrinking"):

@@ -32,6 +32,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from holdfast.proto.linux import ProcessHandle
+
 # What `holdfast run` and torchrun import on the way to their first rank.
 AGENT: Final = (
     "holdfast.launcher.agent.torch_agent",
@@ -147,18 +149,16 @@ def _image(environment: dict[str, str]) -> socket.socket:
 
 def serve(control: socket.socket) -> None:
     """Fork on request and report exit statuses, until the test process is gone."""
-    forks: dict[int, tuple[int, socket.socket]] = {}  # pidfd -> pid, and the socket that waits for its status
+    forks: dict[int, tuple[ProcessHandle, socket.socket]] = {}  # by descriptor; the socket waits for the exit status
     watched = select.poll()
     watched.register(control, select.POLLIN)
     while True:
         ready = {descriptor for descriptor, _ in watched.poll()}
-        for pidfd in ready:
-            if pidfd in forks:
-                pid, waits = forks.pop(pidfd)
-                watched.unregister(pidfd)
-                os.close(pidfd)
-                with waits, contextlib.suppress(OSError):  # the client may be gone
-                    waits.send(str(os.waitpid(pid, 0)[1]).encode())
+        for ended in ready & forks.keys():
+            fork, waits = forks.pop(ended)
+            watched.unregister(ended)
+            with fork, waits, contextlib.suppress(OSError):  # the client may be gone
+                waits.send(str(os.waitpid(fork.pid, 0)[1]).encode())
         if control.fileno() in ready:
             request, descriptors, _, _ = socket.recv_fds(control, REQUEST_BYTES_MOST, 4)
             if not request:
@@ -167,9 +167,9 @@ def serve(control: socket.socket) -> None:
             if not pid:
                 _be(json.loads(request), descriptors)
             waits = socket.socket(fileno=descriptors.pop())
-            pidfd = os.pidfd_open(pid)
-            forks[pidfd] = pid, waits
-            watched.register(pidfd, select.POLLIN)
+            fork = ProcessHandle(pid)
+            forks[fork.fileno()] = fork, waits
+            watched.register(fork, select.POLLIN)
             waits.send(str(pid).encode())
             for descriptor in descriptors:
                 os.close(descriptor)

@@ -17,6 +17,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Final
 
+from holdfast.proto.linux import memory_file
+
 from ...universal.errors import UsageError
 from ...universal.model import Checkpoint, Slab, Span
 from ...universal.zstd_stream import STEP_BYTES, StreamCursor
@@ -37,7 +39,7 @@ def decompressed(fd: int, place: Span, *, edges_only: bool) -> Iterator[int]:
     starts = range(place.offset, place.stop, STEP_BYTES)
     cursor = StreamCursor(place, (os.pread(fd, min(STEP_BYTES, place.stop - start), start) for start in starts))
     block, tail = memoryview(bytearray(EDGE_BYTES)), deque[tuple[bytes, int]](maxlen=2)
-    archive = os.memfd_create("dcp-item")
+    archive = memory_file("dcp-item")
     try:
         while count := cursor.read_some(block):
             start = cursor.position - count

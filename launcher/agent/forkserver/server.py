@@ -21,7 +21,6 @@ import json
 import os
 import pkgutil
 import re
-import select
 import signal
 import socket
 import sys
@@ -32,6 +31,7 @@ from typing import Any, Final, NoReturn
 
 from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.util.gc_pause import uncollected
+from holdfast.proto.linux import ProcessHandle
 
 from .import_env import apply
 from .learnt_imports import Imported, driver_is_initialised, import_learnt
@@ -151,15 +151,9 @@ def ordinary_signals() -> None:
 
 def _await_end(parent: int) -> None:
     """Wait for the parent to exit. Until then the agent cannot wait for this process, and would consider it lost."""
-    try:
-        pidfd = os.pidfd_open(parent)
-    except ProcessLookupError:
-        return
-    poller = select.poll()
-    poller.register(pidfd, select.POLLIN)
-    if os.getppid() == parent:  # otherwise it has exited, and its pid may have been reused
-        poller.poll()
-    os.close(pidfd)
+    with contextlib.suppress(ProcessLookupError), ProcessHandle(parent) as process:
+        if os.getppid() == parent:  # otherwise it has exited, and its pid may have been reused
+            process.exited(None)
 
 
 def show(what: str) -> None:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import socket
 import subprocess
 import sys
@@ -24,6 +23,7 @@ from itertools import pairwise
 from typing import Final
 
 from holdfast.ckpt.ipc.daemon import stop_signals_blocked
+from holdfast.proto.linux import memory_file
 
 from ...processes import AdoptedProcess, RankHandler, append_logs, kill_group, tell
 from ..event_loop import Loop
@@ -66,7 +66,7 @@ ZYGOTE_ENVIRONMENT: Final = {
 @contextlib.contextmanager
 def _file_of(learnt: Imported) -> Iterator[int]:
     """The descriptor of a file in memory from which the fork server reads `learnt`."""
-    with open(os.memfd_create("holdfast-modules"), "wb", buffering=0) as file:
+    with open(memory_file("holdfast-modules"), "wb", buffering=0) as file:
         file.write(learnt.encode())
         yield file.fileno()
 

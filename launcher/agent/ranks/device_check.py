@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.linux import memory_file
 
 from ...processes import kill_group, tell
 from ..preemption import CANNOT_RUN
@@ -52,7 +53,7 @@ class _Child:
     """A process whose output is kept in memory, so that it never blocks on a pipe."""
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
-        self._output = os.memfd_create("holdfast-check", os.MFD_CLOEXEC)
+        self._output = memory_file("holdfast-check")
         try:
             # It stays in the agent's session, because reap_orphans() would consume the exit code of a child in another.
             self.process = subprocess.Popen(

@@ -23,9 +23,9 @@ from enum import Enum
 from pathlib import Path
 from typing import Final
 
-from holdfast.ckpt.ipc.sockets import readable
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.lease import HELD, LET_GO, ON_CPU, ON_GPU, PAGE_BYTES, LeasePage, Phase, Word
+from holdfast.proto.linux import ProcessHandle, memory_file
 from holdfast.proto.messages import Beat, RankExited
 
 from ...options import Limits
@@ -78,8 +78,7 @@ class Page:
     @staticmethod
     def create(now_ns: int, fired_mask: int) -> Page:
         """Create a page for a new process. `fired_mask` keeps scripted faults from firing a second time."""
-        fd = os.memfd_create("holdfast-lease", os.MFD_CLOEXEC)
-        os.ftruncate(fd, PAGE_BYTES)
+        fd = memory_file("holdfast-lease", PAGE_BYTES)
         os.lseek(fd, PAGE_BYTES, os.SEEK_SET)  # the process writes its stack here, through the same open file
         memory = mmap.mmap(fd, PAGE_BYTES)
         lease = LeasePage(memoryview(memory))
@@ -132,7 +131,7 @@ class Slot:
     fired_at_start: int = 0
     ordered: bool = False  # a fault was injected into this process by an order
     deaths: list[Death] = field(default_factory=list)
-    pidfd: int = -1
+    handle: ProcessHandle | None = None
     stat_fd: int = -1
     marks: Marks = field(default_factory=Marks)
 
@@ -148,14 +147,13 @@ class Slot:
         """Inject a fault. Kill and stop are real signals, so that the normal detection is exercised."""
         self.ordered = True
         if fault in (FaultKind.KILL, FaultKind.STOP):
-            number = signal.SIGKILL if fault is FaultKind.KILL else signal.SIGSTOP
-            signal.pidfd_send_signal(self.pidfd, number)
+            self._signal(signal.SIGKILL if fault is FaultKind.KILL else signal.SIGSTOP)
         else:
             self.page.lease.set(Word.FAULT_ORDER, fault + 1)
 
     def open(self, clock_ns: int) -> None:
         """Start watching `proc`. Raises ProcessLookupError if it has already been reaped."""
-        self.pidfd = os.pidfd_open(self.proc.pid)
+        self.handle = ProcessHandle(self.proc.pid)
         self.stat_fd = os.open(f"/proc/{self.proc.pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
         self.marks = Marks(progress_at_ns=clock_ns, beat_at_ns=clock_ns, opened_at_ns=clock_ns)
         self.fired_at_start = self.page.lease.get(Word.FIRED_MASK)
@@ -174,23 +172,28 @@ class Slot:
 
     def close(self) -> None:
         """Stop watching the process."""
-        for descriptor in (self.pidfd, self.stat_fd):
-            if descriptor >= 0:
-                os.close(descriptor)
-        self.pidfd = self.stat_fd = -1
+        if self.handle is not None:
+            self.handle.close()
+        if self.stat_fd >= 0:
+            os.close(self.stat_fd)
+        self.handle, self.stat_fd = None, -1
+
+    def _signal(self, number: int) -> None:
+        if self.handle is not None:
+            self.handle.send_signal(number)
+
+    def _exited(self, timeout_s: float = 0.0) -> bool:
+        return self.handle is None or self.handle.exited(timeout_s)
 
     def kill(self) -> None:
-        """Send SIGKILL to the process and its group. The pidfd guards against a reused pid."""
-        with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self.pidfd, signal.SIGKILL)
+        """Send SIGKILL to the process and its group."""
+        self._signal(signal.SIGKILL)
         if self.proc.returncode is None:
             kill_group(self.proc.pid)
 
     def resume(self) -> None:
         """Send SIGCONT to the process, if there is one."""
-        if self.pidfd >= 0:
-            with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self.pidfd, signal.SIGCONT)
+        self._signal(signal.SIGCONT)
 
     @property
     def phase(self) -> Phase:
@@ -269,10 +272,10 @@ class Slot:
         if not number:
             return ""
         with contextlib.suppress(OSError):
-            signal.pidfd_send_signal(self.pidfd, number)
+            self._signal(number)
         deadline, text = time.monotonic() + STACK_S, ""
         while time.monotonic() < deadline:
-            readable(self.pidfd, 0.005)
+            self._exited(0.005)
             before, text = text, self.page.written()
             if text and text == before:
                 break
@@ -306,7 +309,7 @@ class Slot:
 
     def _collect(self) -> int | None:
         # A main thread that exited before the other threads is also a zombie, although the process is still running.
-        if not readable(self.pidfd):
+        if not self._exited():
             return None
         # Processes left in its group, such as data loaders, would hold ports, memory and devices. They are killed
         # before the wait, because until then the group id cannot be reused.

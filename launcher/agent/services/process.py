@@ -24,6 +24,7 @@ from typing import Any, Final
 from holdfast.ckpt.ipc.launch import NewsPipe, start_daemon
 from holdfast.proto import exit_codes
 from holdfast.proto.errors import ConfigError, JobFailed, TryAgain
+from holdfast.proto.linux import ProcessHandle
 
 from ...processes import has_descriptors, tell
 from ..event_loop import Loop
@@ -97,7 +98,7 @@ class Child:
         self._here = here
         self._log = here.directory / f"{service.title.replace(' ', '-')}.log"
         self._process: subprocess.Popen[bytes] | None = None
-        self._pidfd = -1
+        self._handle: ProcessHandle | None = None
         self._news: NewsPipe | None = None
         self._is_up = False
         self._started_s = self._delay_s = 0.0
@@ -198,8 +199,8 @@ class Child:
     def _watch_process(self) -> None:
         assert self._loop is not None
         assert self._process is not None
-        self._pidfd = os.pidfd_open(self._process.pid)
-        self._loop.watch(self._pidfd, self._ended)
+        self._handle = ProcessHandle(self._process.pid)
+        self._loop.watch(self._handle.fileno(), self._ended)
         if self._news is not None:
             self._loop.watch(self._news.fileno(), self._read_news)
 
@@ -254,10 +255,10 @@ class Child:
 
     def _reap(self, process: subprocess.Popen[bytes]) -> int:
         """Reap an exited process, deliver its remaining reports and close its descriptors."""
-        if self._pidfd >= 0:
-            self._unwatch(self._pidfd)
-            os.close(self._pidfd)
-            self._pidfd = -1
+        if self._handle is not None:
+            self._unwatch(self._handle.fileno())
+            self._handle.close()
+            self._handle = None
         code = process.wait()
         assert process.stdin is not None
         process.stdin.close()

@@ -58,7 +58,7 @@ class _Followed:
 
     def state(self) -> RankState:
         slot, page = self.slot, self.page
-        phase = page.phase.name.lower() if slot.pidfd >= 0 else "ended"
+        phase = page.phase.name.lower() if slot.handle is not None else "ended"
         if page.get(Word.LAST_LAYER):
             self.layers = page.get(Word.FIRST_LAYER) - 1, page.get(Word.LAST_LAYER) - 1
         return RankState(

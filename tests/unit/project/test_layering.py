@@ -6,6 +6,7 @@
     pure modules                            do not reach torch, grpc, socket, time, os, threading or subprocess
     all modules                             have no import cycles, including type-only imports
     every module                            starts with a docstring; at most 600 lines, and 60 per function
+    memfds, seals and pidfds                are used only through proto/linux.py, also by tests
     accelerator APIs                        are used in only two modules
     the packages                            have no time.sleep, no handler that hides every error, pickle in only
                                             one module, and unique class names
@@ -42,11 +43,12 @@ SEAM: Final = frozenset(
 )
 """The modules that may use accelerator APIs."""
 ACCELERATORS: Final = frozenset({"cuda", "is_cuda", "is_cpu", "pin_memory"})
+OPTIONAL: Final = "memfd_|MFD_|pidfd_|PIDFD_|P_PIDFD|F_SEAL_|F_ADD_SEALS|F_GET_SEALS"
 EVERYTHING: Final = frozenset({"Exception", "BaseException"})
 RUNTIME: Final = "holdfast.runtime"
 """Importing any runtime module runs this package's __init__, which imports torch. That does not count as impure."""
 PURE: Final = (
-    *sorted(f"holdfast.proto.{path.stem}" for path in (ROOT / "proto").glob("[!_]*.py")),
+    *sorted(f"holdfast.proto.{path.stem}" for path in (ROOT / "proto").glob("[!_]*.py") if path.stem != "linux"),
     *sorted(f"holdfast.proto.recovery.{path.stem}" for path in (ROOT / "proto" / "recovery").glob("[!_]*.py")),
     "holdfast.ckpt.pieces",
     "holdfast.ckpt.parity.placement.place",
@@ -377,6 +379,17 @@ def selects(module: Module) -> list[str]:
     return [module.at(node, "select.select") for node in called if ast.unparse(node.func) == "select.select"]
 
 
+def optional_calls(module: Module) -> list[str]:
+    """Uses of the names that some Python builds lack."""
+    found = []
+    for node in nodes_of(module.tree):
+        word = node.attr if isinstance(node, ast.Attribute) else node.name if isinstance(node, ast.alias) else ""
+        script = node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else ""
+        if re.match(OPTIONAL, word) or re.search(rf"\b(os|signal|fcntl)\.({OPTIONAL})", script):
+            found.append(module.at(node, "not every Python build has this name: use proto/linux.py instead"))
+    return found
+
+
 def knows_accelerators(module: Module) -> list[str]:
     """Uses of torch's accelerator APIs outside the modules in SEAM."""
     found = []
@@ -451,6 +464,9 @@ def test_launcher_processes_import_only_allowed_folders() -> None:
         (sleeps, "import time\ntime.sleep(1)"),
         (sleeps, "from time import sleep\nsleep(1)"),
         (selects, "import select\nselect.select([9], [], [], 0)"),
+        (optional_calls, "system.pidfd_open(1)"),
+        (optional_calls, "from fcntl import F_ADD_SEALS"),
+        (optional_calls, "SCRIPT = 'os' '.memfd_create(name)'"),
         (knows_accelerators, "torch.cuda.synchronize()"),
         (knows_accelerators, "torch.empty(3, pin_memory=True)"),
         (knows_accelerators, "tensor.to('cuda')"),
@@ -546,6 +562,10 @@ def test_the_packages_follow(rule: Rule) -> None:
     _nothing([line for module in packages() for line in rule(module)])
 
 
+def test_the_packages_use_no_name_that_a_python_build_may_lack() -> None:
+    _nothing([line for module in packages() for line in optional_calls(module)])
+
+
 def test_runtime_folders_import_only_earlier_folders() -> None:
     assert later_folders(_broken("from ..trainer import engine", f"{RUNTIME}.snapshot.writer"))
     _nothing([line for module in packages() for line in later_folders(module)])
@@ -556,7 +576,9 @@ def test_only_the_code_that_starts_a_users_script_sets_sys_path() -> None:
     _nothing([line for module in modules if "sys.path" in module.text for line in path_edits(module)])
 
 
-@pytest.mark.parametrize(("rule", "hint"), [(selects, "select"), (path_edits, "sys.path"), (crossed_imports, "import")])
+@pytest.mark.parametrize(
+    ("rule", "hint"), [(selects, "select"), (path_edits, "sys.path"), (crossed_imports, "import"), (optional_calls, "")]
+)
 def test_tests_benchmarks_and_examples_follow(rule: Rule, hint: str) -> None:
     paths = [path for folder in ("tests", "benchmarks", "examples") for path in sorted((ROOT / folder).rglob("*.py"))]
     _nothing([line for path in paths if hint in (module := _read(path, path.stem)).text for line in rule(module)])

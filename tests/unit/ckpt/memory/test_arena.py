@@ -15,9 +15,10 @@ import pytest
 
 from holdfast.ckpt.memory.arena import ArenaEntry, Half, HalfState, arena_bytes, layout
 from holdfast.ckpt.memory.digest import Prefix, digest_while
-from holdfast.ckpt.memory.memfd import RESERVE_BYTES, MappedHalf, Room, create, is_sealed, read_only, room
+from holdfast.ckpt.memory.memfd import RESERVE_BYTES, MappedHalf, Room, create, read_only, room
 from holdfast.ckpt.memory.table import Table
 from holdfast.proto.errors import ConfigError, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
+from holdfast.proto.linux import lacks_seal
 
 PLAN = bytes(range(32))
 ENTRIES = [
@@ -412,7 +413,7 @@ def test_an_unsupported_dtype_is_named() -> None:
 def test_new_memory_cannot_shrink_under_its_readers() -> None:
     fd = create(1 << 16)
     try:
-        assert is_sealed(fd)
+        assert not lacks_seal(fd)
         with pytest.raises(PermissionError):
             os.ftruncate(fd, 4096)
         assert os.pread(fd, 1 << 17, 0) == bytes(1 << 16)

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 from holdfast.ckpt.ipc.daemon import stop_signals_blocked
-from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory import manager
 from holdfast.ckpt.memory.manager import watch_ranks
 from holdfast.launcher.agent.ranks.failure_detector import LOST, Standing, settled
 from holdfast.launcher.agent.services.daemons import Protection
 from holdfast.launcher.agent.services.process import LocalJob
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
+from holdfast.proto.linux import ProcessHandle
 
 ROOT = Path(__file__).resolve().parents[4]
 
@@ -127,10 +127,10 @@ def test_the_parity_service_exits_when_the_script_reaches_its_next_trainer(tmp_p
     protector.command = ("sh", "-c", "exec sleep 100")
     protector.child.start()
     try:
-        pidfd = os.pidfd_open(protector.child.pid)
+        process = ProcessHandle(protector.child.pid)
         protector.follow(2)
-        assert readable(pidfd, 60)
-        os.close(pidfd)
+        assert process.exited(60)
+        process.close()
     finally:
         protector.close()
 

@@ -128,7 +128,8 @@ def test_bad_arguments_are_one_line(words: str, said: str, capsys: pytest.Captur
 
 PROBE = """
 import os, sys, time
-os.write(os.memfd_create("memory"), b"spared")
+from holdfast.proto.linux import memory_file
+os.write(memory_file("memory"), b"spared")
 began = time.monotonic()
 try:
     os.write(os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT), b"refused")
@@ -141,7 +142,7 @@ except OSError as error:
 def test_disk_and_clock_faults_affect_only_processes_that_preload_the_library(tmp_path: Path) -> None:
     page, before = FaultPage(build_library(tmp_path), 0), time.time()
     page["disk-full"], page["slow-disk"], page["clock-step"] = 1, 100_000, -3600
-    command = [sys.executable, "-SB", "-c", PROBE, tmp_path / "file"]
+    command = [sys.executable, "-B", "-c", PROBE, tmp_path / "file"]
     code, took_s, clock = map(float, subprocess.check_output(command, env=os.environ | page.environment()).split())
     assert code == errno.ENOSPC
     assert took_s >= 0.1

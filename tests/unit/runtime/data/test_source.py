@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import multiprocessing
-import os
 import random
 import signal
 import subprocess
@@ -25,9 +24,9 @@ from torch.utils.data import (
 )
 from torch.utils.data._utils import signal_handling
 
-from holdfast.ckpt.ipc.sockets import readable
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import HELD, LET_GO, PAGE_BYTES, LeasePage, Word
+from holdfast.proto.linux import ProcessHandle
 from holdfast.runtime import Trainer
 from holdfast.runtime.data.source import DataSource, make_source
 from holdfast.runtime.rank import shutdown as stopping
@@ -245,18 +244,18 @@ def test_a_signal_to_the_job_stops_the_data_workers_but_not_the_rank(
     (worker,) = set(multiprocessing.active_children()) - others
     assert worker.pid is not None
     read(source, 1, 1)  # Now the worker runs, with torch's signal handlers.
-    ended = os.pidfd_open(worker.pid)  # its first thread is a zombie before the process has ended
+    ended = ProcessHandle(worker.pid)  # its first thread is a zombie before the process has ended
     # The signal must not come from the worker's parent, which torch's workers treat specially.
     told = subprocess.Popen(["sh", "-c", f"read go; kill -TERM {worker.pid}"], stdin=subprocess.PIPE)
     assert told.stdin is not None
     try:
         with contextlib.nullcontext() if stopped else pytest.raises(RuntimeError, match="killed by signal: Terminated"):
             told.stdin.close()  # the error may be raised at any line from here on
-            assert readable(ended, 60.0)
+            assert ended.exited(60.0)
             time.sleep(0.05)
     finally:
         signal.signal(signal.SIGCHLD, before)
-        os.close(ended)
+        ended.close()
         told.wait()
         source.close()
 
