@@ -97,4 +97,8 @@ def claim(path: Path, job: str, *, fresh: bool) -> None:
         number += 1
     path.rename(older)
     if beside.exists():
-        beside.rename(records_folder(older))
+        # Imported late, because the coordinator must start in milliseconds.
+        from holdfast.ckpt.universal.disk import Unsynced
+        from holdfast.ckpt.universal.folder_moves import publish
+
+        publish(beside, records_folder(older), Unsynced())

@@ -1,6 +1,7 @@
 """The jobs that run on this machine: one small private file per job, for `holdfast status` and `holdfast chaos`.
 
-    ${XDG_RUNTIME_DIR:-tmp}/holdfast-<uid>/<job>.json   mode 0600, in a directory of mode 0700
+    BASE/holdfast-<uid>/<job>.json   mode 0600, in a directory of mode 0700
+    BASE                             the first that works of XDG_RUNTIME_DIR, the temporary folder and /dev/shm
 
 The file holds the job's token, so the permissions are enforced, not assumed. A file whose agent is gone (identified by
 pid and start time) is stale, and is removed when the jobs are listed.
@@ -15,6 +16,7 @@ import os
 import stat
 import tempfile
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -40,17 +42,42 @@ class JobEntry:
 
 
 def directory() -> Path:
-    """The registry's directory; created if missing. Raises ConfigError if others could read or write it."""
-    base = os.environ.get("XDG_RUNTIME_DIR") or tempfile.gettempdir()
-    path = Path(base) / f"holdfast-{os.getuid()}"
-    try:
-        path.mkdir(mode=0o700, exist_ok=True)
-        info = path.lstat()
-    except OSError as error:
-        raise ConfigError(f"cannot create {path}: {error.strerror}; set XDG_RUNTIME_DIR") from None
-    if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.getuid() or info.st_mode & 0o077:
-        raise ConfigError(f"{path} must be a directory you own with mode 0700; remove it or set XDG_RUNTIME_DIR")
-    return path
+    """The first possible directory that is private and writable; created if missing. Raises ConfigError if none is."""
+    return _choose()[0]
+
+
+def relocation() -> str:
+    """A warning if the registry is not where other shells look for it, or else "". Raises ConfigError."""
+    path, problems = _choose()
+    return f"{problems[0]}; holdfast status finds this job with XDG_RUNTIME_DIR={path.parent}" if problems else ""
+
+
+def _choose() -> tuple[Path, list[str]]:
+    """The directory, and why each preferred one was passed over."""
+    problems: list[str] = []
+    for base in _bases():
+        path = Path(base) / f"holdfast-{os.getuid()}"
+        try:
+            path.mkdir(mode=0o700, exist_ok=True)
+            info = path.lstat()
+        except OSError as error:
+            problems.append(f"cannot create {path}: {error.strerror}")
+            continue
+        if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.getuid() or info.st_mode & 0o077:
+            problems.append(f"{path} must be a directory you own with mode 0700")
+        elif not os.access(path, os.W_OK):
+            problems.append(f"{path} is read-only")
+        else:
+            return path, problems
+    raise ConfigError(f"{problems[0]}; set XDG_RUNTIME_DIR")
+
+
+def _bases() -> Iterator[str]:
+    if given := os.environ.get("XDG_RUNTIME_DIR"):
+        yield given
+    with contextlib.suppress(FileNotFoundError):  # no temporary folder is writable
+        yield tempfile.gettempdir()
+    yield "/dev/shm"
 
 
 def path_of(job: str) -> Path:
@@ -88,8 +115,12 @@ def is_alive(job: JobEntry) -> bool:
 
 def list_jobs() -> list[JobEntry]:
     """Running jobs of this user, oldest first; stale entries are removed."""
+    try:
+        paths = list(directory().glob("[!.]*.json"))
+    except ConfigError:  # then no job could register
+        return []
     found = []
-    for path in directory().glob("[!.]*.json"):
+    for path in paths:
         job = read(path)
         if job is not None and is_alive(job):
             found.append(job)

@@ -8,9 +8,8 @@ object. A URL that already holds an object is refused.
 from __future__ import annotations
 
 import contextlib
-import re
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -20,8 +19,8 @@ from ..remote.retry import within
 from ..universal.disk import explained, refuse_existing
 from ..universal.errors import CheckpointError
 from ..universal.files import BLOCK_BYTES
-from ..universal.inventory import POINTERS
-from ..universal.manifest import COMMIT, MANIFEST
+from ..universal.folder_moves import commit_order
+from ..universal.manifest import MANIFEST
 from ..universal.read import Reader
 from ..universal.retention import remove_objects
 from ..universal.view import blocks
@@ -31,12 +30,6 @@ from ..util.threads import threads
 from .console import Console
 
 CLEAN_UP_S: Final = 30.0
-_LATE: Final = (
-    r"(adapter_)?model(-\d+-of-\d+)?\.safetensors|[^/]+/[^/]*_model_states\.pt",
-    r"model\.safetensors\.index\.json|\.metadata",
-    rf"{POINTERS}|{COMMIT}",
-)
-"""Files by which readers recognize a checkpoint. Each group is uploaded after all other files and earlier groups."""
 
 
 def stream_holdfast(reader: Reader, target: Location, details: Details, *, archive: bool) -> int:
@@ -77,15 +70,6 @@ def scratch_of(target: Place) -> Path:
     return Path(tempfile.gettempdir(), "output") if isinstance(target, Location) else target
 
 
-def upload_order(names: Iterable[str]) -> list[list[str]]:
-    """Group a folder's files. A group may be uploaded in any order once the earlier groups are complete."""
-    groups: dict[int, list[str]] = {}
-    for name in sorted(names):
-        rank = next((index for index, pattern in enumerate(_LATE) if re.fullmatch(pattern, name)), -1)
-        groups.setdefault(rank, []).append(name)
-    return [groups[rank] for rank in sorted(groups)]
-
-
 @contextlib.contextmanager
 def writing(target: Place, console: Console, jobs: int = 1) -> Iterator[Path]:
     """Yield the local path to write the file or folder to. For a URL, it is uploaded if the block succeeds."""
@@ -98,7 +82,7 @@ def writing(target: Place, console: Console, jobs: int = 1) -> Iterator[Path]:
         yield output
         names = [path.relative_to(output).as_posix() for path in output.rglob("*") if path.is_file()]
         refuse_existing(target)
-        _Upload(output, target).run(upload_order(names) or [[""]], console, jobs)
+        _Upload(output, target).run(commit_order(names) or [[""]], console, jobs)
 
 
 class _Upload:

@@ -20,7 +20,8 @@ from ..universal.disk import explained
 from ..universal.error_causes import naming_causes
 from ..universal.errors import CheckpointError, UsageError
 from ..universal.file_kinds import kinds_of
-from ..universal.inventory import FILES_MAX, POINTERS
+from ..universal.folder_moves import POINTERS
+from ..universal.inventory import FILES_MAX
 from ..universal.local_copy import LocalCopy
 from ..universal.model import Checkpoint, safe_path
 from .configs import ADAPTER_CONFIG, MODEL_CONFIG

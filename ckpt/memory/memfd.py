@@ -17,7 +17,7 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -50,11 +50,23 @@ def room(root: str = "/") -> Room:
             ("memory.limit_in_bytes", "memory.usage_in_bytes"),
         ):
             limit, used = _number(f"{path}/{limit_name}"), _number(f"{path}/{used_name}")
-            if limit is not None and used is not None and limit < _UNLIMITED:
-                # The kernel reclaims inactive page cache before it kills a process.
-                cache = _field(f"{path}/memory.stat", "inactive_file") or 0
-                found.append(Room(max(0, limit - used + min(cache, used)), f"cgroup {limit_name}"))
+            if limit is None or used is None:
+                continue
+            stat = _fields(f"{path}/memory.stat")
+            limit = min(limit, stat.get("hierarchical_memory_limit", limit))  # v1: of a parent that may be hidden
+            if limit < _UNLIMITED:
+                found.append(Room(max(0, limit - used + min(_reclaimable(stat), used)), f"cgroup {limit_name}"))
     return min(found, key=lambda one: one.available_bytes, default=Room(_UNLIMITED, "unknown"))
+
+
+def _reclaimable(stat: Mapping[str, int]) -> int:
+    """Return the bytes of a cgroup's memory.stat that the kernel frees before it kills a process: clean caches."""
+
+    def total(*names: str) -> int:
+        return sum(stat.get(f"total_{name}", stat.get(name, 0)) for name in names)  # in v1 only total_ has the children
+
+    cache = total("active_file", "inactive_file") - total("dirty", "writeback", "file_dirty", "file_writeback")
+    return max(0, cache) + total("slab_reclaimable")
 
 
 def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES, node: int | None = None) -> int:
@@ -179,7 +191,7 @@ class MappedHalf:
 
 
 def _host_available(root: str) -> list[int]:
-    kib = _field(os.path.join(root, "proc/meminfo"), "MemAvailable:")
+    kib = _fields(os.path.join(root, "proc/meminfo")).get("MemAvailable:")
     return [] if kib is None else [kib * 1024]
 
 
@@ -211,9 +223,6 @@ def _number(path: str) -> int | None:
     return int(lines[0]) if lines and lines[0].isdigit() else None
 
 
-def _field(path: str, name: str) -> int | None:
-    for line in _lines(path):
-        key, _, value = line.partition(" ")
-        if key == name and value.split():
-            return int(value.split()[0])
-    return None
+def _fields(path: str) -> dict[str, int]:
+    """Return the numbers in a file whose lines start with a name and a number."""
+    return {words[0]: int(words[1]) for words in map(str.split, _lines(path)) if words[1:] and words[1].isdigit()}

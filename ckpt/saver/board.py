@@ -13,7 +13,7 @@ from typing import Final
 from ..remote.location import Location, Place
 from ..remote.retry import within
 from ..universal.disk import Disk
-from ..universal.retention import remove_objects
+from ..universal.retention import committed, remove_objects
 from .step_selection import BRIEF_S
 
 _OPEN: Final = "open"
@@ -25,6 +25,7 @@ class FolderBoard:
     def __init__(self, folder: Path, disk: Disk) -> None:
         self._folder = folder
         self._disk = disk
+        self._parts: set[str] = set()
 
     def create(self) -> None:
         self._disk.mkdir(self._folder)
@@ -44,7 +45,12 @@ class FolderBoard:
         self._disk.unlink(self._folder / name)
 
     def names(self) -> set[str]:
-        return {name for name in os.listdir(self._folder) if not name.startswith(".")}
+        found = {name for name in os.listdir(self._folder) if not name.startswith(".")}
+        # Where folders cannot be renamed, a host's part has its name before it has its files.
+        self._parts |= {
+            name for name in found - self._parts if name.endswith(".part") and committed(self._folder / name)
+        }
+        return {name for name in found if not name.endswith(".part") or name in self._parts}
 
 
 class ObjectBoard:

@@ -168,6 +168,7 @@ class MultiHostSaver(Saver):
             # At worst, this aborts the attempt of a host that is still alive.
             for path in interrupted(self._options.folder):
                 self._remove(path)
+            self._clear_unfinished()
             self._saved = self._newest_saved()
             self._next = next_due(self._saved, self._options.every)
             log.info("this host is the leader: step %d is saved, %d is next", self._saved, self._next)

@@ -15,10 +15,8 @@ trainer, after a final checkpoint of the newest step that is complete on all ran
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import logging
-import os
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable
@@ -36,8 +34,10 @@ from ..remote.location import Location, Place
 from ..remote.retry import within
 from ..universal.disk import Disk, explained
 from ..universal.errors import CheckpointError, StorageError
+from ..universal.folder_moves import remove_unfinished
 from ..universal.model import Checkpoint
-from ..universal.retention import Candidate, leftovers, plan_prune, prune, write_latest
+from ..universal.retention import Candidate, committed, leftovers, plan_prune, prune, remove_hidden, write_latest
+from ..universal.write.journal import Journal
 from ..universal.write.object_commit import commit, new_id
 from ..universal.write.save import save_universal
 from ..universal.write.upload import upload_payload
@@ -47,7 +47,18 @@ from .compose import Composed, compose
 from .disk_space import is_disk_full, may_not_fit, plan_early_prune
 from .shared_page import SaverPage
 from .snapshot_copy import Taken, free, ranks_of, take
-from .step_selection import BRIEF_S, KnownSteps, committed_steps, common, holdings, name_of, next_due, pick, pick_last
+from .step_selection import (
+    BRIEF_S,
+    NAME,
+    KnownSteps,
+    committed_steps,
+    common,
+    holdings,
+    name_of,
+    next_due,
+    pick,
+    pick_last,
+)
 
 log = logging.getLogger("holdfast.saver")
 
@@ -360,18 +371,23 @@ class Saver:
         """Remove partial checkpoints left by killed savers. A folder that another process has locked is skipped."""
         if isinstance(self._options.folder, Location):
             return  # there are no locks, so _tidy() removes them once a later step is committed
-        with contextlib.suppress(OSError):
-            for path in interrupted(self._options.folder):
-                assert isinstance(path, Path)
-                fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-                try:
-                    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    self._disk.remove_tree(path)
-                    log.info("removed %s left by an interrupted write", path)
-                except OSError as error:
-                    log.info("did not remove %s: %s", path, error)
-                finally:
-                    os.close(fd)
+        for path in interrupted(self._options.folder):
+            assert isinstance(path, Path)
+            try:
+                Journal(self._disk, path).close()
+                remove_hidden(path, self._disk)
+                log.info("removed %s left by an interrupted write", path)
+            except (OSError, CheckpointError) as error:
+                log.info("did not remove %s: %s", path, error)
+        self._clear_unfinished()
+
+    def _clear_unfinished(self) -> None:
+        """Remove the steps whose commit or removal was interrupted, on a file system that cannot rename folders."""
+        if isinstance(self._options.folder, Path):
+            for path in self._options.folder.glob("step-*"):
+                with contextlib.suppress(OSError):  # a write of that step reports it
+                    if NAME.match(path.name) and not committed(path):
+                        remove_unfinished(path, self._disk)
 
 
 def interrupted(folder: Place) -> list[Place]:

@@ -4,7 +4,8 @@ Writers go through a `Disk`, so a test can substitute one that fails or crashes 
 depend on the checkpoint format. Invariants:
 
 * pwrite() writes all of its data or raises;
-* after fsync_directory(), a rename in that folder survives a power loss (except with `Unsynced`).
+* after fsync_directory(), a rename in that folder survives a power loss (except with `Unsynced`, or where the file
+  system cannot sync folders).
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ WRITE_BACK_BYTES: Final = 256 << 10
 """Writeback starts immediately for writes of at least this size. Smaller writes wait for the fsync."""
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+_UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS, errno.EPERM)
 
 
 @contextlib.contextmanager
@@ -127,7 +129,7 @@ class Disk:
             try:
                 os.posix_fallocate(fd, 0, nbytes)
             except OSError as error:
-                if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS):
+                if error.errno not in _UNSUPPORTED:
                     raise
         os.ftruncate(fd, nbytes)
 
@@ -151,7 +153,12 @@ class Disk:
         self._fsync_path(path, os.O_NOFOLLOW)
 
     def fsync_directory(self, path: Path) -> None:
-        self._fsync_path(path, os.O_DIRECTORY)
+        """Make a folder's entries durable. Some network and FUSE file systems have no such call."""
+        try:
+            self._fsync_path(path, os.O_DIRECTORY)
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
 
     def _fsync_path(self, path: Path, flags: int) -> None:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | flags)

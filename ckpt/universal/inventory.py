@@ -20,6 +20,7 @@ from .accounting import FRAMEWORK, framework_of, optimizer_keys, tensors_in, val
 from .disk import explained
 from .errors import UsageError
 from .file_kinds import OTHER_CHECKPOINT, TOOL_FOLDER, FileKind, kinds_of
+from .folder_moves import POINTERS
 from .manifest import MANIFEST
 from .model import Checkpoint, Slab, Span, safe_path
 
@@ -27,7 +28,6 @@ Fate = Literal["converted", "copied", "left out"]
 FILES_MAX: Final = 100_000
 """The limit on files that no reader understands. A folder with more is probably a data set or a home folder."""
 _TOOLS: Final = r"\.(git|hg|svn|dvc|cache|huggingface|ipynb_checkpoints)|__pycache__|.*\.holdfast"
-POINTERS: Final = r"latest|latest_universal|latest_checkpointed_iteration\.txt"
 _DEEPSPEED_SCRIPT: Final = "zero_to_fp32.py"
 """DeepSpeed copies this script next to every checkpoint."""
 _INDEXES: Final[Mapping[str, str]] = {

@@ -4,9 +4,9 @@
       step-00000100/  step-00000200/     committed checkpoints
       latest                             one line with the name of a checkpoint; replaced by a rename
 
-A pure function decides what to remove. The commit point of a removal is a rename to a hidden name, which precedes the
-deletion of any file, so a crash leaves the checkpoint either complete or hidden. In object storage it is the deletion
-of COMMIT, and a request that fails raises ObjectStoreError. Invariants:
+A pure function decides what to remove. The commit point of a removal is a rename (folder_moves.py), which precedes the
+deletion of any file, so a crash leaves the checkpoint either complete or unreadable. In object storage it is the
+deletion of COMMIT, and a request that fails raises ObjectStoreError. Invariants:
 
 * "latest" is only ever set to a checkpoint that is committed at that time;
 * plan_prune() never selects the newest committed checkpoint or a protected one.
@@ -28,6 +28,7 @@ from holdfast.proto.inputs.text import decode
 from ..remote.location import Location, Place
 from .disk import Disk, explained, place_of
 from .errors import IncompleteError, UsageError
+from .folder_moves import withdraw
 from .manifest import COMMIT, MANIFEST
 
 POINTER: Final = "latest"
@@ -113,7 +114,7 @@ def plan_prune(
 
 
 def prune(folder: Place | str, names: Iterable[str], disk: Disk | None = None) -> None:
-    """Remove checkpoints. Each is first hidden by a rename, so a crash never leaves a partial one visible."""
+    """Remove checkpoints. A crash never leaves a partial one that looks committed."""
     base, disk = place_of(folder), disk or Disk()
     for name in names:
         if "/" in name or name.startswith(".") or not name:
@@ -122,10 +123,7 @@ def prune(folder: Place | str, names: Iterable[str], disk: Disk | None = None) -
             if isinstance(base, Location):
                 remove_objects(base / name)
                 continue
-            hidden = base / f".{name}.removed-{os.urandom(4).hex()}"
-            disk.rename(base / name, hidden)
-            disk.fsync_directory(base)
-            disk.remove_tree(hidden)
+            withdraw(base / name, base / f".{name}.removed-{os.urandom(4).hex()}", disk)
 
 
 def remove_objects(folder: Location) -> None:
@@ -142,14 +140,10 @@ def remove_objects(folder: Location) -> None:
 
 
 def remove_hidden(folder: Path, disk: Disk) -> None:
-    """Remove a staging folder whose writer may still be running. Renaming it first makes that writer's commit fail."""
+    """Remove a staging folder whose writer may still be running. That writer's commit then fails."""
     hidden = folder.parent / f".{folder.name.lstrip('.').partition('.')[0]}.removed-{os.urandom(4).hex()}"
-    with explained(folder, "removing an unfinished write"):
-        try:
-            disk.rename(folder, hidden)
-        except FileNotFoundError:
-            return
-        disk.remove_tree(hidden)
+    with explained(folder, "removing an unfinished write"), contextlib.suppress(FileNotFoundError):
+        withdraw(folder, hidden, disk)
 
 
 def leftovers(folder: Place | str) -> list[Place]:

@@ -209,7 +209,8 @@ class HostServices:
         daemons.start_coordinator()
         parts.memory.open(self.job, site, daemons.saving)
         cleanup = [self.memory.root] if self.memory is not None else []
-        cleanup += [job_registry.path_of(self.job)] if site.leads else []
+        with contextlib.suppress(ConfigError):  # _register() warns
+            cleanup += [job_registry.path_of(self.job)] if site.leads else []
         # A job that started on one host gets its first parity in mid-run. A problem then is logged, not fatal.
         daemons.start_others(cleanup, tell if site.hosts == 1 else lambda why: self.supervisor.refuse(why))
         self._first_leader = self._first_leader or daemons.coordinator.address
@@ -218,7 +219,8 @@ class HostServices:
         parts.supervisor = Supervisor(parts.loop, parts.session, self.run.options, self.name, devices)
         self._connect(parts.supervisor)
         self._start_standbys(parts.supervisor)
-        job_registry.publish(self.job, self._first_leader, self.token, self.run.events)
+        if self._register(self._first_leader) and (moved := job_registry.relocation()):
+            tell(f"warning: {moved}")
         self._start_threads()
 
     def _make_session(self, devices: HostDevices) -> CoordinatorSession:
@@ -321,7 +323,12 @@ class HostServices:
 
     def _on_new_leader(self, address: str) -> None:
         self.supervisor.on_coordinator_moved(address)
+        self._register(address)
+
+    def _register(self, address: str) -> bool:
         try:
             job_registry.publish(self.job, address, self.token, self.run.events)
         except (OSError, ConfigError) as error:  # a full disk or a logout; training does not need the entry
             tell(f"holdfast status on this host will not find the coordinator at {address}: {error}")
+            return False
+        return True

@@ -1,6 +1,6 @@
 """One invocation of `holdfast run` on this host: its options, its folder, and whether its newest state is on disk.
 
-The run's folder is --log-dir, or holdfast-runs/JOB by default.
+The run's folder is --log-dir, or holdfast-runs/JOB by default, or a temporary folder if that cannot be written.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any, Protocol
 from holdfast.proto.errors import ConfigError, HoldfastError
 
 from ..options import JobOptions
+from ..processes import tell
 from .exit_code import OnDisk
 from .forkserver.import_env import Setting
 from .forkserver.standby_pool import Zygote
@@ -91,6 +92,29 @@ class LocalRun:
                 raise ConfigError(f"cannot write {self.folder}: {error.strerror}; give --log-dir") from None
 
 
+def ensure_temporary_folder() -> None:
+    """Use /dev/shm if no temporary folder is writable, as in a container with a read-only root."""
+    try:
+        tempfile.gettempdir()
+    except FileNotFoundError:
+        if not os.access("/dev/shm", os.W_OK):
+            raise ConfigError("no temporary folder can be written: set TMPDIR to a writable folder") from None
+        os.environ["TMPDIR"] = "/dev/shm"
+        tell("warning: no temporary folder can be written; using /dev/shm instead (see TMPDIR)")
+
+
+def _try_log(folder: Path) -> None:
+    """Write a file as the logs do: by opening it again to append. Raises OSError."""
+    path = folder / f".probe-{os.urandom(8).hex()}"
+    try:
+        for _ in range(2):
+            with path.open("ab") as file:
+                file.write(b"\n")
+    finally:
+        with contextlib.suppress(OSError):
+            path.unlink()
+
+
 class RunFolder:
     """Creates the folder for the event log and for torch's logs and error files."""
 
@@ -98,24 +122,39 @@ class RunFolder:
         self._made: list[Path] = []
         self._private: Path | None = None
         self.events: Path | None = None
-        folder = Path(arguments.log_dir) if arguments.log_dir else Path("holdfast-runs") / job
-        if arguments.events == "none":
-            if not arguments.log_dir:
-                folder = self._private = Path(tempfile.mkdtemp(prefix="holdfast-logs-"))
-        else:
-            self.events = Path(arguments.events).absolute() if arguments.events else folder.absolute() / "events.jsonl"
-        self.folder = folder.absolute()
         try:
-            for path in {self.folder, *([self.events.parent] if self.events else [])}:
-                self._make(path)
+            if arguments.events not in ("", None, "none"):
+                self.events = Path(arguments.events).absolute()
+                self._make(self.events.parent)
+            if arguments.log_dir:
+                self.folder = self._make(Path(arguments.log_dir).absolute())
+            elif arguments.events == "none":
+                self.folder = self._private = Path(tempfile.mkdtemp(prefix="holdfast-logs-"))
+            else:
+                self.folder = self._default(job)
         except OSError as error:
             raise ConfigError(f"cannot write {error.filename}: {error.strerror}; give --log-dir or --events") from None
+        if not arguments.events:
+            self.events = self.folder / "events.jsonl"
         arguments.log_dir = arguments.log_dir or str(self.folder)
 
-    def _make(self, path: Path) -> None:
+    def _default(self, job: str) -> Path:
+        """Create the folder in the working folder, or in the temporary folder if that cannot hold the logs."""
+        wanted = Path("holdfast-runs") / job
+        try:
+            folder = self._make(wanted.absolute())
+            _try_log(folder)
+        except OSError as error:
+            self._made.append(parent := Path(tempfile.mkdtemp(prefix="holdfast-runs-")))
+            folder = self._make(parent / job)
+            tell(f"warning: cannot write {wanted}: {error.strerror}; using {parent} instead (see --log-dir)")
+        return folder
+
+    def _make(self, path: Path) -> Path:
         missing = [parent for parent in (path, *path.parents) if not parent.exists()]
         path.mkdir(parents=True, exist_ok=True)
-        self._made += missing  # deepest first
+        self._made = [*missing, *self._made]  # deepest first
+        return path
 
     def tidy(self) -> None:
         """Remove the empty folders that this run created. Never raises, since other hosts may be removing them too.

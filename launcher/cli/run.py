@@ -40,7 +40,7 @@ from ..agent.forkserver.import_env import Settings, settings_of_program
 from ..agent.forkserver.standby_pool import begin_early
 from ..agent.rendezvous.bootstrap import Bootstrap, await_name, own_address, place
 from ..agent.rendezvous.loopback import LOOPBACK, UNSHARED_STORE, bound_store, is_local_job
-from ..agent.run_context import LocalRun, RunFolder
+from ..agent.run_context import LocalRun, RunFolder, ensure_temporary_folder
 from ..agent.services.checkpoint_options import Saving, check_history, plan_saving
 from ..event_log import EventLog
 from ..processes import tell
@@ -440,6 +440,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     # PID 1 never receives a signal for which it has no handler, and raising here would break the import of torch.
     early: list[int] = []
     handler = signal.signal(signal.SIGTERM, lambda number, frame: early.append(number))
+    ensure_temporary_folder()
     zygote = begin_early(argv, os.environ)  # first, so that it imports torch while this process does
     # If the first host is lost, torch's C++ rendezvous code would print a stack trace for every failed request.
     quiet = CPP_LOG not in os.environ

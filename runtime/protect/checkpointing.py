@@ -14,7 +14,6 @@ from __future__ import annotations
 import ctypes
 import os
 import sys
-import tempfile
 import threading
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -26,6 +25,7 @@ from holdfast.ckpt.remote.location import Location, locate
 from holdfast.ckpt.saver.bucket import prepare
 from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage
 from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, KnownSteps, committed_steps
+from holdfast.ckpt.saver.trial import try_commit
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.proto import env, exit_codes
 from holdfast.proto.errors import ConfigError
@@ -64,11 +64,13 @@ class CheckpointRequest:
             raise ConfigError("checkpoint_dir needs snapshots, because checkpoints are written from them: turn them on")
         folder = locate(self.folder, "checkpoint_dir").absolute()
         try:
-            if not isinstance(folder, Location):
+            if isinstance(folder, Location):
+                if not identity.incarnation:
+                    prepare(folder)
+            elif not identity.incarnation and not identity.local_rank:
+                try_commit(folder, "checkpoint_dir")
+            else:
                 folder.mkdir(parents=True, exist_ok=True)
-                tempfile.TemporaryFile(dir=folder).close()
-            elif not identity.incarnation:
-                prepare(folder)
             # A rank that the agent has restarted recovers from memory, which an outage of the store must not prevent.
             there = KnownSteps(folder)() if identity.incarnation else committed_steps(folder, 1)
         except OSError as error:

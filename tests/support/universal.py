@@ -5,12 +5,13 @@ from __future__ import annotations
 import errno
 import os
 import signal
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from holdfast.ckpt.universal.disk import Disk
+from holdfast.ckpt.universal.disk import Disk, Unsynced
 from holdfast.ckpt.universal.model import Checkpoint, ParamGroup, TensorState
 from holdfast.ckpt.universal.write.writer import Details, WriteOptions, Writer
 
@@ -121,3 +122,25 @@ class FaultyDisk(Disk):
     def unlink(self, path: Path) -> None:
         self._count()
         super().unlink(path)
+
+
+class Bucket(Unsynced):
+    """A mounted bucket, which renames files but not folders. It calls `before` ahead of each change to a name."""
+
+    def __init__(self, before: Callable[[], None] = lambda: None, *, error: int = errno.EPERM) -> None:
+        self._before = before
+        self._error = error
+
+    def rename(self, source: Path, target: Path) -> None:
+        self._before()
+        if source.is_dir():
+            raise OSError(self._error, os.strerror(self._error))
+        super().rename(source, target)
+
+    def unlink(self, path: Path) -> None:
+        self._before()
+        super().unlink(path)
+
+    def remove_tree(self, path: Path) -> None:
+        self._before()
+        super().remove_tree(path)

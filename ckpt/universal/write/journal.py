@@ -7,10 +7,14 @@
 Lines are appended without fsync. They survive a killed process, but a power loss may lose them or the data that they
 describe. A resumed write therefore reads every chunk again and keeps only those whose digests match. A torn last line
 is ignored.
+
+The journal is also the lock of its folder. NFS and Lustre lock a regular file for all hosts, but a folder only for one.
 """
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import json
 import os
 from collections.abc import Iterable, Sequence
@@ -39,16 +43,36 @@ class JournalContents:
 
 
 class Journal:
-    """Appends to a journal. Not thread-safe: the writer calls it under its own lock."""
+    """The open journal of a folder. Not thread-safe: the writer calls it under its own lock.
 
-    def __init__(self, disk: Disk, folder: Path, plan: str, checkpoint_id: str, *, fresh: bool) -> None:
+    Attributes:
+        locked: False if the file system has no locks.
+
+    Raises:
+        BlockingIOError: Another writer has the folder.
+    """
+
+    def __init__(self, disk: Disk, folder: Path) -> None:
         self._disk = disk
-        self._fd = os.open(folder / FILE_NAME, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o666)
+        flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC
+        self._fd = os.open(folder / FILE_NAME, flags, 0o666)
+        try:
+            self.locked: Final = _lock(self._fd, folder / FILE_NAME)
+        except BaseException:
+            self.close()
+            raise
+
+    def read(self) -> JournalContents | None:
+        """Parse the journal. Returns None if it is empty or its first line is invalid."""
+        with open(self._fd, "rb", closefd=False) as file:  # SMB denies a locked file to other descriptors
+            return _parsed(file.read().split(b"\n"))
+
+    def begin(self, plan: str, checkpoint_id: str, *, fresh: bool) -> None:
         if fresh:
             os.ftruncate(self._fd, 0)
-            disk.append(self._fd, _line([_MAGIC, _VERSION, plan, checkpoint_id]))
+            self._disk.append(self._fd, _line([_MAGIC, _VERSION, plan, checkpoint_id]))
         else:  # end a torn last line, so that it does not corrupt the next one
-            disk.append(self._fd, b"\n")
+            self._disk.append(self._fd, b"\n")
 
     def chunks(self, done: Iterable[tuple[int, int, str]]) -> None:
         # json.dumps is too slow for tens of thousands of lines a second, and these values need no escaping.
@@ -66,12 +90,19 @@ def _line(value: Sequence[Any]) -> bytes:
     return json.dumps(value, separators=(",", ":")).encode() + b"\n"
 
 
-def read_journal(folder: Path) -> JournalContents | None:
-    """Parse a folder's journal. Returns None if there is none or its first line is invalid."""
+def _lock(fd: int, path: Path) -> bool:
     try:
-        lines = (folder / FILE_NAME).read_bytes().split(b"\n")
-    except FileNotFoundError:
-        return None
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise
+    except OSError:
+        return False
+    if not (path.exists() and os.path.samestat(os.fstat(fd), path.stat())):
+        raise BlockingIOError(errno.EAGAIN, "the previous writer has just committed or removed the folder")
+    return True
+
+
+def _parsed(lines: list[bytes]) -> JournalContents | None:
     match _value(lines[0]):
         case ["holdfast-journal", 1, str(plan), str(checkpoint_id)]:
             contents = JournalContents(plan, checkpoint_id)

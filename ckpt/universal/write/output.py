@@ -5,6 +5,7 @@
 
 The caller must fsync the files that it writes. The rename is the commit point: a crash before it leaves only a hidden
 folder that readers ignore, and a crash after it leaves the complete output. An existing target is never modified.
+folder_moves.py describes the commit on a file system that cannot rename folders.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Self
 
 from ..disk import Disk, explained, refuse_existing
+from ..folder_moves import publish
 
 
 class Folder:
@@ -53,7 +55,7 @@ class Folder:
                 self.disk.fsync_directory(inner)
             self.disk.fsync_directory(self.path)
             refuse_existing(self.target)
-            self.disk.rename(self.path / self.single if self.single else self.path, self.target)
+            publish(self.path / self.single if self.single else self.path, self.target, self.disk)
             self.disk.fsync_directory(self.target.parent)
             if self.single:
                 self.disk.remove_tree(self.path)

@@ -12,7 +12,7 @@ folder; a crash before that leaves only this folder. Invariants:
 
 from __future__ import annotations
 
-import fcntl
+import contextlib
 import os
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -36,7 +36,7 @@ from ..strided import dense, view
 from .archive import compress_file, packed_slab
 from .direct import DirectFile
 from .journal import FILE_NAME as JOURNAL
-from .journal import Journal, Packed, read_journal
+from .journal import Journal, Packed
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -157,7 +157,7 @@ class StagedFiles:
 
     def __init__(self, target: Path, states: Sequence[TensorState], options: WriteOptions, disk: Disk) -> None:
         plan = plan_digest(states, tile=options.tile, archive=options.archive, file_bytes_max=options.file_bytes_max)
-        self.folder: Final = target.parent / f".{target.name}.tmp-{plan[:16]}"
+        self.folder = target.parent / f".{target.name}.tmp-{plan[:16]}"
         self.bytes_written = 0
         """Payload bytes written by this process. Chunks reused from an interrupted write are not counted."""
         self.id = ""
@@ -173,10 +173,8 @@ class StagedFiles:
         self._headers: list[bytes] = []
         self._packed: dict[int, Packed] = {}
         self._finishing: dict[int, Future[None]] = {}
-        self._journal: Journal | None = None
         with explained(self.folder, "creating the checkpoint's staging folder"):
-            disk.mkdir(self.folder)
-            self._take_lock()
+            self._journal = self._claim()
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="checkpoint-finish")
         try:
             self._begin(plan, states)
@@ -186,17 +184,17 @@ class StagedFiles:
 
     def _begin(self, plan: str, states: Sequence[TensorState]) -> None:
         options = self._options
-        journaled = read_journal(self.folder) if options.resume else None
+        journaled = self._journal.read() if options.resume else None
         if journaled is not None and journaled.plan != plan:
             journaled = None
         self.id = journaled.id if journaled is not None else options.id or os.urandom(16).hex()
         self.layout = make_layout(
             states, tile=options.tile, file_bytes_max=options.file_bytes_max, checkpoint_id=self.id
         )
-        self._clear({JOURNAL, *(file.path for file in self.layout.files)} if journaled is not None else set())
+        self._clear({JOURNAL, *(file.path for file in self.layout.files if journaled is not None)})
         self._track()
         with explained(self.folder, "reserving space for a checkpoint"):
-            self._journal = Journal(self._disk, self.folder, plan, self.id, fresh=journaled is None)
+            self._journal.begin(plan, self.id, fresh=journaled is None)
             self._open_files(journaled.packed if journaled is not None else {})
             if journaled is not None:
                 self._reuse_chunks(journaled.chunks)
@@ -204,16 +202,25 @@ class StagedFiles:
             if index not in self._packed and all(member.left == 0 for member in members):
                 self._finish(index)
 
-    def _take_lock(self) -> None:
-        self._locked = os.open(self.folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    def _claim(self) -> Journal:
+        """Become the only writer of the staging folder. Without locks, use a new folder, which nothing resumes."""
         try:
-            fcntl.flock(self._locked, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._disk.mkdir(self.folder)
+            journal = Journal(self._disk, self.folder)
         except BlockingIOError:
-            os.close(self._locked)
             raise UsageError("another process is writing this checkpoint", target=str(self._target)) from None
+        if journal.locked:
+            return journal
+        journal.close()
+        with contextlib.suppress(OSError):  # the folder stays if a host that has locks is writing to it
+            if os.listdir(self.folder) == [JOURNAL] and not (self.folder / JOURNAL).stat().st_size:
+                self._disk.remove_tree(self.folder)
+        self.folder = self.folder.with_name(f"{self.folder.name}-{os.urandom(8).hex()}")
+        self._disk.mkdir(self.folder)
+        return Journal(self._disk, self.folder)
 
     def _clear(self, keep: set[str]) -> None:
-        """Remove the files of an interrupted write, except those in `keep`. The folder stays, because it is the lock.
+        """Remove the files of an interrupted write, except those in `keep`.
 
         COMMIT is removed first, so that a partially cleared folder never looks complete.
         """
@@ -383,7 +390,6 @@ class StagedFiles:
             start = stop
 
     def _settle(self, member: SlabProgress, done: list[tuple[int, int, str]], wanted: list[tuple[int, int]]) -> None:
-        assert self._journal is not None
         self.bytes_written += sum(last - first for first, last in wanted)
         if done:
             self._journal.chunks(done)
@@ -404,7 +410,6 @@ class StagedFiles:
             with explained(self.folder / file.path, "compressing a checkpoint"):
                 header, packed = compress_file(self._disk, self.folder, file, slabs, self._options.jobs)
                 with self._lock:
-                    assert self._journal is not None
                     self._journal.packed(index, packed)
                     self._headers[index], self._packed[index] = header, packed
         elif self._options.fsync:
@@ -440,18 +445,21 @@ class StagedFiles:
     # ---- closing ------------------------------------------------------------------------------------------
 
     def close(self, *, remove: bool = False) -> None:
-        """Release the thread, the descriptors and the lock. With `remove`, also delete the folder."""
+        """Release the thread, the descriptors and the lock. With `remove` or without a lock, also delete the folder."""
         self._pool.shutdown(cancel_futures=True)  # first, because its thread may still be creating files
-        try:
-            if remove:
-                with explained(self.folder, "removing an unfinished write"):
-                    self._disk.remove_tree(self.folder)
-        finally:
-            if self._journal is not None:
+        remove = remove or (not self._journal.locked and self.folder.exists())
+        with explained(self.folder, "removing an unfinished write"):
+            try:
+                for file in self._direct:
+                    file.close()
+                for fd in self._fds:
+                    os.close(fd)
+                self._fds, self._direct = [], []
+                if remove:
+                    with contextlib.suppress(OSError):  # NFS and FUSE keep the folder of an open file
+                        self._disk.remove_tree(self.folder)
+                        remove = False
+            finally:
                 self._journal.close()
-                self._journal = None
-            for file in self._direct:
-                file.close()
-            for fd in [*self._fds, self._locked]:
-                os.close(fd)
-            self._fds, self._direct = [], []
+            if remove:
+                self._disk.remove_tree(self.folder)

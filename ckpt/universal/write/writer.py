@@ -7,8 +7,9 @@ The rename is the commit point. A crash before it leaves only a hidden staging f
 `resume=True` continues from its journal. A crash after it leaves the complete checkpoint. The writer neither converts
 data nor decides what belongs in a checkpoint. Invariants:
 
-* the target appears by one rename of a folder whose files and COMMIT are durable (except with `Unsynced`);
-* a lock on the staging folder allows only one writer per target and plan.
+* the target becomes a checkpoint by one rename (folder_moves.py), when its files and COMMIT are durable (except with
+  `Unsynced`);
+* a staging folder has only one writer: it is locked, or has a unique name if the file system has no locks.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ import xxhash
 from ..chunks import Buffer
 from ..disk import Disk, explained, local_path, refuse_existing
 from ..errors import UsageError
+from ..folder_moves import publish
 from ..geometry import validate
 from ..jsonio import canonical
 from ..layout import FileLayout, weight_index
@@ -113,8 +115,7 @@ class Assembled:
         """Finish using the folder.
 
         Args:
-            remove: Delete the folder. It is renamed first, so a late commit by a host that was declared lost finds
-                either all files or no folder.
+            remove: Delete the folder. A late commit by a host that was declared lost either has all files or fails.
         """
         if remove:
             remove_hidden(self.folder, self.disk)
@@ -261,14 +262,14 @@ class Writer:
             if self.options.fsync:
                 disk.fsync_directory(stage.folder)
             refuse_existing(self.target)
-            disk.rename(stage.folder, self.target)
+            renamed = publish(stage.folder, self.target, disk, [*checkpoint.files, MANIFEST, COMMIT])
             self._renamed = True
             if self.options.fsync:
                 disk.fsync_directory(self.target.parent)
             # Readers ignore the journal, so it can be removed after the commit. Until then a resume needs it.
             disk.unlink(self.target / JOURNAL)
-        stage.close()
         self._stage = None
+        stage.close(remove=not renamed)
         return checkpoint
 
     def _write(self, path: str, data: bytes | Iterable[bytes]) -> None:

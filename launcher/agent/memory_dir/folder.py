@@ -27,6 +27,8 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.ckpt.memory.memfd import room
+from holdfast.ckpt.universal.disk import Unsynced
+from holdfast.ckpt.universal.folder_moves import is_unfinished, publish
 
 from ...processes import has_descriptors, tell
 
@@ -163,8 +165,9 @@ class MemoryFolder:
 
     def fill(self, folder: Path) -> None:
         """Load the newest entries that `copy_to()` wrote to `folder`."""
-        for entry in entries(folder)[-self.kept :]:
-            _copy(entry.path, self.path)
+        paths = [entry.path for entry in entries(folder) if entry.path.is_file() or any(entry.path.iterdir())]
+        for path in [path for path in paths if not is_unfinished(path)][-self.kept :]:
+            _copy(path, self.path)
 
     def copy_to(self, folder: Path, writer: int | None = None) -> Path | None:
         """Copy the newest complete entry to a folder on disk, replacing one of the same name. None if there is none.
@@ -208,7 +211,8 @@ def _copy(path: Path, folder: Path) -> Path:
     else:
         shutil.copy2(path, partial)
     remove(target)
-    return partial.rename(target)
+    publish(partial, target, Unsynced())
+    return target
 
 
 def remove(path: Path) -> None:

@@ -2,9 +2,9 @@
 
     gathering ──▶ running ──▶ ended         one round; a job that restarts from disk has a new one
     PATH                                    the current round, replaced atomically by the host that writes for the job
-    .PATH.after-ROUND                       a hard link made by the host that starts the round after ROUND
+    .PATH.after-ROUND                       created exclusively by the host that starts the round after ROUND
 
-link(2) fails if the name exists, even on NFS and on file systems without locks. Invariants:
+Invariants:
 
 * A round has at most one successor, and a late write of an old round never hides a newer one.
 * Clocks of different hosts are never compared.
@@ -22,6 +22,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from holdfast.proto.errors import ConfigError
+
+from .exclusive import await_content, create_from
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,11 +64,8 @@ class RendezvousFile:
     def begin(self, new: Round, after: Round | None) -> bool:
         """Make `new` the round after `after`. Returns False if another host was first. Raises OSError."""
         with self._written(new) as aside:
-            try:
-                os.link(aside, self.path if after is None else self._after(after))
-            except FileExistsError:
-                if aside.stat().st_nlink < 2:  # NFS also raises this if the reply to a successful link was lost
-                    return False
+            if not create_from(aside, self.path if after is None else self._after(after)):
+                return False
         self.write(new)
         return True
 
@@ -95,6 +94,7 @@ class RendezvousFile:
 
     @staticmethod
     def _read(path: Path) -> Round | None:
+        await_content(path)
         try:
             found = Round(**json.loads(path.read_bytes()))
         except FileNotFoundError:

@@ -2,14 +2,12 @@
 
     --token-file  >  HOLDFAST_TOKEN  >  HOLDFAST_TOKEN_FILE  >  a file beside --rdzv-file  >  a file in the home folder
 
-Holdfast creates the last two. Such a file is written under another name and then linked into place, so hosts that start
-at the same time all read the same complete secret.
+Holdfast creates the last two. Hosts that start at the same time all read the same complete secret (exclusive.py).
 """
 
 from __future__ import annotations
 
 import codecs
-import contextlib
 import hashlib
 import os
 import re
@@ -26,6 +24,8 @@ import psutil
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.values import parse_path
+
+from .exclusive import await_content, create_from
 
 MAX_BYTES: Final = 4096
 _RANDOM_KEY: Final = re.compile(rb"[0-9a-f]{32,}")
@@ -103,8 +103,8 @@ def _kept(path: Path, origin: Literal["folder", "home"]) -> Secret:
         with tempfile.NamedTemporaryFile("w", prefix=f"{path.name}.", dir=path.parent) as aside:  # mode 0600
             print(secrets.token_hex(32), file=aside, flush=True)
             os.fsync(aside.fileno())
-            with contextlib.suppress(FileExistsError):  # another host was first
-                os.link(aside.name, path)
+            create_from(Path(aside.name), path)  # another host may be first
+    await_content(path)
     key, info = _read(path)
     planted = f"{path} belongs to another user" if info.st_uid not in (0, os.geteuid()) else ""
     return Secret(key, origin, str(path), planted or _exposure(path, info), _is_on_network(path))

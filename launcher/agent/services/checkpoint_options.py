@@ -10,7 +10,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import hmac
-import os
 import threading
 import time
 from collections.abc import Iterator
@@ -21,6 +20,7 @@ from typing import Final
 from holdfast.ckpt.remote.location import Location, Place, locate
 from holdfast.ckpt.saver.bucket import prepare
 from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, committed_steps, trainer_folders
+from holdfast.ckpt.saver.trial import try_commit
 from holdfast.ckpt.universal.disk import explained
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.open import open_checkpoint
@@ -199,7 +199,7 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
     if folder is not None and hosts == 1:
         check_history(folder, start, asked=bool(arguments.resume))
     if isinstance(folder, Path):
-        _check_folder(folder)
+        try_commit(folder, "--checkpoint-dir")
     return Saving(
         folder=folder,
         every=arguments.checkpoint_every,
@@ -260,16 +260,6 @@ def check_history(folder: Place, start: int, *, asked: bool) -> None:
     later = [path.name for path in trainer_folders(folder) if committed_steps(path)]
     if later and not there:
         raise ConfigError(f"{folder} has checkpoints from an earlier run in {later[0]}: use another --checkpoint-dir")
-
-
-def _check_folder(folder: Path) -> None:
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-        probe = folder / f".probe-{os.getpid()}"
-        probe.write_bytes(b"")
-        probe.unlink()
-    except OSError as error:
-        raise ConfigError(f"--checkpoint-dir {folder} cannot be written: {error.strerror}") from None
 
 
 # ---- whether all hosts see the same folder -----------------------------------------------------------------

@@ -12,9 +12,9 @@ import torch
 from safetensors.numpy import save_file
 
 from holdfast.ckpt.cli import main
-from holdfast.ckpt.cli.url_target import upload_order
 from holdfast.ckpt.remote import retry
 from holdfast.ckpt.tensors import load
+from holdfast.ckpt.universal.folder_moves import commit_order
 
 from support import models, object_store
 from support.object_store import copy_folder, download
@@ -190,5 +190,5 @@ def test_a_failed_upload_leaves_nothing_that_looks_complete(s3, run, ckpt, optio
 
 def test_files_that_identify_a_checkpoint_are_uploaded_after_the_others():
     shard, index = "model-00001-of-00002.safetensors", "model.safetensors.index.json"
-    assert upload_order([index, shard, "tokenizer.json"]) == [["tokenizer.json"], [shard], [index]]
-    assert upload_order(["COMMIT", "state/opaque/COMMIT", f"weights/{index}"])[1:] == [["COMMIT"]]
+    assert commit_order([index, shard, "tokenizer.json"]) == [["tokenizer.json"], [shard], [index]]
+    assert commit_order(["COMMIT", "state/opaque/COMMIT", f"weights/{index}"])[1:] == [["COMMIT"]]

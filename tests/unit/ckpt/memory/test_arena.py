@@ -486,6 +486,35 @@ def test_available_memory_with_cgroup_v1_and_without_a_limit(tmp_path: Path) -> 
     assert room(root) == Room(8 << 30, "host")
 
 
+@pytest.mark.parametrize(
+    ("cgroup", "prefix", "names", "stat"),
+    [
+        ("0::", "", ("max", "current"), "active_file 300\ninactive_file 400\nfile_dirty 150\nslab_reclaimable 50"),
+        (
+            "4:memory:",
+            "memory/",
+            ("limit_in_bytes", "usage_in_bytes"),
+            "inactive_file 0\ntotal_active_file 300\ntotal_inactive_file 400\ntotal_dirty 90\ntotal_writeback 10",
+        ),
+    ],
+)
+def test_clean_page_cache_below_a_parents_limit_is_available(
+    tmp_path: Path, cgroup: str, prefix: str, names: tuple[str, str], stat: str
+) -> None:
+    values = {names[0]: "1000", names[1]: "990", "stat": f"shmem 200\n{stat}\n"}
+    files = {f"{prefix}job/memory.{name}": value for name, value in values.items()}
+    root = _host(tmp_path, available_kib=8 << 20, cgroup=f"{cgroup}/job/task\n", files=files)
+    assert room(root) == Room(610, f"cgroup memory.{names[0]}")
+
+
+def test_the_limit_of_a_v1_parent_outside_the_container_counts(tmp_path: Path) -> None:
+    values = {"limit_in_bytes": "9223372036854771712", "usage_in_bytes": "100", "stat": "hierarchical_memory_limit 900"}
+    files = {f"memory/memory.{name}": value for name, value in values.items()}
+    assert (
+        room(_host(tmp_path, available_kib=8 << 20, cgroup="4:memory:/pod/one\n", files=files)).available_bytes == 800
+    )
+
+
 def test_insufficient_memory_is_reported_with_sizes_before_allocating(tmp_path: Path) -> None:
     root = _host(tmp_path, available_kib=RESERVE_BYTES // 1024 + 4, cgroup="", files={})
     os.close(create(4096, root=root))

@@ -316,13 +316,20 @@ def test_leftovers_of_an_interrupted_saver_are_removed_but_a_write_in_progress_i
     folder = tmp_path / "runs"
     for name in (".step-00000010.tmp-0123456789abcdef", ".step-00000020.tmp-0123456789abcdef", ".mine.tmp-0"):
         (folder / name / "weights").mkdir(parents=True)
-    fd = os.open(folder / ".step-00000020.tmp-0123456789abcdef", os.O_RDONLY)
+    for name in ("step-00000030/.holdfast-pending-0", "step-00000040/.holdfast-removed", "step-00000050/mine"):
+        (folder / name).parent.mkdir()
+        (folder / name).touch()
+    fd = os.open(folder / ".step-00000020.tmp-0123456789abcdef/JOURNAL", os.O_RDWR | os.O_CREAT)
     fcntl.flock(fd, fcntl.LOCK_EX)
     try:
         Run(shelf, page, folder).end()
     finally:
         os.close(fd)
-    assert sorted(path.name for path in folder.iterdir()) == [".mine.tmp-0", ".step-00000020.tmp-0123456789abcdef"]
+    assert sorted(path.name for path in folder.iterdir()) == [
+        ".mine.tmp-0",
+        ".step-00000020.tmp-0123456789abcdef",
+        "step-00000050",
+    ]
 
 
 def test_the_newest_and_the_best_are_kept(shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:
