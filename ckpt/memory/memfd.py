@@ -6,8 +6,8 @@
 The memory exists as long as any process holds a descriptor or a mapping. Only MappedHalf, which combines a descriptor,
 its mapping and a Half, depends on the contents. Invariants:
 
-* the size of memory from create() never changes (F_SEAL_SHRINK), so no process can cause a SIGBUS in another that maps
-  it; is_sealed() detects memory without this guarantee;
+* the size of memory from create() never changes, so no process can cause a SIGBUS in another that maps it; a seal
+  enforces this where the platform has seals;
 * create() either returns fully populated memory, or raises and leaves nothing behind;
 * a mapping outlives close() while a view of it is alive.
 """
@@ -15,21 +15,20 @@ its mapping and a Half, depends on the contents. Invariants:
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import mmap
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
+from holdfast.proto.linux import memory_file, seal_size
 
 from .arena import Half
 
 RESERVE_BYTES: Final = 128 << 20
 """Memory left free for the workers, whose own usage grows while snapshot buffers are being allocated."""
 _CHUNK_BYTES: Final = 4 << 20
-_SEALS: Final = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
 _UNLIMITED: Final = 1 << 62
 """cgroup v1 writes "no limit" as a number near 2**63."""
 
@@ -51,11 +50,23 @@ def room(root: str = "/") -> Room:
             ("memory.limit_in_bytes", "memory.usage_in_bytes"),
         ):
             limit, used = _number(f"{path}/{limit_name}"), _number(f"{path}/{used_name}")
-            if limit is not None and used is not None and limit < _UNLIMITED:
-                # The kernel reclaims inactive page cache before it kills a process.
-                cache = _field(f"{path}/memory.stat", "inactive_file") or 0
-                found.append(Room(max(0, limit - used + min(cache, used)), f"cgroup {limit_name}"))
+            if limit is None or used is None:
+                continue
+            stat = _fields(f"{path}/memory.stat")
+            limit = min(limit, stat.get("hierarchical_memory_limit", limit))  # v1: of a parent that may be hidden
+            if limit < _UNLIMITED:
+                found.append(Room(max(0, limit - used + min(_reclaimable(stat), used)), f"cgroup {limit_name}"))
     return min(found, key=lambda one: one.available_bytes, default=Room(_UNLIMITED, "unknown"))
+
+
+def _reclaimable(stat: Mapping[str, int]) -> int:
+    """Return the bytes of a cgroup's memory.stat that the kernel frees before it kills a process: clean caches."""
+
+    def total(*names: str) -> int:
+        return sum(stat.get(f"total_{name}", stat.get(name, 0)) for name in names)  # in v1 only total_ has the children
+
+    cache = total("active_file", "inactive_file") - total("dirty", "writeback", "file_dirty", "file_writeback")
+    return max(0, cache) + total("slab_reclaimable")
 
 
 def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES, node: int | None = None) -> int:
@@ -73,9 +84,8 @@ def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES, 
             reserve_bytes=reserve_bytes,
             limit=available.limit,
         )
-    fd = os.memfd_create("holdfast-arena", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    fd = memory_file("holdfast-arena", nbytes)
     try:
-        os.ftruncate(fd, nbytes)
         # fallocate reserves the memory or fails cleanly. Each page is then written once, because a first touch would
         # cost a rank many times as much as its copy. write() releases the GIL, whereas madvise() would hold it.
         with running_on(node, root):
@@ -84,7 +94,7 @@ def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES, 
         done = 0
         while done < nbytes:
             done += os.pwrite(fd, zeros[: nbytes - done], done)
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, _SEALS)
+        seal_size(fd)
     except BaseException:
         os.close(fd)
         raise
@@ -105,14 +115,6 @@ def running_on(node: int | None, root: str = "/") -> Iterator[None]:
     finally:
         if near:
             os.sched_setaffinity(0, allowed)
-
-
-def is_sealed(fd: int) -> bool:
-    """Whether `fd` is memory that cannot shrink under a mapping."""
-    try:
-        return bool(fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK)
-    except OSError:
-        return False
 
 
 def read_only(fd: int) -> int:
@@ -189,7 +191,7 @@ class MappedHalf:
 
 
 def _host_available(root: str) -> list[int]:
-    kib = _field(os.path.join(root, "proc/meminfo"), "MemAvailable:")
+    kib = _fields(os.path.join(root, "proc/meminfo")).get("MemAvailable:")
     return [] if kib is None else [kib * 1024]
 
 
@@ -221,9 +223,6 @@ def _number(path: str) -> int | None:
     return int(lines[0]) if lines and lines[0].isdigit() else None
 
 
-def _field(path: str, name: str) -> int | None:
-    for line in _lines(path):
-        key, _, value = line.partition(" ")
-        if key == name and value.split():
-            return int(value.split()[0])
-    return None
+def _fields(path: str) -> dict[str, int]:
+    """Return the numbers in a file whose lines start with a name and a number."""
+    return {words[0]: int(words[1]) for words in map(str.split, _lines(path)) if words[1:] and words[1].isdigit()}
