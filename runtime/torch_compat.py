@@ -7,7 +7,8 @@
     tensors and modules       the stack of torch function modes; version counters; a module's parameter table
 
 Each patch has a test in tests/unit/runtime/test_torch_compat.py that fails if torch changes what the patch relies on.
-Run those first when upgrading torch. The callers decide when to apply a patch; importing this module changes nothing.
+The names are listed in proto/compat/torch_table.py, and are checked before their feature starts. The callers decide
+when to apply a patch; importing this module changes nothing.
 """
 
 from __future__ import annotations
@@ -22,14 +23,12 @@ from functools import wraps
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import BuiltinCommHookType, HashStore, PrefixStore, Store
-from torch.autograd.grad_mode import _unsafe_preserve_version_counter
-from torch.distributed import distributed_c10d
-from torch.distributed._composable_state import _module_state_mapping
+from torch.distributed import BuiltinCommHookType, HashStore, PrefixStore, Store, distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 from torch.overrides import TorchFunctionMode
 from torch.utils.data import DataLoader, get_worker_info
 
+from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
 
 # ---- DistributedDataParallel --------------------------------------------------------------------------------
@@ -42,12 +41,12 @@ def has_buckets(ddp: Any) -> bool:
 
 def comm_hook_states(ddp: Any) -> list[Any]:
     """The state object of each registered communication hook."""
-    return [state for _, state in getattr(ddp, "_comm_hooks", ())]
+    return [state for _, state in ddp._comm_hooks]
 
 
 def has_fused_optimizer(ddp: Any) -> bool:
     """Whether a communication hook runs the optimizer, as after _register_fused_optim()."""
-    names = (getattr(hook, "__qualname__", "") for hook, _ in getattr(ddp, "_comm_hooks", ()))
+    names = (getattr(hook, "__qualname__", "") for hook, _ in ddp._comm_hooks)
     return any("hook_then_optimizer" in name for name in names)
 
 
@@ -187,7 +186,9 @@ def reset_reducer(ddp: Any) -> None:
 
 def reset_fsdp() -> None:
     """Reshard every FSDP2 module of this process, and drop its pending all-gathers and unreduced gradients."""
-    modules: list[Any] = [one for one in _module_state_mapping if hasattr(one, "_get_fsdp_state")]
+    from torch.distributed import _composable_state
+
+    modules: list[Any] = [one for one in _composable_state._module_state_mapping if hasattr(one, "_get_fsdp_state")]
     for module in modules:
         if (is_root := module._get_fsdp_state()._is_root) is None:  # It has not run, but may have been unsharded.
             module.reshard()
@@ -196,18 +197,54 @@ def reset_fsdp() -> None:
 
 
 def _reset_root(module: Any) -> None:
-    for group in (group for one in module._get_fsdp_state()._state_ctx.all_states for group in one._fsdp_param_groups):
+    root = module._get_fsdp_state()
+    for group in _parameter_groups(root):
         group._all_gather_result = None  # torch would wait for it, which raises after an abort.
         for parameter in group.fsdp_params:
-            parameter.unsharded_accumulated_grad = None
-            if hasattr(parameter, "_unsharded_param"):
+            if not TORCH.at_least("2.15"):  # Later releases accumulate in the unsharded parameter's gradient.
+                parameter.unsharded_accumulated_grad = None
+            if hasattr(parameter, "_unsharded_param"):  # The first all-gather creates it.
                 parameter._unsharded_param.grad = None
-    module.reset_iter_state()
+    if TORCH.at_least("2.13"):
+        module.reset_iter_state()
+    else:
+        _end_iteration(root)
+
+
+def _parameter_groups(root: Any) -> list[Any]:
+    states = root._state_ctx.all_states
+    if TORCH.at_least("2.12"):
+        return [group for state in states for group in state._fsdp_param_groups]
+    return [state._fsdp_param_group for state in states if state._fsdp_param_group is not None]
+
+
+def _end_iteration(root: Any) -> None:
+    """Return FSDP2 to its state between two steps, in the releases that have no reset_iter_state()."""
+    root._device_handle.synchronize()  # Its streams may still use the buffers that are freed here.
+    idle, communication, context = type(root._training_state).IDLE, root._comm_ctx, root._state_ctx
+    communication.all_gather_state = None
+    communication.post_forward_order.clear()
+    if TORCH.at_least("2.12"):
+        communication.reduce_scatter_states.clear()
+    else:
+        communication.reduce_scatter_state = None
+    context.iter_forward_root = None
+    context.post_backward_final_callback_queued = False
+    for state in context.all_states:
+        state._training_state = idle
+        state._modules_to_run_forward.clear()
+    for group in _parameter_groups(root):
+        group._training_state = idle
+        group._post_reduce_event = group._reshard_after_forward_event = None
+        group._all_reduce_state = group._partial_reduce_output = None
+        group._post_forward_indices.clear()
+        group._to_sharded()
 
 
 def reset_scaler(scaler: Any) -> None:
     """Make a GradScaler forget that it has unscaled gradients or stepped since its last update()."""
-    vars(scaler).get("_per_optimizer_states", {}).clear()
+    if scaler.is_enabled():
+        scaler._per_optimizer_states.clear()
 
 
 # ---- DataLoader ---------------------------------------------------------------------------------------------
@@ -294,7 +331,7 @@ def set_outermost_mode(kind: type[TorchFunctionMode], *, on: bool) -> None:
 
 def versions_preserved(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[None]:
     """A context in which writes to `tensors` leave their version counters unchanged."""
-    return _unsafe_preserve_version_counter(tuple(tensors))
+    return torch.autograd._unsafe_preserve_version_counter(tuple(tensors))
 
 
 def module_of(tensors: Iterable[torch.Tensor]) -> torch.nn.Module:
@@ -345,13 +382,9 @@ def intercept_process_groups(make: Callable[[GroupRequest], Any], is_alone: Call
         config = _c10d.BackendConfig(asked["backend"])
 
         def create(store: Store) -> Any:
-            register, _c10d._register_pg_in_world = _c10d._register_pg_in_world, lambda *_, **__: None
-            try:
-                return helper(**asked | {"store": store, "group_name": f"{asked['group_name']}-inner", "pg_tag": None})[
-                    0
-                ]
-            finally:
-                _c10d._register_pg_in_world = register
+            inner, _ = helper(**asked | {"store": store, "group_name": f"{asked['group_name']}-inner", "pg_tag": None})
+            _unregister(inner)
+            return inner
 
         backends = {str(device): str(name) for device, name in config.get_device_backend_map().items()}
         request = GroupRequest(
@@ -372,6 +405,15 @@ def intercept_process_groups(make: Callable[[GroupRequest], Any], is_alone: Call
     _c10d._add_ephemeral_timeout_for_all_pgs = lambda timeout: None if is_alone() else extend(timeout)
     _c10d.Backend.register_backend(_OUTER_BACKEND, lambda _, create: create(), extended_api=True, devices=["cpu"])
     _c10d._new_process_group_helper, _c10d.rendezvous = new_group, lone_rendezvous
+
+
+def _unregister(group: Any) -> None:
+    """Remove an untagged group from torch's tables, without closing it as destroy_process_group() would."""
+    world = _c10d._world
+    del world.pg_map[group], world.pg_backend_config[group]
+    del world.tags_to_pg[world.pg_to_tag.pop(group)]
+    world.tags_to_pg[""].remove(group)
+    _c10d._unregister_process_group(world.pg_names.pop(group))
 
 
 def keep_batches_coalesced(inner_of: Callable[[Any], Any]) -> None:

@@ -23,7 +23,7 @@ def gpu_count() -> int:
     if accelerator.type != "cuda":
         return int(torch.get_device_module(accelerator).device_count()) if accelerator.type != "xpu" else 0
     # torch.cuda.device_count() falls back to the driver where the management library fails, as XPU's always does.
-    count = getattr(torch.cuda, "_device_count_amdsmi" if torch.version.hip else "_device_count_nvml", lambda: 0)
+    count = torch.cuda._device_count_amdsmi if torch.version.hip else torch.cuda._device_count_nvml
     with warnings.catch_warnings(action="ignore"):
         return max(0, int(count()))
 
@@ -39,7 +39,7 @@ def gpu_names(environment: Mapping[str, str]) -> list[str]:
     import torch
 
     names = [nvml_name(index, environment) for index in range(gpu_count())]
-    read_uuids = getattr(torch.cuda, "_raw_device_uuid_nvml", None) if names and torch.version.cuda else None
+    read_uuids = torch.cuda._raw_device_uuid_nvml if names and torch.version.cuda else None
     with warnings.catch_warnings(action="ignore"):
         uuids = {str(index): uuid for index, uuid in enumerate((read_uuids and read_uuids()) or ())}
     return [uuids.get(name, name) for name in names]

@@ -26,6 +26,7 @@ from .rendezvous.admission import Admission
 from .rendezvous.bootstrap import Bootstrap, own_address, running
 from .rendezvous.store_deadlines import join_timeout_s
 from .run_context import LocalRun
+from .torch_compat import SIGNALS, has_virtual_local_rank
 
 POLL_S: Final = 0.1
 WAIT_S: Final = 1.0
@@ -138,7 +139,7 @@ def _template(
         "TORCHELASTIC_RUN_ID": config.run_id,
         "TORCHELASTIC_RESTART_COUNT": "0",
         "TORCHELASTIC_MAX_RESTARTS": str(config.max_restarts),
-        "TORCHELASTIC_SIGNALS_TO_HANDLE": config.signals_to_handle,
+        SIGNALS: arguments.signals_to_handle,
         "TORCHELASTIC_USE_AGENT_STORE": "False",
         "LOCAL_WORLD_SIZE": str(config.nproc_per_node),
         "WORLD_SIZE": str(host.site.world_size),
@@ -152,5 +153,5 @@ def _template(
         error_file=os.path.join(arguments.log_dir, "spare", "0", "error.json"),
         python=python,
         numa_options=config.numa_options,
-        virtual_local_rank=config.virtual_local_rank,
+        virtual_local_rank=has_virtual_local_rank(config),
     )

@@ -8,7 +8,7 @@ once and not by every rank.
                     ──▶ _monitor_workers ─▶ managed: HEALTHY during a replacement; otherwise torch's own result
                     ──▶ _shutdown ───────▶ stop replacing, let torch terminate the ranks, stop the services
 
-The command line, environment, rendezvous, logs, error files, signals and exit codes remain torch's. torch_compat.py
+The command line, environment, rendezvous, logs, error files, signals and exit codes remain torch's. `holdfast run`
 checks at start-up that the overridden private methods exist.
 """
 
@@ -58,6 +58,7 @@ class HoldfastAgent(LocalElasticAgent):
         self._rank_store: Any = None
         self._left_rendezvous = False
         self._stopped = False  # by a signal
+        self._restarting = False
         spec = self._worker_group.spec
         python = python_argv(spec.entrypoint, tuple(spec.args)) if isinstance(spec.entrypoint, str) else None
         protects = run.options.protect or (python is not None and protects_state(python[0][0], is_module=python[1]))
@@ -175,7 +176,7 @@ class HoldfastAgent(LocalElasticAgent):
             error_file=context.error_files[local_rank],
             python=python_argv(context.entrypoint, arguments),
             numa_options=self._worker_group.spec.numa_options,
-            virtual_local_rank=self._worker_group.spec.virtual_local_rank,
+            virtual_local_rank=torch_compat.has_virtual_local_rank(self._worker_group.spec),
         )
 
     def _monitor_workers(self, worker_group: WorkerGroup) -> RunResult:
@@ -224,9 +225,15 @@ class HoldfastAgent(LocalElasticAgent):
     def _stop_workers(self, worker_group: WorkerGroup) -> None:
         if self._host is not None:
             self._host.supervisor.freeze()
-        super()._shutdown()
+        self._restarting = True
+        try:
+            super()._stop_workers(worker_group)
+        finally:
+            self._restarting = False
 
-    def _shutdown(self, death_sig: signal.Signals = signal.SIGTERM, timeout: int = 30) -> None:
+    def _shutdown(self, death_sig: signal.Signals = signal.SIGTERM, *args: Any, **kwargs: Any) -> None:
+        if self._restarting:  # the host's services outlive the ranks
+            return super()._shutdown(death_sig, *args, **kwargs)
         self._stopped = isinstance(sys.exception(), SignalException)
         try:
             if self._stopped and self._managed():
@@ -234,7 +241,7 @@ class HoldfastAgent(LocalElasticAgent):
                 self._host.shutdown.hand_over(death_sig)
             if self._host is not None:
                 self._host.supervisor.freeze()
-            super()._shutdown(death_sig, timeout)
+            super()._shutdown(death_sig, *args, **kwargs)
         finally:
             self._restarts.close()
             if self._host is not None:

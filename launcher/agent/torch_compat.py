@@ -1,15 +1,15 @@
 """Every patch that the launcher applies to torch, and its uses of torch's private functions and attributes.
 
-The only other dependency on private names is `HoldfastAgent`, which overrides methods of torch's agent;
-`missing_internals` checks those at start-up. Each function here has a test that fails if torch changes what it relies
-on. torch is imported only inside functions, because `holdfast run` starts the fork server before it imports torch.
+`HoldfastAgent` also overrides methods of torch's agent. All these names are listed in proto/compat/torch_table.py, and
+are checked at start-up. Each function here has a test that fails if torch changes what it relies on.
+torch is imported only inside functions, because `holdfast run` starts the fork server before it imports torch.
 """
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import importlib
-import inspect
 import logging
 import os
 import signal
@@ -18,34 +18,37 @@ from datetime import timedelta
 from types import FrameType
 from typing import Any, Final
 
+from holdfast.proto.compat.torch_table import TORCH
+
 _LAUNCHER: Final = "torch.distributed.launcher.api"
 _MULTIPROCESSING: Final = "torch.distributed.elastic.multiprocessing.api"
 _RENDEZVOUS: Final = "torch.distributed.elastic.rendezvous"
-_AGENT_METHODS: Final = (
-    "_invoke_run",
-    "_rendezvous",
-    "_start_workers",
-    "_monitor_workers",
-    "_shutdown",
-    "_stop_workers",
-    "_exit_barrier",
-)
+SIGNALS: Final = "TORCHELASTIC_SIGNALS_TO_HANDLE"
+NEWER_OPTIONS: Final = {
+    "--duplicate-stderr-filters": "2.10",
+    "--duplicate-stdout-filters": "2.10",
+    "--virtual-local-rank": "2.10",
+    "--shutdown-timeout": "2.12",
+    "--exit-barrier-timeout": "2.16",
+    "--log-line-prefix-template": "2.14",
+    "--print-completion": "2.14",
+}
+"""The options that torchrun has gained since the oldest supported release, and the release that added each."""
 
 
-def missing_internals() -> str | None:
-    """Describe private parts of torch that `HoldfastAgent` needs and that are missing. None if all are present."""
-    from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
+def add_missing_options(parser: argparse.ArgumentParser) -> None:
+    """Add --signals-to-handle to the parser of torch 2.9, because Holdfast handles Slurm's SIGUSR1 through it."""
+    if not TORCH.at_least("2.10"):
+        parser.add_argument(
+            *("--signals-to-handle", "--signals_to_handle"),
+            default=os.environ.get("PET_SIGNALS_TO_HANDLE", "SIGTERM,SIGINT,SIGHUP,SIGQUIT"),
+            help="signals that stop the job, separated by commas",
+        )
 
-    multiprocessing = importlib.import_module(_MULTIPROCESSING)
-    needed = {
-        multiprocessing: ("get_subprocess_handler",),
-        LocalElasticAgent: _AGENT_METHODS,
-        multiprocessing.SubprocessContext: ("_start", "_poll", "_close", "close", "pids"),
-    }
-    for owner, names in needed.items():
-        if missing := [name for name in names if not hasattr(owner, name)]:
-            return f"torch's {owner.__name__} has no {', '.join(missing)}"
-    return None
+
+def has_virtual_local_rank(spec: Any) -> bool:
+    """Whether torch's WorkerSpec or LaunchConfig has --virtual-local-rank."""
+    return TORCH.at_least("2.10") and bool(spec.virtual_local_rank)
 
 
 @contextlib.contextmanager
@@ -124,21 +127,30 @@ def close_logs(handler: Any) -> None:
         log.close()
 
 
-def numa_command(command: tuple[str, ...], local_rank: int, options: Any) -> tuple[str, ...]:
-    """The command that torch runs for this rank under --numa-binding."""
+@contextlib.contextmanager
+def numa_bound(command: tuple[str, ...], local_rank: int, options: Any) -> Iterator[tuple[str, ...]]:
+    """Yield the command that torch runs for this rank under --numa-binding. Start it inside this context."""
     if options is None:
-        return command
-    from torch.numa import binding
-
-    wrap: Any = binding._maybe_wrap_command_args_with_numa_binding
-    index = "gpu_index" if "gpu_index" in inspect.signature(wrap).parameters else "device_index"  # renamed in 2.14
-    return tuple(wrap(command, numa_options=options, **{index: local_rank}))
+        yield command
+        return
+    binding: Any = importlib.import_module("torch.numa.binding")
+    given = {"device_index" if TORCH.at_least("2.14") else "gpu_index": local_rank, "numa_options": options}
+    if TORCH.at_least("2.11"):
+        yield tuple(binding._maybe_wrap_command_args_with_numa_binding(command, **given))
+    elif TORCH.at_least("2.10"):
+        yield tuple(binding.maybe_wrap_command_args_with_numa_binding(command, **given))
+    else:  # The rank inherits this thread's CPUs.
+        with binding.maybe_temporarily_apply_numa_binding_to_current_thread(**given):
+            yield command
 
 
 def numa_cpus(local_rank: int, options: Any) -> list[int]:
     """The CPUs to which torch binds this rank under --numa-binding. Empty if it binds none."""
     cpus: list[int] = []
-    for word in numa_command((), local_rank, options):
+    with numa_bound((), local_rank, options) as command:
+        if options is not None and not TORCH.at_least("2.10"):
+            cpus += sorted(os.sched_getaffinity(0))
+    for word in command:
         if word.startswith("--physcpubind="):
             for span in word.partition("=")[2].split(","):
                 first, _, last = span.partition("-")

@@ -16,6 +16,7 @@ import gc
 import importlib.util
 import io
 import os
+import platform
 import re
 import signal
 import sys
@@ -29,6 +30,9 @@ from typing import Final, NoReturn
 from holdfast.ckpt.parity.placement.redundancy import Redundancy
 from holdfast.ckpt.util.gc_pause import uncollected
 from holdfast.proto import exit_codes as exits
+from holdfast.proto.compat import features
+from holdfast.proto.compat.library import untested
+from holdfast.proto.compat.torch_table import PYTHON, TORCH
 from holdfast.proto.errors import ConfigError, HoldfastError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.terminal import discard, printable
@@ -69,6 +73,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.error = partial(_usage_error, parser)  # type: ignore[method-assign]
     if parser.get_default("max_restarts") == 0:  # otherwise PET_MAX_RESTARTS has set it
         parser.set_defaults(max_restarts=None)
+    torch_compat.add_missing_options(parser)
     add_options(parser)
     arrange_help(parser)
     return parser
@@ -82,6 +87,8 @@ def _usage_error(parser: argparse.ArgumentParser, message: str) -> NoReturn:
         known = [option for action in parser._actions for option in action.option_strings]
         near = difflib.get_close_matches(name, known, n=1)
         message = f"unknown option {name}" + (f"; did you mean {near[0]}?" if near else "")
+        if needed := torch_compat.NEWER_OPTIONS.get(name.replace("_", "-")):
+            message = f"{name} needs torch {needed} or newer, and {TORCH.installed} is installed"
     elif "training_script" in message:
         message = "no script given"
     raise Stopped(exits.USAGE, f"{message} (see holdfast run --help)")
@@ -100,6 +107,7 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     """
     arguments = parse_on_cluster(build_parser(), argv, os.environ)
     options = job_options(arguments)
+    _check_versions(arguments)
     os.environ.update(tls_variables(arguments, os.environ))
     least, most, processes = _check_torchrun(arguments)
     if most == 1 and options.min_ranks > processes:  # in a multi-host job, other hosts may have more ranks
@@ -123,6 +131,17 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     return arguments, LocalRun(
         options=options, admission=admission, local=local, saving=saving, settings=settings.given, end_time=end_time
     )
+
+
+def _check_versions(arguments: argparse.Namespace) -> None:
+    """Check that torch has what the options need, and warn about untested versions of it and of Python."""
+    TORCH.require(features.RUN)
+    if arguments.numa_binding:
+        TORCH.require(features.NUMA_BINDING)
+    if arguments.keep_ranks or arguments.warm_standbys:
+        TORCH.require(features.REBUILDABLE_GROUPS)
+    for warning in filter(None, (untested("Python", platform.python_version(), *PYTHON), TORCH.warning())):
+        tell(f"warning: {warning}")
 
 
 def _check_torchrun(arguments: argparse.Namespace) -> tuple[int, int, int]:
@@ -229,6 +248,7 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
         arguments.max_restarts = 0
     try:
         arguments.signals_to_handle = _without_hangup(arguments.signals_to_handle)
+        os.environ[torch_compat.SIGNALS] = arguments.signals_to_handle  # for the ranks; torch 2.9 does not set it
         with _signals(arguments.signals_to_handle, run), _agent(run), _metrics(arguments, run):
             for number in tuple(early):
                 signal.raise_signal(number)
@@ -372,15 +392,10 @@ def _check_history(saving: Saving) -> None:
 
 @contextlib.contextmanager
 def _agent(run: LocalRun) -> Iterator[None]:
-    """Replace torch's agent with Holdfast's, unless this version of torch lacks the internals that it needs."""
+    """Replace torch's agent with Holdfast's."""
     from ..agent.torch_agent import HoldfastAgent
 
     torch_compat.hide_closing_signal_logs()
-    mismatch = torch_compat.missing_internals()
-    if mismatch is not None:
-        tell(f"{mismatch}: running as plain torchrun, so lost ranks are not replaced")
-        yield
-        return
     with torch_compat.use_agent(partial(HoldfastAgent, run=run)):
         yield
 
@@ -407,6 +422,8 @@ def _signals(names: str, run: LocalRun) -> Iterator[None]:
     def stop(number: int, frame: FrameType | None) -> None:
         # Schedulers often signal twice, which must not interrupt the last checkpoint. Only Ctrl-C may interrupt it.
         nonlocal received
+        if signal.Signals(number).name not in known:  # torch 2.9 installs this handler for a fixed set of signals
+            return
         if number == signal.SIGINT or not (received or (run.host is not None and run.host.ending)):
             received = True
             raise SignalException(f"got signal {number}", sigval=signal.Signals(number))

@@ -10,10 +10,13 @@ from typing import Any, Final, Protocol
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import Store
+from torch.distributed import Store
 
+from holdfast.proto.compat import features
+from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
 
+from ..background import in_background
 from .mailbox import WAIT_S
 
 SOCKETS: Final = "sockets"
@@ -71,6 +74,7 @@ class NcclBackends:
     name = "nccl"
 
     def __init__(self) -> None:
+        TORCH.require(features.NCCL)
         # torchrun's default makes torch's watchdog abort a failed communicator, and end the process only later. In
         # between, an operation would appear to have completed. torch reads this when a backend is created.
         os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
@@ -84,13 +88,9 @@ class NcclBackends:
         return dist.ProcessGroupNCCL(store, rank, size, options)
 
     def abort(self, backends: Sequence[Any]) -> None:
-        """See Backends. As one NCCL group, because each abort can otherwise wait for another communicator's kernel."""
-        backends[0]._group_start()
-        try:
-            for backend in backends:
-                backend.abort()
-        finally:
-            backends[0]._group_end()
+        """See Backends. All at once, because each abort can wait for another communicator's kernel."""
+        for aborted in [in_background(backend.abort, "holdfast-abort") for backend in backends]:
+            aborted.result()
 
 
 class GlooBackends:
@@ -99,6 +99,7 @@ class GlooBackends:
     name = "gloo"
 
     def __init__(self, address: str) -> None:
+        TORCH.require(features.GLOO)
         self._device = dist.ProcessGroupGloo.create_device(hostname=address)  # one I/O thread for all backends
 
     def create(self, store: Store, rank: int, size: int) -> Any:
@@ -124,6 +125,7 @@ class PluginBackends:
     """A backend that an accelerator's package has registered with `torch.distributed.Backend.register_backend`."""
 
     def __init__(self, name: str) -> None:
+        TORCH.require(features.PLUGIN)
         self.name = name
         self._plugin = dist.Backend._plugins[name.upper()]
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from queue import SimpleQueue
 
-from torch._C._distributed_c10d import Store
+from torch.distributed import Store
 
 from holdfast.proto.errors import Fenced, PeerLost
 

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import Store
+from torch.distributed import Store
 
 from holdfast.proto.errors import ConfigError, PeerLost
 
@@ -158,11 +158,13 @@ class Communicators:
     def _abort(self, communicators: list[Communicator]) -> None:
         def abort() -> None:
             adopt(communicators[0].stream.stream)
-            deadline = threading.Timer(ABORT_S, _exit_stuck)
+            deadline = threading.Timer(ABORT_S, _exit, [f"aborting a communicator has taken more than {ABORT_S:.0f} s"])
             deadline.daemon = True
             deadline.start()
             try:
                 self._backends.abort([communicator.backend for communicator in communicators])
+            except Exception as error:  # Its operations may never end, and no thread reads this one's result.
+                _exit(f"aborting a communicator has failed: {error!r}")
             finally:
                 deadline.cancel()
 
@@ -171,6 +173,6 @@ class Communicators:
         in_background(abort, "holdfast-abort")
 
 
-def _exit_stuck() -> None:
-    log.error("aborting a communicator has taken more than %.0f s; exiting so that this rank is replaced", ABORT_S)
+def _exit(reason: str) -> None:
+    log.error("%s; exiting so that this rank is replaced", reason)
     os._exit(1)

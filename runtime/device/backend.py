@@ -23,6 +23,8 @@ from typing import Any, Final
 import torch
 
 from holdfast.ckpt.util.madvise import enlarge
+from holdfast.proto.compat import features
+from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
 
 from . import streams
@@ -198,6 +200,8 @@ def device_of(tensors: Iterable[torch.Tensor]) -> Device:
     if found := dict.fromkeys(tensor.device for tensor in tensors if tensor.device.type == kind):
         return GpuDevice(*found)
     current = torch.accelerator.current_device_index()
+    if kind == "cuda":
+        TORCH.require(features.CUDA)
     # Reading a generator also initializes CUDA, but creates no context.
     unused = kind == "cuda" and not torch._C._cuda_hasPrimaryContext(current)  # type: ignore[attr-defined]
     return CpuDevice() if unused else GpuDevice(torch.device(kind, current))

@@ -18,7 +18,7 @@ from typing import Any, Final
 import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils import _pytree as pytree
 
 from ..device import rng
 from ..device.backend import Devices
@@ -74,7 +74,7 @@ class _Unfilled(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         named, name = kwargs or {}, getattr(func, "__name__", "")
-        tensors = [one for one in tree_leaves((args, named)) if isinstance(one, torch.Tensor)]
+        tensors = [one for one in pytree.tree_leaves((args, named)) if isinstance(one, torch.Tensor)]
         memory = [_memory(tensor) for tensor in tensors]
         self._of_parameters |= {id(m): m for m, t in zip(memory, tensors, strict=True) if isinstance(t, nn.Parameter)}
         self._seen += map(weakref.ref, tensors)
@@ -133,7 +133,7 @@ class _Unfilled(TorchFunctionMode):
 
 def _later(func: Any, args: Any, named: Any, operand: Callable[[torch.Tensor], torch.Tensor]) -> Callable[[], Any]:
     """Return a deferred call, with `operand` applied to its tensor arguments immediately."""
-    args, named = tree_map_only(torch.Tensor, operand, (args, named))
+    args, named = pytree.tree_map_only(torch.Tensor, operand, (args, named))
     return partial(func, *args, **named)
 
 

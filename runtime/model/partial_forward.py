@@ -22,7 +22,7 @@ from typing import Any, Final, NoReturn
 
 import torch
 from torch import nn
-from torch.overrides import TorchFunctionMode, _pop_mode_temporarily
+from torch.overrides import TorchFunctionMode
 
 from holdfast.proto.errors import ConfigError
 
@@ -150,7 +150,7 @@ class Recording(TorchFunctionMode):
     def _block(self, path: str, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if self.in_block:
             return forward(*args, **kwargs)
-        with _pop_mode_temporarily():
+        with torch.overrides._pop_mode_temporarily():
             if in_autograd_function():
                 self.refuse(
                     f"block {path} is called inside an autograd.Function; for activation checkpointing pass "

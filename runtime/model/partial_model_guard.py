@@ -8,8 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from torch import nn
-from torch.overrides import _get_current_function_mode_stack
+from torch import nn, overrides
 
 from holdfast.proto.errors import ConfigError
 
@@ -68,7 +67,7 @@ def _before_saving(module: nn.Module, prefix: str, keep_vars: bool) -> None:
 
 
 def _before_calling(module: nn.Module, args: object) -> None:
-    if not any(isinstance(mode, Recording) for mode in _get_current_function_mode_stack()):
+    if not any(isinstance(mode, Recording) for mode in overrides._get_current_function_mode_stack()):
         _refuse_absent(module.named_parameters())
 
 

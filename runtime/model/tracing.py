@@ -84,7 +84,7 @@ def _unchanged(parts: ModelParts) -> Iterator[None]:
             container.extend(content) if isinstance(container, list) else container.update(content)
         for tensor, data, value in values:
             tensor.data = data if data.equal(value) else value
-            if tensor.grad_fn is not None and not tensor._is_view():
+            if tensor.grad_fn is not None and not tensor._base is not None:
                 tensor.detach_()
 
 

@@ -19,10 +19,12 @@ from typing import Any, Final, NoReturn
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from holdfast.proto.compat.library import Library
 from holdfast.proto.errors import ConfigError
 
 from ..device import rng
 from ..rank.session import FENCE_S, Session
+from ..requirements import require
 from .import_hooks import after_import
 from .lightning_files import continue_csv_logs
 
@@ -106,6 +108,15 @@ def _is_protected() -> bool:
 def refuse(reason: str) -> NoReturn:
     """Refuse a script that has no protected loop yet. See Session.refuse()."""
     (Session.latest or Session.from_environment(together=True)).refuse(ConfigError(reason))
+
+
+def refuse_unless_supported(feature: str, *libraries: Library) -> None:
+    """Refuse the script if one of the libraries lacks a private name that `feature` needs."""
+    try:
+        for library in libraries:
+            require(library, feature)
+    except ConfigError as error:
+        refuse(str(error))
 
 
 def announcement(trainer: object, model: torch.nn.Module, optimizers: list[Any]) -> str:

@@ -18,7 +18,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_leaves
+from torch.utils import _pytree as pytree
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
@@ -48,7 +48,7 @@ class _Constructors(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if getattr(func, "__name__", "") in _CONSTRUCTORS:
-            kinds = set(map(type, tree_leaves((args, kwargs))))
+            kinds = set(map(type, pytree.tree_leaves((args, kwargs))))
             for built in [built for built in _guarded if not kinds.isdisjoint(built.guarding_classes)]:
                 built.use()
         return func(*args, **(kwargs or {}))
@@ -85,7 +85,7 @@ class Built:
             name, named = getattr(func, "__name__", ""), kwargs or {}
             sets_flag = name == "__set__" and func.__self__ is torch.Tensor.requires_grad
             if self not in _guarded:  # The script made these instances itself, with type(parameter)(...).
-                for one in tree_leaves((args, named)):
+                for one in pytree.tree_leaves((args, named)):
                     if type(one) is self._classes[kind]:
                         one.__class__ = kind
                 return func(*args, **named)
@@ -94,7 +94,9 @@ class Built:
                 return func(*args, **named)
             with torch._C.DisableTorchFunctionSubclass():
                 result = func(*args, **named)
-                if isinstance(result, torch.Tensor) and any(_same_storage(result, one) for one in tree_leaves(args)):
+                if isinstance(result, torch.Tensor) and any(
+                    _same_storage(result, one) for one in pytree.tree_leaves(args)
+                ):
                     self._guard(result)
             return result
 

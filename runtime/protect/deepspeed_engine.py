@@ -1,6 +1,6 @@
 """Recognizes a DeepSpeed engine, refuses the features whose state is not covered, and adapts its counters.
 
-Nothing here imports DeepSpeed.
+Nothing here imports DeepSpeed before the script has.
 """
 
 from __future__ import annotations
@@ -13,8 +13,11 @@ from typing import Any, Final
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from holdfast.proto.compat.features import FRAMEWORK_LOOP
+from holdfast.proto.compat.framework_tables import DEEPSPEED
 from holdfast.proto.errors import ConfigError
 
+from ..requirements import require
 from .state_adapters import Implicit
 
 _COUNTERS: Final = ("global_steps", "global_samples", "micro_steps", "skipped_steps", "_step_applied")
@@ -39,6 +42,8 @@ def engine_among(objects: Mapping[str, Any]) -> Any:
     engines = list({id(one): one for one in objects.values() if is_deepspeeds(one, "DeepSpeedEngine")}.values())
     if len(engines) > 1:
         raise ConfigError("DeepSpeed with several engines is not supported: protect() takes one engine")
+    if engines:
+        require(DEEPSPEED, FRAMEWORK_LOOP)
     if engines and (feature := unsupported(engines[0])):
         raise ConfigError(f"DeepSpeed with {feature} is not supported: its state cannot be restored exactly")
     for name, one in () if engines else objects.items():
@@ -50,8 +55,6 @@ def engine_among(objects: Mapping[str, Any]) -> Any:
 
 def unsupported(engine: Any) -> str:
     """The name of a feature of this engine that cannot be protected, or an empty string."""
-    if not all(hasattr(type(engine), name) for name in ("_take_model_step", "_backward_prologue")):
-        return "this version of its engine"
     zero, optimizer, basic = engine._config.zero_config, engine.optimizer, getattr(engine, "basic_optimizer", None)
     offloads = [getattr(one.device, "value", one.device) for one in (zero.offload_optimizer, zero.offload_param) if one]
     quantized = zero.zero_quantized_weights or zero.zero_quantized_nontrainable_weights or zero.zero_quantized_gradients

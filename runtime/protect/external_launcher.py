@@ -33,7 +33,7 @@ from typing import Any, Final
 
 import torch
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import PrefixStore, _get_default_store
+from torch.distributed import PrefixStore
 
 from holdfast.ckpt.ipc.launch import SNAPSHOT_MANAGER, NewsPipe, manager_arguments, module_command, start_daemon
 from holdfast.ckpt.memory.arena import HEADER_BYTES
@@ -120,7 +120,7 @@ class Foreign:
         self._launcher, self._name = ProcessHandle(launcher), name
         grouped = dist.is_initialized()
         self._rank, self._world_size = (dist.get_rank(), dist.get_world_size()) if grouped else (0, 1)
-        store: Any = _get_default_store() if grouped else _own_store()
+        store: Any = dist.distributed_c10d._get_default_store() if grouped else _own_store()
         if store.add(f"holdfast {name} {os.getpid()}", 1) > 1:
             raise ConfigError(
                 "protect() was already called: pass all modules, optimizers and other objects in one call"
@@ -264,7 +264,7 @@ class Foreign:
 @cache
 def _own_store() -> Any:
     """Return the store of a process that has no process group."""
-    return torch._C._distributed_c10d.HashStore()
+    return dist.HashStore()
 
 
 def connect(session: Session, device: torch.device, disk: CheckpointRequest | None = None) -> Foreign | None:

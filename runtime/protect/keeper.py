@@ -23,10 +23,12 @@ from contextlib import contextmanager
 from typing import Any, Final, NoReturn
 
 import torch
-from torch._C._distributed_c10d import PrefixStore, TCPStore
+from torch.distributed import PrefixStore, TCPStore
 
 from holdfast.proto import env
 from holdfast.proto.address import join, split
+from holdfast.proto.compat import features
+from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.keep_ranks import CannotStay, CanStay
 from holdfast.proto.lease import Phase
@@ -83,6 +85,7 @@ class RankKeeper:
         self._state, self._snapshots, self._objects = state, snapshots, objects
         if self._groups is None:
             return
+        TORCH.require(features.KEEP_RANKS)
         self._patience_s, self._param_groups = rejoin_timeout_s(), len(state.param_groups)
         if self._session.trainer > 1:
             self.refuse("has finished its first training loop")

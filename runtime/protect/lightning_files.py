@@ -16,6 +16,8 @@ from contextlib import ExitStack, suppress
 from types import ModuleType
 from typing import Any, Final
 
+from fsspec.core import url_to_fs
+
 from holdfast.proto import env
 
 from .framework_state import replace_until
@@ -46,7 +48,7 @@ class CheckpointFiles:
     def _files(self) -> set[str]:
         folder = str(self._callback.dirpath)
         with suppress(OSError):
-            found = self._callback._fs.ls(folder, detail=False) if self._lists else ()
+            found = url_to_fs(folder)[0].ls(folder, detail=False) if self._lists else ()
             return {os.path.join(folder, os.path.basename(one)) for one in found}
         return set()
 
@@ -87,7 +89,8 @@ def _patch_writer(module: ModuleType) -> None:
 def _with_known_columns(save: Callable[[Any], None]) -> Callable[[Any], None]:
     def continued(writer: Any) -> None:
         if writer.metrics and not writer.metrics_keys:
-            with suppress(FileNotFoundError), writer._fs.open(writer.metrics_file_path, "r", newline="") as file:
+            path = writer.metrics_file_path
+            with suppress(FileNotFoundError), url_to_fs(path)[0].open(path, "r", newline="") as file:
                 writer.metrics_keys = next(csv.reader(file), [])
         save(writer)
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 import torch
-from torch.utils._pytree import tree_leaves
+from torch.utils import _pytree as pytree
 
 from .state_adapters import Implicit
 from .state_values import Packer, Unpacker
@@ -74,7 +74,7 @@ class EpochMetrics(Implicit):
             packed[name], values = None, _values_of(metric)
             if sum(len(one) if isinstance(one, list) else 1 for one in values.values()) > tensors_left:
                 continue
-            tensors = [one for one in tree_leaves(values) if isinstance(one, torch.Tensor)]
+            tensors = [one for one in pytree.tree_leaves(values) if isinstance(one, torch.Tensor)]
             if (size := sum(one.numel() * one.element_size() for one in tensors)) <= bytes_left:
                 packed[name] = Packer().pack(values)
                 bytes_left, tensors_left = bytes_left - size, tensors_left - len(tensors)

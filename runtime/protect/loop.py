@@ -22,6 +22,8 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
+from holdfast.proto.compat import features
+from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Form, Join, Keep, Participant, Restored, Source
@@ -37,6 +39,7 @@ from ..snapshot.mutation_check import refill
 from ..state.reserved_memory import release_reserved
 from ..trace.writer import Tracer
 from . import differences
+from .automatic import refuse_unless_supported
 from .build import Built
 from .checkpointing import CheckpointRequest
 from .data.epoch_loader import Epochs
@@ -84,6 +87,7 @@ class ProtectedLoop:
         """
         self.source = "fresh"
         """Where the initial state came from: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
+        refuse_unless_supported(features.PROTECT, TORCH)
         given, objects = objects.values(), without_containers(objects)
         early = startup.end_setup(given, lambda: register_in_advance(objects))
         self._turn = Turn(disk or CheckpointRequest())

@@ -229,7 +229,7 @@ class ScriptState:
         alone = (self._rank,)
         replicas: dict[int, tuple[int, ...]] = {}
         for wrapper in self._named.replicated:
-            if not wrapper.parameters_to_ignore and not getattr(wrapper, "_comm_hooks", ()):
+            if not wrapper.parameters_to_ignore and not wrapper._comm_hooks:
                 ranks = tuple(sorted(dist.get_process_group_ranks(wrapper.process_group)))
                 replicas |= dict.fromkeys(map(id, wrapper.parameters()), ranks)
         differ = self._named.buffers or self._moving or self._thawed or self._separate

@@ -18,7 +18,7 @@ _ASSUMED_TOKENS: Final = 1024
 def has_rollouts(trainer: Any) -> bool:
     """Whether it is one of these trainers, or a subclass."""
     names = {kind.__name__ for kind in type(trainer).__mro__ if kind.__module__.startswith("trl.")}
-    return bool(names & _TRAINERS) and {"_step", "_buffered_inputs"} <= vars(trainer).keys()
+    return bool(names & _TRAINERS)
 
 
 class Rollouts(Implicit):

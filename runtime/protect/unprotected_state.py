@@ -23,8 +23,7 @@ import torch
 from torch.amp import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import DataLoader
-from torch.utils.data.dataloader import _BaseDataLoaderIter
+from torch.utils.data import DataLoader, dataloader
 from torch.utils.hooks import RemovableHandle
 
 from ..data.sampler import nested
@@ -89,7 +88,7 @@ def _parts(thing: Any) -> Iterator[Any]:
 def _loaders(kept: set[int], batches: Any) -> WeakKeyDictionary[Any, int]:
     """The DataLoader iterators whose position is not protected, and the number of batches that each has yielded."""
     found = WeakKeyDictionary[Any, int]()
-    for one in living(_BaseDataLoaderIter):
+    for one in living(dataloader._BaseDataLoaderIter):
         if not hasattr(one, "_num_yielded"):
             continue  # Another thread is still constructing it.
         ours = batches is not None and batches.may_read(one._dataset)

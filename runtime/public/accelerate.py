@@ -14,10 +14,13 @@ import torch
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 
 from holdfast.ckpt.deprecated import install_aliases
+from holdfast.proto.compat import features
+from holdfast.proto.compat.framework_tables import ACCELERATE
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.data.stream import CPU
 from holdfast.runtime.device import rng
 from holdfast.runtime.protect.api import Protected, handle_for
+from holdfast.runtime.protect.automatic import refuse_unless_supported
 from holdfast.runtime.protect.checkpointing import CheckpointRequest
 from holdfast.runtime.protect.data.dispatched import Dispatched
 from holdfast.runtime.protect.data.epoch_loader import Epochs
@@ -64,6 +67,7 @@ def protect(
         ConfigError: As for holdfast.protect(). Under `holdfast run`, the error is printed as one line and the job exits
             with code 2.
     """
+    refuse_unless_supported(features.FRAMEWORK_LOOP, ACCELERATE)
     prepared = [
         *accelerator._models,
         *(wrapper.optimizer for wrapper in accelerator._optimizers),

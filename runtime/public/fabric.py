@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from holdfast.proto.compat import features
+from holdfast.proto.compat.framework_tables import LIGHTNING_PACKAGES
 from holdfast.runtime.protect.api import Protected, handle_for
+from holdfast.runtime.protect.automatic import refuse_unless_supported
 from holdfast.runtime.protect.checkpointing import CheckpointRequest
 from holdfast.runtime.protect.data.introspection import is_fabrics
 from holdfast.runtime.protect.labels import labelled
@@ -41,6 +44,10 @@ def protect(fabric: Any, *objects: Any, every: int = 1, skip_nonfinite: bool = F
     Raises:
         ConfigError: As for holdfast.protect().
     """
+    is_standalone = any(kind.__module__.startswith("lightning_fabric.") for kind in type(fabric).__mro__)
+    refuse_unless_supported(
+        features.FRAMEWORK_LOOP, LIGHTNING_PACKAGES["lightning_fabric" if is_standalone else "lightning.fabric"]
+    )
     disk = CheckpointRequest.taken_from(named)
     scaler = getattr(fabric.strategy.precision, "scaler", None)
     given = [*objects, *([] if scaler is None else [scaler])]

@@ -16,13 +16,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch.optim.swa_utils import AveragedModel
-from torch.utils._pytree import tree_leaves
+from torch.utils import _pytree as pytree
 
+from holdfast.proto.compat import features
+from holdfast.proto.compat.framework_tables import LIGHTNING_PACKAGES
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime import startup
 from holdfast.runtime.device import rng
 from holdfast.runtime.protect import differences
-from holdfast.runtime.protect.automatic import announcement, refuse
+from holdfast.runtime.protect.automatic import announcement, refuse, refuse_unless_supported
 from holdfast.runtime.protect.callback_values import CallbackValues
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.framework_state import Extra, named_extra, replace_until, with_held
@@ -101,6 +103,7 @@ def _keeping(
 ) -> Iterator[None]:
     """Protect one call of fit(), unless it is protected already. Afterwards the trainer is as it was."""
     package = _package_of(trainer)
+    refuse_unless_supported(features.FRAMEWORK_TRAINER, LIGHTNING_PACKAGES[package.__name__])
     continue_csv_logs()
     if isinstance(trainer.strategy, package.strategies.DeepSpeedStrategy):
         refuse("Lightning's DeepSpeedStrategy is not supported: use another strategy, or DeepSpeed without Lightning")
@@ -346,7 +349,9 @@ class _CheckpointHooks(Implicit):
             return 0
         owners = [self._trainer.lightning_module, *self._callbacks]
         plain = [one for owner in owners for name, one in vars(owner).items() if name not in _MODULE_ATTRIBUTES]
-        leaves = tree_leaves([list(one.parameters()) if isinstance(one, torch.nn.Module) else one for one in plain])
+        leaves = pytree.tree_leaves(
+            [list(one.parameters()) if isinstance(one, torch.nn.Module) else one for one in plain]
+        )
         return (1 << 20) + sum(int(one.numel() * one.element_size()) for one in leaves if type(one) in _TENSORS)
 
     def _checkpoint(self) -> dict[str, Any]:

@@ -20,14 +20,16 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 import torch
-from transformers import Trainer, TrainerCallback, __version__
+from transformers import Trainer, TrainerCallback
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint
 
 from holdfast.proto import env
+from holdfast.proto.compat import features
+from holdfast.proto.compat.framework_tables import ACCELERATE, TRANSFORMERS, TRL
 from holdfast.runtime import startup
-from holdfast.runtime.protect.automatic import SEARCH, announcement, refuse
+from holdfast.runtime.protect.automatic import SEARCH, announcement, refuse, refuse_unless_supported
 from holdfast.runtime.protect.callback_values import CallbackValues
 from holdfast.runtime.protect.framework_state import Extra, named_extra, replace_until, with_held
 from holdfast.runtime.protect.labels import labelled
@@ -117,8 +119,7 @@ def _keeping(
     if any(isinstance(one, _Keeper) for one in trainer.callback_handler.callbacks):
         yield
         return
-    if not hasattr(trainer, "_run_epoch"):
-        refuse(f"transformers {__version__} is not supported, because its Trainer has no _run_epoch(): upgrade it")
+    refuse_unless_supported(features.FRAMEWORK_TRAINER, TRANSFORMERS, ACCELERATE, *[TRL] * has_rollouts(trainer))
     with ExitStack() as undo:
         trainer.add_callback(keeper := _Keeper(trainer, every, named_extra((), extra), skip, announce, undo))
         undo.callback(trainer.remove_callback, keeper)
@@ -135,9 +136,9 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         self._trainer, self._every, self._extra, self._skip = trainer, every, extra, skip
         self._log, self._logged = "", 0
         self._original_run_epoch = replace_until(undo, trainer, "_run_epoch", self._run_epoch)
-        if hasattr(trainer, "get_resumed_dataloader"):
+        if TRANSFORMERS.at_least("5.25"):
             replace_until(undo, trainer, "get_resumed_dataloader", self._skip_batches)
-        else:  # Before 5.25, the Trainer calls Accelerate's function directly.
+        else:  # The Trainer calls Accelerate's function directly.
             replace_until(undo, sys.modules[Trainer.__module__], "skip_first_batches", self._skip_batches)
         self._original_begin = replace_until(undo, trainer.callback_handler, "on_train_begin", self._on_train_begin)
         self._original_step_begin = replace_until(undo, trainer.callback_handler, "on_step_begin", self._on_step_begin)

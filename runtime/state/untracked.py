@@ -23,6 +23,8 @@ from typing import Any, Final
 import torch
 from torch import nn
 
+from holdfast.proto.compat.torch_table import TORCH
+
 log = logging.getLogger(__name__)
 
 LOOKS: Final = 4
@@ -79,6 +81,8 @@ def _remembered(unit: int, module: nn.Module) -> Iterator[tuple[tuple[int, str, 
         for name in part._non_persistent_buffers_set:
             buffer = part._buffers.get(name)
             if isinstance(version := _version(buffer), tuple) and buffer is not None:
+                if not TORCH.at_least("2.12"):  # DDP's broadcast of the buffers counts as a write there.
+                    version = (id(buffer), 0)
                 with contextlib.suppress(RuntimeError):  # torch cannot sum float8, quantized or meta tensors
                     version += (buffer.shape, repr(buffer.detach().sum().item()))
             yield (unit, path, name), version

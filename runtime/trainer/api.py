@@ -23,6 +23,9 @@ from typing import Any, Final, Literal, Never
 import torch
 from torch import nn
 
+from holdfast.proto.compat import features
+from holdfast.proto.compat.framework_tables import TRANSFORMERS
+from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
@@ -33,6 +36,7 @@ from ..model.saving import copied_state, save_pretrained
 from ..model.split import Collected
 from ..rank.session import Session
 from ..replay.worker import Replay, ReplayWorker
+from ..requirements import require
 from ..state.owner import Entry
 from .config import TrainerConfig
 from .gather_weights import WeightGatherer
@@ -277,6 +281,9 @@ class Trainer:
         """A step that was committed before this process joined, and that steps() yields again without training."""
         self._finished = False
         try:
+            require(TORCH, features.TRAINER)
+            if "transformers.modeling_utils" in sys.modules:
+                require(TRANSFORMERS, features.TRAINER)
             config = _make_config(arguments | unknown)
             self._session.check_faults()
             self._worker = Worker(config, self._session) if replay is None else ReplayWorker(config, replay)

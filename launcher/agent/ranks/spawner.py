@@ -30,7 +30,7 @@ from ..forkserver.standby_pool import Standby, StandbyPool
 from ..forkserver.warm_standbys import WarmStandbys
 from ..gpus import place_variables
 from ..rendezvous.loopback import bound_store
-from ..torch_compat import numa_command, numa_cpus
+from ..torch_compat import numa_bound, numa_cpus
 from .watcher import Slot, SlotState
 
 REFILL_S: Final = 2.0  # the pool is refilled once the new rank has committed a step, or after this long
@@ -157,9 +157,9 @@ class Starter:
                 return None
         self._asked.pop(slot.local_rank, None)
         command = (program.command[0], *fresh_arguments(program.command[1:], environment))
-        command = numa_command(command, slot.local_rank, program.numa_options)
-        self.on_started(0)
-        handler = spawn_rank(slot.local_rank, command, environment, **logs)
+        with numa_bound(command, slot.local_rank, program.numa_options) as bound:
+            self.on_started(0)
+            handler = spawn_rank(slot.local_rank, bound, environment, **logs)
         self.on_started(handler.proc.pid)
         return Started(handler, "fresh")
 

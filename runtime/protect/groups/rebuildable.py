@@ -13,7 +13,8 @@ import torch
 import torch.distributed as dist
 
 OPERATIONS: Final = (
-    *("allreduce", "allreduce_coalesced", "reduce", "broadcast", "gather", "scatter"),
+    *("allreduce", "allreduce_coalesced", "reduce", "broadcast", "scatter"),
+    *("gather", "gather_single", "gather_into_tensor"),
     *("allgather", "allgather_coalesced", "all_gather_single", "all_gather_single_coalesced"),
     *("_allgather_base", "allgather_into_tensor_coalesced"),
     *("reduce_scatter", "reduce_scatter_single", "reduce_scatter_single_coalesced"),
@@ -71,6 +72,8 @@ class RebuildableGroup(dist.ProcessGroup):
         if self.inner is None:
             raise RuntimeError("the process group is not connected")
         return self.inner._get_backend(device)
+
+    get_backend = _get_backend  # its public name in newer releases of torch
 
     def shutdown(self) -> None:
         """Close the connections, as destroy_process_group() does."""

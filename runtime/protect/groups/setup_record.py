@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import safetensors.torch
 import torch
-from torch.utils._pytree import tree_leaves
+from torch.utils import _pytree as pytree
 
 from holdfast.proto.errors import HoldfastError
 
@@ -47,7 +47,7 @@ class _Result:
 
 def outputs_of(operation: str, arguments: tuple[Any, ...]) -> list[torch.Tensor]:
     """The tensors that an operation writes."""
-    leaves = [] if operation in _WITHOUT_RESULT else tree_leaves(arguments[:1])
+    leaves = [] if operation in _WITHOUT_RESULT else pytree.tree_leaves(arguments[:1])
     return [leaf for leaf in leaves if isinstance(leaf, torch.Tensor)]
 
 

@@ -60,13 +60,6 @@ def c10d_handler(**config: Any) -> Any:
     return create_handler(store, backend, RendezvousParameters("c10d", "", "job", 1, 1, "127.0.0.1", **config))
 
 
-def test_the_private_methods_that_the_agent_overrides_exist(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert torch_compat.missing_internals() is None
-    monkeypatch.delattr(api.SubprocessContext, "_poll")
-    monkeypatch.delattr(api.PContext, "_poll")
-    assert torch_compat.missing_internals() == "torch's SubprocessContext has no _poll"
-
-
 def test_torchrun_creates_the_replacement_agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TORCHELASTIC_SIGNALS_TO_HANDLE", "")  # launch_agent() sets it
     config = LaunchConfig(

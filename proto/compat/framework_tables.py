@@ -1,0 +1,136 @@
+"""The private names of the training frameworks that Holdfast uses, and the public ones that it replaces.
+
+A caller may test for a name with hasattr() or getattr() only if it is listed here, so that a rename is never silent.
+"""
+
+from typing import Final
+
+from .features import FRAMEWORK_LOOP, FRAMEWORK_TRAINER, TRAINER
+from .library import Library, Use
+
+_TRAINER: Final = (FRAMEWORK_TRAINER,)
+_LOOP: Final = (FRAMEWORK_LOOP,)
+
+TRANSFORMERS: Final = Library(
+    "transformers",
+    "5.8",
+    "5.27",
+    (
+        Use(
+            _TRAINER,
+            "transformers.trainer:Trainer",
+            "_run_epoch _init_training_state _finalize_training get_resumed_dataloader>=5.25 self._tr_loss "
+            "self._total_loss_scalar self._globalstep_last_logged self.current_flos self._initial_global_step>=5.20 "
+            "self._initial_num_input_tokens_seen",
+        ),
+        Use(_TRAINER, "transformers.trainer", "skip_first_batches<5.25"),
+        Use((TRAINER,), "transformers.modeling_utils:PreTrainedModel", "_init_weights"),
+    ),
+)
+
+ACCELERATE: Final = Library(
+    "accelerate",
+    "1.11",
+    "1.16",
+    (
+        Use(
+            (*_TRAINER, *_LOOP),
+            "accelerate:Accelerator",
+            "self._models self._optimizers self._schedulers self._custom_objects",
+        ),
+        Use(_TRAINER, "accelerate.data_loader:DataLoaderDispatcher", "self._drop_last"),
+    ),
+)
+
+TRL: Final = Library(
+    "trl",
+    "1.20",
+    "1.20",
+    tuple(
+        Use(_TRAINER, f"{module}:{kind}", "self._step self._buffered_inputs", if_imported=module)
+        for module, kind in (("trl.trainer.grpo_trainer", "GRPOTrainer"), ("trl.trainer.rloo_trainer", "RLOOTrainer"))
+    ),
+)
+
+_PYTORCH: Final = "lightning.pytorch"
+_CONNECTORS: Final = f"{_PYTORCH}.trainer.connectors"
+_RESULT: Final = f"{_CONNECTORS}.logger_connector.result"
+
+LIGHTNING: Final = Library(
+    "lightning",
+    "2.5",
+    "2.6",
+    (
+        Use(_TRAINER, f"{_PYTORCH}:Trainer", "self._logger_connector self._checkpoint_connector"),
+        Use(
+            _TRAINER,
+            f"{_PYTORCH}.loops.fit_loop:_FitLoop",
+            "_load_combined_loader_states on_iteration_done self._combined_loader self._restarting "
+            "self._loaded_from_state_dict self._restart_stage self._resuming_from_checkpoint>=2.6",
+        ),
+        Use(_TRAINER, f"{_PYTORCH}.loops.training_epoch_loop:_TrainingEpochLoop", "on_run_start self._results"),
+        Use(_TRAINER, f"{_CONNECTORS}.checkpoint_connector:_CheckpointConnector", "_get_loops_state_dict"),
+        Use(
+            _TRAINER,
+            f"{_CONNECTORS}.logger_connector:_LoggerConnector",
+            "self._callback_metrics self._first_loop_iter self._current_fx",
+        ),
+        Use(_TRAINER, _RESULT, "_Metadata _Sync _ResultMetric"),
+        Use(_TRAINER, f"{_RESULT}:_Metadata", "_sync"),
+        Use(_TRAINER, f"{_RESULT}:_Sync", "_should"),
+        Use(
+            _TRAINER,
+            f"{_PYTORCH}.callbacks:ModelCheckpoint",
+            "file_exists self._last_global_step_saved self._last_checkpoint_saved",
+        ),
+        Use(_TRAINER, f"{_PYTORCH}.callbacks:LearningRateFinder", "self._early_exit"),
+        Use(_TRAINER, f"{_PYTORCH}.callbacks:BatchSizeFinder", "self._early_exit"),
+        Use(_TRAINER, f"{_PYTORCH}.loggers.csv_logs:_FabricExperimentWriter", "_check_log_dir_exists save"),
+        Use(_TRAINER, "torchmetrics:Metric", "self._update_count self._defaults self._computed"),
+        Use(_LOOP, "lightning.fabric.wrappers", "_FabricModule _FabricOptimizer _FabricDataLoader"),
+        Use(_LOOP, "lightning.fabric.wrappers:_FabricModule", "self._forward_module"),
+        Use(_LOOP, "lightning.fabric.wrappers:_FabricDataLoader", "self._dataloader self._num_iter_calls"),
+    ),
+)
+LIGHTNING_PACKAGES: Final = {
+    _PYTORCH: LIGHTNING,
+    "lightning.fabric": LIGHTNING,
+    "pytorch_lightning": LIGHTNING.published_as("pytorch_lightning", _PYTORCH),
+    "lightning_fabric": LIGHTNING.published_as("lightning_fabric", "lightning.fabric"),
+}
+"""Lightning is published twice, with unrelated classes."""
+
+_RUNTIME: Final = "deepspeed.runtime"
+_SCALE: Final = "self.cur_scale self.cur_iter self.last_overflow_iter"
+_ZERO: Final = "self.loss_scaler self.overflow self.torch_autocast_gradscaler"
+
+DEEPSPEED: Final = Library(
+    "deepspeed",
+    "0.19",
+    "0.20",
+    tuple(
+        Use(_LOOP, f"{_RUNTIME}.{owner}", names)
+        for owner, names in {
+            "engine:DeepSpeedEngine": (
+                "_take_model_step _backward_prologue self._config self._step_applied self._global_grad_norm "
+                "self.global_steps self.global_samples self.micro_steps self.skipped_steps self.basic_optimizer "
+                "self.torch_autocast_z0_gradscaler"
+            ),
+            "fp16.loss_scaler:DynamicLossScaler": f"{_SCALE} self.cur_hysteresis",
+            "fp16.loss_scaler:LossScaleConfig": _SCALE,
+            "fp16.fused_optimizer:FP16_Optimizer": "self.loss_scale_config self.fp16_groups self.fp32_groups_flat",
+            "fp16.unfused_optimizer:FP16_UnfusedOptimizer": "self.loss_scale_config self.fp16_groups self.fp32_groups",
+            "bf16_optimizer:BF16_Optimizer": (
+                "self.bf16_groups self.bf16_groups_flat self.fp32_groups_flat_partition self.real_dp_process_group"
+            ),
+            "zero.stage_1_and_2:DeepSpeedZeroOptimizer": (
+                f"{_ZERO} self.bit16_groups self.bit16_groups_flat self.single_partition_of_fp32_groups "
+                "self.real_dp_process_group"
+            ),
+            "zero.stage3:DeepSpeedZeroOptimizer_Stage3": (
+                f"{_ZERO} self.fp16_groups self.fp32_partitioned_groups_flat self.sub_group_to_group_id"
+            ),
+            "lr_schedules:WarmupLR": "self._last_lr",
+        }.items()
+    ),
+)

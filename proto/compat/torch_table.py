@@ -1,0 +1,164 @@
+"""The private names of torch that Holdfast uses, and the public ones that it replaces.
+
+A caller may test for a name with hasattr() or getattr() only if it is listed here, so that a rename is never silent.
+"""
+
+from typing import Final
+
+from .features import CUDA, GLOO, KEEP_RANKS, NCCL, NUMA_BINDING, PLUGIN, PROTECT, REBUILDABLE_GROUPS, RUN, TRAINER
+from .library import Library, Use
+
+_ELASTIC: Final = "torch.distributed.elastic"
+_C10D: Final = "torch.distributed.distributed_c10d"
+_DDP: Final = "torch.nn.parallel:DistributedDataParallel"
+_LOADER: Final = "torch.utils.data.dataloader"
+_FSDP: Final = "torch.distributed.fsdp"
+_FSDP2: Final = f"{_FSDP}._fully_shard"
+_DTENSOR: Final = "torch.distributed.tensor"
+_ZERO: Final = "torch.distributed.optim"
+_CHECKPOINTED: Final = "torch.distributed.algorithms._checkpoint.checkpoint_wrapper"
+_BOTH: Final = (TRAINER, PROTECT)
+
+_LAUNCHER: Final = (
+    Use((RUN,), "torch.distributed.launcher.api", "LocalElasticAgent"),
+    Use(
+        (RUN,),
+        f"{_ELASTIC}.agent.server.local_elastic_agent:LocalElasticAgent",
+        "_invoke_run _rendezvous _start_workers _monitor_workers _restart_workers _stop_workers _shutdown "
+        "_exit_barrier self._pcontext self._worker_group self._remaining_restarts",
+    ),
+    Use((RUN,), f"{_ELASTIC}.multiprocessing.api", "get_subprocess_handler _terminate_process_handler"),
+    Use((RUN,), f"{_ELASTIC}.multiprocessing.api:SubprocessContext", "_start _poll _close close pids"),
+    Use((RUN,), f"{_ELASTIC}.multiprocessing.subprocess_handler:SubprocessHandler", "self._stdout self._stderr"),
+    Use((RUN,), f"{_ELASTIC}.rendezvous.c10d_rendezvous_backend", "TCPStore"),
+    Use((RUN,), f"{_ELASTIC}.rendezvous.static_tcp_rendezvous", "TCPStore"),
+    Use(
+        (RUN,), f"{_ELASTIC}.rendezvous.dynamic_rendezvous:DynamicRendezvousHandler", "_stop_heartbeats self._settings"
+    ),
+    Use((RUN,), f"{_ELASTIC}.rendezvous.utils", "_matches_machine_hostname"),
+    Use((RUN,), "torch.cuda", "_device_count_nvml _device_count_amdsmi _raw_device_uuid_nvml"),
+    Use((NUMA_BINDING,), "torch.numa.binding", "_maybe_wrap_command_args_with_numa_binding>=2.11"),
+)
+
+_TENSORS_AND_MODULES: Final = (
+    Use(_BOTH, "torch", "_foreach_norm _foreach_copy_ _foreach_add_ _foreach_mul_ _GLOBAL_DEVICE_CONTEXT"),
+    Use(_BOTH, "torch:Tensor", "_version _base"),
+    Use(
+        _BOTH,
+        "torch._C",
+        "_has_storage _storage_Use_Count _is_fwd_grad_enabled DisableTorchFunctionSubclass _len_torch_function_stack "
+        "_pop_torch_function_stack _push_on_torch_function_stack",
+    ),
+    Use(_BOTH, "torch.autograd", "_unsafe_preserve_version_counter"),
+    Use(
+        _BOTH,
+        "torch.nn:Module",
+        "_compiled_call_impl self._parameters self._buffers self._modules self._non_persistent_buffers_set "
+        "self._forward_hooks self._forward_hooks_with_kwargs self._forward_pre_hooks self._state_dict_pre_hooks",
+    ),
+    Use(
+        _BOTH,
+        "torch.utils._pytree",
+        "tree_leaves tree_map_only tree_flatten tree_unflatten treespec_dumps treespec_loads",
+    ),
+    Use(_BOTH, "torch.optim.lr_scheduler:LRScheduler", "self._last_lr"),
+    Use(_BOTH, "torch._dynamo.eval_frame:OptimizedModule", "self._orig_mod", if_imported="torch._dynamo"),
+    Use((TRAINER,), "torch:UntypedStorage", "_cdata"),
+    Use((TRAINER,), "torch._C:_autograd", "_get_sequence_nr _top_saved_tensors_default_hooks"),
+    Use((TRAINER,), "torch._C:_FunctionBase", "_sequence_nr"),
+    Use((TRAINER,), "torch.overrides", "_get_current_function_mode_stack _pop_mode_temporarily"),
+    Use((TRAINER,), "torch.utils.checkpoint", "_checkpoint_hook"),
+    Use((PROTECT,), "torch.optim:Optimizer", "self._optimizer_step_pre_hooks self._optimizer_state_dict_post_hooks"),
+    Use((PROTECT,), f"{_DTENSOR}:DTensor", "_local_tensor", if_imported=_DTENSOR),
+    Use((PROTECT,), f"{_DTENSOR}.placement_types", "_StridedShard", if_imported=_DTENSOR),
+    Use((PROTECT,), f"{_ZERO}:ZeroRedundancyOptimizer", "self._overlap_with_ddp", if_imported=_ZERO),
+    Use(
+        (PROTECT,),
+        f"{_FSDP}:FullyShardedDataParallel",
+        "self._use_orig_params self._fsdp_wrapped_module",
+        if_imported=_FSDP,
+    ),
+    Use((PROTECT,), f"{_CHECKPOINTED}:ActivationWrapper", "self._checkpoint_wrapped_module", if_imported=_CHECKPOINTED),
+    Use((CUDA,), "torch._C", "_cuda_hasPrimaryContext"),
+)
+
+_DATA: Final = (
+    Use(_BOTH, f"{_LOADER}:DataLoader", "_get_iterator _index_sampler _auto_collation self._iterator"),
+    Use(_BOTH, _LOADER, "_BaseDataLoaderIter"),
+    Use(_BOTH, f"{_LOADER}:_BaseDataLoaderIter", "self._base_seed self._num_yielded self._dataset self._index_sampler"),
+    Use(_BOTH, "torch.utils.data._utils.signal_handling", "_set_SIGCHLD_handler"),
+)
+
+_DATA_PARALLEL: Final = (
+    Use(
+        (PROTECT,),
+        _DDP,
+        "_pre_forward _distributed_broadcast_coalesced _get_ddp_logging_data _build_params_for_reducer "
+        "_ddp_init_helper _build_debug_param_to_name_mapping _remove_autograd_hooks _register_builtin_comm_hook "
+        "self._use_python_reducer self._delay_all_reduce_all_params self._static_graph_delay_allreduce_enqueued "
+        "self._has_rebuilt_buckets self._lazy_init_ran self._module_parameters self._comm_hooks",
+    ),
+    Use(
+        (PROTECT,),
+        "torch.distributed:Reducer",
+        "_push_all_rebuilt_params _rebuild_buckets _get_zeros_like_grad_buckets _set_static_graph "
+        "_set_mixed_precision_param_dtype _set_optimizer_in_backward",
+    ),
+    Use((PROTECT,), "torch.distributed:Logger", "_set_static_graph"),
+    Use((PROTECT,), _C10D, "_get_default_store"),
+)
+
+_INTERRUPTED_STEP: Final = (
+    Use((KEEP_RANKS,), "torch.distributed:Reducer", "_reset_state _get_local_used_map"),
+    Use((KEEP_RANKS,), "torch.amp:GradScaler", "self._per_optimizer_states"),
+    Use((KEEP_RANKS,), "torch.distributed._composable_state", "_module_state_mapping"),
+    *(
+        Use((KEEP_RANKS,), f"{_FSDP2}.{owner}", names, if_imported=_FSDP)
+        for owner, names in {
+            "_fully_shard:FSDPModule": "_get_fsdp_state",
+            "_fsdp_param:FSDPParam": "self._unsharded_param self.unsharded_accumulated_grad<2.15",
+            "_fsdp_state:FSDPState": (
+                "self._is_root self._state_ctx self._fsdp_param_groups>=2.12 self._fsdp_param_group<2.12 "
+                "self._comm_ctx<2.13 self._device_handle<2.13 self._modules_to_run_forward<2.13 "
+                "self._training_state<2.13"
+            ),
+            "_fsdp_param_group:FSDPParamGroup": (
+                "self._all_gather_result _to_sharded<2.13 self._post_reduce_event<2.13 self._all_reduce_state<2.13 "
+                "self._reshard_after_forward_event<2.13 self._partial_reduce_output<2.13 "
+                "self._post_forward_indices<2.13"
+            ),
+        }.items()
+    ),
+)
+
+_PROCESS_GROUPS: Final = (
+    Use(
+        (REBUILDABLE_GROUPS,),
+        _C10D,
+        "_new_process_group_helper _unregister_process_group _world _add_ephemeral_timeout_for_all_pgs "
+        "_check_p2p_op_list _tensor_to_object rendezvous batch_isend_irecv",
+    ),
+    Use((REBUILDABLE_GROUPS,), f"{_C10D}:_World", "pg_map pg_names pg_backend_config pg_to_tag tags_to_pg"),
+    Use(
+        (REBUILDABLE_GROUPS,),
+        "torch.distributed:ProcessGroup",
+        "_get_backend _device_types _start_coalescing _end_coalescing _allgather_base _reduce_scatter_base",
+    ),
+    Use((REBUILDABLE_GROUPS,), "torch._C:_distributed_c10d", "_create_work_from_future"),
+    Use((REBUILDABLE_GROUPS,), "torch.distributed.utils", "_sync_module_states _sync_params_and_buffers"),
+    Use((NCCL, GLOO, PLUGIN), "torch._C:_distributed_c10d.Backend", "_allgather_base"),
+    Use((NCCL,), "torch.distributed:ProcessGroupNCCL.Options", "_timeout"),
+    Use((GLOO,), "torch.distributed:ProcessGroupGloo", "_Options"),
+    Use((GLOO,), "torch.distributed:ProcessGroupGloo._Options", "_devices _threads _timeout"),
+    Use((TRAINER,), "torch.distributed:Backend", "_plugins"),
+    Use((PLUGIN,), "torch._C:_distributed_c10d", "_DistributedBackendOptions"),
+)
+
+TORCH: Final = Library(
+    "torch",
+    "2.9",
+    "2.16",
+    (*_LAUNCHER, *_TENSORS_AND_MODULES, *_DATA, *_DATA_PARALLEL, *_INTERRUPTED_STEP, *_PROCESS_GROUPS),
+)
+PYTHON: Final = ("3.11", "3.14")
+"""The oldest and the newest tested release of Python."""

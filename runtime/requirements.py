@@ -1,0 +1,25 @@
+"""Checks the installed libraries when a feature starts in a rank, and warns once about an untested version."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+
+from holdfast.proto import env
+from holdfast.proto.compat.library import Library
+from holdfast.proto.compat.torch_table import TORCH
+
+
+def require(library: Library, feature: str) -> None:
+    """Raise ConfigError if `library` lacks a private name that `feature` needs."""
+    library.require(feature)
+    is_first = os.environ.get("RANK", "0") == "0" and os.environ.get(env.INCARNATION, "0") == "0"
+    launcher_has_warned = library is TORCH and env.AGENT in os.environ
+    if is_first and not launcher_has_warned and (warning := library.warning()):
+        _warn_once(warning)
+
+
+@functools.cache
+def _warn_once(warning: str) -> None:
+    print(f"holdfast: warning: {warning}", file=sys.stderr)
