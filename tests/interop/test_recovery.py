@@ -1,0 +1,35 @@
+"""One job for each framework loses a rank, and ends bit-identical to the same script under torchrun.
+
+test_stacks.py has the variants, which are long tests.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+from pathlib import Path
+
+import pytest
+
+from support import stacks
+from support.stacks import DEEPSPEED, LIGHTNING, TRANSFORMERS, Stack
+
+FRAMEWORKS = [
+    Stack("transformers", "", "trainer.py", TRANSFORMERS),
+    # A loop that the script owns needs a call to protect(), so --protect does not apply.
+    Stack("accelerate", "", "accelerate_loop.py", TRANSFORMERS, options=()),
+    Stack("lightning", "", "lightning_fit.py", LIGHTNING),
+    Stack("deepspeed", "", "zero_trainer.py", DEEPSPEED, arguments=("--zero3",)),
+]
+
+
+@pytest.mark.slow("two jobs that import the framework")
+@pytest.mark.parametrize("stack", FRAMEWORKS, ids=lambda stack: stack.name)
+def test_a_job_that_loses_a_rank_ends_as_under_torchrun(stack: Stack, tmp_path: Path) -> None:
+    if importlib.util.find_spec(stack.name) is None:
+        pytest.skip(f"{stack.name} is not installed: make interop-smoke")
+    original = stacks.original(stack, tmp_path / "original")
+    killed = stacks.protected(stack, tmp_path / "killed", *stacks.kills(stack.kill_step))
+
+    assert [one["exact"] for one in killed.of("recovery")] == [True], killed.output
+    assert killed.of("recovery")[0]["resume_step"] > 0, "a job that restarts from its first step would be equal too"
+    assert killed.files == original.files != {}, killed.output
