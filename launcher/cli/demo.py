@@ -3,7 +3,7 @@
 One rank is killed, one crashes and one hangs; each is replaced. Another loses its device, and the other three share its
 layers until it returns. A terminal shows the dashboard of `holdfast top`, and a pipe gets a line for each recovery. The
 exit code is 0 only if the job survived every fault, the rank returned, and all parameters and optimizer state are
-bit-identical.
+bit-identical. The verdict is read from the event log and the final states, never from the list of planned faults.
 """
 
 from __future__ import annotations
@@ -24,12 +24,17 @@ from rich.live import Live
 from rich.text import Text
 from safetensors import deserialize
 
+from holdfast.proto.errors import ConfigError, PeerLost
+
+from .. import job_registry as registry
+from ..coordinator_client import client_of
 from ..event_log import claim
 from ..observe.model import RunModel
 from ..observe.records import RunRecords
 from ..observe.report import write_report
 from ..observe.screen import GREEN, GREY, RED, dashboard, progress
 from ..observe.summary import duration, number, summarize
+from .drain import ANSWER_S
 from .values import OneLineParser
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "pretrain.py"
@@ -38,6 +43,7 @@ GONE = 3
 """The rank that loses its device and is not replaced."""
 FAULTS = ((0.10, 2, "kill"), (0.22, GONE, "gone"), (0.65, 0, "segv"), (0.85, 1, "hang"))
 """(fraction of the run, rank, kind). Faults are tied to steps, so that all of them fire on a machine of any speed."""
+RANKS = 4
 SHOWN_AS = {"kill": "killed", "segv": "crashed", "hang": "hung", "gone": "device gone"}
 BACK = 0.34
 """The fraction of the run at which that rank returns. It is early, so that a fast machine has not finished by then."""
@@ -49,7 +55,7 @@ def train(arguments: argparse.Namespace, out: Path, *options: str) -> Iterator[R
     fails."""
     job = f"{out.name}-{os.getpid()}"
     command = [
-        *HOLDFAST, "run", "--nproc-per-node", "4", "--job-id", job, "--log-dir", str(out), *options,
+        *HOLDFAST, "run", "--nproc-per-node", str(RANKS), "--job-id", job, "--log-dir", str(out), *options,
         str(SCRIPT), "--preset", arguments.preset, "--steps", str(arguments.steps),
         "--microbatches", "4", "--microbatch-size", "2", "--context", "64", "--out", str(out / "state"),
     ]  # fmt: skip
@@ -74,18 +80,33 @@ def train(arguments: argparse.Namespace, out: Path, *options: str) -> Iterator[R
         raise SystemExit(f"{last}\ndemo: the job ended with exit code {process.returncode}; see {output}")
 
 
+def scripted_faults(steps: int) -> str:
+    """The value of --faults. It names no microbatch, because a repartition may pass that one to another rank."""
+    return ";".join(f"rank={rank},step={int(at * steps)},at=backward,kind={kind}" for at, rank, kind in FAULTS)
+
+
+def readmit(job: str) -> bool:
+    """Do what `holdfast drain --undo` does for the rank that is gone, and return whether the job accepted it.
+
+    On a busy machine, the job could finish while a new process starts.
+    """
+    try:
+        with client_of(registry.find(job)) as client:
+            refused, _ = client.drain(str(GONE), ANSWER_S, undo=True)
+    except (ConfigError, PeerLost):
+        return False
+    return not refused
+
+
 def with_faults(arguments: argparse.Namespace, out: Path, console: Console) -> RunModel:
     """The first run, shown live."""
-    faults = ";".join(f"rank={r},step={int(at * arguments.steps)},at=backward:1,kind={kind}" for at, r, kind in FAULTS)
-    given, printed = False, 0
+    options = "--min-ranks", str(RANKS - 1), "--lease-min", "1", "--faults", scripted_faults(arguments.steps)
+    readmitted, printed = False, 0
     with Live(console=console, auto_refresh=False) as live:
-        for model in train(arguments, out, "--min-ranks", "3", "--lease-min", "1", "--faults", faults):
+        for model in train(arguments, out, *options):
             away = GONE in model.ranks and model.ranks[GONE].state == "retired"
-            if away and not given and (model.steps.recent["step"] >= BACK * arguments.steps).any():
-                back = [*HOLDFAST, "drain", str(GONE), "--undo", "--job", model.job]
-                # the verdict checks that the rank returned
-                subprocess.run(back, check=False, stdout=subprocess.DEVNULL)
-                given = True
+            if away and not readmitted and (model.steps.recent["step"] >= BACK * arguments.steps).any():
+                readmitted = readmit(model.job)
             live.update(dashboard(model, time.time(), console.width, console.height - 1), refresh=True)
             for outage in model.outages[printed:] if not console.is_interactive else ():
                 print(
@@ -115,20 +136,41 @@ def compare(broken: Path, unbroken: Path) -> tuple[bool, str]:
     return True, f"BIT-IDENTICAL: all {len(left)} tensors of weights and optimizer state"
 
 
+def survived(model: RunModel) -> tuple[bool, str]:
+    """Whether every planned fault was recorded and followed by a committed step, and a line that says so."""
+    planned = Counter((rank, SHOWN_AS[kind]) for _, rank, kind in FAULTS)
+    resumed = max((outage.generation for outage in model.outages), default=0)
+    fired = Counter((rank, one.kind) for one in model.incidents for rank in one.ranks)
+    outlived = Counter((rank, one.kind) for one in model.incidents if one.generation < resumed for rank in one.ranks)
+    counted = planned & outlived
+    text = f"{counted.total()} of {len(FAULTS)} survived: {', '.join(kind for _, kind in counted) or 'none'}"
+    if missing := planned - fired:
+        text += f"; DID NOT fire: {', '.join(kind for _, kind in missing)}"
+    return counted == planned, text
+
+
+def resized(model: RunModel) -> tuple[bool, str]:
+    """Whether a step was committed without the rank that is gone and a later one with it, and a line that says so."""
+    members = [outage.members for outage in model.outages if outage.members]
+    left = next((index for index, ranks in enumerate(members) if GONE not in ranks), None)
+    if left is None:
+        return False, f"DID NOT continue without rank {GONE}"
+    back = any(GONE in ranks for ranks in members[left:])
+    return back, f"continued on {len(members[left])} ranks; rank {GONE} {'came' if back else 'DID NOT come'} back"
+
+
 def verdict(broken: RunModel, unbroken: RunModel, state: tuple[bool, str]) -> dict[str, tuple[bool, str]]:
     """The lines of the verdict by heading, each with whether its check passed."""
     faulty, clean = (summarize(model, time.time()) for model in (broken, unbroken))
-    kinds = ", ".join(dict.fromkeys(one.kind for one in broken.incidents))
-    planned = Counter((rank, SHOWN_AS[kind]) for _, rank, kind in FAULTS)
-    fired = (planned & Counter((rank, one.kind) for one in broken.incidents for rank in one.ranks)).total()
-    total, back = faulty.spans_s.get("total", {}), broken.ranks[GONE].state == "finished"
-    times = f"median {duration(total.get('p50'))}, worst {duration(total.get('worst'))}"
+    total = faulty.spans_s.get("total", {})
+    times = f"median {duration(total.get('p50'))}, worst {duration(total.get('worst'))} to the next step"
+    recovery = f"{times}; a step takes {duration(clean.step_s)}" + ("" if faulty.exact else f"; {faulty.exactness}")
     losses = f"{number(faulty.loss, '.8f')} with faults, {number(clean.loss, '.8f')} without"
     return {
-        "faults": (fired == len(FAULTS), f"{fired} of {len(FAULTS)} survived: {kinds}"),
-        "recovery": (bool(faulty.exact), f"{times} to the next step; a step takes {duration(clean.step_s)}"),
-        "elastic": (back, f"continued on 3 ranks; rank {GONE} {'came' if back else 'DID NOT come'} back"),
-        "loss": (faulty.loss == clean.loss, losses),
+        "faults": survived(broken),
+        "recovery": (bool(faulty.exact), recovery) if broken.recoveries else (False, "none was recorded"),
+        "elastic": resized(broken),
+        "loss": (faulty.loss is not None and faulty.loss == clean.loss, losses),
         "state": state,
     }
 

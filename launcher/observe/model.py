@@ -87,6 +87,8 @@ class Outage:
     exact: bool
     outcome: str = ""
     """The outcome in the event record. Empty in records of releases without that field."""
+    members: tuple[int, ...] = ()
+    """The ranks that trained afterwards. Empty if the record lacks the forming of that generation."""
 
     @property
     def verdict(self) -> str:
@@ -247,6 +249,7 @@ class RunModel:
         self.code = ""
         self.generation = 0
         """The newest generation that was formed."""
+        self._members: tuple[int, ...] = ()
         self._fenced = 0
         self.inexact: dict[int, int] = {}
         """Trainer -> its first step that was not exact."""
@@ -337,6 +340,7 @@ class RunModel:
 
     def _formed(self, time: float, trainer: int, event: Fields) -> None:
         self.generation, step = int(event["generation"]), int(event["resume_step"])
+        self._members = tuple(map(int, event.get("members", ())))
         self.outcomes.add(str(event.get("outcome", "")))
         self.began_after.setdefault(trainer, step)
         if event.get("inexact_since"):
@@ -376,6 +380,7 @@ class RunModel:
             tuple(map(str, event["sources"])),
             bool(event["exact"]),
             str(event.get("outcome", "")),
+            self._members if self.generation == int(event["generation"]) else (),
         )
         self.outages.append(outage)
         self.outcomes.add(outage.outcome)
