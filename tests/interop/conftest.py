@@ -20,6 +20,8 @@ from typing import Any
 import pytest
 import torch
 
+from support import warm
+
 FIXTURES = Path(__file__).parent / "fixtures"
 RUN_S = 400
 """The first DeepSpeed job of a machine compiles a communication operator, which takes a minute or two."""
@@ -68,11 +70,12 @@ class Lab:
                 options[key] = str(options[key])
         if "save" in options:
             options["save"] = {step: str(folder) for step, folder in options["save"].items()}
+        environment = {**_environment(), warm.MODULES: "" if script == "fsdp_run.py" else "deepspeed"}
         logs = [open(work / f"rank-{rank}.log", "wb") for rank in range(world)]  # noqa: SIM115
         ranks = [
-            subprocess.Popen(
+            warm.Popen(
                 [sys.executable, str(FIXTURES / script), json.dumps(options)],
-                env={**_environment(), "RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(world)},
+                env={**environment, "RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(world)},
                 cwd=work,
                 stdin=subprocess.DEVNULL,
                 stdout=logs[rank],

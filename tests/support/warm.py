@@ -46,7 +46,7 @@ AGENT: Final = (
 SERVICES: Final = ("holdfast.launcher.coordinator", "holdfast.ckpt.parity", "holdfast.ckpt.memory.manager")
 """These take up to a third of a second to import, and every host of every job runs them."""
 # Read when Python, torch or gRPC start, so a program with different values gets its own image.
-READ_AT_IMPORT: Final = ("OMP_", "PYTHON", "TORCH_", "GRPC_", "MKL_", "WARM_MODULES")
+READ_AT_IMPORT: Final = ("OMP_", "PYTHON", "TORCH_", "GRPC_", "MKL_", "DS_", "WARM_MODULES")
 MODULES: Final = "WARM_MODULES"
 """Environment variable: the image also imports these modules, which are separated by commas."""
 RANKS: Final = "WARM_RANKS"
