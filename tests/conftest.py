@@ -1,16 +1,19 @@
-"""Shared test setup: one torch thread, Hypothesis settings, and a report of unexpectedly slow tests.
+"""Shared test setup: one torch thread, Hypothesis settings, long tests, and reports of slow tests and unexpected skips.
 
 torch gets one thread, as it does under torchrun with several ranks on a host. Otherwise the ranks would compete for two
 cores. Also, torch's results for low-precision dtypes depend on how threads split a tensor, so ZeRO-1 would correctly
 reject some optimizers (runtime/parallel/zero1_check.py).
 
-Property test examples have no deadline, because a busy machine would miss it, and are the same in every run.
-HOLDFAST_LONG=20 gives every property test 20 times as many examples, different in each run. `make long-seeds` uses
-this.
+Property test examples have no deadline, because a busy machine would miss it. By default, a property test runs a fifth
+of its examples, the same in every run. HOLDFAST_LONG=1 runs all of them. HOLDFAST_LONG=20 runs 20 times as many,
+different in each run, as `make long-seeds` does.
+
+Tests marked `long` are deselected unless HOLDFAST_LONG is set. `make long-variants` runs them.
 """
 
 import gc
 import os
+import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -27,6 +30,8 @@ os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONP
 import pytest
 from hypothesis import settings
 
+from support.variants import LONG, scaled
+
 # A run in the background or under nohup ignores these signals, and every process that the tests start would inherit
 # that.
 for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
@@ -37,12 +42,28 @@ for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIG
 os.register_at_fork(after_in_child=gc.freeze)
 
 SLOW_S: Final = 20.0
+EXPECTED_SKIPS: Final = (
+    # Hardware.
+    r"needs (a GPU|\d+ GPUs)",
+    r"the simulated GPU computes with the CPU's kernels",
+    # Features of the kernel that no package provides.
+    r"no netem",
+    r"no asynchronous userfaultfd",
+    r"this machine has no IPv6",
+    r"this file system has only the page cache",
+    # The extra `gs` is not among the development tools.
+    r"could not import 'gcsfs'",
+    # `make test-long` runs these.
+    r"HOLDFAST_LONG",
+)
+"""Patterns for the reasons that --strict-skips accepts. A tool that CI can install does not belong here."""
 settings.register_profile("holdfast", deadline=None, derandomize=True)
 settings.load_profile("holdfast")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add --sample, which `make test-long` uses to stay within its time budget."""
+    """Add --strict-skips for CI, and --sample, which `make test-long` uses to stay within its time budget."""
+    parser.addoption("--strict-skips", action="store_true", help="fail if a test is skipped for an unexpected reason")
     text = "run every Nth parameter set of each test, counted from the last, where the costly variants usually are"
     parser.addoption("--sample", type=int, default=1, metavar="N", help=text)
 
@@ -57,29 +78,42 @@ def pytest_configure(config: pytest.Config) -> None:
         os.setsid()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Do not search the growing heap for garbage again and again while torch and the tests are imported."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
 def _sample(config: pytest.Config, items: list[pytest.Item]) -> None:
     variants: dict[str, list[pytest.Item]] = {}
     for item in items:
         variants.setdefault(item.nodeid.partition("[")[0], []).append(item)
     chosen = {item for found in variants.values() for item in found[:: -config.getoption("sample")]}
+    _keep(config, items, chosen)
+
+
+def _keep(config: pytest.Config, items: list[pytest.Item], chosen: set[pytest.Item]) -> None:
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = [item for item in items if item in chosen]
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marker
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark the multi-process tests, apply --sample, and multiply the examples of property tests."""
+    """Mark the multi-process tests, drop the long ones, apply --sample, and scale the examples of property tests."""
     for item in items:
         if item.path.parent.name == "multiprocess" or item.nodeid.endswith("_is_still_there[jobs]"):
             item.add_marker("job")
+    if not LONG:
+        _keep(config, items, {item for item in items if not item.get_closest_marker("long")})
     _sample(config, items)
-    factor = int(os.environ.get("HOLDFAST_LONG", "1"))
-    for item in items if factor > 1 else []:
-        test: Any = getattr(item, "obj", None)
-        given = getattr(test, "_hypothesis_internal_use_settings", None)
-        if given is not None:
-            more = settings(given, max_examples=factor * given.max_examples, derandomize=False)
-            test._hypothesis_internal_use_settings = more
+    # The parameter sets of a test share one function, which must be scaled only once.
+    for test in {getattr(item, "obj", None) for item in items}:
+        if (given := getattr(test, "_hypothesis_internal_use_settings", None)) is not None:
+            test._hypothesis_internal_use_settings = scaled(given)
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -121,8 +155,25 @@ def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
     return report
 
 
+def _unexpected_skips(config: pytest.Config) -> list[str]:
+    """With --strict-skips, a line for each skipped test or file whose reason is not in EXPECTED_SKIPS."""
+    if not config.getoption("strict_skips") or hasattr(config, "workerinput"):
+        return []
+    reporter: Any = config.pluginmanager.get_plugin("terminalreporter")
+    reasons = {report.nodeid: report.longrepr[2] for report in reporter.stats.get("skipped", [])}
+    return [f"{name}: {reason}" for name, reason in reasons.items() if not re.search("|".join(EXPECTED_SKIPS), reason)]
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Fail a run in which a missing tool kept tests from running."""
+    if session.exitstatus == pytest.ExitCode.OK and _unexpected_skips(session.config):
+        session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """List the tests that take over 20 s without a `slow` marker, because they delay every change."""
+    """List the unexpected skips, and the tests that take over 20 s without a `slow` marker."""
+    for line in _unexpected_skips(terminalreporter.config):
+        terminalreporter.write_line(f"unexpected skip (see EXPECTED_SKIPS in tests/conftest.py): {line}", red=True)
     reports = [report for found in terminalreporter.stats.values() for report in found if hasattr(report, "duration")]
     slow = {
         report.nodeid: report.duration

@@ -270,6 +270,7 @@ def first_failure(sources: Path, tests: Iterable[str]) -> str:
     environment = {
         "PYTHONPATH": str(sources),
         "PYTHONSAFEPATH": "1",
+        "HOLDFAST_LONG": "1",  # a listed test may be long, or need all of its examples
         "HYPOTHESIS_STORAGE_DIRECTORY": f"{sources}/found",
     }
     command = [sys.executable, "-m", "pytest", "-xq", "--tb=no", "-p", "no:cacheprovider", *paths]

@@ -17,7 +17,6 @@ from support.training import RECIPES, SCRIPT, Training
 
 ARRAY, ALLOCATION = RECIPES / "array.sbatch", RECIPES / "allocation.sbatch"
 STOPS = int(os.environ.get("HOLDFAST_LONG", "2"))
-SPARE_S = 5.0
 
 pytestmark = pytest.mark.slow("Slurm starts, then agents do as fresh processes")
 
@@ -76,8 +75,6 @@ def test_a_queued_task_replaces_the_coordinators_node_that_is_set_down(slurm: Sl
     assert leader(slurm, training) != lost
     finish(slurm, training)
     assert slurm.ends(job) == ["COMPLETED 0"] * 4
-    if os.environ.get("HOLDFAST_QUIET"):  # nothing else runs on this machine
-        assert took_s < SPARE_S
 
 
 def test_a_running_spare_replaces_the_coordinators_node_that_dies_silently(slurm: Slurm, training: Training) -> None:

@@ -20,7 +20,7 @@ PACKAGES = ("proto", "ckpt", "runtime", "launcher", "examples", "benchmarks")
 NOT_INSTALLED = ("benchmarks/README.md", "benchmarks/results/", "benchmarks/tests/", "examples/clusters/")
 PIP_OPTIONS = ("-q", "--no-deps", "--no-build-isolation")
 pytestmark = [
-    pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="run make long-install"),
+    pytest.mark.long,
     pytest.mark.slow("builds and installs the package"),
 ]
 

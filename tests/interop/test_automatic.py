@@ -16,7 +16,6 @@ from holdfast.runtime.protect.import_hooks import after_import
 from support import stacks
 from support.stacks import LIGHTNING, TRANSFORMERS, Stack, kills
 
-LONG = pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="set HOLDFAST_LONG")
 OWN_LOOPS = Stack("", "", "own_loops.py", ())
 
 
@@ -45,11 +44,11 @@ def test_a_hook_runs_after_its_module_and_imports_nothing(tmp_path: Path, monkey
     ("script", "modules", "arguments"),
     [
         ("two_trains.py", TRANSFORMERS, ()),
-        pytest.param("two_trains.py", TRANSFORMERS, ("--other-model",), marks=LONG),
-        pytest.param("two_trains.py", TRANSFORMERS, ("--explicit",), marks=LONG),
-        pytest.param("two_fits.py", LIGHTNING, ("--same-trainer",), marks=LONG),
-        pytest.param("two_fits.py", LIGHTNING, ("--tune",), marks=LONG),
-        pytest.param("two_fits.py", ("pytorch_lightning",), ("--old-package",), marks=LONG),
+        pytest.param("two_trains.py", TRANSFORMERS, ("--other-model",), marks=pytest.mark.long),
+        pytest.param("two_trains.py", TRANSFORMERS, ("--explicit",), marks=pytest.mark.long),
+        pytest.param("two_fits.py", LIGHTNING, ("--same-trainer",), marks=pytest.mark.long),
+        pytest.param("two_fits.py", LIGHTNING, ("--tune",), marks=pytest.mark.long),
+        pytest.param("two_fits.py", ("pytorch_lightning",), ("--old-package",), marks=pytest.mark.long),
     ],
     ids=lambda value: value[0].strip("-") if isinstance(value, tuple) and value else "",
 )
@@ -88,7 +87,7 @@ def test_training_that_nothing_protects_is_reported_at_its_first_step(tmp_path: 
     assert "call holdfast.protect()" in after
 
 
-@LONG
+@pytest.mark.long
 @pytest.mark.slow("a job")
 @pytest.mark.parametrize(
     ("stack", "reason"),
@@ -103,7 +102,7 @@ def test_what_cannot_be_protected_is_refused_by_name(stack: Stack, reason: str, 
     assert reason in stacks.protected(stack, tmp_path, code=2).output
 
 
-@LONG
+@pytest.mark.long
 @pytest.mark.slow("three jobs")
 @pytest.mark.parametrize(("script", "modules"), [("trainer.py", TRANSFORMERS), ("lightning_fit.py", LIGHTNING)])
 def test_a_script_may_resume_from_its_own_newest_checkpoint(
@@ -118,7 +117,7 @@ def test_a_script_may_resume_from_its_own_newest_checkpoint(
     assert [one["exact"] for one in killed.of("recovery")] == [True]
 
 
-@LONG
+@pytest.mark.long
 @pytest.mark.slow("two or three jobs")
 @pytest.mark.parametrize(("earlier_steps", "killed_at"), [(0, (6, 8, 12)), (7, (2, 5))], ids=["fresh", "resumed"])
 def test_a_transformers_checkpoint_from_within_an_epoch_does_not_change_a_recovery(
@@ -134,7 +133,7 @@ def test_a_transformers_checkpoint_from_within_an_epoch_does_not_change_a_recove
     assert [one["exact"] for one in killed.of("recovery")] == [True] * len(killed_at)
 
 
-@LONG
+@pytest.mark.long
 @pytest.mark.slow("two or three jobs")
 @pytest.mark.parametrize(
     ("earlier_steps", "arguments", "killed_at"),
@@ -159,7 +158,7 @@ def test_a_lightning_checkpoint_from_within_an_epoch_does_not_change_a_recovery(
     assert [one["exact"] for one in killed.of("recovery")] == [True] * len(killed_at)
 
 
-@LONG
+@pytest.mark.long
 @pytest.mark.slow("two jobs")
 def test_warm_standbys_start_no_tracker_and_take_over_in_a_second_training(tmp_path: Path) -> None:
     stack = stack_of("two_trains.py", TRANSFORMERS)
@@ -170,7 +169,7 @@ def test_warm_standbys_start_no_tracker_and_take_over_in_a_second_training(tmp_p
     assert killed.output.partition("runs so far: ")[2].split()[0] == "4", "one for each rank and training"
 
 
-@LONG
+@pytest.mark.long
 @pytest.mark.slow("two jobs")
 @pytest.mark.parametrize("arguments", [(), ("--arrays",)], ids=["checkpoints", "arrays"])
 def test_a_seq2seq_script_with_counting_callbacks_ends_as_its_original(
@@ -182,7 +181,7 @@ def test_a_seq2seq_script_with_counting_callbacks_ends_as_its_original(
     assert killed.files == stacks.original(stack, tmp_path / "original").files != {}
 
 
-@LONG
+@pytest.mark.long
 @pytest.mark.slow("two jobs")
 @pytest.mark.parametrize(
     ("arguments", "options"),

@@ -14,7 +14,6 @@ import pytest
 from holdfast.runtime.protect.differences import HEADLINE
 
 FIXTURE = Path(__file__).parent / "fixtures" / "original_and_protected.py"
-LONG = pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="set HOLDFAST_LONG")
 
 
 @pytest.mark.slow("a job that imports the framework")
@@ -23,12 +22,12 @@ LONG = pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="set HOLDF
     [
         ("accelerate", 1, 0),
         ("lightning", 1, 0),
-        pytest.param("transformers", 1, 0, marks=LONG),
-        pytest.param("plain", 1, 2, marks=LONG),
-        pytest.param("accelerate", 2, 2, marks=LONG),
-        pytest.param("lightning", 1, 2, marks=LONG),
-        pytest.param("lightning", 2, 0, marks=LONG),
-        pytest.param("transformers", 2, 2, marks=LONG),
+        pytest.param("transformers", 1, 0, marks=pytest.mark.long),
+        pytest.param("plain", 1, 2, marks=pytest.mark.long),
+        pytest.param("accelerate", 2, 2, marks=pytest.mark.long),
+        pytest.param("lightning", 1, 2, marks=pytest.mark.long),
+        pytest.param("lightning", 2, 0, marks=pytest.mark.long),
+        pytest.param("transformers", 2, 2, marks=pytest.mark.long),
     ],
 )
 def test_a_protected_run_with_kills_ends_as_the_original(loop, ranks, workers, tmp_path):

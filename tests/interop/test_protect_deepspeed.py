@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,7 +17,7 @@ from support.stacks import DEEPSPEED, Stack
 pytestmark = [
     pytest.mark.usefixtures("deepspeed"),
     pytest.mark.slow("jobs that import DeepSpeed"),
-    pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="set HOLDFAST_LONG"),
+    pytest.mark.long,
 ]
 
 

@@ -63,7 +63,7 @@ STACKS = [
 
 
 @pytest.mark.slow("three jobs")
-@pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="set HOLDFAST_LONG")
+@pytest.mark.long
 @pytest.mark.parametrize("stack", STACKS, ids=lambda stack: stack.name)
 def test_a_stack_ends_as_its_original_with_and_without_a_kill(stack: Stack, tmp_path: Path) -> None:
     for package in {module.partition(".")[0] for module in stack.modules}:

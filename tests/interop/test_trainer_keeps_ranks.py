@@ -25,7 +25,7 @@ def train(folder: Path, *options: str) -> tuple[str, list[dict]]:
 
 
 @pytest.mark.slow("jobs that import transformers")
-@pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="set HOLDFAST_LONG")
+@pytest.mark.long
 def test_the_healthy_rank_of_a_trainer_stays_within_an_epoch_and_the_result_is_unchanged(tmp_path: Path) -> None:
     pytest.importorskip("transformers")
     faults = "rank=0,step=4,at=commit;rank=1,step=9,at=user;rank=0,step=12,at=commit"

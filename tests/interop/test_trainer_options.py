@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import os
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,6 @@ import pytest
 from support import stacks
 from support.stacks import LIGHTNING, TRANSFORMERS, Stack, kills
 
-LONG = pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="set HOLDFAST_LONG")
 TRL = ("trl.trainer.grpo_trainer", "trl.trainer.rloo_trainer", *TRANSFORMERS)
 
 
@@ -21,7 +19,7 @@ def stack_of(script: str, modules: tuple[str, ...], *arguments: str) -> Stack:
     return Stack("", "", script, modules, arguments=arguments)
 
 
-@LONG
+@pytest.mark.long
 @pytest.mark.slow("two jobs")
 @pytest.mark.parametrize(
     ("script", "modules", "arguments", "killed_at"),
@@ -43,7 +41,7 @@ def test_a_killed_script_ends_as_its_original(
     assert [one["exact"] for one in killed.of("recovery")] == [True] * len(killed_at)
 
 
-@LONG
+@pytest.mark.long
 @pytest.mark.slow("a job")
 def test_a_recovery_names_the_epoch_values_of_lightning_that_it_cannot_restore(tmp_path: Path) -> None:
     killed = stacks.protected(stack_of("lightning_metrics.py", LIGHTNING, "--large", "--outputs"), tmp_path, *kills(5))

@@ -22,7 +22,6 @@ from support.hosts import wait_for
 from support.loopback import LoopbackJob
 
 DEADLINE_S = 180.0
-LONG = pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="a variant; set HOLDFAST_LONG")
 SCRIPT = """
 import os, pathlib, sys, time, torch, holdfast
 kind, folder = sys.argv[1], pathlib.Path(sys.argv[2])
@@ -106,8 +105,8 @@ def is_loopback(address: str) -> bool:
     [
         ("trainer", ""),
         ("protect", "--standalone"),
-        pytest.param("protect", "--master-port {port}", marks=LONG),
-        pytest.param("trainer", "--standalone --transport gloo", marks=LONG),
+        pytest.param("protect", "--master-port {port}", marks=pytest.mark.long),
+        pytest.param("trainer", "--standalone --transport gloo", marks=pytest.mark.long),
     ],
 )
 def test_a_one_host_job_listens_on_loopback_only_and_keeps_its_files_private(
@@ -172,7 +171,7 @@ def test_a_job_with_a_shared_home_admits_only_its_own_hosts(tmp_path: Path) -> N
         assert (tmp_path / "home/holdfast/secret").read_text().strip() not in published
 
 
-@pytest.mark.parametrize("backend", ["static", pytest.param("c10d", marks=LONG)])
+@pytest.mark.parametrize("backend", ["static", pytest.param("c10d", marks=pytest.mark.long)])
 def test_hosts_with_different_homes_warn_once_and_are_refused_under_require_auth(tmp_path: Path, backend: str) -> None:
     for name, options, code in (("open", [], 0), ("required", ["--require-auth"], 2)):
         with LoopbackJob(tmp_path / name, 2) as job:
@@ -190,7 +189,10 @@ def test_hosts_with_different_homes_warn_once_and_are_refused_under_require_auth
     "line",
     [
         "os.environ['MASTER_PORT'] = sys.argv[1]; dist.init_process_group('gloo')",
-        "dist.init_process_group('gloo', f'tcp://127.0.0.1:{sys.argv[1]}', rank=0, world_size=1)",
+        pytest.param(
+            "dist.init_process_group('gloo', f'tcp://127.0.0.1:{sys.argv[1]}', rank=0, world_size=1)",
+            marks=pytest.mark.long,
+        ),
     ],
     ids=["MASTER_PORT", "init_method"],
 )

@@ -15,11 +15,9 @@ import torch
 from support import jobs
 from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob
-from support.protect_jobs import LONG
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "failing_device.py"
 FAULT = "rank=1,step=4,at=commit,kind=device"
-long_only = pytest.mark.skipif(not LONG, reason="set HOLDFAST_LONG")
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +49,7 @@ def with_a_spare(folder: Path, options: tuple[str, ...], *arguments: str) -> Ite
         yield job
 
 
-@pytest.mark.parametrize("api", ["trainer", pytest.param("protect", marks=long_only)])
+@pytest.mark.parametrize("api", ["trainer", pytest.param("protect", marks=pytest.mark.long)])
 def test_a_rank_whose_device_keeps_failing_moves_to_a_spare_and_no_step_is_lost(
     tmp_path: Path, unbroken: dict[str, torch.Tensor], api: str
 ) -> None:
@@ -66,7 +64,8 @@ def test_a_rank_whose_device_keeps_failing_moves_to_a_spare_and_no_step_is_lost(
     torch.testing.assert_close(jobs.Ended(0, "", "", [], tmp_path).state(), unbroken, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("api", ["trainer", pytest.param("protect", marks=long_only)])
+@pytest.mark.long
+@pytest.mark.parametrize("api", ["trainer", pytest.param("protect", marks=pytest.mark.long)])
 def test_an_error_that_follows_the_rank_to_a_spare_ends_the_job_with_one_traceback(tmp_path: Path, api: str) -> None:
     with with_a_spare(tmp_path, (), api, "--bug", "1") as job:
         assert job.wait([0, 1, 2], DEADLINE_S) == [1, 1, 1], job.output()
@@ -96,7 +95,7 @@ def test_an_elastic_job_shrinks_if_the_health_check_fails_and_the_next_run_remem
     assert len(named(again, "formed")[-1]["members"]) == 1
 
 
-@long_only
+@pytest.mark.long
 def test_a_bug_on_every_rank_does_not_use_up_the_devices_of_an_elastic_job(tmp_path: Path) -> None:
     arguments = ("trainer", "--out", "out", "--stages", "1", "--bug", "0", "1", "2", "3")
     ended = jobs.job(tmp_path, 4, SCRIPT, *arguments, options=("--min-ranks", "1"))
@@ -105,7 +104,7 @@ def test_a_bug_on_every_rank_does_not_use_up_the_devices_of_an_elastic_job(tmp_p
     assert (len(named(ended, "device_suspected")), named(ended, "device_excluded")) == (1, [])
 
 
-@long_only
+@pytest.mark.long
 def test_a_job_with_no_other_place_saves_its_state_and_blames_the_device(tmp_path: Path) -> None:
     options = ("--log-dir", "run", "--checkpoint-dir", "saved", "--resume", "latest")
     ended = jobs.job(tmp_path, 2, SCRIPT, "trainer", "--out", "out", faults=[FAULT], options=options)
@@ -116,14 +115,14 @@ def test_a_job_with_no_other_place_saves_its_state_and_blames_the_device(tmp_pat
     assert again.code == 1, f"requeuing it on this host would never end\n{again.err}"
 
 
-@long_only
+@pytest.mark.long
 def test_a_bug_in_a_protected_script_with_no_other_place_ends_the_job_with_one_traceback(tmp_path: Path) -> None:
     ended = jobs.job(tmp_path, 2, SCRIPT, "protect", "--out", "out", "--bug", "1")
     assert (ended.code, ended.err.count("Traceback")) == (1, 1), ended.err
     assert "rank 1 raised the same error again" in ended.errors[0]
 
 
-@long_only
+@pytest.mark.long
 def test_status_shows_an_excluded_device_and_drain_undo_clears_it(tmp_path: Path) -> None:
     (tmp_path / "host1").mkdir()
     (tmp_path / "host1" / "hot").touch()

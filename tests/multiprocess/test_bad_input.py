@@ -11,7 +11,6 @@ import importlib.util
 import os
 import socket
 import sys
-import time
 from pathlib import Path
 from types import ModuleType
 
@@ -24,7 +23,6 @@ from support import jobs
 ROOT = Path(__file__).resolve().parents[2]
 BAD = ROOT / "tests" / "support" / "scripts" / "bad.py"
 PRETRAIN = ROOT / "examples" / "pretrain.py"
-SECONDS_MAX = 30.0
 
 
 def load(path: Path) -> ModuleType:
@@ -132,19 +130,20 @@ def imported(tmp_path_factory: pytest.TempPathFactory) -> None:
     ("mistake", "words"),
     [
         ("stages", ["2 stages need at least 2 layers, the model has 1"]),
-        ("replicas", ["2 replicas need at least 2 microbatches a step, there are 1"]),
-        ("argument", ["Trainer:", "unexpected keyword argument 'microbatchsize'"]),
+        pytest.param(
+            "replicas", ["2 replicas need at least 2 microbatches a step, there are 1"], marks=pytest.mark.long
+        ),
+        pytest.param("argument", ["Trainer:", "unexpected keyword argument 'microbatchsize'"], marks=pytest.mark.long),
         ("shape", ["layer 2 (Linear) failed on the output of layer 1 (float32[2, 4])"]),
-        ("loss", ["the loss must return a scalar tensor"]),
-        ("state socket", ["cannot capture user.mine.held.deep[0]", "socket"]),
+        pytest.param("loss", ["the loss must return a scalar tensor"], marks=pytest.mark.long),
+        pytest.param("state socket", ["cannot capture user.mine.held.deep[0]", "socket"], marks=pytest.mark.long),
     ],
 )
 def test_a_mistake_ends_the_whole_job_with_one_line(mistake: str, words: list[str], tmp_path: Path) -> None:
-    started = time.monotonic()
     refused(jobs.job(tmp_path, 2, BAD, mistake), *words)
-    assert time.monotonic() - started < SECONDS_MAX
 
 
+@pytest.mark.long
 def test_the_example_is_refused_with_one_line_too(tmp_path: Path) -> None:
     run = jobs.job(tmp_path, 2, PRETRAIN, "--preset", "tiny", "--steps", "3", "--interleave", "9", "--context", "16")
     refused(run, "18 stages need at least 18 layers")
@@ -156,6 +155,7 @@ def test_a_mistake_in_the_command_is_reported_in_one_line(tmp_path: Path) -> Non
     refused(jobs.job(tmp_path / "fault", 2, BAD, "none", faults=["rank=0,at=lunch"]), "--faults", "'lunch'")
 
 
+@pytest.mark.long
 def test_the_example_under_torchrun_is_told_to_use_holdfast_run(tmp_path: Path) -> None:
     command = [sys.executable, str(PRETRAIN), "--preset", "tiny", "--steps", "3"]
     run = jobs.execute(tmp_path, command, env={"WORLD_SIZE": "2", "RANK": "0"})

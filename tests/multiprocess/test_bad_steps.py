@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,6 @@ import torch
 from support import jobs
 
 SCRIPT = Path(__file__).resolve().parents[1] / "support" / "scripts" / "bad_steps.py"
-LONG = pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="a variant; set HOLDFAST_LONG")
 
 
 def run(folder: Path, ranks: int, *arguments: str, **options: Any) -> jobs.Ended:
@@ -57,8 +55,10 @@ def test_a_job_survives_bad_values_a_kill_in_a_redo_a_bad_update_and_a_bad_devic
     ("arguments", "message", "saved"),
     [
         (("--bad-sample", "70"), "step 5 had a non-finite loss (microbatch 1, layer 0, samples [68, 69, 70, 71])", 4),
-        (("--overflow", "8"), "step 8 had non-finite weights, buffers or optimizer state", 7),
-        pytest.param(("--overflow", "3", "--skip"), "step 3 had non-finite weights", 2, marks=LONG),
+        pytest.param(
+            ("--overflow", "8"), "step 8 had non-finite weights, buffers or optimizer state", 7, marks=pytest.mark.long
+        ),
+        pytest.param(("--overflow", "3", "--skip"), "step 3 had non-finite weights", 2, marks=pytest.mark.long),
     ],
 )
 def test_a_fault_that_repeats_stops_the_job_with_the_last_finite_state_on_disk(
@@ -79,7 +79,7 @@ def test_a_fault_that_repeats_stops_the_job_with_the_last_finite_state_on_disk(
         assert [skipped for _, _, skipped, _ in resumed.told()] == [True, False, False, False]
 
 
-@LONG
+@pytest.mark.long
 @pytest.mark.parametrize("transport", ["sockets", "gloo"])
 def test_fifty_seeded_faults_change_no_bit_and_name_the_right_rank(tmp_path: Path, transport: str) -> None:
     chance, faults, ranks = random.Random(transport), [], []

@@ -50,7 +50,7 @@ def test_full_descriptors_a_full_disk_and_a_clock_step_cost_no_recovery_and_a_ki
     assert report["spans_ms"]["total"]["worst"] > 0
 
 
-@pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="one more job that starts cold")
+@pytest.mark.long
 def test_a_run_that_differs_from_its_reference_fails(tmp_path: Path) -> None:
     losses = {f"1:{step}": 1.0 for step in range(10)}
     (tmp_path / "other.json").write_text(json.dumps({"history": {"losses": losses, "ledgers": [1]}}))
@@ -58,7 +58,7 @@ def test_a_run_that_differs_from_its_reference_fails(tmp_path: Path) -> None:
     assert (ended.code, report["exit_code"], len(report["violations"])) == (3, 0, 2), ended.err
 
 
-@pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="one more job that starts cold")
+@pytest.mark.long
 @pytest.mark.slow("the job sleeps in its steps, so that it outlasts the faults")
 def test_wrong_values_are_redone_and_a_failing_device_is_excluded(tmp_path: Path) -> None:
     (tmp_path / "trace.csv").write_text("0,nan,1\n0.2,flip,0\n0.4,device,2\n")

@@ -24,7 +24,6 @@ ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ROOT / "tests" / "support" / "scripts"
 FORGETFUL, EXAMPLES = str(SCRIPTS / "forgetful.py"), ROOT / "examples"
 SHORT = ("--steps", "10", "--kills", "2")
-long = pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="three more jobs")
 
 
 @dataclass
@@ -62,7 +61,7 @@ def check(tmp_path, monkeypatch, capsys):
     return run
 
 
-@pytest.mark.parametrize("kind", [pytest.param(kind, marks=() if kind == "ema" else long) for kind in LOST])
+@pytest.mark.parametrize("kind", [pytest.param(kind, marks=() if kind == "ema" else pytest.mark.long) for kind in LOST])
 def test_unprotected_state_is_flagged_and_named(check, kind):
     checked = check("--json", *(SHORT if kind == "ema" else ()), "--", FORGETFUL, "--kind", kind)
     result = checked.result
@@ -92,7 +91,7 @@ open("final.txt", "w")
 """
 
 
-@long
+@pytest.mark.long
 def test_a_variable_that_a_trainers_memory_depends_on_is_named(check, tmp_path):
     (tmp_path / "train.py").write_text(TRAINER)
     checked = check("--json", *SHORT, "--", "--nproc-per-node", 2, "train.py")
@@ -100,6 +99,7 @@ def test_a_variable_that_a_trainers_memory_depends_on_is_named(check, tmp_path):
     assert not (tmp_path / "final.txt").exists()
 
 
+@pytest.mark.long
 def test_a_loop_that_only_commits_has_its_lost_variable_named_in_the_report(check):
     checked = check(*SHORT, "--", FORGETFUL, "--kind", "counter", "--commit")
     assert checked.code == 1
@@ -143,7 +143,7 @@ for epoch in run.epochs(1000):
 """
 
 
-@long
+@pytest.mark.long
 def test_epochs_with_accumulation_and_a_loader_process_pass_when_cut_short_between_two_updates(check, tmp_path):
     (tmp_path / "train.py").write_text(EPOCHS)
     checked = check("--json", "--steps", 23, "--", "train.py")
@@ -161,7 +161,7 @@ def test_an_unseeded_script_is_not_deterministic(check):
     assert "not checked" in checked.out
 
 
-@long
+@pytest.mark.long
 def test_a_script_that_cannot_start_twice_fails_the_check_with_its_error(check):
     checked = check("--json", *SHORT, "--", FORGETFUL, "--kind", "cannot_restart")
     assert (checked.code, checked.result["reproduced"]) == (1, False)
@@ -172,8 +172,12 @@ def test_a_script_that_cannot_start_twice_fails_the_check_with_its_error(check):
     ("arguments", "expected"),
     [
         (("--kind", "raises"), ("ValueError: a batch is malformed", "the job fails without any kill")),
-        (("--kind", "nothing", "--steps", 3), ("ends after 3 steps",)),
-        pytest.param(("--kind", "nothing", "--every", 50), ("a snapshot every 50 steps: pass --steps 55",), marks=long),
+        pytest.param(("--kind", "nothing", "--steps", 3), ("ends after 3 steps",), marks=pytest.mark.long),
+        pytest.param(
+            ("--kind", "nothing", "--every", 50),
+            ("a snapshot every 50 steps: pass --steps 55",),
+            marks=pytest.mark.long,
+        ),
     ],
 )
 def test_a_script_that_allows_no_verdict_is_an_error(check, arguments, expected):
@@ -212,7 +216,7 @@ def test_bad_arguments_are_one_line_and_start_nothing(check, tmp_path, words, ex
     assert not (tmp_path / "kept").exists()
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupt_ends_the_job_and_removes_its_files(tmp_path, number):
     command = [sys.executable, "-m", "holdfast.launcher.cli", "check", "--steps", "1000000"]
@@ -228,7 +232,7 @@ def test_an_interrupt_ends_the_job_and_removes_its_files(tmp_path, number):
     assert not list(tmp_path.glob("holdfast-check-*"))
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("script", "arguments"),
     [

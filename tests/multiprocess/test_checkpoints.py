@@ -121,11 +121,11 @@ def test_ranks_that_die_with_their_part_of_the_optimizers_state_change_no_bit(sh
 @pytest.mark.parametrize(
     ("ranks", "layout", "zero"),
     [
-        (1, (), "0"),
-        (2, (), "0"),
+        pytest.param(1, (), "0", marks=pytest.mark.long),
+        pytest.param(2, (), "0", marks=pytest.mark.long),
         (3, ("--split", "1,5,2"), "0"),
-        (2, ("--interleave", "2"), "0"),
-        (4, ("--stages", "2", "--replicas", "2"), "0"),
+        pytest.param(2, ("--interleave", "2"), "0", marks=pytest.mark.long),
+        pytest.param(4, ("--stages", "2", "--replicas", "2"), "0", marks=pytest.mark.long),
         (4, ("--stages", "2", "--replicas", "2"), "1"),
     ],
     ids=["PP=1", "PP=2", "PP=3 uneven", "PP=2 interleaved", "DP=2 x PP=2", "DP=2 x PP=2 ZeRO-1"],
@@ -140,6 +140,7 @@ def test_a_four_stage_checkpoint_resumes_bit_identically_in_any_layout(
     assert (formed["resume_step"], formed["fresh"]) == (10, False)
 
 
+@pytest.mark.long
 def test_a_checkpoint_of_a_sharded_optimizer_resumes_in_another_layout_without_sharding(
     sharded: Saved, saved: Saved, tmp_path: Path
 ) -> None:
@@ -163,7 +164,10 @@ def test_a_resumed_run_survives_failures_and_keeps_saving(saved: Saved, tmp_path
     assert all(verified(folder / name) for name in committed(folder))
 
 
-@pytest.mark.parametrize(("case", "ranks"), [("odd", 1), ("odd", 2), ("half", 2)])
+@pytest.mark.parametrize(
+    ("case", "ranks"),
+    [pytest.param("odd", 1, marks=pytest.mark.long), pytest.param("odd", 2, marks=pytest.mark.long), ("half", 2)],
+)
 def test_streams_buffers_user_objects_and_loss_scales_are_restored(case: str, ranks: int, tmp_path: Path) -> None:
     alone = reference(tmp_path / "alone", FEATURES, case, "--steps", "24")
     options = ("--checkpoint-dir", str(tmp_path / "checkpoints"), "--checkpoint-every", "8", "--checkpoint-keep", "9")
@@ -306,6 +310,7 @@ def test_a_saver_killed_in_the_middle_of_a_write_costs_that_checkpoint_only(
     assert all(verified(run.folder / name) for name in committed(run.folder))
 
 
+@pytest.mark.long
 def test_a_rank_killed_while_a_checkpoint_is_written_changes_neither(live: Callable[..., Live], wide: Ended) -> None:
     run = live(*WIDE, *GATES)
     name = run.await_writing()
@@ -406,11 +411,18 @@ def descendants(agent: int) -> dict[int, list[str]]:
 @pytest.mark.parametrize(
     ("resume", "arguments", "says"),
     [
-        ("{saved}/step-00000099", (), "no such folder"),
-        ("{saved}", (), "not a committed checkpoint"),
+        pytest.param("{saved}/step-00000099", (), "no such folder", marks=pytest.mark.long),
+        pytest.param("{saved}", (), "not a committed checkpoint", marks=pytest.mark.long),
         ("{saved}/step-00000010", ("--layers", "9"), "has 8 layers, but the script's model has 9"),
-        ("{saved}/step-00000010", ("--width", "24"), "but the script has it as F32["),
-        ("{saved}/step-00000010", ("--sgd",), "has the state of torch.optim.adamw.AdamW, but the script uses"),
+        pytest.param(
+            "{saved}/step-00000010", ("--width", "24"), "but the script has it as F32[", marks=pytest.mark.long
+        ),
+        pytest.param(
+            "{saved}/step-00000010",
+            ("--sgd",),
+            "has the state of torch.optim.adamw.AdamW, but the script uses",
+            marks=pytest.mark.long,
+        ),
         ("{broken}", (), "digest mismatch"),
     ],
     ids=["no folder", "no checkpoint", "other model", "other shape", "other optimizer", "damaged"],
@@ -431,6 +443,7 @@ def test_an_unusable_checkpoint_gives_one_line_and_exit_code_2(
     assert says in line
 
 
+@pytest.mark.long
 def test_resume_latest_without_a_checkpoint_starts_from_step_0_and_logs_it(tmp_path: Path) -> None:
     options = ("--resume", "latest", "--checkpoint-dir", str(tmp_path / "none"), "--checkpoint-every", "2")
     run = job(tmp_path, 1, SAVEJOB, "--steps", "3", "--out", str(tmp_path / "out"), options=options)

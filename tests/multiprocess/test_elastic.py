@@ -41,7 +41,7 @@ def formed(run: jobs.Ended) -> list[list[Any]]:
     return [stages for at, stages in enumerate(found) if not at or stages != found[at - 1]]
 
 
-@pytest.mark.parametrize("lost", [3, 0])
+@pytest.mark.parametrize("lost", [3, pytest.param(0, marks=pytest.mark.long)])
 def test_a_rank_whose_device_is_gone_is_not_replaced_and_the_others_share_its_layers(
     tmp_path: Path, alone: jobs.Ended, lost: int
 ) -> None:
@@ -75,7 +75,9 @@ def test_a_rank_leaves_and_comes_back_and_no_step_is_lost(tmp_path: Path) -> Non
     assert saved[:2] == [4, 8], "three ranks save what four did"
 
 
-@pytest.mark.parametrize(("dies", "stages"), [(0, 4), (1, 1)], ids=["a pipeline", "replicas with ZeRO-1"])
+@pytest.mark.parametrize(
+    ("dies", "stages"), [(0, 4), pytest.param(1, 1, marks=pytest.mark.long)], ids=["a pipeline", "replicas with ZeRO-1"]
+)
 def test_a_rank_dies_while_layers_move(tmp_path: Path, undisturbed: jobs.Ended, dies: int, stages: int) -> None:
     """Layers come from live ranks or from snapshots, depending on when the generation ends. Unit tests cover both."""
     out = ("--out", str(tmp_path / "out"), "--stages", str(stages), "--orders", "3:drain 3;7:back 3,await 3")
@@ -131,6 +133,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> jobs.Ended:
     return jobs.reference(tmp_path_factory.mktemp("undisturbed"), ELASTIC)
 
 
+@pytest.mark.long
 @pytest.mark.slow("three losses or more each, each with new processes")
 @pytest.mark.parametrize("seed", range(4 * LONG or 2))
 def test_any_history_of_rank_changes_ends_like_a_single_process(
@@ -148,8 +151,9 @@ def test_any_history_of_rank_changes_ends_like_a_single_process(
 
 
 @pytest.mark.slow("three hosts start")
-@pytest.mark.skipif(not LONG or Hosts.available() is not None, reason="needs HOLDFAST_LONG, and network namespaces")
-@pytest.mark.parametrize("seed", range(LONG))
+@pytest.mark.long
+@pytest.mark.skipif(Hosts.available() is not None, reason=f"no namespaces: {Hosts.available()}")
+@pytest.mark.parametrize("seed", range(LONG or 1))
 def test_losing_a_rank_and_then_one_of_three_hosts_ends_like_a_single_process(
     undisturbed: jobs.Ended, seed: int
 ) -> None:
@@ -170,7 +174,7 @@ def test_losing_a_rank_and_then_one_of_three_hosts_ends_like_a_single_process(
         assert len({rank for _, ranks, _ in formed(run)[-1] for rank in ranks}) <= 2 * each
 
 
-@pytest.mark.skipif(not LONG, reason="HOLDFAST_LONG")
+@pytest.mark.long
 @pytest.mark.parametrize(("stages", "replicas"), [(1, 3), (3, 1)])
 def test_a_slow_rank_is_reported_and_given_less_work(
     tmp_path: Path, undisturbed: jobs.Ended, stages: int, replicas: int

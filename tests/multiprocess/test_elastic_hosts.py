@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -33,7 +32,6 @@ OPTIONS = (
     "last_call_timeout=120",
 )
 
-long = pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="a variant of another test: HOLDFAST_LONG")
 pytestmark = [
     pytest.mark.skipif(Hosts.available() is not None, reason=f"no namespaces: {Hosts.available()}"),
     pytest.mark.slow("three hosts start"),
@@ -94,21 +92,22 @@ def test_hosts_with_a_stop_notice_hand_over_one_after_the_other_and_no_step_is_l
     assert list(committed_steps(hosts.folder / "saved")) == [STEPS]
 
 
-@pytest.mark.parametrize("late", [False, pytest.param(True, marks=long)], ids=["at once", "during a handover"])
-def test_sigterm_to_all_hosts_saves_the_last_step_within_the_grace(hosts: Hosts, late: bool) -> None:
-    job = begin(hosts)
-    step, began = steps_of(job), time.monotonic()
+@pytest.mark.parametrize(
+    "late", [False, pytest.param(True, marks=pytest.mark.long)], ids=["at once", "during a handover"]
+)
+def test_sigterm_to_all_hosts_saves_the_last_step_without_waiting_for_the_grace(hosts: Hosts, late: bool) -> None:
+    job = begin(hosts, "--checkpoint-grace", str(10 * DEADLINE_S))
+    step = steps_of(job)
     for index, process in job.processes.items():
         process.send_signal(signal.SIGTERM)
         if late and not index:
-            wait_for(lambda: count(job, "rank_retired"), GRACE_S, "the handover")
-    ended = job.wait(GRACE_S)
+            wait_for(lambda: count(job, "rank_retired"), DEADLINE_S, "the handover")
+    ended = job.wait(DEADLINE_S)
     assert set(ended.codes.values()) == {75}, ended.err
-    assert time.monotonic() - began < GRACE_S / 2, ended.err
     assert max(committed_steps(hosts.folder / "saved")) >= (step if late else steps_of(job))
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize(("sharded", "gone", "notice"), [(True, 0, False), (False, 1, False), (True, 1, True)])
 def test_a_protected_script_shrinks_and_grows_as_it_would_through_checkpoints(
     hosts: Hosts, tmp_path: Path, sharded: bool, gone: int, notice: bool
@@ -191,7 +190,7 @@ def saved_after(job: HostJob, step: int) -> int:
     return max(committed_steps(job.hosts.folder / "saved"))
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize("by_file", [False, True], ids=["c10d, pipeline", "file, replicas with ZeRO-1"])
 def test_a_trainer_grows_from_two_hosts_to_four_loses_the_first_and_matches_one_rank(
     four: Hosts, tmp_path: Path, by_file: bool
@@ -230,7 +229,9 @@ def restart_coordinator(job: HostJob) -> None:
     wait_for(lambda: count(job, "coordinator_took_over") > before, DEADLINE_S, "an election")
 
 
-@pytest.mark.parametrize("by_file", [pytest.param(False, marks=long), True], ids=["c10d", "file, coordinators killed"])
+@pytest.mark.parametrize(
+    "by_file", [pytest.param(False, marks=pytest.mark.long), True], ids=["c10d", "file, coordinators killed"]
+)
 def test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_matches_one_rank(
     hosts: Hosts, tmp_path: Path, by_file: bool
 ) -> None:
@@ -254,6 +255,7 @@ def test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_matches_one_
     assert compare(ended, jobs.reference(tmp_path, SCRIPT, *steps)) == []
 
 
+@pytest.mark.long
 def test_a_job_that_is_still_alone_saves_when_it_is_stopped_without_a_checkpoint_folder(hosts: Hosts) -> None:
     job = on_one(hosts, SCRIPT, ["--steps", "600", "--step-seconds", "0.2"])
     wait_for(lambda: steps_of(job) >= 3, DEADLINE_S, "training")
@@ -277,7 +279,7 @@ def test_a_plain_script_on_one_host_starts_again_with_a_second_as_under_torchrun
     assert (ended.code, ended.outs) == (0, {0: "of 1\nof 2\n", 1: "of 2\n"}), ended.err
 
 
-@long
+@pytest.mark.long
 def test_a_new_rank_continues_with_the_next_trainer_and_is_replaced_there(hosts: Hosts, tmp_path: Path) -> None:
     script, first = SCRIPTS / "twice.py", ("--first", "200")
     fault = ("--faults", "rank=2,step=2,at=applied,kind=kill")
@@ -299,6 +301,7 @@ def test_a_new_rank_continues_with_the_next_trainer_and_is_replaced_there(hosts:
         assert key.startswith("rank-2.safetensors first") or tensor.equal(wanted[key.partition(" ")[2]]), key
 
 
+@pytest.mark.long
 def test_a_protected_script_grows_from_one_host_as_it_would_through_a_checkpoint(hosts: Hosts, tmp_path: Path) -> None:
     script = ("--steps", "300")
     slow = [*script, "--until", str(hosts.folder / "hurry")]
@@ -315,7 +318,7 @@ def test_a_protected_script_grows_from_one_host_as_it_would_through_a_checkpoint
     assert different(left_in(job.folder / "out", 2, ended.err, ended.events).states, expected.states) == []
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize("sharded", [False, True])
 def test_a_protected_script_outgrows_its_start_as_it_would_through_checkpoints(
     hosts: Hosts, tmp_path: Path, sharded: bool

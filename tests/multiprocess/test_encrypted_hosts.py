@@ -51,9 +51,7 @@ pytestmark = pytest.mark.skipif(Hosts.available() is not None, reason=f"no names
     "site",
     [
         True,
-        pytest.param(
-            False, marks=pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="a variant; set HOLDFAST_LONG")
-        ),
+        pytest.param(False, marks=pytest.mark.long),
     ],
 )
 def test_the_network_shows_no_secret_message_or_state_and_strangers_are_refused_on_every_port(tmp_path, site):

@@ -145,7 +145,7 @@ def run_ours(world_size: int, *, exact: bool = True, checkpoint: bool = False, *
     return merged(run_ranks(f"{HERE}:ours", world_size, arguments, popen=warm.Popen))
 
 
-@pytest.mark.parametrize("gpipe", [False, True])
+@pytest.mark.parametrize("gpipe", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_gradients_equal_torch_pipelining_bit_for_bit_with_plain_sums(gpipe: bool) -> None:
     mine = run_ours(4, exact=False, stages=4, replicas=1, microbatches=6, schedule="gpipe" if gpipe else "1f1b")
     assert mine == merged(run_ranks(f"{HERE}:theirs", 4, {"microbatches": 6, "gpipe": gpipe}, popen=warm.Popen))
@@ -165,6 +165,7 @@ def test_every_layout_gives_the_bits_of_one_process() -> None:
         assert run_ours(microbatches=6, **layout) == reference, f"{layout} differs"
 
 
+@pytest.mark.long
 def test_plain_sums_do_depend_on_the_layout() -> None:
     """Without the reduction tree the same layouts differ, which shows that the test above can fail."""
     one = run_ours(1, exact=False, stages=1, replicas=1, microbatches=6)

@@ -22,7 +22,6 @@ from support.protected import wait_for
 
 HELPERS = Path(__file__).resolve().parents[1] / "support"
 DEADLINE_S = 240.0
-long = pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="a variant of another test: HOLDFAST_LONG")
 
 
 class Job:
@@ -79,7 +78,12 @@ def job(tmp_path: Path) -> Iterator[Job]:
 
 @pytest.mark.parametrize(
     ("kind", "hosts"),
-    [("trainer", 1), ("protect", 2), pytest.param("protect", 1, marks=long), pytest.param("trainer", 2, marks=long)],
+    [
+        pytest.param("trainer", 1, marks=pytest.mark.long),
+        ("protect", 2),
+        pytest.param("protect", 1, marks=pytest.mark.long),
+        pytest.param("trainer", 2, marks=pytest.mark.long),
+    ],
 )
 def test_a_job_whose_last_checkpoint_cannot_be_written_fails_on_every_host(job: Job, kind: str, hosts: int) -> None:
     job.start(hosts, f"{kind} --hold")
@@ -93,6 +97,7 @@ def test_a_job_whose_last_checkpoint_cannot_be_written_fails_on_every_host(job: 
         assert RendezvousFile(job.folder / "rdzv").read().exit_code == 1, "for tasks that are still queued"
 
 
+@pytest.mark.long
 def test_a_saver_that_is_killed_at_the_last_checkpoint_is_started_again(job: Job) -> None:
     job.start(1, "protect --hold")
     job.await_ranks("trained")

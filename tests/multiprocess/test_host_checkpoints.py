@@ -109,6 +109,7 @@ def test_hosts_that_die_while_they_write_cost_that_checkpoint_only_and_sigterm_l
     assert max(committed_steps(folder)) == steps
 
 
+@pytest.mark.long
 @pytest.mark.slow("two hosts on a slow link")
 def test_sigterm_to_every_host_leaves_the_last_state_of_all(run: Any, tmp_path: Path) -> None:
     """This also holds while snapshots are skipped because parity lags behind on a slow link."""

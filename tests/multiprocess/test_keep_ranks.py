@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from support.protect_jobs import LONG, Ended, assert_only_lost_ranks_were_replaced, different, run
+from support.protect_jobs import Ended, assert_only_lost_ranks_were_replaced, different, run
 
-long = pytest.mark.skipif(not LONG, reason="set HOLDFAST_LONG")
 KILL = "rank=1,step=4,at=backward"
 POINTS = ("forward", "backward", "exchange:1", "optimizer", "user", "exchange:3", "applied", "evaluation", "commit")
 
@@ -31,7 +30,7 @@ def kills(count: int, seed: int) -> list[str]:
 
 
 @pytest.mark.slow("two jobs of four ranks, one of them with kills")
-@pytest.mark.parametrize("count", [3, pytest.param(30, marks=long)])
+@pytest.mark.parametrize("count", [3, pytest.param(30, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_three_processes_outlive_each_kill_and_the_result_is_that_of_the_unbroken_run(
     tmp_path: Path, kind: str, count: int
@@ -45,7 +44,7 @@ def test_three_processes_outlive_each_kill_and_the_result_is_that_of_the_unbroke
     assert broken.output.count("the other ranks kept running") == count
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize("variant", [("--epochs", "2"), ("--workers", "2"), ("--every", "3")], ids="".join)
 def test_ranks_stay_in_other_kinds_of_loop(tmp_path: Path, variant: tuple[str, ...]) -> None:
     faults = ("rank=1,step=1,at=optimizer", "rank=0,step=6,at=backward", "rank=2,step=14,at=commit")
@@ -55,7 +54,7 @@ def test_ranks_stay_in_other_kinds_of_loop(tmp_path: Path, variant: tuple[str, .
     assert different(job(tmp_path / "unbroken", arguments=arguments).states, broken.states) == []
 
 
-@long
+@pytest.mark.long
 def test_a_warm_standby_replaces_the_lost_rank(tmp_path: Path) -> None:
     options, arguments = ("--keep-ranks", "--warm-standbys", "--faults", KILL), ("--steps", "7")
     broken = run(tmp_path, *options, script="guarded.py", ranks=2, arguments=(*arguments, "--await-standbys"))
@@ -74,7 +73,7 @@ def interrupted_parts(folder: Path, arguments: str, *points: int, first: int = 4
     return broken
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("parts", "points"),
     [
@@ -88,7 +87,7 @@ def test_an_interrupted_step_leaves_nothing_behind(tmp_path: Path, parts: str, p
     assert_only_lost_ranks_were_replaced(interrupted_parts(tmp_path, parts, *points), len(points))
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "step", "why"),
     [
@@ -116,7 +115,7 @@ FALLBACKS = [
 
 @pytest.mark.slow("two jobs, one of which restarts")
 @pytest.mark.parametrize(
-    ("variant", "faults", "why"), [FALLBACKS[0], *(pytest.param(*one, marks=long) for one in FALLBACKS[1:])]
+    ("variant", "faults", "why"), [FALLBACKS[0], *(pytest.param(*one, marks=pytest.mark.long) for one in FALLBACKS[1:])]
 )
 def test_all_ranks_restart_if_they_cannot_stay_and_no_consequence_counts_as_a_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variant: tuple[str, ...], faults: tuple[str, ...], why: str
@@ -132,7 +131,7 @@ def test_all_ranks_restart_if_they_cannot_stay_and_no_consequence_counts_as_a_fa
     assert different(job(tmp_path / "unbroken", arguments=arguments, ranks=2).states, broken.states) == []
 
 
-@long
+@pytest.mark.long
 def test_verification_notices_a_variable_that_was_not_rolled_back(tmp_path: Path) -> None:
     broken = job(tmp_path / "broken", KILL, arguments=("--steps", "7", "--flaw", "unprotected"), ranks=2)
     (recovery,) = broken.of("recovery")

@@ -247,6 +247,7 @@ def test_stopped_and_hung_ranks_are_killed_and_replaced_but_not_slow_ones(job: J
     assert f"{hung['reason']}: {hung['proof']} (raise --lease-min to wait longer)" in job.err, "with a proof"
 
 
+@pytest.mark.long
 def test_two_ranks_killed_at_once_are_both_replaced_with_one_standby(job: Job) -> None:
     job.start("--nproc-per-node", "3", *HELD)
     ups = job.await_ups((0, 0), (1, 0), (2, 0))
@@ -285,7 +286,7 @@ def test_a_config_error_of_the_ranks_is_reported_once_with_exit_code_2(job: Job)
     job.assert_nothing_is_left()
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)])
 def test_a_signal_to_the_agent_ends_everything(job: Job, number: signal.Signals) -> None:
     job.start("--nproc-per-node", "2", *ENDLESS)
     job.await_ups((0, 0), (1, 0))

@@ -103,6 +103,7 @@ def assert_said(ended: Ended, found: list[dict[str, Any]], since: int, last: str
         assert all(one["how"] for one in event["inexact"].values())
 
 
+@pytest.mark.long
 def test_a_lost_stage_alone_rolls_back_to_its_older_copy_including_the_embedding(tmp_path: Path) -> None:
     arguments = ["--steps", "9", "--model", "edges", "--split", "2,1,1,2"]
     ended = job(
@@ -140,6 +141,7 @@ def test_a_lost_stage_alone_rolls_back_to_its_older_copy_including_the_embedding
     assert_said(ended, found, since=6, last="stage 2 went back alone to step 6 (2 steps old)")
 
 
+@pytest.mark.long
 @pytest.mark.skipif(Hosts.available() is not None, reason=f"no namespaces: {Hosts.available()}")
 @pytest.mark.slow("four hosts, and the run that they are compared with")
 def test_hosts_of_adjacent_stages_lost_together_find_both_copies_on_surviving_hosts(tmp_path: Path) -> None:
@@ -176,7 +178,7 @@ def test_the_embedding_without_another_holder_ends_the_job_with_a_line_that_name
     assert "Traceback" not in ended.err
 
 
-@pytest.mark.parametrize("mode", ["auto", "exact"])
+@pytest.mark.parametrize("mode", ["auto", pytest.param("exact", marks=pytest.mark.long)])
 def test_a_job_stays_exact_as_long_as_snapshots_are_there(tmp_path: Path, mode: str) -> None:
     ended = job(
         tmp_path, 4, SCRIPT, "--steps", "9", "--cut", "1:3", "--out", str(tmp_path / "out"),

@@ -51,7 +51,15 @@ def assert_equal(found, expected):
 
 
 @pytest.mark.slow("a replacement builds all the models before its own again, so they are divided among jobs")
-@pytest.mark.parametrize("names", [zoo.NAMES[:3], zoo.NAMES[3:6], zoo.NAMES[6:]], ids="-".join)
+@pytest.mark.parametrize(
+    "names",
+    [
+        zoo.NAMES[:3],
+        pytest.param(zoo.NAMES[3:6], marks=pytest.mark.long),
+        pytest.param(zoo.NAMES[6:], marks=pytest.mark.long),
+    ],
+    ids="-".join,
+)
 def test_every_architecture_over_three_stages_with_a_kill_ends_as_on_one_rank(alone, tmp_path, names):
     options = (*PRELOAD, "--max-restarts", "20")
     ended = jobs.job(tmp_path, 3, SCRIPT, *names, "--kill", options=options)
@@ -95,6 +103,7 @@ def test_saved_and_exported_weights_load_in_transformers_and_a_checkpoint_resume
     assert history(second, "llama") == history(alone, "llama")
 
 
+@pytest.mark.long
 def test_rank_0_saves_the_model_after_all_ranks_broke_out_of_the_loop(alone, tmp_path):
     ended = jobs.job(tmp_path, 3, SCRIPT, "handwritten", "--leave-at", "2")
     assert ended.code == 0, ended.err

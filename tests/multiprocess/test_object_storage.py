@@ -72,7 +72,7 @@ def test_three_hosts_are_killed_and_a_job_with_another_layout_resumes_from_their
     assert max(committed_steps(folder)) == step + 3
 
 
-@pytest.mark.skipif(not LONG, reason="set HOLDFAST_LONG")
+@pytest.mark.long
 @pytest.mark.slow("three jobs")
 def test_a_protected_script_resumes_from_a_url_with_and_without_an_agent(seaweed: Seaweed, tmp_path: Path) -> None:
     (script := tmp_path / "train.py").write_text(PROTECTED)
@@ -89,7 +89,7 @@ def test_a_protected_script_resumes_from_a_url_with_and_without_an_agent(seaweed
         assert {one.slabs[0].codec for one in open_checkpoint(path).states.values()} == {"zstd-planes"}
 
 
-@pytest.mark.skipif(not LONG, reason="set HOLDFAST_LONG")
+@pytest.mark.long
 @pytest.mark.slow("waits for the server to restart")
 def test_training_and_recovery_continue_during_an_outage_and_checkpoints_resume_after_it(
     seaweed: Seaweed, tmp_path: Path

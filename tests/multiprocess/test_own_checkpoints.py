@@ -59,6 +59,7 @@ def test_a_killed_rank_costs_only_the_steps_since_the_newest_complete_checkpoint
     assert same(torch.load(tmp_path / "out.pt"), unbroken)
 
 
+@pytest.mark.long
 def test_a_stopped_job_resumes_from_its_own_checkpoint_on_disk(unbroken: Any, tmp_path: Path) -> None:
     saving = ("--checkpoint-dir", str(tmp_path / "saved"))
     stopped = start(tmp_path, *saving, hurt=-HURT_AT)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
 import torch
 
 from support.jobs import job, reference
@@ -56,6 +57,7 @@ def test_edge_layers_are_unaffected_when_end_stages_and_their_partners_are_lost(
     assert all(f"rank-{rank}.safetensors 7.weight@exp_avg" in held for rank in (4, 5))
 
 
+@pytest.mark.long
 def test_a_checkpoint_of_swapped_stages_with_shadows_resumes_bit_identically(tmp_path: Path) -> None:
     """The checkpoint stores the edge layers once although two ranks hold them, and both ranks get them back."""
     arguments = ["--model", "edges", "--split", "2,1,1,2", "--steps", "8"]

@@ -47,7 +47,7 @@ def test_faults_at_any_point_leave_no_trace_in_weights_moments_losses_and_sample
 
 
 @pytest.mark.slow("four jobs with nine failures each, and one without")
-@pytest.mark.skipif(not LONG, reason="HOLDFAST_LONG=20 runs it")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "kinds"),
     [(("--sharded",), KINDS), (("--workers", "1"), ("kill", "raise", "oom"))],
@@ -66,6 +66,7 @@ def test_faults_leave_no_trace_on_four_ranks(
         leaves_no_trace(unbroken, ended(str(seed), "--faults", ";".join(faults)), faults)
 
 
+@pytest.mark.long
 def test_accumulated_gradients_are_accumulated_again(tmp_path: Path) -> None:
     def with_faults(name: str, *options: str) -> Ended:
         (tmp_path / name).mkdir()

@@ -28,7 +28,7 @@ STEPS = 700 * ROUNDS
 """Of 0.3 s each while faults come, so that the job outlasts them."""
 
 pytestmark = [
-    pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="minutes of faults: HOLDFAST_LONG"),
+    pytest.mark.long,
     pytest.mark.skipif(EmulatedHosts.available() is not None, reason=f"no namespaces: {EmulatedHosts.available()}"),
     pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler"),
 ]

@@ -64,7 +64,15 @@ class Stopped:
 
 
 @pytest.mark.parametrize("number", range(TIMES))
-@pytest.mark.parametrize("place", ["forward:0", "backward:9", "applied:9", "loading:9"])
+@pytest.mark.parametrize(
+    "place",
+    [
+        pytest.param("forward:0", marks=pytest.mark.long),
+        "backward:9",
+        pytest.param("applied:9", marks=pytest.mark.long),
+        pytest.param("loading:9", marks=pytest.mark.long),
+    ],
+)
 def test_a_stopped_job_saves_its_last_step_wherever_a_rank_is(place: str, number: int, tmp_path: Path) -> None:
     what, _, number_of = place.partition(":")
     step = int(number_of)
@@ -89,6 +97,7 @@ def test_a_stopped_job_resumes_as_if_it_had_not_been_stopped(tmp_path: Path) -> 
     assert resumed.seen == unbroken.seen
 
 
+@pytest.mark.long
 @pytest.mark.slow("four jobs, one after the other")
 def test_sharded_state_resumes_on_the_same_ranks_and_loads_identically_on_others(tmp_path: Path) -> None:
     def sharded(name: str, *options: str, ranks: int = RANKS) -> Ended:

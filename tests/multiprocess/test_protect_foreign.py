@@ -22,6 +22,7 @@ from support import jobs, warm
 from support.hosts import wait_for
 from support.jobs import DEADLINE_S
 from support.protect_jobs import LONG, SCRIPTS, different, seeded
+from support.variants import long_except
 
 STEPS, RANKS = 66, 2
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(RANKS)]
@@ -125,6 +126,7 @@ def test_nothing_is_left_of_a_job_whose_launcher_is_killed(tmp_path: Path) -> No
     assert alive == []
 
 
+@pytest.mark.long
 @pytest.mark.slow("ranks that import torch are started twice")
 def test_srun_tasks_that_restart_themselves_resume(
     unbroken: tuple[list[Any], list[Any]], tmp_path: Path, free_port: Callable[[], int]
@@ -146,7 +148,9 @@ def saved(folder: Path) -> list[int]:
 
 
 @pytest.mark.slow("torchrun's ranks import torch, twice")
-@pytest.mark.parametrize("launcher", ["holdfast run", "two hosts' torchrun", *["torchrun"] * LONG])
+@pytest.mark.parametrize(
+    "launcher", long_except(["holdfast run", "two hosts' torchrun", *["torchrun"] * LONG], "two hosts' torchrun")
+)
 def test_a_script_with_a_checkpoint_dir_saves_on_sigterm_and_resumes(
     unbroken: tuple[list[Any], list[Any]], tmp_path: Path, launcher: str, free_port: Callable[[], int]
 ) -> None:

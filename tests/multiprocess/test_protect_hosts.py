@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -48,6 +47,7 @@ def same(one: Ended, other: Ended) -> bool:
     return different(one.states, other.states) == [] and one.seen == other.seen
 
 
+@pytest.mark.long
 @pytest.mark.slow("three hosts start, then all ranks do twice, and an unbroken run")
 def test_a_rank_and_then_a_host_lost_leave_no_trace_in_replicated_state(hosts: Hosts, tmp_path: Path) -> None:
     job = begin(hosts, options=("--faults", "rank=0,step=4,at=backward,kind=kill"))
@@ -77,7 +77,7 @@ def test_sharded_state_survives_the_host_of_the_coordinator_and_of_the_store(hos
 
 
 @pytest.mark.slow("three hosts start, then all ranks, and an unbroken run")
-@pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="HOLDFAST_LONG=20 runs it")
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["PowerSGD", "tensor"])
 def test_parity_covers_state_of_a_rank_that_grows_or_is_large(hosts: Hosts, tmp_path: Path, kind: str) -> None:
     job = begin(hosts, "--own-state", kind)
@@ -92,7 +92,7 @@ def test_parity_covers_state_of_a_rank_that_grows_or_is_large(hosts: Hosts, tmp_
 
 
 @pytest.mark.slow("three hosts start, and an unbroken run")
-@pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="HOLDFAST_LONG=20 runs it")
+@pytest.mark.long
 def test_the_ranks_of_other_hosts_keep_running_while_one_is_replaced(hosts: Hosts, tmp_path: Path) -> None:
     faults, arguments = "rank=1,step=8,at=backward;rank=0,step=20,at=optimizer", ("--steps", "30")
     options = [*options_of("2+1", "spread"), "--keep-ranks", "--faults", faults]
@@ -106,7 +106,7 @@ def test_the_ranks_of_other_hosts_keep_running_while_one_is_replaced(hosts: Host
 
 
 @pytest.mark.slow("three hosts start, then all ranks, and two runs on one host")
-@pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="HOLDFAST_LONG=20 runs it")
+@pytest.mark.long
 def test_shards_of_columns_survive_a_host_and_resume_from_a_checkpoint(hosts: Hosts, tmp_path: Path) -> None:
     arguments, saved = ("--sharded", "--columns", "--width", "24"), hosts.folder / "saved"
     job = begin(hosts, *arguments, options=("--checkpoint-dir", str(saved), "--checkpoint-every", "25"))

@@ -16,9 +16,7 @@ from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.ckpt.tensors import load
 
 from support import warm
-from support.protect_jobs import DEADLINE_S, LONG, SCRIPTS, Ended, different, left_in, run
-
-long = pytest.mark.skipif(not LONG, reason="set HOLDFAST_LONG")
+from support.protect_jobs import DEADLINE_S, SCRIPTS, Ended, different, left_in, run
 
 
 def job(folder: Path, *options: str, arguments: tuple[str, ...]) -> Ended:
@@ -29,7 +27,13 @@ def job(folder: Path, *options: str, arguments: tuple[str, ...]) -> Ended:
 @pytest.mark.slow("two jobs with eight restarts")
 @pytest.mark.parametrize(
     "variant",
-    [(), *(pytest.param(one, marks=long) for one in [("--sharded",), ("--every", "3"), ("--accumulate", "2")])],
+    [
+        (),
+        *(
+            pytest.param(one, marks=pytest.mark.long)
+            for one in [("--sharded",), ("--every", "3"), ("--accumulate", "2")]
+        ),
+    ],
     ids=lambda variant: "".join(variant),
 )
 def test_transient_faults_leave_no_trace_and_a_bad_batch_is_skipped(tmp_path: Path, variant: tuple[str, ...]) -> None:
@@ -56,7 +60,7 @@ def test_transient_faults_leave_no_trace_and_a_bad_batch_is_skipped(tmp_path: Pa
     assert (flip.get("rank"), bad.get("rank")) == ((None, None) if "--sharded" in variant else (1, 1))
 
 
-@pytest.mark.parametrize("bad", [6, pytest.param(8, marks=long)])
+@pytest.mark.parametrize("bad", [6, pytest.param(8, marks=pytest.mark.long)])
 def test_a_bad_batch_stops_the_job_with_the_last_finite_state_on_disk(tmp_path: Path, bad: int) -> None:
     events, saves = tmp_path / "events.jsonl", tmp_path / "saves"
     command = [
@@ -103,7 +107,7 @@ def test_a_plain_process_fails_with_a_finite_checkpoint_and_can_skip_the_step_fr
     assert (code, "finished True" in output) == (0, True), output
 
 
-@pytest.mark.parametrize("mode", ["break", pytest.param("stop", marks=long)])
+@pytest.mark.parametrize("mode", ["break", pytest.param("stop", marks=pytest.mark.long)])
 def test_a_process_without_snapshots_does_not_exit_with_0(mode: str) -> None:
     # Not a fork of the warm image, which exits without running the C library's exit handlers.
     command = [sys.executable, str(SCRIPTS / "nonfinite.py"), "", mode]
@@ -121,7 +125,7 @@ def test_a_checkpoint_with_nans_is_not_resumed_and_does_not_displace_a_finite_on
     assert list(committed_steps(tmp_path)) == [3, 6]
 
 
-@long
+@pytest.mark.long
 @pytest.mark.slow("torchrun starts all ranks twice")
 def test_under_torchrun_a_skip_gives_the_same_bits_and_a_restart_passes_a_transient_fault(tmp_path: Path) -> None:
     arguments = ("--bad", "8", "--skip")

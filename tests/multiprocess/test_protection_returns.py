@@ -77,7 +77,7 @@ def strike(job: LoopbackJob, host: int, what: str, number: signal.Signals) -> No
 
 
 @pytest.mark.slow("two hosts lose their services one after the other, then a host; and an unbroken run")
-@pytest.mark.parametrize("kind", ["trainer", "protect"])
+@pytest.mark.parametrize("kind", ["trainer", pytest.param("protect", marks=pytest.mark.long)])
 def test_a_host_may_be_lost_after_managers_and_protectors_were(kind: str, tmp_path: Path) -> None:
     with LoopbackJob(tmp_path, 2) as job:
         start(job, kind)
@@ -100,6 +100,7 @@ def test_a_host_may_be_lost_after_managers_and_protectors_were(kind: str, tmp_pa
         assert (tmp_path / name).read_text() == (unbroken / name).read_text()
 
 
+@pytest.mark.long
 @pytest.mark.slow("protection is missing for 20 s")
 def test_a_job_warns_while_its_protector_keeps_dying_and_reports_when_parity_is_back(tmp_path: Path) -> None:
     with LoopbackJob(tmp_path, 2) as job:

@@ -90,7 +90,7 @@ def three_ways(rank, kind):
     return {"digests": [*digests, train(rank, model)], "record_bytes": len(record)}
 
 
-@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+@pytest.mark.parametrize("kind", ["ddp", pytest.param("fsdp", marks=pytest.mark.long)])
 def test_training_has_the_bits_of_plain_gloo_after_reconnecting_and_after_a_setup_from_the_record(kind):
     results = run_ranks(f"{Path(__file__).resolve()}:three_ways", 3, {"kind": kind}, popen=warm.Popen)
     assert len({digest for result in results for digest in result["digests"]}) == 1

@@ -11,7 +11,7 @@ from support.protected import cluster
 MIB = 1 << 20
 
 
-@pytest.mark.parametrize(("k", "m"), [(2, 1), (4, 2)])
+@pytest.mark.parametrize(("k", "m"), [(2, 1), pytest.param(4, 2, marks=pytest.mark.long)])
 def test_snapshots_and_parity_take_at_most_the_promised_memory(k: int, m: int) -> None:
     nbytes, hosts = 24 * MIB, k + m  # tables and tails take about 0.3 MB per host at any size
     with cluster({slot: nbytes for slot in range(hosts)}, hosts) as made:

@@ -22,7 +22,6 @@ GRID = json.dumps({"stages": 2, "replicas": 2, "split": [3, 5], "zero": 1, "accu
 IN_ORDER = json.dumps({"shuffle": False})
 SAVING = ("--checkpoint-dir", "ckpt", "--checkpoint-every", "2", "--checkpoint-keep", "3")
 SAME = "the loss and the gradient norm are bit-identical to the record in"
-long = pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="one more job")
 
 
 def replay(run: Path, step: int, *arguments: str) -> Ended:
@@ -70,6 +69,7 @@ def test_the_step_of_a_kill_in_a_two_by_two_job_is_reproduced_from_a_checkpoint(
     assert_reproduces(grid, 6)
 
 
+@pytest.mark.long
 def test_a_changed_script_is_named_as_a_cause_of_a_difference(grid: Ended, tmp_path: Path) -> None:
     (changed := tmp_path / "changed.py").write_text(SCRIPT.read_text().replace("clip_norm=0.5", "clip_norm=0.4"))
     replayed = replay(grid.folder, 3, "--checkpoint", "none", "--", str(changed), GRID)
@@ -111,6 +111,7 @@ def test_a_request_that_cannot_be_met_gets_one_line(
     assert message in capsys.readouterr().err.splitlines()[-1]
 
 
+@pytest.mark.long
 def test_the_step_at_which_a_job_stopped_names_the_tensor_and_breaks_there(tmp_path: Path) -> None:
     run = job(tmp_path / "run", 2, SCRIPT, IN_ORDER, "model", "negative")
     assert run.code == 1, run.err
@@ -139,7 +140,7 @@ def test_a_gradient_that_is_not_finite_is_traced_to_its_operation(tmp_path: Path
     assert "(update skipped)" in out
 
 
-@long
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("ranks", "options", "variants", "launcher", "arguments"),
     [
@@ -160,7 +161,7 @@ def test_other_kinds_of_jobs_are_reproduced(
     assert_reproduces(run, 7, *arguments)
 
 
-@long
+@pytest.mark.long
 def test_the_script_runs_under_pdb_and_its_own_breakpoint_works(grid: Ended) -> None:
     command = [sys.executable, "-m", "pdb", "-m", "holdfast", "replay", str(grid.folder), "--step", "7"]
     command += ["--", str(SCRIPT), GRID, "breakpoint"]
@@ -170,7 +171,7 @@ def test_the_script_runs_under_pdb_and_its_own_breakpoint_works(grid: Ended) -> 
     assert SAME in ended.stdout, ended.stderr
 
 
-@long
+@pytest.mark.long
 def test_a_job_that_used_protect_is_refused(tmp_path: Path) -> None:
     (script := tmp_path / "own.py").write_text(
         "import holdfast, torch\nfor _ in holdfast.protect(torch.nn.Linear(2, 2)).steps(3):\n    pass\n"

@@ -71,7 +71,16 @@ def parity_of(host: Host, step: int) -> dict[str, bytes]:
     raise AssertionError(f"no parity of step {step}: {host.states()}")
 
 
-@pytest.mark.parametrize("code", [(1, 1), (2, 1), (2, 2), (1, 2)], ids=lambda code: f"{code[0]}+{code[1]}")
+@pytest.mark.parametrize(
+    "code",
+    [
+        pytest.param((1, 1), marks=pytest.mark.long),
+        (2, 1),
+        pytest.param((2, 2), marks=pytest.mark.long),
+        pytest.param((1, 2), marks=pytest.mark.long),
+    ],
+    ids=lambda code: f"{code[0]}+{code[1]}",
+)
 def test_replicas_compute_the_same_parity_as_the_network_path_and_send_only_records(
     start: Any, code: tuple[int, int]
 ) -> None:
@@ -95,7 +104,11 @@ def test_replicas_compute_the_same_parity_as_the_network_path_and_send_only_reco
     assert {host.number: parity_of(host, 1) for host in other.hosts} == here
 
 
-@pytest.mark.parametrize("code", [(1, 1), (2, 1), (2, 2)], ids=lambda code: f"{code[0]}+{code[1]}")
+@pytest.mark.parametrize(
+    "code",
+    [pytest.param((1, 1), marks=pytest.mark.long), pytest.param((2, 1), marks=pytest.mark.long), (2, 2)],
+    ids=lambda code: f"{code[0]}+{code[1]}",
+)
 def test_parity_computed_by_replicas_rebuilds_every_lost_host(start: Any, code: tuple[int, int]) -> None:
     k, m = code
     # An image without any data, one that is short, one that ends within its last block.

@@ -85,7 +85,14 @@ def unbroken(tmp_path_factory: pytest.TempPathFactory) -> Any:
     return reference(tmp_path_factory.mktemp("unbroken"), SCRIPT, *arguments)
 
 
-@pytest.mark.parametrize(("code", "size", "nproc"), [("1+1", 2, 1), ("1+1", 2, 2), ("2+1", 3, 1)])
+@pytest.mark.parametrize(
+    ("code", "size", "nproc"),
+    [
+        pytest.param("1+1", 2, 1, marks=pytest.mark.long),
+        pytest.param("1+1", 2, 2, marks=pytest.mark.long),
+        ("2+1", 3, 1),
+    ],
+)
 def test_replicated_state_is_protected_without_the_network_and_survives_a_host(
     run: Any, unbroken: Any, code: str, size: int, nproc: int
 ) -> None:
@@ -128,6 +135,7 @@ def test_optimizer_state_that_only_a_lost_host_had_is_decoded_from_parity(run: A
     assert "parity" in recovery["sources"], recovery
 
 
+@pytest.mark.long
 def test_a_diverged_replica_is_reported_and_its_steps_are_not_protected(run: Any) -> None:
     flip = 8
     job = run("1+1", 2, "--replicas", "2", "--stages", "1", "--flip", f"1:{flip}")

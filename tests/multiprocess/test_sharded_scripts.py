@@ -11,7 +11,6 @@ from holdfast.runtime.testing.ranks import run_ranks
 
 from support import warm
 from support.keeping import save
-from support.protect_jobs import LONG
 from support.protected import Host
 from support.scripts.layouts import digest
 
@@ -25,9 +24,9 @@ ALL = [[0, 1, 2, 3]] * 4
 @pytest.mark.parametrize(
     ("mesh", "peers", "others"),
     [
-        ([4], [[0], [1], [2], [3]], {4: [4], 2: [2], 3: [3], 1: []}),
+        pytest.param([4], [[0], [1], [2], [3]], {4: [4], 2: [2], 3: [3], 1: []}, marks=pytest.mark.long),
         ([2, 2], [[0, 2], [1, 3], [0, 2], [1, 3]], {4: [2, 2], 3: []}),
-        ([], ALL, {4: [], 3: [3]}),
+        pytest.param([], ALL, {4: [], 3: [3]}, marks=pytest.mark.long),
     ],
     ids=["FSDP2", "HSDP", "DDP"],
 )
@@ -60,8 +59,8 @@ def stored(folder: Path) -> dict[str, str]:
     ("layout", "others"),
     [
         ("2x2", ["2x2", "1x4", "columns", "zero"]),
-        ("zero", ["zero", "2x2"]),
-        pytest.param("columns", ["columns", "2x2", "rows"], marks=pytest.mark.skipif(not LONG, reason="HOLDFAST_LONG")),
+        pytest.param("zero", ["zero", "2x2"], marks=pytest.mark.long),
+        pytest.param("columns", ["columns", "2x2", "rows"], marks=pytest.mark.long),
     ],
 )
 def test_tensor_parallel_and_partitioned_state_is_restored_in_any_layout(
@@ -82,7 +81,7 @@ def test_tensor_parallel_and_partitioned_state_is_restored_in_any_layout(
 
 
 @pytest.mark.slow("four ranks start twice")
-@pytest.mark.skipif(not LONG, reason="HOLDFAST_LONG")
+@pytest.mark.long
 def test_replicas_of_a_shard_that_have_drifted_apart_each_get_their_own_back(host: Host, tmp_path: Path) -> None:
     kept = run_ranks(f"{LAYOUTS}:train", 4, {"layout": "2x2", "smp": host.smp, "drifts": True}, popen=warm.Popen)
     save(host.smp, 3, 4, tmp_path)

@@ -1,6 +1,6 @@
 """One process or host is killed or frozen while a job starts: the job recovers, or every host exits with a reason.
 
-A few combinations always run. HOLDFAST_LONG adds a sample of the others, and STARTUP_FAULTS=all runs all of them.
+Two combinations always run. HOLDFAST_LONG adds a sample of the others, and STARTUP_FAULTS=all runs all of them.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import os
 import random
 import signal
 import socket
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,6 +21,7 @@ from holdfast.proto.errors import TryAgain
 
 from support.hosts import wait_for
 from support.loopback import LoopbackJob
+from support.variants import long_except
 
 HELPERS = Path(__file__).resolve().parents[1] / "support"
 DEADLINE_S = 150.0
@@ -35,7 +35,7 @@ ALL = [
     for case in itertools.product(SCRIPTS, STAGES, VICTIMS, ("first", "second"), ("killed", "frozen"))
     if (case[2] != "rank" or case[1] == "script") and (case[2] != "zygote" or case[1] == "zygote")
 ]
-ALWAYS = {
+KNOWN = {
     "trainer-zygote-host-second-killed": 0,
     "trainer-script-coordinator-first-killed": 0,
     "trainer-script-rank-second-frozen": 0,
@@ -63,7 +63,12 @@ def start(job: LoopbackJob, script: str, stage: str, victim: int) -> Path:
 
 
 @pytest.mark.slow("two hosts start, and deadlines run out")
-@pytest.mark.parametrize("case", dict.fromkeys([*ALWAYS, *MORE]))
+@pytest.mark.parametrize(
+    "case",
+    long_except(
+        dict.fromkeys([*KNOWN, *MORE]), "trainer-zygote-host-second-killed", "protect-script-host-second-killed"
+    ),
+)
 def test_a_single_fault_during_the_start_up_ends_in_a_recovery_or_an_exit_with_a_reason(
     case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -92,14 +97,12 @@ def test_a_single_fault_during_the_start_up_ends_in_a_recovery_or_an_exit_with_a
         print("OUTCOME", case, codes, said)
         for code, lines in zip(codes, said, strict=True):
             assert (code, len(lines)) in [(0, 0), (75, 1), *([(1, 1)] if what == "rank" else [])], job.output()
-        assert case not in ALWAYS or set(codes) == {ALWAYS[case]}, job.output()
+        assert case not in KNOWN or set(codes) == {KNOWN[case]}, job.output()
         if 0 in codes:
             assert len([*(tmp_path / "out").glob("*.json")]) == 2, "both ranks have trained to the end"
 
 
 # ---- the rendezvous' host is frozen before the first connection ------------------------------------------
-
-long = pytest.mark.skipif("HOLDFAST_LONG" not in os.environ, reason="a variant of another test: HOLDFAST_LONG")
 
 
 def errors(job: LoopbackJob, host: int) -> list[str]:
@@ -126,10 +129,11 @@ def test_the_first_connection_of_torchs_own_backend_has_the_join_timeout_too(mon
         monkeypatch.setattr(backend, "TCPStore", backend.TCPStore)  # restores it afterwards
     store.bound_connecting(1)
     with socket.create_server(("127.0.0.1", 0)) as frozen:
-        endpoint, began = f"127.0.0.1:{frozen.getsockname()[1]}", time.monotonic()
+        endpoint = f"127.0.0.1:{frozen.getsockname()[1]}"
+        # Waiting for the store's read timeout would hang the test.
+        parameters = RendezvousParameters("c10d", endpoint, "job", 2, 2, is_host=False, read_timeout=86_400)
         with pytest.raises(TryAgain, match="did not answer within 1 s"):
-            c10d.create_backend(RendezvousParameters("c10d", endpoint, "job", 2, 2, is_host=False))
-        assert time.monotonic() - began < 30, "the store's read timeout is 60 s"
+            c10d.create_backend(parameters)
 
 
 # ---- ranks fail or wait before any has reached protect() -------------------------------------------------
@@ -194,12 +198,14 @@ RAISES, WAITS = ("init ready barrier protect", "init ready sleep"), ("ready init
     ("form", "plans", "victim", "how", "options"),
     [
         ("file", RAISES, 0, signal.SIGKILL, ""),
-        ("imported", WAITS, 1, signal.SIGKILL, ""),
-        pytest.param("imported", RAISES, 1, signal.SIGKILL, "", marks=long),
-        pytest.param("file", RAISES, 0, signal.SIGKILL, "--max-restarts 2", marks=long),
-        pytest.param("-m", WAITS, 0, signal.SIGSTOP, "", marks=long),
-        pytest.param("-m", WAITS, 0, signal.SIGKILL, "--max-restarts 2", marks=long),
-        pytest.param("imported", WAITS, 1, signal.SIGSTOP, "--max-restarts 2 --rdzv-conf timeout=20", marks=long),
+        pytest.param("imported", WAITS, 1, signal.SIGKILL, "", marks=pytest.mark.long),
+        pytest.param("imported", RAISES, 1, signal.SIGKILL, "", marks=pytest.mark.long),
+        pytest.param("file", RAISES, 0, signal.SIGKILL, "--max-restarts 2", marks=pytest.mark.long),
+        pytest.param("-m", WAITS, 0, signal.SIGSTOP, "", marks=pytest.mark.long),
+        pytest.param("-m", WAITS, 0, signal.SIGKILL, "--max-restarts 2", marks=pytest.mark.long),
+        pytest.param(
+            "imported", WAITS, 1, signal.SIGSTOP, "--max-restarts 2 --rdzv-conf timeout=20", marks=pytest.mark.long
+        ),
     ],
 )
 def test_a_host_whose_rank_raises_or_waits_because_another_host_is_lost_exits_with_75(
@@ -225,8 +231,8 @@ def test_a_host_whose_rank_raises_or_waits_because_another_host_is_lost_exits_wi
     ("form", "plan"),
     [
         ("file", "init protect/raise"),
-        pytest.param("file", "init raise/init barrier", marks=long),
-        pytest.param("imported", "raise/init protect", marks=long),
+        pytest.param("file", "init raise/init barrier", marks=pytest.mark.long),
+        pytest.param("imported", "raise/init protect", marks=pytest.mark.long),
     ],
 )
 def test_an_error_of_the_script_on_one_host_exits_with_1_on_all(
@@ -238,7 +244,7 @@ def test_an_error_of_the_script_on_one_host_exits_with_1_on_all(
     assert "a bug in the script" in job.output()
 
 
-@long
+@pytest.mark.long
 @pytest.mark.slow("a rank works for longer than --host-wait")
 def test_ranks_that_work_without_the_lost_host_are_left_alone(
     job: LoopbackJob, monkeypatch: pytest.MonkeyPatch

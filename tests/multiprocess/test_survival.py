@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import signal
 import subprocess
@@ -26,41 +27,40 @@ from holdfast.runtime.testing.scripted_faults import LAYOUTS, SCRIPT, FaultedRun
 
 from support import warm
 from support.jobs import DEADLINE_S
+from support.variants import long_except
 
 
-@pytest.fixture(scope="module")
-def unbroken() -> dict[str, FaultedRun]:
-    """The reference run of each layout."""
-    runs = {layout: run_job(layout, popen=warm.Popen) for layout in LAYOUTS}
-    for run in runs.values():
-        assert run.code == 0, run.output
-    return runs
+@functools.cache
+def unbroken(layout: str) -> FaultedRun:
+    """The reference run of a layout."""
+    run = run_job(layout, popen=warm.Popen)
+    assert run.code == 0, run.output
+    return run
 
 
 @pytest.mark.slow("kills at every point of a step, and the unbroken run that they share")
-@pytest.mark.parametrize("layout", LAYOUTS)
-def test_seeded_kills_at_every_point_end_bit_identical_to_the_uninterrupted_run(
-    layout: str, unbroken: dict[str, FaultedRun]
-) -> None:
+@pytest.mark.parametrize("layout", long_except(LAYOUTS, "DP=2xPP=2"))
+def test_seeded_kills_at_every_point_end_bit_identical_to_the_uninterrupted_run(layout: str) -> None:
     faults = plan_faults(11, layout, 9)
     run = run_job(layout, faults, popen=warm.Popen)
-    assert verify(run, unbroken[layout], faults) == [], run.output
+    assert verify(run, unbroken(layout), faults) == [], run.output
     assert len(run.recoveries()) >= 5
     assert all(event["exact"] for event in run.recoveries())
 
 
-def test_layouts_agree_with_each_other(unbroken: dict[str, FaultedRun]) -> None:
+@pytest.mark.long
+def test_layouts_agree_with_each_other() -> None:
     import torch
 
-    one = put_together(unbroken["PP=4"].state.items())
+    one = put_together(unbroken("PP=4").state.items())
     for layout in LAYOUTS:
-        other = put_together(unbroken[layout].state.items())
+        other = put_together(unbroken(layout).state.items())
         assert one.keys() == other.keys(), layout
         assert [name for name in one if not torch.equal(one[name], other[name])] == [], layout
 
 
-def test_a_difference_of_one_bit_is_noticed(unbroken: dict[str, FaultedRun]) -> None:
-    run = unbroken["PP=4"]
+def test_a_difference_of_one_bit_is_noticed() -> None:
+    run = unbroken("PP=4")
     name = next(name for name, tensor in run.state.items() if tensor.is_floating_point() and tensor.dim())
     changed = run.state[name].clone()
     changed.view(-1)[0] = changed.view(-1)[0].nextafter(changed.new_tensor(9.0))
@@ -68,7 +68,7 @@ def test_a_difference_of_one_bit_is_noticed(unbroken: dict[str, FaultedRun]) -> 
     assert verify(broken, run, []) != []
 
 
-def test_every_kind_of_fault_is_detected_and_survived(unbroken: dict[str, FaultedRun]) -> None:
+def test_every_kind_of_fault_is_detected_and_survived() -> None:
     kinds = {
         "stop": "stopped",
         "hang": "hung in backward",
@@ -79,7 +79,7 @@ def test_every_kind_of_fault_is_detected_and_survived(unbroken: dict[str, Faulte
     }
     faults = [f"rank={n % 4},step={5 + 6 * n},at=backward:3,kind={kind}" for n, kind in enumerate(kinds)]
     run = run_job("PP=4", faults, popen=warm.Popen)
-    assert verify(run, unbroken["PP=4"], faults) == [], run.output
+    assert verify(run, unbroken("PP=4"), faults) == [], run.output
     lost = [event["reason"] for event in run.events if event["event"] == "rank_lost"]
     assert [reason for reason, told in zip(kinds.values(), lost, strict=True) if reason not in told] == [], lost
 
@@ -164,7 +164,7 @@ def live(tmp_path: Path) -> Iterator[Live]:
         job.end()
 
 
-@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize("how", [pytest.param(signal.SIGKILL, marks=pytest.mark.long), signal.SIGSTOP])
 def test_a_lost_coordinator_costs_no_step_and_the_next_rank_failure_is_survived(
     live: Live, how: signal.Signals
 ) -> None:
@@ -187,7 +187,7 @@ def test_a_lost_coordinator_costs_no_step_and_the_next_rank_failure_is_survived(
     assert steps == sorted(set(steps)), "no step was reported twice"
 
 
-@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize("how", [pytest.param(signal.SIGKILL, marks=pytest.mark.long), signal.SIGSTOP])
 def test_a_lost_snapshot_manager_is_replaced_and_protects_again(live: Live, how: signal.Signals) -> None:
     live.await_step(5)
     manager, socket = live.manager()
@@ -226,7 +226,7 @@ def test_a_bit_that_flipped_in_the_newest_snapshot_of_a_lost_rank_costs_one_step
         live.end()
 
 
-@pytest.mark.parametrize("ranks_too", [False, True])
+@pytest.mark.parametrize("ranks_too", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_after_sigkill_of_the_agent_nothing_of_the_job_is_left(live: Live, ranks_too: bool) -> None:
     live.await_step(5)
     members = live.members()

@@ -39,7 +39,7 @@ def report_of(folder):
     return (folder / "page.html").read_text()
 
 
-@pytest.mark.parametrize("kind", ["PowerSGD", "local SGD"])
+@pytest.mark.parametrize("kind", ["PowerSGD", pytest.param("local SGD", marks=pytest.mark.long)])
 def test_state_with_a_standard_interface_comes_back_and_each_recovery_is_verified(tmp_path, kind):
     unbroken, _, _ = run(tmp_path / "unbroken", kind)
     broken, recoveries, output = run(tmp_path / "broken", kind, "--faults", KILLS)
@@ -50,7 +50,7 @@ def test_state_with_a_standard_interface_comes_back_and_each_recovery_is_verifie
     assert "2 verified" in report_of(tmp_path / "broken")
 
 
-@pytest.mark.parametrize("every", ["1", "5"])
+@pytest.mark.parametrize("every", [pytest.param("1", marks=pytest.mark.long), "5"])
 def test_a_generator_that_is_not_protected_is_found_by_recomputing(tmp_path, every):
     _, (first, _), output = run(tmp_path / "broken", "forgotten", "--faults", KILLS, every=every)
     step = first["resume_step"] + 1

@@ -36,6 +36,7 @@ def test_standbys_take_over_when_ready_and_otherwise_the_setup_runs_again(tmp_pa
     assert all(event["private_bytes"] > 0 for event in broken.of("warm_standbys"))
 
 
+@pytest.mark.long
 def test_fresh_processes_are_prepared_like_forks_and_the_script_sees_no_difference(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(

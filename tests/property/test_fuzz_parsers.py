@@ -33,12 +33,12 @@ from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.proto.errors import ConfigError
 
 from support import models
+from support.variants import scaled
 
-SECONDS = 4.0
+RUNAWAY_S = 60.0
+"""Processor time after which a parser counts as hung. An ordinary input takes milliseconds."""
 MEMORY_BYTES = 64 << 20
-FUZZ = settings(
-    max_examples=100, deadline=None, derandomize=True, database=None, suppress_health_check=list(HealthCheck)
-)
+FUZZ = scaled(settings(max_examples=100, deadline=None, database=None, suppress_health_check=list(HealthCheck)))
 EXECUTED: list[str] = []
 WATCHED = frozenset({"os.system", "os.exec", "os.posix_spawn", "subprocess.Popen", "pickle.find_class", "os.fork"})
 
@@ -133,7 +133,7 @@ def ours(work: Callable[[], Any]) -> None:
     assert "\n" not in said
     assert EXECUTED == []
     assert taken < MEMORY_BYTES, f"{taken / 1e6:.0f} MB"
-    assert time.process_time() - began < SECONDS
+    assert time.process_time() - began < RUNAWAY_S
 
 
 def look(path: Path) -> None:

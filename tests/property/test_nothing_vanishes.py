@@ -9,7 +9,6 @@ contents come from the job, not from Holdfast's reader. A conversion with losses
 from __future__ import annotations
 
 import json
-import os
 import random
 import struct
 from collections.abc import Iterator
@@ -32,10 +31,12 @@ from holdfast.ckpt.universal.errors import MappingError
 from holdfast.ckpt.universal.model import Checkpoint, ParamGroup, TensorState
 from holdfast.ckpt.universal.read import Reader
 
+from support.variants import sample_size
+
 DEEPSPEED = ("deepspeed:zero1,dp=2", "deepspeed:zero3,dp=2", "deepspeed-universal")
 TARGETS = ("holdfast", "torch", "dcp:dp=2", "fsdp2:dp=3", "hf", *DEEPSPEED)
 COUNTS = {"torch": 8, "dcp": 5, "safetensors": 3}
-SEEDS = [(k, seed) for k, n in COUNTS.items() for seed in range(n * int(os.environ.get("HOLDFAST_LONG", "1")))]
+SEEDS = [(k, seed) for k, n in COUNTS.items() for seed in range(sample_size(n // 3, n))]
 Capture = pytest.CaptureFixture[str]
 Held = dict[str, Any]
 """Maps a path in the job's state to a tensor's dtype and bits, or to a plain value."""

@@ -26,12 +26,9 @@ from support.simhosts.network import S
 from support.simhosts.play import simulate
 from support.simhosts.random_scenarios import dwindling, growing, growing_and_dwindling, noticed, troubled
 from support.simhosts.scenario import Fault, Scenario
+from support.variants import long_except, sample_size
 
-SEEDS = (
-    [int(os.environ["SIM_SEED"])]
-    if "SIM_SEED" in os.environ
-    else range(200 * int(os.environ.get("HOLDFAST_LONG", "1")))
-)
+SEEDS = [int(os.environ["SIM_SEED"])] if "SIM_SEED" in os.environ else range(sample_size(50, 200))
 
 
 @pytest.mark.slow("hundreds of histories")
@@ -81,7 +78,7 @@ def test_a_job_grows_as_far_as_it_has_hosts_places_and_microbatches() -> None:
 
 def test_growth_keeps_the_invariants_under_any_failure() -> None:
     ends: Counter[str] = Counter()
-    for seed in SEEDS[:: 1 if len(SEEDS) > 200 else 5]:
+    for seed in SEEDS:
         world = simulate(seed, growing_and_dwindling)
         grown = any(len(form.ranks) > world.size for form in world.acted.values())
         ends.update(all=1, grown=grown and world.done, takeovers=grown and world.takeovers > 0)
@@ -219,7 +216,7 @@ MUTANTS: dict[str, tuple[Any, str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("mutant", MUTANTS)
+@pytest.mark.parametrize("mutant", long_except(MUTANTS, "a job shrinks below --min-ranks"))
 def test_the_simulation_detects_a_broken_elasticity_rule(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*MUTANTS[mutant])
     for seed in range(400):

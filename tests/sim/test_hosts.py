@@ -29,6 +29,7 @@ from support.simhosts.play import simulate
 from support.simhosts.random_scenarios import anything, promised
 from support.simhosts.scenario import Fault, Scenario
 from support.simhosts.world import World
+from support.variants import long_except, sample_size
 
 
 def promised_uneven(seed: int) -> Scenario:
@@ -36,11 +37,7 @@ def promised_uneven(seed: int) -> Scenario:
     return replace(promised(seed), uneven=True)
 
 
-SEEDS = (
-    [int(os.environ["SIM_SEED"])]
-    if "SIM_SEED" in os.environ
-    else range(500 * int(os.environ.get("HOLDFAST_LONG", "0")) or 250)
-)
+SEEDS = [int(os.environ["SIM_SEED"])] if "SIM_SEED" in os.environ else range(sample_size(100, 500))
 
 
 @pytest.mark.slow("hundreds of simulated histories")
@@ -71,7 +68,7 @@ def test_losses_within_what_status_promises_are_always_survived() -> None:
         assert world.stopped is None, f"{world}: {world.stopped}"
         assert world.done, f"{world}: no end"
         rebuilt += world.rebuilt
-    assert len(SEEDS) == 1 or rebuilt > 100
+    assert len(SEEDS) == 1 or rebuilt > min(100, 0.4 * len(SEEDS))
 
 
 # ---- single histories ---------------------------------------------------------------------------------------------
@@ -221,7 +218,7 @@ def shifting(seed: int) -> Scenario:
 @pytest.mark.slow("a hundred simulated histories")
 def test_hosts_that_one_coordinator_leads_are_not_given_up_by_the_one_before() -> None:
     """The old leader's leases on them expire earlier, and a host may return to it after promising the new leader."""
-    for seed in SEEDS if len(SEEDS) == 1 else range(len(SEEDS) // 5):
+    for seed in SEEDS if len(SEEDS) == 1 else range(sample_size(25, 100)):
         world = simulate(seed, shifting)
         assert world.done, f"{world}: {world.stopped}"
 
@@ -336,7 +333,9 @@ MUTANTS: dict[str, tuple[Callable[[int], Scenario], list[tuple[Any, str, Any]]]]
 }
 
 
-@pytest.mark.parametrize("mutant", MUTANTS)
+@pytest.mark.parametrize(
+    "mutant", long_except(MUTANTS, "any set of hosts is a quorum", "the older buffer is overwritten, protected or not")
+)
 def test_the_simulation_detects_a_broken_rule(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     make_scenario, changes = MUTANTS[mutant]
     for owner, name, value in changes:

@@ -22,6 +22,8 @@ from holdfast.proto.messages import Fence, Form, Hello, Join, RankExited, StopJo
 from holdfast.proto.recovery.durability import newest_common
 from holdfast.runtime.snapshot.double_buffer import choose_half
 
+from support.variants import sample_size
+
 MS = 1_000_000
 UNTIL = 12
 
@@ -254,11 +256,7 @@ def simulate(seed: int, size: int = 4, kills: int = 6) -> World:
     return world
 
 
-SEEDS = (
-    [int(os.environ["SIM_SEED"])]
-    if "SIM_SEED" in os.environ
-    else range(1000 * int(os.environ.get("HOLDFAST_LONG", "1")))
-)
+SEEDS = [int(os.environ["SIM_SEED"])] if "SIM_SEED" in os.environ else range(sample_size(200, 1000))
 
 
 def test_seeds_all_end_at_the_last_step_whatever_dies_when() -> None:
@@ -271,7 +269,7 @@ def test_seeds_all_end_at_the_last_step_whatever_dies_when() -> None:
             assert process.live == UNTIL, f"SIM_SEED={seed}: rank {rank} ended at step {process.live}"
         survived += len(world.forms) - 1
     if len(SEEDS) > 1:
-        assert survived > 1000, "the kills must have happened"
+        assert survived > len(SEEDS), "the kills must have happened"
 
 
 def _fails(seed: int) -> bool:

@@ -18,13 +18,10 @@ from support.simhosts import world as world_module
 from support.simhosts.network import MS, S
 from support.simhosts.play import simulate
 from support.simhosts.scenario import Fault, Scenario
+from support.variants import long_except, sample_size
 
 KINDS = ("kill", "kill", "power", "power", "cut", "coordinator", "frozen coordinator", "rank")
-SEEDS = (
-    [int(os.environ["SIM_SEED"])]
-    if "SIM_SEED" in os.environ
-    else range(500 * int(os.environ.get("HOLDFAST_LONG", "0")) or 150)
-)
+SEEDS = [int(os.environ["SIM_SEED"])] if "SIM_SEED" in os.environ else range(sample_size(60, 500))
 
 
 def starting(seed: int) -> Scenario:
@@ -85,7 +82,7 @@ MUTANTS = {
 }
 
 
-@pytest.mark.parametrize("mutant", MUTANTS)
+@pytest.mark.parametrize("mutant", long_except(MUTANTS, "agents wait without a deadline"))
 def test_the_simulation_notices_a_broken_rule_of_the_start_up(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*MUTANTS[mutant])
     with pytest.raises(AssertionError):  # noqa: PT012

@@ -14,6 +14,7 @@ kernel has it. Otherwise relay.py delays frames between the host's port and the 
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import secrets
@@ -196,6 +197,7 @@ class Hosts(EmulatedHosts):
     """A context manager for several hosts on one switch, with links that can be shaped."""
 
     host_class = Host
+    available = staticmethod(functools.cache(EmulatedHosts.available))  # each probe starts several processes
 
     def __init__(
         self, count: int, *, netem: bool | None = None, folder: Path | None = None, names: Names = "own", **options: Any

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from long.host_losses import Clock, Log, combinations
@@ -33,7 +34,8 @@ def test_a_resumed_campaign_keeps_earlier_results_and_a_new_one_discards_them(tm
     assert Log("wait", out, False, clock).shown("2+1") == set()
 
 
-def test_a_budget_allows_no_loss_that_would_end_after_it() -> None:
-    assert not Clock(time.monotonic() + 9.0, job_s=10.0, losses=[7.0]).has_time(job=False)
-    assert Clock(time.monotonic() + 12.0, job_s=10.0, losses=[7.0]).has_time(job=False)
-    assert not Clock(time.monotonic() + 12.0, job_s=10.0, losses=[7.0]).has_time(job=True)
+def test_a_budget_allows_no_loss_that_would_end_after_it(monkeypatch: Any) -> None:
+    monkeypatch.setattr("long.host_losses.time", SimpleNamespace(monotonic=lambda: 0.0))
+    assert not Clock(9.0, job_s=10.0, losses=[7.0]).has_time(job=False)
+    assert Clock(12.0, job_s=10.0, losses=[7.0]).has_time(job=False)
+    assert not Clock(12.0, job_s=10.0, losses=[7.0]).has_time(job=True)

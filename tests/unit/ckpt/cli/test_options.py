@@ -2,6 +2,7 @@
 
 Each verb runs in each of its modes, with and without each option that its parser has. The option must change what
 happens, or be refused by name. A new verb needs an entry in MODES and a new option one in OPTIONS, or these tests fail.
+CI runs the first mode of each verb.
 """
 
 import importlib
@@ -212,7 +213,14 @@ def test_every_verb_and_option_is_covered():
     assert set(OPTIONS) == {option for verb in VERBS for option in options_of(verb)}
 
 
-@pytest.mark.parametrize(("verb", "mode"), [(verb, mode) for verb, modes in MODES.items() for mode in modes])
+@pytest.mark.parametrize(
+    ("verb", "mode"),
+    [
+        pytest.param(verb, mode, marks=pytest.mark.long if index else ())
+        for verb, modes in MODES.items()
+        for index, mode in enumerate(modes)
+    ],
+)
 def test_each_option_has_an_effect_or_is_refused(verb, mode, inputs, tmp_path, capsys):
     err, plain = observe(verb, mode.split(), inputs, tmp_path / "work", capsys)
     assert plain["code"] in ((0, 1) if verb in ("verify", "diff", "repair") else (0,)), err

@@ -104,11 +104,11 @@ def test_verify_finds_damage_at_a_url_and_repair_restores_from_one(s3, run, ckpt
     ("to", "last"),
     [
         ("holdfast", "COMMIT"),
-        ("hf:file_bytes=800", "model.safetensors.index.json"),
-        ("deepspeed:zero3,dp=2", "latest"),
+        pytest.param("hf:file_bytes=800", "model.safetensors.index.json", marks=pytest.mark.long),
+        pytest.param("deepspeed:zero3,dp=2", "latest", marks=pytest.mark.long),
         ("dcp:dp=2", ".metadata"),
-        ("trainer", "model.safetensors"),
-        ("torch", "out"),
+        pytest.param("trainer", "model.safetensors", marks=pytest.mark.long),
+        pytest.param("torch", "out", marks=pytest.mark.long),
     ],
 )
 def test_a_format_is_uploaded_with_its_index_last_and_read_back(s3, run, ckpt, tmp_path, to, last):

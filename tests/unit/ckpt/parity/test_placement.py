@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import json
 import random
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -26,6 +25,7 @@ from holdfast.ckpt.parity.placement.redundancy import (
 )
 from holdfast.proto.errors import ConfigError, ProtocolViolation
 
+from support.counting import counted
 from support.placements import lost_slots, tolerance
 
 MB = 1 << 20
@@ -282,17 +282,9 @@ def test_contradictory_input_is_refused(slots: list[SlotInfo], hosts: list[HostI
         place(slots, hosts, Redundancy(1, 1), 1)
 
 
-def test_the_largest_layout_is_quick_and_small() -> None:
-    """Timed in alternation with a counting loop, because speed varies between machines and over time."""
-    spent, counted = [], []
-    for _ in range(5):
-        start = time.thread_time()
-        placement = layout(128, 12, 4, per_host=8)
-        between = time.thread_time()
-        sum(i * i % 7 for i in range(200_000))
-        spent.append(between - start)
-        counted.append(time.thread_time() - between)
-    assert min(spent) < 25 * min(counted), "5 times as long where it was written: this finds what got slower by far"
+def test_the_largest_layout_takes_little_work_and_is_small() -> None:
+    lines, placement = counted(lambda: layout(128, 12, 4, per_host=8))
+    assert lines < 2_000_000, "about three times what it takes"
     assert len(placement.to_json()) < 256 << 10
 
 

@@ -33,7 +33,9 @@ from support.saver_hosts import await_, check, keep
 s3 = object_store.s3
 
 
-@pytest.mark.parametrize(("remote", "archive"), [(True, False), (True, True), (False, True)])
+@pytest.mark.parametrize(
+    ("remote", "archive"), [(True, False), pytest.param(True, True, marks=pytest.mark.long), (False, True)]
+)
 def test_the_checkpoint_of_several_hosts_is_an_ordinary_one_in_a_local_folder(
     s3: Moto, team: Any, runs: Path, tmp_path: Path, remote: bool, archive: bool
 ) -> None:

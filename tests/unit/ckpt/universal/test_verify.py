@@ -53,7 +53,7 @@ def test_flipped_bits_are_each_found_at_their_place(tmp_path: Path, archive: boo
     files = sorted(path for path in home.rglob("*") if path.is_file())
     assert {"MANIFEST.json", "COMMIT"} <= {path.name for path in files}
     chance = random.Random(5)
-    for at in range(1000 if "HOLDFAST_LONG" in os.environ else 200):
+    for at in range(1000 if "HOLDFAST_LONG" in os.environ else 50):
         path = files[at % len(files)]
         name = path.relative_to(home).as_posix()
         bit = chance.randrange(path.stat().st_size * 8)

@@ -26,6 +26,7 @@ from holdfast.ckpt.universal.write.save import Part, save_universal
 from holdfast.ckpt.universal.write.writer import Details, WriteOptions, Writer
 
 from support import universal as helpers
+from support.variants import LONG
 
 CALM = WriteOptions(fsync=False)
 
@@ -137,7 +138,7 @@ def test_a_full_disk_at_any_call_is_one_clear_error_and_leaves_nothing(tmp_path:
     counting = helpers.FaultyDisk()
     helpers.save(tmp_path / "whole", disk=counting, options=WriteOptions(archive=archive))
     committed = 0
-    for at in random.Random(3).sample(range(1, counting.calls + 1), 40):
+    for at in random.Random(3).sample(range(1, counting.calls + 1), 40 if LONG else 12):
         target = tmp_path / f"c{at}"
         with contextlib.ExitStack() as fails:
             if at < counting.calls - 4:
@@ -162,7 +163,7 @@ helpers.save(Path(sys.argv[1]), disk=helpers.FaultyDisk(int(sys.argv[2]), die=Tr
 """
 
 
-@pytest.mark.parametrize(("mode", "points"), [("plain", 50 if "HOLDFAST_LONG" in os.environ else 20), ("archive", 12)])
+@pytest.mark.parametrize(("mode", "points"), [("plain", 50 if LONG else 8), ("archive", 12 if LONG else 6)])
 @pytest.mark.job
 def test_sigkill_at_any_write_leaves_all_or_nothing_and_can_be_resumed(tmp_path: Path, mode: str, points: int) -> None:
     options = WriteOptions(resume=True, archive=mode == "archive", id="0" * 32)

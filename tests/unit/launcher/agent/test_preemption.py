@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+import signal
 from pathlib import Path
 
 import pytest
@@ -41,7 +41,9 @@ def test_a_command_that_does_not_exist_is_reported_once(capfd: pytest.CaptureFix
 
 def test_a_command_that_hangs_is_killed_and_is_no_notice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(preemption, "COMMAND_S", 0.0)
-    watch, began = Preemption("", "sleep 60"), time.monotonic()
-    assert [watch.notice(), watch.notice()] == ["", ""]
+    watch = Preemption("", "sleep 600")
+    assert watch.notice() == ""
+    command = watch._process
+    assert watch.notice() == ""
     assert watch._process is None
-    assert time.monotonic() - began < 30
+    assert command.returncode == -signal.SIGKILL

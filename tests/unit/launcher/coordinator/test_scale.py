@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -34,24 +33,9 @@ from holdfast.proto.messages import (
 )
 from holdfast.proto.plan import INITIAL_PARTITION, Partition, Stage
 
+from support.counting import counted
+
 ON_HOST, STEP = 8, 50
-
-
-def counted(work: Callable[..., Any], *arguments: Any) -> tuple[int, Any]:
-    """Return the number of lines that `work` executes, and its result."""
-    lines, before = 0, sys.gettrace()
-
-    def count(*_: Any) -> Any:
-        nonlocal lines
-        lines += 1
-        return count
-
-    sys.settrace(count)
-    try:
-        found = work(*arguments)
-    finally:
-        sys.settrace(before)
-    return lines, found
 
 
 class Cluster:

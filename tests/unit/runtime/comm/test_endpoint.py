@@ -26,8 +26,7 @@ from holdfast.runtime.comm.group import Group
 from holdfast.runtime.rank import hang_probe
 
 from support.network import Network
-
-LONG = int(os.environ.get("HOLDFAST_LONG", "1"))
+from support.variants import sample_size
 
 
 @pytest.fixture
@@ -114,7 +113,7 @@ def test_a_message_of_an_older_generation_is_never_received(network: Network) ->
     assert network.ends[0].connects == 1
 
 
-@pytest.mark.parametrize("seed", range(2 * LONG))
+@pytest.mark.parametrize("seed", range(sample_size(1, 2)))
 def test_generations_that_end_in_the_midst_of_messages_leave_nothing_behind(network: Network, seed: int) -> None:
     draw = random.Random(seed)
     for _ in range(40):
@@ -178,7 +177,7 @@ def test_an_address_is_asked_for_and_the_answer_of_an_older_generation_does_not_
     one = Group(network.ends[0], 2, ask=asked.put)
     one.deliver(1, {1: network.ends[3].address})
     one.isend(torch.ones(1), 1, 0)
-    assert asked.get(timeout=10) == (1,)
+    assert asked.get(timeout=120) == (1,)
     one.deliver(2, {1: network.ends[1].address})
     other.wait(other.irecv(torch.zeros(1), 0, 0))
 
@@ -256,7 +255,7 @@ def test_a_rank_that_cannot_start_a_thread_for_a_connection_reports_it_and_accep
 def test_the_hang_probe_does_not_assume_that_transport_threads_could_end_a_deadlock(network: Network) -> None:
     all_to_all(network.form())
     ours = {thread.ident for thread in threading.enumerate() if thread.name in ("holdfast-receive", "holdfast-send")}
-    deadline_s = time.monotonic() + 10  # each thread needs time to return to its wait
+    deadline_s = time.monotonic() + 120  # each thread needs time to return to its wait
     while hang_probe._may_wake([frame for ident, frame in sys._current_frames().items() if ident in ours]):
         assert time.monotonic() < deadline_s
 
@@ -267,6 +266,6 @@ def test_no_thread_and_no_descriptor_is_left() -> None:
     all_to_all(network.form())
     network.close()
     for thread in set(threading.enumerate()) - threads:
-        thread.join(10)
+        thread.join(120)
     assert set(threading.enumerate()) <= threads
     assert set(os.listdir("/proc/self/fd")) <= files

@@ -20,6 +20,7 @@ from holdfast.runtime.model.weight_residency import is_absent
 
 from support import zoo
 from support.staging import assert_same_as_plain, plain, split, staged
+from support.variants import long_except
 
 
 def batches(name):
@@ -28,7 +29,9 @@ def batches(name):
     return default_collate(samples[1:3]), default_collate(samples[3:6])
 
 
-@pytest.mark.parametrize("name", [name for name in zoo.NAMES if name != "handwritten"])
+@pytest.mark.parametrize(
+    "name", long_except([name for name in zoo.NAMES if name != "handwritten"], "llama", "t5", "lora")
+)
 def test_real_architectures_cut_at_every_layer_give_the_plain_models_loss_and_gradients(name):
     assert_same_as_plain(zoo.build(name), *batches(name))
 

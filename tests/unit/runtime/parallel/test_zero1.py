@@ -38,6 +38,7 @@ from holdfast.runtime.trainer.worker import Worker
 
 from support.crew import Crew
 from support.models import save
+from support.variants import long_except
 
 pytestmark = pytest.mark.job
 
@@ -220,7 +221,9 @@ def assert_same(one: dict[Any, torch.Tensor], other: dict[Any, torch.Tensor]) ->
     assert [key for key in one if not torch.equal(one[key], other[key]) or one[key].shape != other[key].shape] == []
 
 
-@pytest.mark.parametrize("holders", [2, 3, 5])
+@pytest.mark.parametrize(
+    "holders", [pytest.param(2, marks=pytest.mark.long), 3, pytest.param(5, marks=pytest.mark.long)]
+)
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_sharded_updates_give_the_bits_of_an_unsharded_update(optimizer: str, holders: int) -> None:
     alone = make_state(OPTIMIZERS[optimizer])
@@ -236,7 +239,7 @@ def test_sharded_updates_give_the_bits_of_an_unsharded_update(optimizer: str, ho
         assert max(kept) - whole <= (total - whole) / holders * 1.1
 
 
-@pytest.mark.parametrize("optimizer", OPTIMIZERS)
+@pytest.mark.parametrize("optimizer", long_except(OPTIMIZERS, "adamw", "fused", "by shape"))
 def test_a_replacement_that_loads_a_holders_snapshot_continues_with_the_same_bits(optimizer: str) -> None:
     def scheduler(o: torch.optim.Optimizer) -> Any:
         return torch.optim.lr_scheduler.LambdaLR(o, lambda step: step / 4)  # the first step's learning rate is 0

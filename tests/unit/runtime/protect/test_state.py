@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -29,6 +28,7 @@ from holdfast.runtime.protect.module_flags import WaitingGradients
 from holdfast.runtime.protect.snapshots import ScriptSnapshots
 from holdfast.runtime.protect.state import ScriptState
 
+from support.counting import counted
 from support.keeping import Keeper, save
 from support.protected import Host
 
@@ -309,7 +309,7 @@ def test_what_changes_outside_of_the_optimizers_steps_is_copied_at_once() -> Non
     assert [entry.name for entry in state.entries() if entry.early] == ["average.weight"], "from then on"
 
 
-def test_a_step_costs_less_than_a_millisecond_for_a_thousand_parameters() -> None:
+def test_a_step_executes_only_a_few_lines_for_each_parameter() -> None:
     model = nn.ParameterList(nn.Parameter(torch.ones(1)) for _ in range(1000))
     for parameter in model:
         parameter.grad = torch.ones(1)
@@ -317,12 +317,9 @@ def test_a_step_costs_less_than_a_millisecond_for_a_thousand_parameters() -> Non
     state = protect(model=model, optimizer=optimizer)
     optimizer.step()
     state.entries()
-    took = []
-    for _ in range(50):
-        before = time.thread_time()
-        state.entries()
-        took.append(time.thread_time() - before)
-    assert min(took) < 2e-3, "twice the goal: a busy machine is slower"
+    lines, entries = counted(state.entries)
+    assert len(entries) >= 3 * len(model)
+    assert lines < 14 * len(model), "twice what it takes to compare the tensors with those of the last step"
 
 
 # ---- unsupported state ----------------------------------------------------------------------------------------

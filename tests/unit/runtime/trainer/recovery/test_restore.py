@@ -62,7 +62,9 @@ def lose(crew: Crew, *faults: str, until: int = 99) -> Resume:
     return decision
 
 
-@pytest.mark.parametrize("stages", [4, 6, 12])
+@pytest.mark.parametrize(
+    "stages", [pytest.param(4, marks=pytest.mark.long), 6, pytest.param(12, marks=pytest.mark.long)]
+)
 def test_each_stage_in_turn_is_rebuilt_with_fresh_optimizer_state_and_a_higher_rate(stages: int) -> None:
     crew = Crew(stages, "neighbours", **arguments([1] * stages))
     surgery = []

@@ -60,7 +60,15 @@ def lose(crew: Crew, *faults: str) -> Resume:
     return decision
 
 
-@pytest.mark.parametrize("stages", [4, 5, 6, 12])
+@pytest.mark.parametrize(
+    "stages",
+    [
+        pytest.param(4, marks=pytest.mark.long),
+        5,
+        pytest.param(6, marks=pytest.mark.long),
+        pytest.param(12, marks=pytest.mark.long),
+    ],
+)
 def test_each_rank_in_turn_is_replaced_and_the_edge_layers_stay_exact(stages: int) -> None:
     crew = Crew(stages, "neighbours+", **arguments(stages))
     copies = {0: 1, 1: 0, stages - 2: stages - 1, stages - 1: stages - 2}

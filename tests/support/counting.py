@@ -1,0 +1,24 @@
+"""Measures work in executed lines, which unlike time do not depend on the machine or its load."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+
+def counted(work: Callable[..., Any], *arguments: Any) -> tuple[int, Any]:
+    """Return the number of lines that `work` executes, and its result."""
+    lines, before = 0, sys.gettrace()
+
+    def count(*_: Any) -> Any:
+        nonlocal lines
+        lines += 1
+        return count
+
+    sys.settrace(count)
+    try:
+        found = work(*arguments)
+    finally:
+        sys.settrace(before)
+    return lines, found
