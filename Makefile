@@ -57,7 +57,7 @@ TESTS := tests/compatibility tests/multiprocess tests/sim tests/unit tests/prope
 test: venv  ## run the unit, property and simulator tests, and one real job for each main guarantee
 	$(PYTEST) -n 3 -m 'smoke or not job' $(TESTS) $(ARGS)
 
-test-jobs: venv  ## run the remaining tests that start processes or train several ranks
+test-jobs: venv  ## run the remaining tests that start processes or train several ranks, except the long ones
 	$(PYTEST) -n 4 -m 'job and not smoke' $(TESTS) $(ARGS)
 
 test-simulated-gpu: venv  ## run the device code on a simulated GPU; needs g++
@@ -74,7 +74,7 @@ try: links  ## run selected tests without reinstalling: make try ARGS=tests/unit
 # Tests that find rare bugs. Each part has two sizes: `make test-long` runs a sample of every part, and `make long-PART`
 # runs one part at full size. SIZE=full or SIZE=sample overrides either. A part that fails, or exceeds its time limit,
 # does not keep the others from running.
-LONG := planted seeds models jobs kills checkpoints resumes hosts chaos soak goodput patience interop cluster install cuda
+LONG := planted seeds variants models jobs kills checkpoints resumes hosts chaos soak goodput patience interop cluster install cuda
 SIZE ?= $(if $(filter test-long,$(MAKECMDGOALS)),sample,full)
 # $(call SIZED,sample,full)
 SIZED = $(if $(filter sample,$(SIZE)),$(1),$(if $(filter full,$(SIZE)),$(2),$(error SIZE is sample or full)))
@@ -84,14 +84,17 @@ PYTEST_LONG = -m pytest -q --durations 10 -o faulthandler_timeout=3600
 CAMPAIGN = env PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m long.
 CHAOS_TESTS = $(wildcard tests/multiprocess/test_*chaos.py)
 # The files of a folder that have more to run with HOLDFAST_LONG.
-GROWING = $(filter-out $(CHAOS_TESTS),$(sort $(shell grep -rlE --include='test_*.py' '\b(HOLDFAST_)?LONG\b' $(1))))
+GROWING = $(filter-out $(CHAOS_TESTS),$(sort $(shell grep -rlE --include='test_*.py' '\b(HOLDFAST_)?LONG\b|sample_size|@given' $(1))))
 
 LONG_planted = $(call WITHIN,15,60) $(BIN)/python tests/planted.py $(call SIZED,--sample 4)
 LONG_seeds = HOLDFAST_LONG=$(call SIZED,2,20) $(call WITHIN,20,180) $(BIN)/python $(PYTEST_LONG) -n 2 \
-	tests/sim tests/property $(call SIZED,$(call GROWING,tests/unit),tests/unit)
+	-m 'not long' tests/sim tests/property $(call SIZED,$(call GROWING,tests/unit),tests/unit)
+# Nothing else runs the tests marked `long`, so both sizes run all of them.
+LONG_variants = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,90,240) $(BIN)/python $(PYTEST_LONG) -n 3 --dist loadfile \
+	-m long $(addprefix --ignore=,$(CHAOS_TESTS)) $(TESTS)
 LONG_models = HOLDFAST_LONG=1 $(call WITHIN,10,60) $(BIN)/python $(PYTEST_LONG) -n 2 $(call SIZED,--sample 4) tests/models
 LONG_jobs = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,25,240) $(BIN)/python $(PYTEST_LONG) \
-	$(call SIZED,-n 3 --dist loadfile --sample 4) $(call GROWING,tests/multiprocess)
+	-m 'not long' $(call SIZED,-n 3 --dist loadfile --sample 4) $(call GROWING,tests/multiprocess)
 LONG_kills = $(call WITHIN,5,30) $(BIN)/holdfast bench campaign $(call SIZED,--seeds 1 --layouts 'DP=2xPP=2 ZeRO-1')
 LONG_checkpoints = $(call WITHIN,4,40) $(CAMPAIGN)checkpoint_faults \
 	$(call SIZED,--damage 300 --kill 60 --full 30 --hostile 200)
@@ -144,11 +147,12 @@ test-interop: interop  ## test against real DeepSpeed, FSDP2, transformers, Acce
 	HOLDFAST_INTEROP=1 $(VENV)/interop/bin/pytest -q tests/interop $(ARGS)
 
 # The quick subset of test-interop. Its environment reuses the packages of $(VENV).
-interop-smoke: venv  ## convert each framework's own checkpoint to the universal format and back
+interop-smoke: venv  ## train with each framework through a kill, and convert checkpoints to the universal format and back
 	$(call UPON,$(VENV)/smoke)
 	$(VENV)/smoke/bin/pip install -q 'setuptools>=77'
 	DS_BUILD_OPS=0 $(VENV)/smoke/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
-	HOLDFAST_INTEROP=1 HOLDFAST_INTEROP_QUICK=1 $(VENV)/smoke/bin/python -m pytest -q tests/interop/test_smoke.py $(ARGS)
+	HOLDFAST_INTEROP=1 HOLDFAST_INTEROP_QUICK=1 $(VENV)/smoke/bin/python -m pytest -q -n 2 --dist loadfile --durations 10 \
+		tests/interop/test_recovery.py tests/interop/test_smoke.py $(ARGS)
 
 # The newest torch release that Holdfast is tested with. Its CUDA build imports without a driver. It takes about 6 GB.
 CUDA_TORCH ?= torch==2.14.1
