@@ -48,9 +48,7 @@ def test_nccl_accepts_our_store_and_options_and_then_looks_for_a_gpu(monkeypatch
         NcclBackends().create(RouteStore(lambda key, value: None), 0, 2)
 
 
-@pytest.mark.parametrize(
-    "name", ["send", "recv", "alltoall_base", "_allgather_base", "abort", "_group_start", "_group_end"]
-)
+@pytest.mark.parametrize("name", ["send", "recv", "alltoall_base", "_allgather_base", "abort"])
 def test_nccl_has_the_methods_that_the_data_plane_calls(name):
     assert inspect.isroutine(getattr(dist.ProcessGroupNCCL, name))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -23,6 +24,7 @@ from torch.distributed.launcher.api import LaunchConfig, launch_agent
 from torch.numa import binding
 
 from holdfast.launcher.agent import torch_compat
+from holdfast.proto.compat.torch_table import TORCH
 
 
 class Reached(BaseException):
@@ -131,10 +133,22 @@ def test_the_logs_of_a_handler_can_be_closed_without_ending_its_process(start: A
     assert context.subprocess_handlers[0].proc.poll() is None
 
 
-def test_the_numa_command_wraps_the_original(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(binding, "_get_validated_logical_cpus_to_bind_to", lambda **_: {0})
-    command = torch_compat.numa_command(("python", "a.py"), 0, binding.NumaOptions(binding.AffinityMode.NODE))
-    assert (command[0], command[-2:]) == ("numactl", ("python", "a.py"))
+def bind_to(cpus: set[int], monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Options for which torch chooses these CPUs."""
+    monkeypatch.setattr(binding, "_get_logical_cpus_to_bind_to", lambda **_: cpus)
+    monkeypatch.setattr(shutil, "which", lambda name: name)
+    return binding.NumaOptions(binding.AffinityMode.NODE)
+
+
+def test_a_fresh_rank_is_bound_by_numactl_or_inherits_its_cpus(monkeypatch: pytest.MonkeyPatch) -> None:
+    allowed = os.sched_getaffinity(0)
+    with torch_compat.numa_bound(("python", "a.py"), 0, bind_to({min(allowed)}, monkeypatch)) as command:
+        assert command[-2:] == ("python", "a.py")
+        if TORCH.at_least("2.10"):
+            assert command[:2] == ("numactl", f"--physcpubind={min(allowed)}")
+        else:
+            assert os.sched_getaffinity(0) == {min(allowed)}
+    assert os.sched_getaffinity(0) == allowed
 
 
 def test_both_rendezvous_backends_open_the_replacement_store(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,6 +204,6 @@ def test_importing_the_run_command_does_not_import_torch() -> None:
 
 
 def test_a_standby_gets_the_cpus_that_numactl_would_bind(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(binding, "_get_validated_logical_cpus_to_bind_to", lambda **_: {0, 1, 2, 7})
-    assert torch_compat.numa_cpus(0, binding.NumaOptions(binding.AffinityMode.NODE)) == [0, 1, 2, 7]
+    cpus = {0, 1, 2, 7} if TORCH.at_least("2.10") else {max(os.sched_getaffinity(0))}  # torch 2.9 binds this thread
+    assert torch_compat.numa_cpus(0, bind_to(cpus, monkeypatch)) == sorted(cpus)
     assert torch_compat.numa_cpus(0, None) == []

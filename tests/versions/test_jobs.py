@@ -1,7 +1,7 @@
-"""Real jobs recover, resume and convert on the newest torch release, which `make long-cuda` installs.
+"""Real jobs recover, resume and convert on the oldest and the newest torch, which `make test-versions` installs.
 
-The default tests run on the oldest supported release. The launcher and the runtime use parts of torch that change
-between releases: the elastic agent, DDP's reducer, DTensor, and DCP's metadata.
+The launcher and the runtime use parts of torch that change between releases: the elastic agent, DDP's reducer, DTensor,
+and DCP's metadata.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from holdfast.runtime.testing.final_state import differences
 from support import jobs, protect_jobs
 
 pytestmark = [
-    pytest.mark.skipif(torch.version.cuda is None, reason="needs the newest torch: run make long-cuda"),
     pytest.mark.slow("real jobs"),
     pytest.mark.filterwarnings("ignore::UserWarning"),
 ]

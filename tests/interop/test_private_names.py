@@ -1,0 +1,227 @@
+"""A library that lacks any name of its table is refused in one line when the feature starts."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import inspect
+import os
+import sys
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import holdfast
+from holdfast.launcher.cli import run as run_command
+from holdfast.proto import env
+from holdfast.proto.compat import features
+from holdfast.proto.compat.framework_tables import ACCELERATE, DEEPSPEED, LIGHTNING_PACKAGES, TRANSFORMERS, TRL
+from holdfast.proto.compat.library import INSTANCE, Library, Use, minor_version
+from holdfast.proto.compat.torch_table import TORCH
+from holdfast.proto.errors import ConfigError
+from holdfast.runtime import requirements
+from holdfast.runtime.comm.backends import backends_of
+from holdfast.runtime.protect.deepspeed_engine import engine_among
+from holdfast.runtime.protect.groups.rebuildable import OPERATIONS
+from holdfast.runtime.protect.keeper import RankKeeper
+
+pytestmark = pytest.mark.slow("imports the frameworks")
+ONLY_IN_CUDA_BUILDS = {(features.CUDA,), (features.NCCL,)}
+LIBRARIES = [
+    pytest.param(library, id=library.name, marks=[pytest.mark.long] * (library is TRL))
+    for library in (TORCH, TRANSFORMERS, ACCELERATE, TRL, DEEPSPEED, *dict.fromkeys(LIGHTNING_PACKAGES.values()))
+]
+
+
+class Without:
+    """A module or class without one attribute. Those of extension types cannot be deleted."""
+
+    def __init__(self, owner, name):
+        self.owner, self.name = owner, name
+
+    def __getattr__(self, name):
+        return getattr(object() if name == self.name else self.owner, name)
+
+
+@contextlib.contextmanager
+def removed(use, name):
+    """Hide a name of the row's owner. For an attribute of instances, rename it in the code of the class."""
+    owner, find = use.find_owner(), Use.find_owner
+    with contextlib.ExitStack() as undo:
+        if name.startswith(INSTANCE):
+            name = name.removeprefix(INSTANCE)
+            members = [one for base in owner.__mro__ for one in vars(base).values() if inspect.isfunction(one)]
+            for function in map(inspect.unwrap, members):
+                if name in (code := function.__code__).co_names:
+                    undo.callback(setattr, function, "__code__", code)
+                    function.__code__ = code.replace(co_names=tuple(one + "_" * (one == name) for one in code.co_names))
+            if name in (fields := getattr(owner, "__dataclass_fields__", {})):
+                undo.enter_context(mock.patch.dict(fields))
+                del fields[name]
+        else:
+            hiding = lambda one: Without(owner, name) if one is use else find(one)  # noqa: E731
+            undo.enter_context(mock.patch.object(Use, "find_owner", hiding))
+        yield
+
+
+def rows_of(library):
+    """The rows that apply to this build, with their modules imported."""
+    pytest.importorskip(library.name)
+    for use in library.uses:
+        is_foreign = library.name.startswith(("pytorch_", "lightning_")) and use.owner.startswith("lightning.")
+        if not is_foreign and (torch.version.cuda or use.features not in ONLY_IN_CUDA_BUILDS):
+            importlib.import_module(use.if_imported or library.name)
+            yield use
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_the_installed_version_has_every_name_and_is_refused_without_any_one(library):
+    removals = 0
+    for use in rows_of(library):
+        for feature in use.features:
+            library.require(feature)
+            for name in use.names_in(minor_version(library.installed)):
+                with removed(use, name), pytest.raises(ConfigError) as refusal:
+                    library.require(feature)
+                line, removals = str(refusal.value), removals + 1
+                assert f".{name.removeprefix(INSTANCE)}, which {library.name} {library.installed} does not" in line
+                assert line.startswith(feature)
+                assert line.endswith(f"from {library.oldest} to {library.newest}")
+                assert "\n" not in line
+    assert removals
+
+
+def start_trainer():
+    holdfast.Trainer(
+        layers=[torch.nn.Linear(1, 1)],
+        loss=torch.nn.functional.mse_loss,
+        optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.1),
+        data=[(torch.ones(1), torch.ones(1))],
+        microbatch_size=1,
+        microbatches=1,
+    )
+
+
+def start_keeper():
+    with (
+        mock.patch("holdfast.runtime.protect.keeper.ProcessGroups"),
+        mock.patch.dict(os.environ, {env.KEEP_RANKS: "1"}),
+    ):
+        RankKeeper(SimpleNamespace(managed=True)).attach(None, None, [], traced=False)
+
+
+def start_transformers():
+    from holdfast.transformers import train
+
+    train(SimpleNamespace(callback_handler=SimpleNamespace(callbacks=[])))
+
+
+def start_lightning():
+    from lightning import Trainer
+
+    from holdfast.lightning import fit
+
+    fit(Trainer(logger=False), None)
+
+
+def start_fabric():
+    from lightning import Fabric
+
+    importlib.import_module("holdfast.fabric").protect(Fabric())
+
+
+def start_deepspeed():
+    from deepspeed import DeepSpeedEngine
+
+    engine_among({"engine": type("DeepSpeedEngine", (), {"__module__": DeepSpeedEngine.__module__})()})
+
+
+LIGHTNING = LIGHTNING_PACKAGES["lightning.pytorch"]
+STARTS = [
+    (TORCH, features.RUN, lambda: run_command.parse([__file__])),
+    (TORCH, features.REBUILDABLE_GROUPS, lambda: run_command.parse(["--keep-ranks", __file__])),
+    (TORCH, features.REBUILDABLE_GROUPS, lambda: run_command.parse(["--warm-standbys", __file__])),
+    (TORCH, features.NUMA_BINDING, lambda: run_command.parse(["--numa-binding", "node", __file__])),
+    (TORCH, features.TRAINER, start_trainer),
+    (TORCH, features.PROTECT, lambda: holdfast.protect(torch.nn.Linear(1, 1))),
+    (TORCH, features.KEEP_RANKS, start_keeper),
+    (TORCH, features.GLOO, lambda: backends_of("gloo", "127.0.0.1")),
+    (TORCH, features.NCCL, lambda: backends_of("nccl", "127.0.0.1")),
+    (TORCH, features.PLUGIN, lambda: backends_of("other", "127.0.0.1")),
+    (TRANSFORMERS, features.TRAINER, start_trainer),
+    (TRANSFORMERS, features.FRAMEWORK_TRAINER, start_transformers),
+    (ACCELERATE, features.FRAMEWORK_TRAINER, start_transformers),
+    (ACCELERATE, features.FRAMEWORK_LOOP, lambda: importlib.import_module("holdfast.accelerate").protect(None)),
+    (LIGHTNING, features.FRAMEWORK_TRAINER, start_lightning),
+    (LIGHTNING, features.FRAMEWORK_LOOP, start_fabric),
+    (DEEPSPEED, features.FRAMEWORK_LOOP, start_deepspeed),
+]
+
+
+@pytest.mark.parametrize(("library", "feature", "start"), STARTS, ids=[f"{a.name}: {b}" for a, b, _ in STARTS])
+def test_a_feature_checks_its_names_before_it_does_anything(library, feature, start):
+    pytest.importorskip(library.name)
+    importlib.import_module("transformers.modeling_utils")
+    row, before = Use((feature,), library.name, "_absent"), library.uses
+    object.__setattr__(library, "uses", (row, *before))
+    try:
+        with pytest.raises(ConfigError, match=rf"needs {library.name}\._absent, which"):
+            start()
+    finally:
+        object.__setattr__(library, "uses", before)
+
+
+def test_holdfast_run_prints_the_error_alone_and_exits_with_2(monkeypatch, capfd):
+    from torch.distributed.elastic.multiprocessing import api
+
+    monkeypatch.delattr(api, "_terminate_process_handler")
+    with mock.patch.dict(os.environ):
+        assert run_command.main(["--standbys", "0", __file__]) == 2
+    (line,) = capfd.readouterr().err.splitlines()
+    assert line.startswith("holdfast: error: holdfast run needs torch.distributed.elastic.multiprocessing.api._term")
+
+
+def test_a_rebuildable_group_forwards_every_collective_of_this_torch():
+    methods = {name: getattr(dist.ProcessGroup, name).__doc__ or "" for name in dir(dist.ProcessGroup)}
+    collectives = {name for name, about in methods.items() if "-> c10d::Work" in about or "c10d.Work\n" in about}
+    assert "allreduce" in collectives
+    assert collectives - set(OPERATIONS) <= {"_end_coalescing", "reconfigure"}
+
+
+@pytest.mark.parametrize(
+    ("installed", "warning"), [("2.8.1", "older"), ("2.9.0", ""), ("2.16.3+cu130", ""), ("2.17.0.dev20270101", "newer")]
+)
+def test_a_version_outside_the_tested_range_gets_one_warning_from_the_first_process(
+    installed, warning, monkeypatch, capsys
+):
+    monkeypatch.setitem(sys.modules, "some_library", SimpleNamespace(__version__=installed))
+    library = Library("some_library", "2.9", "2.16", ())
+    for variables in ({"RANK": "1"}, {env.INCARNATION: "1"}):
+        with mock.patch.dict(os.environ, variables):
+            requirements.require(library, features.PROTECT)
+    assert capsys.readouterr().err == ""
+    requirements.require(library, features.PROTECT)
+    requirements.require(library, features.TRAINER)
+    lines = capsys.readouterr().err.splitlines()
+    assert [f"some_library {installed} is {warning} than" in line for line in lines] == [True] * bool(warning)
+
+
+def test_the_launcher_warns_about_a_newer_torch(monkeypatch, capfd):
+    monkeypatch.setattr(run_command, "TORCH", replace(TORCH, oldest="1.0", newest="1.13"))
+    with mock.patch.dict(os.environ):
+        run_command.parse([__file__])
+    assert capfd.readouterr().err.count(f"warning: torch {torch.__version__} is newer than") == 1
+
+
+@pytest.mark.parametrize(("option", "needed"), run_command.torch_compat.NEWER_OPTIONS.items())
+def test_an_option_of_a_newer_torchrun_is_accepted_or_names_the_version_that_it_needs(option, needed):
+    parser = run_command.build_parser()
+    if TORCH.at_least(needed):
+        assert option in parser._option_string_actions
+    else:
+        with pytest.raises(run_command.Stopped, match=f"{option} needs torch {needed} or newer"):
+            parser.parse_args([option, "train.py"])

@@ -1,0 +1,61 @@
+"""The tables in proto/compat list every private name that the source uses in another library."""
+
+from __future__ import annotations
+
+import ast
+import re
+from pathlib import Path
+
+from holdfast.proto.compat import framework_tables, torch_table
+from holdfast.proto.compat.library import Library
+
+ROOT = Path(__file__).parents[3]
+LIBRARIES = [one for one in (torch_table.TORCH, *vars(framework_tables).values()) if isinstance(one, Library)]
+OUTSIDE_THE_TABLES = {
+    # Python's own, which `make test-versions` tries at both ends of the range.
+    *("_exit", "_getframe", "_current_frames", "_fields", "_make", "_replace", "_asdict", "_data", "_registry"),
+    *("_run_exitfuncs", "_run_module_as_main", "_actions", "_action_groups", "_group_actions", "_AppendAction"),
+    "_option_string_actions",
+    "_rand",  # numpy's global generator
+    *("_call", "_call_s3"),  # fsspec names its asynchronous methods with an underscore
+}
+
+
+def private_names(tree):
+    """The private names that a module reads from objects other than `self`, and those that it defines."""
+    used, defined = set(), set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute):
+            is_own = isinstance(node.value, ast.Name) and node.value.id in ("self", "cls")
+            (defined if is_own else used).add(node.attr)
+        elif isinstance(node, ast.ImportFrom) and not node.level and not node.module.startswith("holdfast"):
+            used |= {alias.name for alias in node.names}
+        elif isinstance(node, (ast.FunctionDef, ast.ClassDef)):
+            defined.add(node.name)
+        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            defined.add(node.id)
+    return {name for name in used if re.match(r"_[a-zA-Z]", name)}, defined
+
+
+def test_every_private_name_of_another_library_is_in_its_table():
+    paths = [path for top in ("runtime", "launcher", "ckpt") for path in (ROOT / top).rglob("*.py")]
+    found = [private_names(ast.parse(path.read_text(encoding="utf-8"))) for path in paths]
+    used, defined = (set().union(*column) for column in zip(*found, strict=True))
+    listed = {word for one in LIBRARIES for use in one.uses for word in re.findall(r"\w+", f"{use.owner} {use.names}")}
+    assert "_pre_forward" in used
+    assert used - defined - listed - OUTSIDE_THE_TABLES == set()
+
+
+def test_the_manual_states_the_tested_range_of_every_library():
+    page = (ROOT / "docs" / "reference" / "compatibility.md").read_text().lower()
+    ranges = {one.name: (one.oldest, one.newest) for one in LIBRARIES} | {"python": torch_table.PYTHON}
+    for name, (oldest, newest) in ranges.items():
+        assert f"| {name} | {oldest} | {newest} |" in page
+
+
+def test_make_test_versions_installs_both_ends_of_every_range():
+    for end in ("oldest", "newest"):
+        pins = "".join(path.read_text() for path in (ROOT / "tests" / "versions").glob(f"{end}.*"))
+        for library in LIBRARIES:
+            if library is not framework_tables.TRL:
+                assert re.search(rf"{library.name}(-cpu)?==?{getattr(library, end)}\.", pins), (end, library.name)
