@@ -27,6 +27,7 @@ from holdfast.ckpt.universal.write.save import Part, save_universal
 
 from support.saver_hosts import RUN, SHAPE, await_, check, keep, values
 from support.shelf import origin
+from support.universal import Bucket
 
 pytestmark = pytest.mark.job
 
@@ -62,6 +63,19 @@ def test_each_host_writes_its_own_shares_into_one_checkpoint(team: Any, runs: Pa
     for host in hosts:
         host.saver.stop()
     assert [host.ended() for host in hosts] == [["checkpoint_written 10"], [], []]
+
+
+def test_hosts_write_together_where_folders_cannot_be_renamed(team: Any, runs: Path) -> None:
+    (runs / "step-00000010").mkdir(parents=True)
+    (runs / "step-00000010/.holdfast-pending-0").touch()  # left by a leader that was killed
+    hosts = team(Bucket(), Bucket())
+    keep(hosts, 0, 10)
+    await_(lambda: hosts[0].page.due == 20, hosts[0].news)
+    for host in hosts:
+        host.saver.stop()
+    assert [host.ended() for host in hosts] == [["checkpoint_written 10"], []]
+    check(runs / "step-00000010", 10, ["0.w", "1.w"])
+    assert names_in(runs) == {"latest", "step-00000010"}
 
 
 def test_the_last_state_that_all_hosts_have_is_saved_at_the_end(team: Any, runs: Path) -> None:
