@@ -35,7 +35,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONPATH PYTHONHOME
 
 .PHONY: help venv demo demo-neighbours test test-jobs test-simulated-gpu try docs test-long interop test-interop interop-smoke stacks check format types proto links chaos bench \
-	bench-checkpoints gpu cuda clean cluster test-cluster
+	bench-checkpoints gpu test-versions clean cluster test-cluster
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
@@ -113,7 +113,7 @@ CLUSTER_SAMPLE = -k 'test_defaults or schema or scancel or only_the_shell or a_j
 LONG_cluster = HOLDFAST_CLUSTER=1 HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,60) $(VENV)/cluster/bin/python \
 	$(PYTEST_LONG) $(call SIZED,$(CLUSTER_SAMPLE)) tests/cluster
 LONG_install = HOLDFAST_LONG=1 $(call WITHIN,15,15) $(BIN)/python $(PYTEST_LONG) tests/install
-LONG_cuda = $(call WITHIN,15,15) $(VENV)/cuda/bin/python $(PYTEST_LONG) tests/cuda $(wildcard tests/unit/ckpt/formats/test_dcp*.py)
+LONG_cuda = $(call WITHIN,15,15) $(VENV)/newest/bin/python $(PYTEST_LONG) tests/cuda $(wildcard tests/unit/ckpt/formats/test_dcp*.py)
 
 test-long:  ## run a sample of every long campaign; SIZE=full takes hours; LONG='seeds soak' selects parts
 	@failed=; summary=; begun=$$(date +%s); \
@@ -128,7 +128,7 @@ test-long:  ## run a sample of every long campaign; SIZE=full takes hours; LONG=
 
 long-interop: interop
 long-cluster: cluster
-long-cuda: cuda
+long-cuda: environment-newest
 long-%: venv
 	$(or $(LONG_$*),$(error $* is not a part of test-long; the parts are $(patsubst LONG_%,%,$(sort $(filter LONG_%,$(.VARIABLES))))))
 
@@ -154,11 +154,29 @@ interop-smoke: venv  ## train with each framework through a kill, and convert ch
 	HOLDFAST_INTEROP=1 HOLDFAST_INTEROP_QUICK=1 $(VENV)/smoke/bin/python -m pytest -q -n 2 --dist loadfile --durations 10 \
 		tests/interop/test_recovery.py tests/interop/test_smoke.py tests/interop/test_private_names.py $(ARGS)
 
-# The newest torch release that Holdfast is tested with. Its CUDA build imports without a driver. It takes about 6 GB.
-CUDA_TORCH ?= torch==2.14.1
-cuda:
-	$(MAKE) $(VENV)/cuda/.package VENV=$(VENV)/cuda TORCH='$(CUDA_TORCH)'
-	$(VENV)/cuda/bin/pip install -q pytest hypothesis
+# Each end of the supported range has an environment with conda-forge's Python; tests/versions lists its packages.
+ENDS ?= oldest newest
+MICROMAMBA ?= micromamba
+VERSION_TESTS := tests/versions tests/interop/test_recovery.py tests/interop/test_private_names.py \
+	tests/multiprocess/test_keep_ranks.py tests/multiprocess/test_rebuildable_groups.py \
+	tests/unit/runtime/test_torch_compat.py tests/unit/launcher/agent/test_torch_compat.py
+SMOKE_FILES = $(shell grep -rl mark.smoke tests/multiprocess)
+
+test-versions: $(addprefix versions-,$(ENDS))  ## run the smoke jobs on the oldest and newest versions; needs micromamba
+
+versions-%: environment-%
+	$(VENV)/$*/bin/pytest -q -n 2 --dist loadfile -m smoke $(SMOKE_FILES) $(ARGS)
+	$(VENV)/$*/bin/pytest -q -n 2 --dist loadfile $(VERSION_TESTS) $(ARGS)
+
+environment-%: $(VENV)/%/.versions
+	$(MAKE) $(VENV)/$*/.package VENV=$(VENV)/$*
+
+.PRECIOUS: $(VENV)/%/.versions
+$(VENV)/%/.versions: tests/versions/%.conda tests/versions/%.txt
+	$(MICROMAMBA) create -q -y -p $(abspath $(@D)) -c conda-forge $$(cat $<)
+	$(@D)/bin/pip install -q 'setuptools>=77' pytest pytest-xdist hypothesis $$(grep -vE '^(#|deepspeed)' tests/versions/$*.txt)
+	DS_BUILD_OPS=0 $(@D)/bin/pip install -q --no-build-isolation -r tests/versions/$*.txt
+	@touch $(@D)/.torch $@
 
 # Slurm is unpacked from Debian's packages, not installed: no service, user or configuration appears on this machine.
 CLUSTER_PIP ?= ray==2.60.0 kubernetes-validate==1.37.0 kubeflow-trainer-api==2.3.0 prometheus-client==0.26.0

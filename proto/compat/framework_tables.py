@@ -3,6 +3,7 @@
 A caller may test for a name with hasattr() or getattr() only if it is listed here, so that a rename is never silent.
 """
 
+from dataclasses import replace
 from typing import Final
 
 from .features import FRAMEWORK_LOOP, FRAMEWORK_TRAINER, TRAINER
@@ -85,18 +86,22 @@ LIGHTNING: Final = Library(
         ),
         Use(_TRAINER, f"{_PYTORCH}.callbacks:LearningRateFinder", "self._early_exit"),
         Use(_TRAINER, f"{_PYTORCH}.callbacks:BatchSizeFinder", "self._early_exit"),
-        Use(_TRAINER, f"{_PYTORCH}.loggers.csv_logs:_FabricExperimentWriter", "_check_log_dir_exists save"),
+        Use(_TRAINER, "lightning.fabric.loggers.csv_logs:_ExperimentWriter", "_check_log_dir_exists save"),
         Use(_TRAINER, "torchmetrics:Metric", "self._update_count self._defaults self._computed"),
         Use(_LOOP, "lightning.fabric.wrappers", "_FabricModule _FabricOptimizer _FabricDataLoader"),
         Use(_LOOP, "lightning.fabric.wrappers:_FabricModule", "self._forward_module"),
         Use(_LOOP, "lightning.fabric.wrappers:_FabricDataLoader", "self._dataloader self._num_iter_calls"),
     ),
 )
+_STANDALONE: Final = tuple(
+    replace(use, owner=use.owner.replace(_PYTORCH, "pytorch_lightning").replace("lightning.fabric", "lightning_fabric"))
+    for use in LIGHTNING.uses
+)
 LIGHTNING_PACKAGES: Final = {
     _PYTORCH: LIGHTNING,
     "lightning.fabric": LIGHTNING,
-    "pytorch_lightning": LIGHTNING.published_as("pytorch_lightning", _PYTORCH),
-    "lightning_fabric": LIGHTNING.published_as("lightning_fabric", "lightning.fabric"),
+    "pytorch_lightning": replace(LIGHTNING, name="pytorch_lightning", uses=_STANDALONE),
+    "lightning_fabric": replace(LIGHTNING, name="lightning_fabric", uses=_STANDALONE),
 }
 """Lightning is published twice, with unrelated classes."""
 

@@ -11,7 +11,7 @@ import operator
 import re
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from types import CodeType
 from typing import Any, Final
 
@@ -75,11 +75,6 @@ class Library:
     def at_least(self, version: str) -> bool:
         """Whether the installed version is this minor release or a later one."""
         return minor_version(self.installed) >= minor_version(version)
-
-    def published_as(self, name: str, subpackage: str) -> Library:
-        """The table for a copy of `subpackage` that is also published as the top-level package `name`."""
-        uses = tuple(replace(use, owner=use.owner.replace(subpackage, name)) for use in self.uses)
-        return replace(self, name=name, uses=uses)
 
     def require(self, feature: str) -> None:
         """Raise ConfigError if the installed version lacks a name that `feature` needs."""

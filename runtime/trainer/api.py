@@ -281,9 +281,7 @@ class Trainer:
         """A step that was committed before this process joined, and that steps() yields again without training."""
         self._finished = False
         try:
-            require(TORCH, features.TRAINER)
-            if "transformers.modeling_utils" in sys.modules:
-                require(TRANSFORMERS, features.TRAINER)
+            _check_libraries()
             config = _make_config(arguments | unknown)
             self._session.check_faults()
             self._worker = Worker(config, self._session) if replay is None else ReplayWorker(config, replay)
@@ -509,6 +507,12 @@ class Trainer:
             metrics=dict(report.metrics),
             validation_metrics=dict(validation_metrics),
         )
+
+
+def _check_libraries() -> None:
+    require(TORCH, features.TRAINER)
+    if "transformers.modeling_utils" in sys.modules:
+        require(TRANSFORMERS, features.TRAINER)
 
 
 def _end_loop(session: Callable[[], Session | None]) -> None:

@@ -30,7 +30,7 @@ from holdfast.runtime.protect.groups.rebuildable import OPERATIONS
 from holdfast.runtime.protect.keeper import RankKeeper
 
 pytestmark = pytest.mark.slow("imports the frameworks")
-ONLY_IN_CUDA_BUILDS = {(features.CUDA,), (features.NCCL,)}
+ONLY_IN_CUDA_BUILDS = {features.CUDA, features.NCCL}
 LIBRARIES = [
     pytest.param(library, id=library.name, marks=[pytest.mark.long] * (library is TRL))
     for library in (TORCH, TRANSFORMERS, ACCELERATE, TRL, DEEPSPEED, *dict.fromkeys(LIGHTNING_PACKAGES.values()))
@@ -68,21 +68,13 @@ def removed(use, name):
         yield
 
 
-def rows_of(library):
-    """The rows that apply to this build, with their modules imported."""
-    pytest.importorskip(library.name)
-    for use in library.uses:
-        is_foreign = library.name.startswith(("pytorch_", "lightning_")) and use.owner.startswith("lightning.")
-        if not is_foreign and (torch.version.cuda or use.features not in ONLY_IN_CUDA_BUILDS):
-            importlib.import_module(use.if_imported or library.name)
-            yield use
-
-
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_the_installed_version_has_every_name_and_is_refused_without_any_one(library):
+    pytest.importorskip(library.name)
     removals = 0
-    for use in rows_of(library):
-        for feature in use.features:
+    for use in library.uses:
+        importlib.import_module(use.if_imported or library.name)
+        for feature in set(use.features) - (set() if torch.version.cuda else ONLY_IN_CUDA_BUILDS):
             library.require(feature)
             for name in use.names_in(minor_version(library.installed)):
                 with removed(use, name), pytest.raises(ConfigError) as refusal:
