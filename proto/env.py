@@ -25,6 +25,7 @@ RECOVERY: Final = "HOLDFAST_RECOVERY"  # recovery mode, see proto/recovery/fallb
 SNAPSHOT_EVERY: Final = "HOLDFAST_SNAPSHOT_EVERY"  # steps between snapshots; unset: the script decides
 MEMORY: Final = "HOLDFAST_MEMORY"  # folder in memory for a script's own checkpoints; unset: there is no room
 PROTECT: Final = "HOLDFAST_PROTECT"  # "1": --protect
+HANDOVER: Final = "HOLDFAST_HANDOVER"  # abstract unix socket for a program that would start its own ranks
 WARM_STANDBYS: Final = "HOLDFAST_WARM_STANDBYS"  # "1": --warm-standbys
 KEEP_RANKS: Final = "HOLDFAST_KEEP_RANKS"  # "1": --keep-ranks
 SETUP_RECORDS: Final = "HOLDFAST_SETUP_RECORDS"  # private folder of the host for the records of its ranks' setups

@@ -167,6 +167,11 @@ class HostServices:
         """Whether this host has begun to shut down, and may be writing its last checkpoint."""
         return self.shutdown.started
 
+    @property
+    def protects(self) -> bool:
+        """Whether a rank has begun to protect its state."""
+        return self.supervisor.managed
+
     def is_alive(self) -> bool:
         """Whether the agent is still monitoring its ranks, or is shutting down."""
         return self.ending or time.monotonic() - self._parts.loop.turned_at < STUCK_S

@@ -60,6 +60,8 @@ class RankEnvironment:
             variables[env.MEMORY] = str(memory.path)
         if options.warm_standbys or options.keep_ranks:
             variables[env.SETUP_RECORDS] = str(daemons.directory)
+        if self.run.handover:
+            variables[env.HANDOVER] = self.run.handover
         if options.min_ranks:
             variables[env.MIN_RANKS] = str(options.min_ranks)
         if self.max_ranks > site.world_size:

@@ -35,6 +35,10 @@ class RunningHost(Protocol):
     def ending(self) -> bool:
         """Whether the host has begun to shut down."""
 
+    @property
+    def protects(self) -> bool:
+        """Whether a rank has begun to protect its state."""
+
     def is_alive(self) -> bool:
         """Whether the agent is still monitoring its ranks."""
 
@@ -66,6 +70,8 @@ class LocalRun:
     """Whether the user has asked torch to let rank 0 open the store of `init_process_group`."""
     zygote: Zygote | None = None
     """A fork server that was started before the arguments were parsed."""
+    handover: str = ""
+    """The socket on which a program may ask for ranks that it would otherwise start itself."""
     memory: MemoryFolder | None = None
     """The HOLDFAST_MEMORY folder, while it passes from one set of hosts to the next."""
     events: Path | None = None

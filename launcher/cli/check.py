@@ -30,6 +30,7 @@ from ..check.runs import ISOLATED, TracedJob, TracedRun
 from ..check.verdict import CheckVerdict
 from . import run
 from .arguments import parse_on_cluster
+from .inner_command import check_conflicts
 from .values import OneLineParser, at_least
 
 KILLS_MAX: Final = 64
@@ -84,7 +85,10 @@ def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
         words = words[len(prefix) :] if words[: len(prefix)] == prefix else words
     if not words:
         raise ConfigError("no script given: holdfast check -- --nproc-per-node 2 train.py")
+    command = run.resolve_command(words)
+    words = command.argv
     try:
+        check_conflicts(run.build_parser(), command)
         arguments = parse_on_cluster(run.build_parser(), words, os.environ)
     except run.Stopped as stopped:
         raise ConfigError(stopped.message) from None

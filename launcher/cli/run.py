@@ -45,6 +45,8 @@ from ..agent.services.checkpoint_options import Saving, check_history, plan_savi
 from ..event_log import EventLog
 from ..processes import tell
 from .arguments import add_options, job_options, parse_on_cluster, plan_admission, tls_variables, unused_run_options
+from .handover import Handover
+from .inner_command import UserCommand, check_conflicts, unwrap
 from .run_help import arrange_help
 
 LAST_CALL_S: Final = 30.0  # torchrun's default for last_call_timeout
@@ -431,9 +433,32 @@ def _print_error(error: str) -> None:
             discard(stream.fileno())  # otherwise Python's own flush exits with 120
 
 
+def resolve_command(argv: Sequence[str]) -> UserCommand:
+    """Resolve the command behind the options, and adopt its launcher's environment. Raises ConfigError."""
+    command = unwrap(argv, os.environ)
+    for name in os.environ.keys() - command.environment.keys():
+        del os.environ[name]
+    os.environ.update(command.environment)
+    return command
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     """Entry point of `holdfast run`. Returns the exit code."""
-    argv = sys.argv[1:] if argv is None else list(argv)
+    try:
+        command = resolve_command(sys.argv[1:] if argv is None else argv)
+    except ConfigError as error:
+        _print_error(str(error))
+        return error.exit_code
+    except KeyboardInterrupt:
+        return 130
+    handover = Handover(command)
+    if not (code := _run(command, handover)):
+        handover.start_again()
+    return code
+
+
+def _run(command: UserCommand, handover: Handover) -> int:
+    argv = command.argv
     # With a shared store, ranks that torchrun restarts read the dead ranks' addresses and fail with gloo.
     ranks_open_store = os.environ.get(UNSHARED_STORE) == "1"
     os.environ.setdefault(UNSHARED_STORE, "1")
@@ -446,11 +471,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     os.environ.setdefault(CPP_LOG, "ERROR")
     run = None
     try:
+        if command.launcher:
+            check_conflicts(build_parser(), command)
         arguments, run = parse(argv)
         run.zygote, run.ranks_open_store = zygote, ranks_open_store
         if quiet:
             del os.environ[CPP_LOG]  # torch has read it by now, and the ranks must not inherit it
-        launch(arguments, run, early)
+        with handover.offered(arguments, run):
+            launch(arguments, run, early)
     except Stopped as stopped:
         _print_error(stopped.message)
         return stopped.code

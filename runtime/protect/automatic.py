@@ -2,7 +2,8 @@
 
     the script imports a framework ──▶ its Trainer.train() or fit() is wrapped ──▶ the call imports the integration
 
-Nothing here imports a framework. Training that no integration covers is reported at its first optimizer step.
+Nothing here imports a framework. Training that no integration covers is reported at its first optimizer step, also in
+a child process.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ from typing import Any, Final, NoReturn
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from holdfast.proto import env
+from holdfast.proto.children import sitecustomize as children
 from holdfast.proto.errors import ConfigError
 
 from ..device import rng
@@ -35,6 +38,7 @@ AFTER_EXCEPTION: Final = (
     "a training cannot be protected after an earlier one has ended with an exception: let the exception end the "
     "script, or stop the earlier one with control.should_training_stop or Lightning's trainer.should_stop"
 )
+SPAWNS: Final = "Lightning's ddp_spawn, ddp_fork and ddp_notebook start processes that are not ranks: use strategy='ddp'"
 
 
 class AutomaticProtection:
@@ -53,6 +57,7 @@ class AutomaticProtection:
             {"transformers.trainer": self._wrap_transformers} | dict.fromkeys(lightnings, self._wrap_lightning)
         )
         continue_csv_logs()
+        os.environ.update(children.watching(os.environ))
         register_optimizer_step_pre_hook(self._before_update)
         atexit.register(self._at_exit)
 
@@ -61,7 +66,27 @@ class AutomaticProtection:
         module.Trainer.hyperparameter_search = lambda *_, **__: refuse(SEARCH)
 
     def _wrap_lightning(self, module: ModuleType) -> None:
-        module.Trainer.fit = self._wrapped(module.Trainer.fit, "holdfast.lightning")
+        create, fit = module.Trainer.__init__, self._wrapped(module.Trainer.fit, "holdfast.lightning")
+
+        @functools.wraps(create)
+        def create_ranks(trainer: Any, *given: Any, **named: Any) -> None:
+            create(trainer, *given, **named)
+            if trainer.num_devices > 1 and trainer.num_nodes == 1 and not _spawns(trainer):
+                children.hand_over(ranks=trainer.num_devices)
+
+        @functools.wraps(fit)
+        def fit_on_ranks(trainer: Any, *given: Any, **named: Any) -> Any:
+            devices, hosts = trainer.num_devices, trainer.num_nodes
+            if _spawns(trainer):
+                refuse(SPAWNS)
+            if devices * hosts > 1 and os.environ.get("WORLD_SIZE") == "1":
+                refuse(
+                    f"the script asks Lightning for devices={devices} and num_nodes={hosts}, but the job has one rank: "
+                    f"pass --nproc-per-node {devices} --nnodes {hosts} to holdfast run"
+                )
+            return fit(trainer, *given, **named)
+
+        module.Trainer.__init__, module.Trainer.fit = create_ranks, fit_on_ranks
 
     def _wrapped(self, method: Callable[..., Any], integration: str) -> Callable[..., Any]:
         @functools.wraps(method)
@@ -82,7 +107,13 @@ class AutomaticProtection:
         return protected
 
     def _before_update(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        if not (self._inside or self._warned or _is_protected()):
+        if self._inside or self._warned or _is_protected():
+            return
+        os.environ.pop(env.HANDOVER, None)  # Starting the script again would repeat this training.
+        if os.getpid() != self._pid:
+            self._warned = True
+            print(children.UNPROTECTED.format(optimizer=type(optimizer).__name__, pid=os.getpid()), file=sys.stderr)
+        else:
             self._warn(
                 f"{type(optimizer).__name__}.step() was called outside the Trainer of transformers or Lightning, so "
                 "this training is NOT protected and starts over after a failure"
@@ -96,6 +127,11 @@ class AutomaticProtection:
         self._warned = True
         if os.environ.get("RANK", "0") == "0" and os.getpid() == self._pid:
             print(f"holdfast: --protect: {text}. {WAY_OUT}", file=sys.stderr)
+
+
+def _spawns(trainer: Any) -> bool:
+    """Whether Lightning's Trainer would train in child processes even if a launcher has started the ranks."""
+    return type(trainer.strategy.launcher).__name__ == "_MultiProcessingLauncher"
 
 
 def _is_protected() -> bool:

@@ -62,8 +62,13 @@ class Program:
         error_file = _adopted_log(self.error_file, rank)
         if error_file:
             named["TORCHELASTIC_ERROR_FILE"] = error_file
+        # DeepSpeed's launcher and torch.distributed.launch also pass the local rank as an argument.
+        option, own = ("--local_rank=", "--local-rank="), self.environment.get("LOCAL_RANK")
+        moved = {f"{name}{own}": f"{name}{named['LOCAL_RANK']}" for name in option}
         return replace(
             self,
+            command=tuple(moved.get(word, word) for word in self.command),
+            python=self.python and (tuple(moved.get(word, word) for word in self.python[0]), self.python[1]),
             environment={**self.environment, **named},
             stdout=_adopted_log(self.stdout, rank),
             stderr=_adopted_log(self.stderr, rank),

@@ -1,0 +1,148 @@
+"""The commands that users type, with and without `holdfast run --protect` in front of them."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from holdfast.launcher.cli.inner_command import unwrap
+from holdfast.proto.errors import ConfigError
+
+from support.stacks import SCRIPTS, kills
+
+pytestmark = [pytest.mark.usefixtures("lab"), pytest.mark.slow("starts real launchers")]
+DEADLINE_S = 1200
+ONE_HOST = {"compute_environment": "LOCAL_MACHINE", "num_processes": 2, "num_machines": 1}
+TWO_HOSTS = {"num_processes": 4, "num_machines": 2, "machine_rank": 1, "main_process_ip": "127.0.0.1"}
+TWO_HOSTS |= {"main_process_port": 29555, "same_network": True}
+SECOND_OF_TWO = "--nnodes=2 --nproc-per-node=2 --node-rank=1 --master-port=29555"
+
+
+def environment(folder: Path, **variables: str) -> dict[str, str]:
+    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+    modules = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(SCRIPTS)]))
+    own = {"PATH": path, "PYTHONPATH": modules, "OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu"}
+    return {**os.environ, **own, "GLOO_SOCKET_IFNAME": "lo", "HF_DATASETS_CACHE": str(folder / "cache"), **variables}
+
+
+def run(folder: Path, command: list[str], code: int = 0, **variables: str) -> str:
+    folder.mkdir(exist_ok=True)
+    with open(log := folder / "output.log", "w") as file:
+        streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
+        ended = subprocess.run(command, cwd=folder, env=environment(folder, **variables), timeout=DEADLINE_S, **streams)
+    assert ended.returncode == code, log.read_text()
+    return log.read_text()
+
+
+def assert_survives_a_kill(tmp_path: Path, command: list[str], result: str, step: int = 8, **variables: str) -> None:
+    run(tmp_path / "original", command, **variables)
+    holdfast = ["python", "-m", "holdfast.launcher.cli", "run", "--protect", "--events", "events.jsonl", *kills(step)]
+    output = run(tmp_path / "killed", [*holdfast, *command], **variables)
+    events = map(json.loads, (tmp_path / "killed" / "events.jsonl").read_text().splitlines())
+    (recovery,) = [event for event in events if event["event"] == "recovery"]
+    assert recovery["exact"]
+    assert recovery["resume_step"] > 0
+    assert "--protect:" not in output
+    assert (tmp_path / "killed" / result).read_bytes() == (tmp_path / "original" / result).read_bytes()
+
+
+def written(path: Path, **fields: object) -> str:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(json.dumps(fields))  # JSON is also YAML
+    return str(path)
+
+
+@pytest.mark.usefixtures("deepspeed")
+def test_accelerate_launch_with_a_deepspeed_configuration_survives_a_kill(tmp_path: Path) -> None:
+    zero = {"zero_stage": 2, "gradient_accumulation_steps": 2, "gradient_clipping": 1.0}
+    config = written(tmp_path / "a.yaml", **ONE_HOST, distributed_type="DEEPSPEED", deepspeed_config=zero)
+    launch = ["accelerate", "launch", "--config_file", config, "--main_process_port", "0"]
+    assert_survives_a_kill(tmp_path, [*launch, "-m", "zero_launched", "--out", "out"], "out/final.json")
+
+
+@pytest.mark.usefixtures("deepspeed")
+def test_deepspeed_survives_a_kill(tmp_path: Path) -> None:
+    command = ["deepspeed", str(SCRIPTS / "zero_launched.py"), "--zero2", "--fp32", "--out", "out"]
+    assert_survives_a_kill(tmp_path, command, "out/final.json", LOCAL_SIZE="2")  # the number of CPU devices
+
+
+def test_a_lightning_script_gets_a_rank_for_each_device_and_survives_a_kill(tmp_path: Path) -> None:
+    command = ["python", str(SCRIPTS / "lightning_devices.py"), "--out", "out"]
+    assert_survives_a_kill(tmp_path, command, "out/final.json")
+
+
+@pytest.mark.parametrize(
+    ("options", "arguments", "reason"),
+    [([], ["--spawn"], "use strategy='ddp'"), (["--nproc-per-node", "1"], [], "pass --nproc-per-node 2")],
+)
+def test_lightning_devices_that_cannot_be_ranks_are_refused(
+    options: list[str], arguments: list[str], reason: str, tmp_path: Path
+) -> None:
+    holdfast = ["python", "-m", "holdfast.launcher.cli", "run", "--protect", *options]
+    assert reason in run(tmp_path, [*holdfast, str(SCRIPTS / "lightning_devices.py"), "--out", "out", *arguments], 2)
+
+
+def test_llama_factory_survives_a_kill_with_the_same_adapter(tmp_path: Path) -> None:
+    """LLaMA-Factory pins its own libraries, so it has its own environment: make test-llama-factory."""
+    if importlib.util.find_spec("llamafactory") is None:
+        pytest.skip("llamafactory is not installed: make test-llama-factory")
+    sums = [{"instruction": f"What is {one} plus 3?", "input": "", "output": f"{one + 3}."} for one in range(12)]
+    (tmp_path / "sums.json").write_text(json.dumps(sums))
+    written(tmp_path / "dataset_info.json", sums={"file_name": "sums.json"})
+    model = {"model_name_or_path": "HuggingFaceTB/SmolLM2-135M-Instruct", "template": "smollm2"}
+    lora = {"stage": "sft", "do_train": True, "finetuning_type": "lora", "lora_rank": 4, "lora_dropout": 0.1}
+    data = {"dataset": "sums", "dataset_dir": str(tmp_path), "cutoff_len": 64, "per_device_train_batch_size": 1}
+    steps = {"max_steps": 8, "learning_rate": 0.001, "use_cpu": True, "report_to": "none", "output_dir": "out"}
+    command = ["llamafactory-cli", "train", written(tmp_path / "lora.yaml", **model, **lora, **data, **steps)]
+    adapter = "out/adapter_model.safetensors"
+    assert_survives_a_kill(tmp_path, command, adapter, step=5, FORCE_TORCHRUN="1", NPROC_PER_NODE="2")
+
+
+@pytest.mark.parametrize(
+    ("config", "options", "variables"),
+    [
+        (
+            {"distributed_type": "FSDP", "mixed_precision": "bf16", "fsdp_config": {"fsdp_version": 2}},
+            "--nnodes=1 --nproc-per-node=2",
+            {"ACCELERATE_USE_FSDP": "true", "FSDP_VERSION": "2", "ACCELERATE_MIXED_PRECISION": "bf16"},
+        ),
+        ({"distributed_type": "MULTI_GPU", **TWO_HOSTS}, SECOND_OF_TWO, {}),
+        (
+            {"distributed_type": "MULTI_CPU", "use_cpu": True, "mpirun_config": {"mpirun_hostfile": "hosts"}},
+            "--nnodes=1 --nproc-per-node=2",
+            {"ACCELERATE_USE_CPU": "True"},
+        ),
+    ],
+    ids=["fsdp", "hosts", "cpus"],
+)
+def test_accelerates_default_configuration_gives_the_options_and_the_environment(
+    config: dict[str, object], options: str, variables: dict[str, str], tmp_path: Path
+) -> None:
+    written(tmp_path / "accelerate" / "default_config.yaml", **ONE_HOST | config)
+    command = unwrap(["accelerate", "launch", "train.py", "--lr", "1"], environment(tmp_path, HF_HOME=str(tmp_path)))
+    assert set(command.launcher_options) - {"--standalone"} == set(options.split())
+    assert command.program == ("train.py", "--lr", "1")
+    assert variables.items() <= command.environment.items()
+
+
+@pytest.mark.usefixtures("deepspeed")
+def test_deepspeed_runs_on_each_host_and_never_through_ssh(tmp_path: Path) -> None:
+    (hosts := tmp_path / "hosts").write_text("localhost slots=2\n127.0.0.1 slots=2\n")
+    launch = ["deepspeed", f"--hostfile={hosts}", "--master_addr=127.0.0.1", "--master_port=29555"]
+    command = unwrap([*launch, "--no_ssh", "--node_rank=1", "train.py"], environment(tmp_path))
+    assert set(command.launcher_options) == {*SECOND_OF_TWO.split(), "--master-addr=127.0.0.1"}
+    assert command.program == ("train.py", "--local_rank=${local_rank}")
+    assert "RANK" not in command.environment
+    with pytest.raises(ConfigError, match="must be started on each host: pass --no_ssh"):
+        unwrap([*launch, "train.py"], environment(tmp_path))
+
+
+def test_a_launchers_own_error_is_one_line(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"^accelerate launch: .*absent\.yaml[^\n]*$"):
+        unwrap(["accelerate", "launch", "--config_file", "absent.yaml", "train.py"], environment(tmp_path))
