@@ -143,6 +143,13 @@ stacks: interop  ## run each training stack with a kill, and write the table in 
 test-interop: interop  ## test against real DeepSpeed, FSDP2, transformers, Accelerate and Lightning
 	HOLDFAST_INTEROP=1 $(VENV)/interop/bin/pytest -q tests/interop $(ARGS)
 
+# LLaMA-Factory pins its own libraries. It needs torchvision and torchaudio, so this environment takes about 8 GB.
+.PHONY: test-llama-factory
+test-llama-factory:  ## fine-tune SmolLM2 with an unmodified LLaMA-Factory, with and without a kill
+	$(MAKE) $(VENV)/llama/.package VENV=$(VENV)/llama TORCH='torch==2.9.1 torchvision==0.24.1 torchaudio==2.9.1'
+	$(VENV)/llama/bin/pip install -q 'llamafactory==0.9.5' pytest hypothesis
+	HOLDFAST_INTEROP=1 $(VENV)/llama/bin/pytest -q tests/interop/test_launch_commands.py -k llama_factory $(ARGS)
+
 # The quick subset of test-interop. Its environment reuses the packages of $(VENV).
 interop-smoke: venv  ## convert each framework's own checkpoint to the universal format and back
 	$(call UPON,$(VENV)/smoke)

@@ -138,7 +138,7 @@ def _resolve_program(command: UserCommand) -> UserCommand:
     if not _is_python_source(path):
         raise ConfigError(
             f"{name} is not a Python program, so the training that it starts cannot be protected: put holdfast run "
-            "directly before python, torchrun, accelerate launch or deepspeed, or pass --no-python to run it as it is"
+            "directly before python, torchrun, accelerate launch or deepspeed (--no-python, without --protect, runs it)"
         )
     if not is_local and (interpreter := _INTERPRETER.match(_head(path))):
         _check_environment(name, os.fsdecode(interpreter[1]), command.environment)

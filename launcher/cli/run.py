@@ -444,33 +444,20 @@ def resolve_command(argv: Sequence[str]) -> UserCommand:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Entry point of `holdfast run`. Returns the exit code."""
-    try:
-        command = resolve_command(sys.argv[1:] if argv is None else argv)
-    except ConfigError as error:
-        _print_error(str(error))
-        return error.exit_code
-    except KeyboardInterrupt:
-        return 130
-    handover = Handover(command)
-    if not (code := _run(command, handover)):
-        handover.start_again()
-    return code
-
-
-def _run(command: UserCommand, handover: Handover) -> int:
-    argv = command.argv
-    # With a shared store, ranks that torchrun restarts read the dead ranks' addresses and fail with gloo.
-    ranks_open_store = os.environ.get(UNSHARED_STORE) == "1"
-    os.environ.setdefault(UNSHARED_STORE, "1")
     # PID 1 never receives a signal for which it has no handler, and raising here would break the import of torch.
     early: list[int] = []
     handler = signal.signal(signal.SIGTERM, lambda number, frame: early.append(number))
-    zygote = begin_early(argv, os.environ)  # first, so that it imports torch while this process does
-    # If the first host is lost, torch's C++ rendezvous code would print a stack trace for every failed request.
-    quiet = CPP_LOG not in os.environ
-    os.environ.setdefault(CPP_LOG, "ERROR")
-    run = None
+    zygote = run = None
     try:
+        command = resolve_command(sys.argv[1:] if argv is None else argv)
+        argv, handover = command.argv, Handover(command)
+        # With a shared store, ranks that torchrun restarts read the dead ranks' addresses and fail with gloo.
+        ranks_open_store = os.environ.get(UNSHARED_STORE) == "1"
+        os.environ.setdefault(UNSHARED_STORE, "1")
+        zygote = begin_early(argv, os.environ)  # first, so that it imports torch while this process does
+        # If the first host is lost, torch's C++ rendezvous code would print a stack trace for every failed request.
+        quiet = CPP_LOG not in os.environ
+        os.environ.setdefault(CPP_LOG, "ERROR")
         if command.launcher:
             check_conflicts(build_parser(), command)
         arguments, run = parse(argv)
@@ -493,6 +480,7 @@ def _run(command: UserCommand, handover: Handover) -> int:
         # srun --kill-on-bad-exit signals all hosts when the first one exits, which must not replace the exit code.
         signal.signal(signal.SIGTERM, signal.SIG_IGN if run is not None and run.host is not None else handler)
         gc.freeze()  # saves half a second of garbage collection over torch's objects at exit
+    handover.start_again()
     return 0
 
 

@@ -28,6 +28,9 @@ examples:
   holdfast run --nproc-per-node 4 -m package.train
   holdfast run --nproc-per-node 4 --standbys 2 --log-dir logs --tee 3 train.py
 
+  Protect the command that you use today (also deepspeed, torchrun, python):
+  holdfast run --protect accelerate launch --config_file zero2.yaml train.py
+
   Write checkpoints, and resume from the newest:
   holdfast run --nproc-per-node 4 --checkpoint-dir runs/a --checkpoint-every 500 --resume latest train.py
 

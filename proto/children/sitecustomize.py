@@ -101,7 +101,7 @@ class _StepReporter:
 
 def _run_hidden_sitecustomize() -> None:
     """Import the environment's own sitecustomize, which this file hides."""
-    spec = PathFinder.find_spec("sitecustomize", [one for one in sys.path if one != FOLDER])
+    spec = PathFinder.find_spec("sitecustomize", sys.path[sys.path.index(FOLDER) + 1 :])
     if spec is not None and spec.loader is not None:
         sys.modules["sitecustomize"] = module = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(module)

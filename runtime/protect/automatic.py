@@ -38,7 +38,9 @@ AFTER_EXCEPTION: Final = (
     "a training cannot be protected after an earlier one has ended with an exception: let the exception end the "
     "script, or stop the earlier one with control.should_training_stop or Lightning's trainer.should_stop"
 )
-SPAWNS: Final = "Lightning's ddp_spawn, ddp_fork and ddp_notebook start processes that are not ranks: use strategy='ddp'"
+SPAWNS: Final = (
+    "Lightning's ddp_spawn, ddp_fork and ddp_notebook start processes that are not ranks: use strategy='ddp'"
+)
 
 
 class AutomaticProtection:

@@ -1,0 +1,74 @@
+"""`holdfast run --protect` with a program that starts other processes to train."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from support import stacks, warm
+from support.jobs import DEADLINE_S
+
+LONG = pytest.mark.skipif(not os.environ.get("HOLDFAST_LONG"), reason="set HOLDFAST_LONG")
+PARENT = (str(stacks.SCRIPTS / "starts_torchrun.py"), "--out", "out")
+
+
+def start(folder: Path, *arguments: str) -> subprocess.Popen[str]:
+    modules = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(stacks.SCRIPTS)]))
+    environment = {**os.environ, "PYTHONPATH": modules, "OMP_NUM_THREADS": "1"}
+    command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--protect", *arguments]
+    streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    return warm.Popen(command, cwd=folder, env=environment, text=True, **streams)
+
+
+def finish(job: subprocess.Popen[str], code: int = 0) -> str:
+    try:
+        output = job.communicate(timeout=DEADLINE_S)[0]
+    finally:
+        job.terminate()
+    assert job.returncode == code, output
+    return output
+
+
+@pytest.mark.slow("the program runs twice, then its job")
+def test_a_program_that_starts_torchrun_survives_a_kill_and_continues_after_its_job(tmp_path: Path) -> None:
+    output = finish(start(tmp_path, *stacks.kills(8), *PARENT))
+    (events,) = tmp_path.glob("holdfast-runs/*/events.jsonl")
+    recoveries = [one for one in map(json.loads, events.read_text().splitlines()) if one["event"] == "recovery"]
+    assert [one["exact"] for one in recoveries] == [True], output
+    assert (tmp_path / "afterwards").read_text() == "not a rank"
+    original = stacks.original(stacks.Stack("", "", "own_loops.py", ()), tmp_path / "original")
+    assert (tmp_path / "out" / "final.json").read_bytes() == original.files["final.json"]
+
+
+@LONG
+@pytest.mark.slow("the program runs twice, then its job")
+def test_a_stop_signal_reaches_the_programs_job_which_saves_its_state(tmp_path: Path) -> None:
+    job = start(tmp_path, "--checkpoint-dir", "saved", *PARENT, "--steps", "1000000")
+    assert job.stdout is not None
+    assert any("step 20 of" in line for line in job.stdout)
+    job.send_signal(signal.SIGTERM)
+    assert "Traceback" not in finish(job, 75)
+    assert list(tmp_path.glob("saved/trainer-2/step-*"))
+    assert not (tmp_path / "afterwards").exists()
+
+
+@LONG
+@pytest.mark.parametrize("method", ["spawn", "fork"])
+def test_training_in_a_child_process_is_reported_at_its_first_step(method: str, tmp_path: Path) -> None:
+    (tmp_path / "parent.py").write_text(
+        "import torch\n"
+        "def train(rank):\n"
+        "    torch.optim.SGD(torch.nn.Linear(1, 1).parameters()).step()\n"
+        "    print('first step done', flush=True)\n"
+        "if __name__ == '__main__':\n"
+        f"    torch.multiprocessing.start_processes(train, start_method={method!r})\n"
+    )
+    before, found, _ = finish(start(tmp_path, "parent.py")).partition("first step done")
+    assert found
+    assert before.count("which Holdfast did not start as a rank") == 1
