@@ -108,7 +108,7 @@ def _run_hidden_sitecustomize() -> None:
 
 
 def _start() -> None:
-    if sys.version_info >= (3, 10) and sys.argv[0] != "-c":  # noqa: UP036 (another environment may be older)
+    if sys.version_info >= (3, 10) and sys.argv[0] != "-c":  # another environment may be older
         if name := launcher_of(sys.orig_argv[-len(sys.argv) :])[0]:
             hand_over(launcher=name, command=[sys.executable, *sys.orig_argv[1:]])
     sys.meta_path.insert(0, _StepReporter())
