@@ -20,8 +20,8 @@ pytestmark = [pytest.mark.usefixtures("lab"), pytest.mark.slow("starts real laun
 DEADLINE_S = 1200
 ONE_HOST = {"compute_environment": "LOCAL_MACHINE", "num_processes": 2, "num_machines": 1}
 TWO_HOSTS = {"num_processes": 4, "num_machines": 2, "machine_rank": 1, "main_process_ip": "127.0.0.1"}
-TWO_HOSTS |= {"main_process_port": 29555, "same_network": True}
-SECOND_OF_TWO = "--nnodes=2 --nproc-per-node=2 --node-rank=1 --master-port=29555"
+TWO_HOSTS |= {"main_process_port": 29555}
+SECOND_OF_TWO = "--nnodes=2 --nproc-per-node=2 --node-rank=1"
 
 
 def environment(folder: Path, **variables: str) -> dict[str, str]:
@@ -112,7 +112,7 @@ def test_llama_factory_survives_a_kill_with_the_same_adapter(tmp_path: Path) -> 
             "--nnodes=1 --nproc-per-node=2",
             {"ACCELERATE_USE_FSDP": "true", "FSDP_VERSION": "2", "ACCELERATE_MIXED_PRECISION": "bf16"},
         ),
-        ({"distributed_type": "MULTI_GPU", **TWO_HOSTS}, SECOND_OF_TWO, {}),
+        ({"distributed_type": "MULTI_GPU", **TWO_HOSTS}, f"{SECOND_OF_TWO} --rdzv-endpoint=127.0.0.1:29555", {}),
         (
             {"distributed_type": "MULTI_CPU", "use_cpu": True, "mpirun_config": {"mpirun_hostfile": "hosts"}},
             "--nnodes=1 --nproc-per-node=2",
@@ -136,7 +136,7 @@ def test_deepspeed_runs_on_each_host_and_never_through_ssh(tmp_path: Path) -> No
     (hosts := tmp_path / "hosts").write_text("localhost slots=2\n127.0.0.1 slots=2\n")
     launch = ["deepspeed", f"--hostfile={hosts}", "--master_addr=127.0.0.1", "--master_port=29555"]
     command = unwrap([*launch, "--no_ssh", "--node_rank=1", "train.py"], environment(tmp_path))
-    assert set(command.launcher_options) == {*SECOND_OF_TWO.split(), "--master-addr=127.0.0.1"}
+    assert set(command.launcher_options) == {*SECOND_OF_TWO.split(), "--master-addr=127.0.0.1", "--master-port=29555"}
     assert command.program == ("train.py", "--local_rank=${local_rank}")
     assert "RANK" not in command.environment
     with pytest.raises(ConfigError, match="must be started on each host: pass --no_ssh"):
