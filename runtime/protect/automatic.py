@@ -22,10 +22,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from holdfast.proto import env
 from holdfast.proto.children import sitecustomize as children
+from holdfast.proto.compat.library import Library
 from holdfast.proto.errors import ConfigError
 
 from ..device import rng
 from ..rank.session import FENCE_S, Session
+from ..requirements import require
 from .import_hooks import after_import
 from .lightning_files import continue_csv_logs
 
@@ -144,6 +146,15 @@ def _is_protected() -> bool:
 def refuse(reason: str) -> NoReturn:
     """Refuse a script that has no protected loop yet. See Session.refuse()."""
     (Session.latest or Session.from_environment(together=True)).refuse(ConfigError(reason))
+
+
+def refuse_unless_supported(feature: str, *libraries: Library) -> None:
+    """Refuse the script if one of the libraries lacks a private name that `feature` needs."""
+    try:
+        for library in libraries:
+            require(library, feature)
+    except ConfigError as error:
+        refuse(str(error))
 
 
 def announcement(trainer: object, model: torch.nn.Module, optimizers: list[Any]) -> str:

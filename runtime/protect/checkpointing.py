@@ -14,7 +14,6 @@ from __future__ import annotations
 import ctypes
 import os
 import sys
-import tempfile
 import threading
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -26,9 +25,11 @@ from holdfast.ckpt.remote.location import Location, locate
 from holdfast.ckpt.saver.bucket import prepare
 from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage
 from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, KnownSteps, committed_steps
+from holdfast.ckpt.saver.trial import try_commit
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.proto import env, exit_codes
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.linux import ProcessHandle, memory_file
 
 from ..rank.config import Identity
 
@@ -63,11 +64,13 @@ class CheckpointRequest:
             raise ConfigError("checkpoint_dir needs snapshots, because checkpoints are written from them: turn them on")
         folder = locate(self.folder, "checkpoint_dir").absolute()
         try:
-            if not isinstance(folder, Location):
+            if isinstance(folder, Location):
+                if not identity.incarnation:
+                    prepare(folder)
+            elif not identity.incarnation and not identity.local_rank:
+                try_commit(folder, "checkpoint_dir")
+            else:
                 folder.mkdir(parents=True, exist_ok=True)
-                tempfile.TemporaryFile(dir=folder).close()
-            elif not identity.incarnation:
-                prepare(folder)
             # A rank that the agent has restarted recovers from memory, which an outage of the store must not prevent.
             there = KnownSteps(folder)() if identity.incarnation else committed_steps(folder, 1)
         except OSError as error:
@@ -86,7 +89,7 @@ class SharedSaver:
         pid, page = address.split()
         self.address: Final = address
         self.page: Final = f"/proc/{pid}/fd/{page}"
-        self._process = os.pidfd_open(int(pid))
+        self._process = ProcessHandle(int(pid))
         self._mapped = SaverPage(self.page)  # the path disappears when the saver exits
         self._holding = [os.open(f"/proc/{pid}/fd/0", os.O_WRONLY)]
         self._released = os.open(f"/proc/{pid}/fd/0", os.O_RDONLY)
@@ -96,8 +99,7 @@ class SharedSaver:
     @staticmethod
     def start(identity: Identity, request: CheckpointRequest, run: str) -> SharedSaver:
         """Start the host's saver. `run` is an ID shared by all hosts of the job, or empty for a single host."""
-        page = os.memfd_create("holdfast-saver-page")
-        os.ftruncate(page, PAGE_BYTES)
+        page = memory_file("holdfast-saver-page", PAGE_BYTES)
         arguments = saver_arguments(
             smp=identity.smp,
             page=f"/proc/self/fd/{page}",
@@ -126,7 +128,7 @@ class SharedSaver:
             self._let_go()
         if not readable(self._released):
             return
-        if not readable(self._process, END_S + allowance_s(host_bytes)) or self._mapped.failed:
+        if not self._process.exited(END_S + allowance_s(host_bytes)) or self._mapped.failed:
             fail_at_exit()
             print("holdfast: error: the last checkpoint was not written", file=sys.stderr)
 

@@ -12,9 +12,9 @@ import torch
 from safetensors.numpy import save_file
 
 from holdfast.ckpt.cli import main
-from holdfast.ckpt.cli.url_target import upload_order
 from holdfast.ckpt.remote import retry
 from holdfast.ckpt.tensors import load
+from holdfast.ckpt.universal.folder_moves import commit_order
 
 from support import models, object_store
 from support.object_store import copy_folder, download
@@ -104,11 +104,11 @@ def test_verify_finds_damage_at_a_url_and_repair_restores_from_one(s3, run, ckpt
     ("to", "last"),
     [
         ("holdfast", "COMMIT"),
-        ("hf:file_bytes=800", "model.safetensors.index.json"),
-        ("deepspeed:zero3,dp=2", "latest"),
+        pytest.param("hf:file_bytes=800", "model.safetensors.index.json", marks=pytest.mark.long),
+        pytest.param("deepspeed:zero3,dp=2", "latest", marks=pytest.mark.long),
         ("dcp:dp=2", ".metadata"),
-        ("trainer", "model.safetensors"),
-        ("torch", "out"),
+        pytest.param("trainer", "model.safetensors", marks=pytest.mark.long),
+        pytest.param("torch", "out", marks=pytest.mark.long),
     ],
 )
 def test_a_format_is_uploaded_with_its_index_last_and_read_back(s3, run, ckpt, tmp_path, to, last):
@@ -190,5 +190,5 @@ def test_a_failed_upload_leaves_nothing_that_looks_complete(s3, run, ckpt, optio
 
 def test_files_that_identify_a_checkpoint_are_uploaded_after_the_others():
     shard, index = "model-00001-of-00002.safetensors", "model.safetensors.index.json"
-    assert upload_order([index, shard, "tokenizer.json"]) == [["tokenizer.json"], [shard], [index]]
-    assert upload_order(["COMMIT", "state/opaque/COMMIT", f"weights/{index}"])[1:] == [["COMMIT"]]
+    assert commit_order([index, shard, "tokenizer.json"]) == [["tokenizer.json"], [shard], [index]]
+    assert commit_order(["COMMIT", "state/opaque/COMMIT", f"weights/{index}"])[1:] == [["COMMIT"]]
