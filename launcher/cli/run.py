@@ -49,6 +49,8 @@ from ..agent.services.checkpoint_options import Saving, check_history, plan_savi
 from ..event_log import EventLog
 from ..processes import tell
 from .arguments import add_options, job_options, parse_on_cluster, plan_admission, tls_variables, unused_run_options
+from .handover import Handover
+from .inner_command import UserCommand, check_conflicts, unwrap
 from .run_help import arrange_help
 
 LAST_CALL_S: Final = 30.0  # torchrun's default for last_call_timeout
@@ -448,27 +450,40 @@ def _print_error(error: str) -> None:
             discard(stream.fileno())  # otherwise Python's own flush exits with 120
 
 
+def resolve_command(argv: Sequence[str]) -> UserCommand:
+    """Resolve the command behind the options, and adopt its launcher's environment. Raises ConfigError."""
+    command = unwrap(argv, os.environ)
+    for name in os.environ.keys() - command.environment.keys():
+        del os.environ[name]
+    os.environ.update(command.environment)
+    return command
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     """Entry point of `holdfast run`. Returns the exit code."""
-    argv = sys.argv[1:] if argv is None else list(argv)
-    # With a shared store, ranks that torchrun restarts read the dead ranks' addresses and fail with gloo.
-    ranks_open_store = os.environ.get(UNSHARED_STORE) == "1"
-    os.environ.setdefault(UNSHARED_STORE, "1")
     # PID 1 never receives a signal for which it has no handler, and raising here would break the import of torch.
     early: list[int] = []
     handler = signal.signal(signal.SIGTERM, lambda number, frame: early.append(number))
     ensure_temporary_folder()
-    zygote = begin_early(argv, os.environ)  # first, so that it imports torch while this process does
-    # If the first host is lost, torch's C++ rendezvous code would print a stack trace for every failed request.
-    quiet = CPP_LOG not in os.environ
-    os.environ.setdefault(CPP_LOG, "ERROR")
-    run = None
+    zygote = run = None
     try:
+        command = resolve_command(sys.argv[1:] if argv is None else argv)
+        argv, handover = command.argv, Handover(command)
+        # With a shared store, ranks that torchrun restarts read the dead ranks' addresses and fail with gloo.
+        ranks_open_store = os.environ.get(UNSHARED_STORE) == "1"
+        os.environ.setdefault(UNSHARED_STORE, "1")
+        zygote = begin_early(argv, os.environ)  # first, so that it imports torch while this process does
+        # If the first host is lost, torch's C++ rendezvous code would print a stack trace for every failed request.
+        quiet = CPP_LOG not in os.environ
+        os.environ.setdefault(CPP_LOG, "ERROR")
+        if command.launcher:
+            check_conflicts(build_parser(), command)
         arguments, run = parse(argv)
         run.zygote, run.ranks_open_store = zygote, ranks_open_store
         if quiet:
             del os.environ[CPP_LOG]  # torch has read it by now, and the ranks must not inherit it
-        launch(arguments, run, early)
+        with handover.offered(arguments, run):
+            launch(arguments, run, early)
     except Stopped as stopped:
         _print_error(stopped.message)
         return stopped.code
@@ -483,6 +498,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         # srun --kill-on-bad-exit signals all hosts when the first one exits, which must not replace the exit code.
         signal.signal(signal.SIGTERM, signal.SIG_IGN if run is not None and run.host is not None else handler)
         gc.freeze()  # saves half a second of garbage collection over torch's objects at exit
+    handover.start_again()
     return 0
 
 
