@@ -34,7 +34,7 @@ export PYTHONSAFEPATH := 1
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONPATH PYTHONHOME
 
-.PHONY: help venv demo demo-neighbours test test-jobs test-simulated-gpu try docs test-long interop test-interop interop-smoke stacks check format types proto links chaos bench \
+.PHONY: help venv demo demo-neighbours test test-project test-jobs test-simulated-gpu try docs test-long interop test-interop interop-smoke stacks check format types proto links chaos bench \
 	bench-checkpoints gpu cuda clean cluster test-cluster
 .DEFAULT_GOAL := help
 
@@ -49,13 +49,20 @@ demo: $(VENV)/.package  ## train on four ranks, inject failures, and compare wit
 demo-neighbours: $(VENV)/.package  ## rebuild killed stages from their neighbours, and plot the loss in loss.svg
 	$(BIN)/python examples/demo_neighbours.py $(ARGS)
 
-# Each file runs in one worker, so that its tests can share their uninterrupted reference runs. There are more workers
-# than cores because jobs spend much of their time waiting. The slow folders come first, so that all workers end together.
+# Each file runs in one worker, so that its tests can share their uninterrupted reference runs. test-jobs has more
+# workers than cores because jobs spend much of their time waiting. The slow folders come first, so that all end together.
 PYTEST = $(BIN)/pytest -q --dist loadfile --no-loadscope-reorder --durations 10
 TESTS := tests/compatibility tests/multiprocess tests/sim tests/unit tests/property benchmarks/tests
 
+# Every worker imports every test file, so `make test` leaves out those that have nothing for it.
+ONLY_JOBS = $(shell grep -L 'mark\.smoke' tests/multiprocess/test_*.py \
+	$$(grep -rlE --include='test_*.py' '^pytestmark = .*mark\.job' $(TESTS)))
+
 test: venv  ## run the unit, property and simulator tests, and one real job for each main guarantee
-	$(PYTEST) -n 3 -m 'smoke or not job' $(TESTS) $(ARGS)
+	@$(PYTEST) -n 2 -m 'smoke or not job' $(addprefix --ignore=,tests/unit/project $(ONLY_JOBS)) $(TESTS) $(ARGS)
+
+test-project: venv  ## check the repository's own rules: layering, dependencies, documentation and CI
+	$(BIN)/pytest -q tests/unit/project $(ARGS)
 
 test-jobs: venv  ## run the remaining tests that start processes or train several ranks, except the long ones
 	$(PYTEST) -n 4 -m 'job and not smoke' $(TESTS) $(ARGS)

@@ -4,7 +4,7 @@ torch gets one thread, as it does under torchrun with several ranks on a host. O
 cores. Also, torch's results for low-precision dtypes depend on how threads split a tensor, so ZeRO-1 would correctly
 reject some optimizers (runtime/parallel/zero1_check.py).
 
-Property test examples have no deadline, because a busy machine would miss it. By default, a property test runs a fifth
+Property test examples have no deadline, because a busy machine would miss it. By default, a property test runs a tenth
 of its examples, the same in every run. HOLDFAST_LONG=1 runs all of them. HOLDFAST_LONG=20 runs 20 times as many,
 different in each run, as `make long-seeds` does.
 
@@ -103,9 +103,10 @@ def _keep(config: pytest.Config, items: list[pytest.Item], chosen: set[pytest.It
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marker
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark the multi-process tests, drop the long ones, apply --sample, and scale the examples of property tests."""
+    """Mark the job tests, drop the long ones, apply --sample, and scale the examples of property tests."""
     for item in items:
-        if item.path.parent.name == "multiprocess" or item.nodeid.endswith("_is_still_there[jobs]"):
+        starts_a_server = "s3" in getattr(item, "fixturenames", ())
+        if starts_a_server or item.path.parent.name == "multiprocess" or item.nodeid.endswith("_is_still_there[jobs]"):
             item.add_marker("job")
     if not LONG:
         _keep(config, items, {item for item in items if not item.get_closest_marker("long")})

@@ -99,7 +99,6 @@ def test_training_writes_complete_checkpoints_and_reports_them(saved: Saved) -> 
     assert set(manifest["steps"].values()) == {10}
 
 
-@pytest.mark.smoke
 def test_ranks_that_die_with_their_part_of_the_optimizers_state_change_no_bit(sharded: Saved) -> None:
     """The fixture checks equality. This test checks that state was sharded and that ranks were replaced."""
     run = sharded.unbroken

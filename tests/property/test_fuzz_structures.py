@@ -26,6 +26,7 @@ from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.read import Reader
 
 from support.tensor_parallel import saved
+from support.variants import sample_size
 
 ODD: list[Any] = [
     None,
@@ -47,7 +48,7 @@ ODD: list[Any] = [
     {0: [None]},
     [[]],
 ]
-EDITS = 100
+EDITS = sample_size(20, 100)
 Path_ = tuple[Any, ...]
 
 

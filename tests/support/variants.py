@@ -28,5 +28,5 @@ def sample_size(short: int, long: int) -> int:
 def scaled(given: settings) -> settings:
     """Hypothesis settings with a sample of the examples in CI, and more, random ones if HOLDFAST_LONG is over 1."""
     full = given.max_examples
-    count = sample_size(min(full, max(10, full // 5)), full)
+    count = sample_size(min(full, max(10, full // 10)), full)
     return settings(given, max_examples=count, derandomize=count <= full)

@@ -313,6 +313,7 @@ def alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.job
 def test_plain_python_trains_prints_and_writes_its_state(alone: Path, capsys: pytest.CaptureFixture[str]) -> None:
     arguments = [
         "--preset",

@@ -415,6 +415,7 @@ sys.exit(main(["convert", {source!r}, {target!r}, "--resume", "--jobs", "1"]))
 """
 
 
+@pytest.mark.job
 @pytest.mark.parametrize("at", [1, 20, 60, 84])
 def test_a_killed_conversion_leaves_nothing_readable_and_can_be_resumed(capsys: Capture, saved: Path, at: int) -> None:
     target = saved.parent / "b"

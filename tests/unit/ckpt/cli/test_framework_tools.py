@@ -22,7 +22,7 @@ from holdfast.ckpt.tensors import load
 from holdfast.ckpt.universal.model import TensorState
 from holdfast.ckpt.universal.write.writer import Details, Writer
 
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
+pytestmark = [pytest.mark.job, pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")]
 TOKENS = torch.randint(32, (16, 6), generator=torch.Generator().manual_seed(0))
 ROWS = [{"input_ids": row, "labels": row} for row in TOKENS]
 

@@ -19,6 +19,8 @@ from holdfast.ckpt.universal.model import TensorState
 from holdfast.ckpt.universal.write.writer import Details, Writer
 from holdfast.runtime.state.peft_config import adapter_config_json
 
+pytestmark = pytest.mark.job
+
 SIZES = {"vocab_size": 32, "hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2}
 
 

@@ -46,6 +46,7 @@ def test_no_crafted_pickle_is_executed(tmp_path: Path) -> None:
     assert sum(isinstance(error, UnsafeError) for error in refused) > 40, "they are told by what they would call"
 
 
+@pytest.mark.job
 def test_the_fault_campaign_injects_disk_faults_into_saves_and_conversions() -> None:
     script = Path(__file__).resolve().parents[4] / "tests" / "long" / "checkpoint_faults.py"
     ended = subprocess.run([sys.executable, script, "--only", "kill", "--kill", "2"], capture_output=True, text=True)

@@ -306,6 +306,7 @@ def command(words, **options):
     return subprocess.run([sys.executable, "-m", "holdfast", *words.split()], env=environment, timeout=300, **options)
 
 
+@pytest.mark.job
 @pytest.mark.parametrize(
     ("words", "code"),
     [("plan --help", 0), ("top ~/run", 0), ("export ~/run --csv /dev/stdout", 0), ("ckpt diff ~/model other", 1)],
@@ -326,6 +327,7 @@ def test_a_full_disk_under_stdout_is_an_error():
     assert (done.returncode, done.stderr) == (1, "holdfast: error: No space left on device\n")
 
 
+@pytest.mark.job
 def test_an_ascii_locale_gets_ascii():
     for words in ("top --help", "top ~/run"):
         assert command(words, capture_output=True, check=True).stdout.isascii()

@@ -213,6 +213,7 @@ def test_a_sender_without_the_secret_is_ignored(network: Network) -> None:
     assert cross(one, other, torch.ones(1)).item() == 1.0
 
 
+@pytest.mark.job
 def test_a_scripts_default_timeout_does_not_affect_holdfasts_sockets_even_after_a_fork() -> None:
     script = """
         import os, socket, torch

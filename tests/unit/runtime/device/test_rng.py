@@ -8,6 +8,7 @@ import sys
 from typing import Any
 
 import numpy as np
+import pytest
 import torch
 
 from holdfast.runtime.device import rng
@@ -43,6 +44,7 @@ print("done")
 """
 
 
+@pytest.mark.job
 def test_threads_that_seed_and_read_generators_never_deadlock() -> None:
     run = subprocess.run([sys.executable, "-c", THREADS], capture_output=True, text=True, timeout=120)
     assert run.stdout == "done\n", run.stderr

@@ -22,6 +22,8 @@ from support import zoo
 from support.staging import assert_same_as_plain, plain, split, staged
 from support.variants import long_except
 
+pytestmark = pytest.mark.job
+
 
 def batches(name):
     """A microbatch without padding to trace on, and a padded one of another size to train on."""

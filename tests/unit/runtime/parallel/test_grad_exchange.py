@@ -27,6 +27,8 @@ from holdfast.runtime.parallel.zero1_ranges import shard_layer
 
 from support.crew import Post, PostGroup
 
+pytestmark = pytest.mark.job
+
 UNITS = 3
 
 

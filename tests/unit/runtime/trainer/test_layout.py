@@ -128,6 +128,7 @@ def test_finding_kinds_takes_no_memory_and_leaves_all_generators_alone() -> None
     assert random.getstate() == before[1]
 
 
+@pytest.mark.job
 def test_finding_kinds_loads_nothing_that_training_would_not() -> None:
     """The meta device would import torch's compiler for a random fill or an arange."""
     script = """

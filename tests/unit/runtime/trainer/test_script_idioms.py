@@ -19,6 +19,8 @@ from holdfast.runtime.trainer.config import TrainerConfig
 
 from support.crew import Crew, assert_equal
 
+pytestmark = pytest.mark.job
+
 DIM, CLASSES, STEPS = 6, 3, 4
 
 
