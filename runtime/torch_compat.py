@@ -381,9 +381,14 @@ def intercept_process_groups(make: Callable[[GroupRequest], Any], is_alone: Call
         asked = signature.bind(*arguments, **named).arguments
         config = _c10d.BackendConfig(asked["backend"])
 
+        current: list[Any] = []
+
         def create(store: Store) -> Any:
+            if current:
+                _stop_recording(current.pop())
             inner, _ = helper(**asked | {"store": store, "group_name": f"{asked['group_name']}-inner", "pg_tag": None})
             _unregister(inner)
+            current.append(inner)
             return inner
 
         backends = {str(device): str(name) for device, name in config.get_device_backend_map().items()}
@@ -414,6 +419,14 @@ def _unregister(group: Any) -> None:
     del world.tags_to_pg[world.pg_to_tag.pop(group)]
     world.tags_to_pg[""].remove(group)
     _c10d._unregister_process_group(world.pg_names.pop(group))
+
+
+def _stop_recording(group: Any) -> None:
+    """Remove the flight recorder's hook from a group that is being replaced, because it keeps the group alive."""
+    if TORCH.at_least("2.16"):
+        _c10d._remove_flight_recorder_hook(group)
+    elif TORCH.at_least("2.15"):
+        _c10d._world.pg_flight_recorder_hooks.pop(group, None)
 
 
 def keep_batches_coalesced(inner_of: Callable[[Any], Any]) -> None:

@@ -76,6 +76,7 @@ LIGHTNING: Final = Library(
             f"{_CONNECTORS}.logger_connector:_LoggerConnector",
             "self._callback_metrics self._first_loop_iter self._current_fx",
         ),
+        Use(_TRAINER, f"{_PYTORCH}.strategies.launchers", "_MultiProcessingLauncher"),
         Use(_TRAINER, _RESULT, "_Metadata _Sync _ResultMetric"),
         Use(_TRAINER, f"{_RESULT}:_Metadata", "_sync"),
         Use(_TRAINER, f"{_RESULT}:_Sync", "_should"),

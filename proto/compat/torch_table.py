@@ -136,9 +136,13 @@ _PROCESS_GROUPS: Final = (
         (REBUILDABLE_GROUPS,),
         _C10D,
         "_new_process_group_helper _unregister_process_group _world _add_ephemeral_timeout_for_all_pgs "
-        "_check_p2p_op_list _tensor_to_object rendezvous batch_isend_irecv",
+        "_check_p2p_op_list _tensor_to_object rendezvous batch_isend_irecv _remove_flight_recorder_hook>=2.16",
     ),
-    Use((REBUILDABLE_GROUPS,), f"{_C10D}:_World", "pg_map pg_names pg_backend_config pg_to_tag tags_to_pg"),
+    Use(
+        (REBUILDABLE_GROUPS,),
+        f"{_C10D}:_World",
+        "pg_map pg_names pg_backend_config pg_to_tag tags_to_pg pg_flight_recorder_hooks>=2.15",
+    ),
     Use(
         (REBUILDABLE_GROUPS,),
         "torch.distributed:ProcessGroup",

@@ -12,6 +12,8 @@ from typing import Any, Final
 import torch
 import torch.distributed as dist
 
+from ... import torch_compat
+
 OPERATIONS: Final = (
     *("allreduce", "allreduce_coalesced", "reduce", "broadcast", "scatter"),
     *("gather", "gather_single", "gather_into_tensor"),
@@ -66,7 +68,8 @@ class RebuildableGroup(dist.ProcessGroup):
 
     @property
     def _device_types(self) -> list[torch.device]:
-        return [torch.device(kind) for kind in self.backends]
+        """Empty while torch creates the group, which then attaches its flight recorder only to the inner one."""
+        return [torch.device(kind) for kind in self.backends] if torch_compat.is_registered(self) else []
 
     def _get_backend(self, device: torch.device) -> Any:
         if self.inner is None:
