@@ -21,6 +21,7 @@ import os
 import select
 import threading
 import time
+from collections.abc import Iterator
 from typing import Final
 
 _MFD_CLOEXEC: Final = 1
@@ -44,6 +45,16 @@ def _call(name: str, *arguments: int | bytes) -> int:
         return -errno.ENOSYS
     result: int = function(*(ctypes.c_long(one) if isinstance(one, int) else one for one in arguments))
     return result if result >= 0 else -ctypes.get_errno()
+
+
+@contextlib.contextmanager
+def if_supported() -> Iterator[None]:
+    """Ignore the errors by which a kernel, a sandbox or a file system refuses a call that is not essential."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS, errno.EPERM):
+            raise
 
 
 def memory_file(name: str, nbytes: int = 0) -> int:

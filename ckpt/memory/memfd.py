@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
-from holdfast.proto.linux import memory_file, seal_size
+from holdfast.proto.linux import if_supported, memory_file, seal_size
 
 from .arena import Half
 
@@ -88,7 +88,7 @@ def create(nbytes: int, *, root: str = "/", reserve_bytes: int = RESERVE_BYTES, 
     try:
         # fallocate reserves the memory or fails cleanly. Each page is then written once, because a first touch would
         # cost a rank many times as much as its copy. write() releases the GIL, whereas madvise() would hold it.
-        with running_on(node, root):
+        with running_on(node, root), if_supported():
             os.posix_fallocate(fd, 0, nbytes)
         zeros = memoryview(bytes(min(_CHUNK_BYTES, nbytes)))
         done = 0

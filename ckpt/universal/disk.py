@@ -21,6 +21,7 @@ from typing import Any, ClassVar, Final
 
 from holdfast.proto.inputs.limits import InputError
 from holdfast.proto.inputs.values import parse_path
+from holdfast.proto.linux import if_supported
 
 from ..remote.location import Location, Place, locate
 from .errors import IncompleteError, ObjectStoreError, StorageError, UsageError
@@ -29,7 +30,6 @@ WRITE_BACK_BYTES: Final = 256 << 10
 """Writeback starts immediately for writes of at least this size. Smaller writes wait for the fsync."""
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-_UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS, errno.EPERM)
 
 
 @contextlib.contextmanager
@@ -126,11 +126,8 @@ class Disk:
     def allocate(self, fd: int, nbytes: int) -> None:
         """Set the file's size and reserve its blocks where supported, so that a full disk is detected early."""
         if nbytes:
-            try:
+            with if_supported():
                 os.posix_fallocate(fd, 0, nbytes)
-            except OSError as error:
-                if error.errno not in _UNSUPPORTED:
-                    raise
         os.ftruncate(fd, nbytes)
 
     def pwrite(self, fd: int, data: memoryview, offset: int) -> None:
@@ -154,11 +151,8 @@ class Disk:
 
     def fsync_directory(self, path: Path) -> None:
         """Make a folder's entries durable. Some network and FUSE file systems have no such call."""
-        try:
+        with if_supported():
             self._fsync_path(path, os.O_DIRECTORY)
-        except OSError as error:
-            if error.errno not in _UNSUPPORTED:
-                raise
 
     def _fsync_path(self, path: Path, flags: int) -> None:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | flags)

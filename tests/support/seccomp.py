@@ -22,6 +22,7 @@ NUMBERS: Final = {
     "memfd_create": (319 if _X86 else 279,),
     "userfaultfd": (323 if _X86 else 282,),
     "sync_file_range": (277 if _X86 else 84,),
+    "fallocate": (285 if _X86 else 47,),
     "flock": (73 if _X86 else 32,),
     "link": (86, 265) if _X86 else (37,),
 }
