@@ -432,8 +432,11 @@ def _stop_recording(group: Any) -> None:
 def keep_batches_coalesced(inner_of: Callable[[Any], Any]) -> None:
     """Have batch_isend_irecv() coalesce on the group that `inner_of` returns for the script's, unless that is None.
 
-    torch coalesces only on groups of exactly its own class. Without that, NCCL deadlocks if two ranks both send first.
+    Before 2.14, torch coalesces only on groups of exactly its own class. Without that, NCCL deadlocks if two ranks both
+    send first.
     """
+    if TORCH.at_least("2.14"):
+        return
     original = _c10d.batch_isend_irecv
 
     @wraps(original)

@@ -136,7 +136,8 @@ _PROCESS_GROUPS: Final = (
         (REBUILDABLE_GROUPS,),
         _C10D,
         "_new_process_group_helper _unregister_process_group _world _add_ephemeral_timeout_for_all_pgs "
-        "_check_p2p_op_list _tensor_to_object rendezvous batch_isend_irecv _remove_flight_recorder_hook>=2.16",
+        "_check_p2p_op_list<2.14 batch_isend_irecv<2.14 _tensor_to_object rendezvous"
+        " _remove_flight_recorder_hook>=2.16",
     ),
     Use(
         (REBUILDABLE_GROUPS,),

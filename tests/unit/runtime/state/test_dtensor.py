@@ -11,7 +11,8 @@ from torch.distributed.tensor.placement_types import _StridedShard
 
 from holdfast.ckpt.selection import shape_of, tiles_of
 from holdfast.ckpt.universal.geometry import lengths_of
-from holdfast.runtime.state.dtensor import AxisSplit, in_order, indices_of
+from holdfast.proto.compat.torch_table import TORCH
+from holdfast.runtime.state.dtensor import AxisSplit, _strides_evenly, in_order, indices_of
 
 
 def listed(length: int, *splits: AxisSplit) -> list[int]:
@@ -27,7 +28,8 @@ def test_the_indices_are_those_of_torchs_own_split(length: int) -> None:
     whole = torch.arange(length)
     for dp, tp in product(range(2), range(3)):
         assert listed(length, AxisSplit(tp, 3)) == chunk(Shard(0), whole, tp, 3).tolist()
-        assert listed(length, AxisSplit(tp, 3, 2)) == chunk(_StridedShard(0, split_factor=2), whole, tp, 3).tolist()
+        if TORCH.at_least("2.10") or _strides_evenly(length, [AxisSplit(tp, 3, 2)]):  # otherwise it is refused
+            assert listed(length, AxisSplit(tp, 3, 2)) == chunk(_StridedShard(0, split_factor=2), whole, tp, 3).tolist()
         under_fsdp = chunk(Shard(0), chunk(Shard(0), whole, tp, 3), dp, 2)
         assert listed(length, AxisSplit(dp, 2, 3), AxisSplit(tp, 3)) == under_fsdp.tolist()
 
