@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,6 +14,7 @@ import torch
 from support import jobs
 from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob
+from support.waiting import wait_for
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "failing_device.py"
 FAULT = "rank=1,step=4,at=commit,kind=device"
@@ -30,10 +30,7 @@ def named(ended: jobs.Ended, kind: str) -> list[dict[str, object]]:
 
 
 def await_line(job: LoopbackJob, host: int, text: str) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while text not in job.output(host):
-        assert time.monotonic() < deadline, job.output()
-        time.sleep(0.05)
+    wait_for(lambda: text in job.output(host), DEADLINE_S, job.output)
 
 
 @contextlib.contextmanager

@@ -9,7 +9,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -21,6 +20,7 @@ import torch
 
 from support import warm
 from support.jobs import DEADLINE_S, Ended, job, reference
+from support.waiting import wait_for
 
 SCRIPTS = Path(__file__).resolve().parents[1] / "support" / "scripts"
 SAVEJOB, FEATURES = SCRIPTS / "savejob.py", SCRIPTS / "features.py"
@@ -233,12 +233,7 @@ class Live:
         return max((int(line.rpartition(" ")[2]) for line in lines if line.startswith("savejob:")), default=0)
 
     def await_(self, ready: Callable[[], Any], what: str, pause_s: float = 0.02) -> Any:
-        limit = time.monotonic() + DEADLINE_S
-        while not (found := ready()):
-            assert time.monotonic() < limit, f"no {what}: {self.output()}"
-            assert self.process.poll() is None, f"ended before {what}: {self.output()}"
-            time.sleep(pause_s)
-        return found
+        return wait_for(ready, DEADLINE_S, lambda: f"{what}: {self.output()}", process=self.process, pause_s=pause_s)
 
     def release(self, *steps: int) -> None:
         """Let the job continue after these steps of its --gates."""

@@ -11,7 +11,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,7 +21,7 @@ from holdfast.proto import env
 from holdfast.proto.lease import PAGE_BYTES
 
 from support import warm
-from support.protected import wait_for
+from support.waiting import wait_for
 
 HELPERS = Path(__file__).resolve().parents[1] / "support"
 SCRIPT = HELPERS / "scripts/ends.py"
@@ -51,11 +50,7 @@ def steps(folder: Path) -> list[int]:
 
 
 def await_step(run: subprocess.Popen[bytes], folder: Path, step: int) -> None:
-    limit = time.monotonic() + DEADLINE_S
-    while max(steps(folder), default=0) < step:
-        assert run.poll() is None, (folder / "err").read_text()
-        assert time.monotonic() < limit
-        time.sleep(0.02)
+    wait_for(lambda: max(steps(folder), default=0) >= step, DEADLINE_S, (folder / "err").read_text, process=run)
 
 
 def test_a_stopped_job_that_cannot_be_saved_does_not_ask_to_be_run_again(tmp_path: Path) -> None:

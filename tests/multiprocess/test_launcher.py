@@ -10,7 +10,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -25,6 +24,7 @@ from holdfast.proto.channel import VIA
 
 from support import warm
 from support.jobs import DEADLINE_S
+from support.waiting import wait_for
 
 HELPERS = Path(__file__).parents[1] / "support"
 SCRIPTS = HELPERS / "scripts"
@@ -37,11 +37,7 @@ ENDLESS = (MANAGED, "10000", "0.1")
 
 def wait_until(true: Callable[[], Any], what: str, deadline_s: float = DEADLINE_S) -> Any:
     """Poll until `true()` returns a true value, and return that value."""
-    end = time.monotonic() + deadline_s
-    while not (value := true()):
-        assert time.monotonic() < end, f"not within {deadline_s} s: {what}"
-        time.sleep(0.02)
-    return value
+    return wait_for(true, deadline_s, what)
 
 
 class Job:
@@ -133,10 +129,7 @@ class Job:
 
     def await_the_end(self) -> None:
         """Wait until no process of the job is left."""
-        end = time.monotonic() + DEADLINE_S
-        while left := self.processes():
-            assert time.monotonic() < end, f"still there after {DEADLINE_S} s: {left}"
-            time.sleep(0.02)
+        wait_for(lambda: not self.processes(), DEADLINE_S, lambda: f"still there: {self.processes()}")
 
     def assert_nothing_is_left(self) -> None:
         self.await_the_end()

@@ -106,7 +106,7 @@ def test_one_loss_too_many_gives_an_error_that_names_what_is_missing(k: int, m: 
         assert lost, "the test would prove nothing"
         for slot in lost:
             with survivor.client() as client, pytest.raises(SnapshotIncomplete) as caught:
-                client.rebuild(slot, 3, deadline_s=86_400)  # waiting for the deadline would hang the test
+                client.rebuild(slot, 3, deadline_s=1800)  # waiting for the deadline would hang the test
             said = str(caught.value)
             assert f"needed={k}" in said
             assert "found=" in said

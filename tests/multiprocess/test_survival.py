@@ -28,6 +28,7 @@ from holdfast.runtime.testing.scripted_faults import LAYOUTS, SCRIPT, FaultedRun
 from support import warm
 from support.jobs import DEADLINE_S
 from support.variants import long_except
+from support.waiting import wait_for
 
 
 @functools.cache
@@ -116,11 +117,8 @@ class Live:
         return max((line["step"] for line in lines(self.folder / "steps.jsonl")), default=0)
 
     def await_(self, ready: Any, what: str) -> None:
-        limit = time.monotonic() + DEADLINE_S
-        while not ready():
-            assert time.monotonic() < limit, f"no {what}: {(self.folder / 'output.txt').read_text()[-3000:]}"
-            assert self.process.poll() is None, f"ended: {(self.folder / 'output.txt').read_text()[-3000:]}"
-            time.sleep(0.02)
+        output = self.folder / "output.txt"
+        wait_for(ready, DEADLINE_S, lambda: f"{what}: {output.read_text()[-3000:]}", process=self.process)
 
     def pid_of(self, rank: int) -> int:
         return int([event for event in self.events("rank_started") if event["rank"] == rank][-1]["pid"])

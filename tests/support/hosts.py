@@ -20,12 +20,11 @@ import os
 import secrets
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from holdfast.launcher.chaos.namespaces import (
     COMMAND_S,
@@ -43,8 +42,8 @@ from holdfast.launcher.chaos.namespaces import (
 
 from support import jobs, relay, warm
 from support.relay import Shape
+from support.waiting import Found, wait_for
 
-Found = TypeVar("Found")
 TAIL: Final = 3000
 # The contents of a host's /etc/hosts: nothing, its own name as 127.0.1.1 (as on Debian), its own name with its own
 # address, or all hosts. Without mount namespaces, every host has this machine's name and file instead.
@@ -52,15 +51,6 @@ Names = Literal["none", "loopback", "own", "all"]
 
 
 # ---- small things ------------------------------------------------------------------------------------------
-
-
-def wait_for(predicate: Callable[[], Found], deadline_s: float, what: str = "") -> Found:
-    """Poll `predicate` and return its first true result. Raises AssertionError at the deadline."""
-    end, pause = time.monotonic() + deadline_s, threading.Event()
-    while not (found := predicate()):
-        assert time.monotonic() < end, f"not within {deadline_s:.1f} s: {what or predicate}"
-        pause.wait(0.02)
-    return found
 
 
 def _reap(process: subprocess.Popen[bytes]) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -17,6 +16,7 @@ from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.ckpt.universal.disk import Disk
 
 from .shelf import Shelf, origin
+from support.waiting import wait_for
 
 A, B = np.arange(6, dtype=np.float32).reshape(2, 3), np.arange(4, dtype=np.float32) - 2.5
 
@@ -72,10 +72,7 @@ class Run:
         self.thread.start()
 
     def await_(self, ready: Any) -> None:
-        limit = time.monotonic() + 120
-        while not ready():
-            assert time.monotonic() < limit, self.news
-            time.sleep(0.005)
+        wait_for(ready, 120, lambda: self.news, pause_s=0.005)
 
     def end(self) -> list[str]:
         """Stop the saver and return its events as "name step"."""

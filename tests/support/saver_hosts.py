@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -21,6 +20,7 @@ from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools.verify import verify
 
 from .shelf import Shelf, origin
+from support.waiting import wait_for
 
 RUN = "0123456789abcdef"
 SHAPE = (64, 3)
@@ -108,10 +108,7 @@ def keep(hosts: list[HostOf], half: int, step: int) -> None:
 
 
 def await_(ready: Any, what: Any = "") -> None:
-    limit = time.monotonic() + 120
-    while not ready():
-        assert time.monotonic() < limit, what
-        threading.Event().wait(0.005)
+    wait_for(ready, 120, what, pause_s=0.005)
 
 
 def check(path: Place, step: int, names: list[str]) -> None:

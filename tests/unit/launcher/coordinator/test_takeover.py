@@ -26,6 +26,8 @@ from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.messages import Form, Hello, Join, RankMessage, RankStarted, Term
 from holdfast.proto.tls.channels import add_port
 
+from support.waiting import wait_for
+
 HOSTS = 3
 LEASE_NS = 30 * 10**9
 DEADLINE_S = 30.0
@@ -115,10 +117,7 @@ class Cluster:
 
 def until(ready: Callable[[], Any], what: str) -> None:
     """Poll until `ready()`. The state changes in other threads, which offer no event to wait for."""
-    end, pause = time.monotonic() + DEADLINE_S, threading.Event()
-    while not ready():
-        assert time.monotonic() < end, f"no {what} within {DEADLINE_S} s"
-        pause.wait(0.01)
+    wait_for(ready, DEADLINE_S, what, pause_s=0.01)
 
 
 @pytest.fixture
