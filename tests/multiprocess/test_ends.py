@@ -78,7 +78,7 @@ def test_a_job_outlives_all_its_folders_replaces_its_processes_and_is_saved(tmp_
         for folder in (logs, checkpoints, runtime, *temporary.glob("holdfast-*")):
             shutil.rmtree(folder.rename(tmp_path / "swept"))  # rename first, because the job keeps writing
         shutil.rmtree(next(Path("/dev/shm").glob(f"holdfast-swept{os.getpid()}-*")))
-        wait_for(lambda: any(temporary.glob("holdfast-*/saver.page")), "no page")
+        wait_for(lambda: any(temporary.glob("holdfast-*/saver.page")), DEADLINE_S, "the saver's page")
         for process in ("coordinator", "saver", "rank"):
             with contextlib.suppress(ProcessLookupError):  # a saver that was still starting found no page and exited
                 os.kill(pids[f"{process}_started"], signal.SIGKILL)
