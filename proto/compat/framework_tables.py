@@ -86,6 +86,7 @@ LIGHTNING: Final = Library(
         Use(_TRAINER, f"{_PYTORCH}.callbacks:LearningRateFinder", "self._early_exit"),
         Use(_TRAINER, f"{_PYTORCH}.callbacks:BatchSizeFinder", "self._early_exit"),
         Use(_TRAINER, f"{_PYTORCH}.loggers.csv_logs:_FabricExperimentWriter", "_check_log_dir_exists save"),
+        Use(_TRAINER, f"{_PYTORCH}.strategies.launchers", "_MultiProcessingLauncher"),
         Use(_TRAINER, "torchmetrics:Metric", "self._update_count self._defaults self._computed"),
         Use(_LOOP, "lightning.fabric.wrappers", "_FabricModule _FabricOptimizer _FabricDataLoader"),
         Use(_LOOP, "lightning.fabric.wrappers:_FabricModule", "self._forward_module"),

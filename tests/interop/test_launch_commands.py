@@ -88,6 +88,20 @@ def test_lightning_devices_that_cannot_be_ranks_are_refused(
     assert reason in run(tmp_path, [*holdfast, str(SCRIPTS / "lightning_devices.py"), "--out", "out", *arguments], 2)
 
 
+def smollm2_in_float32(folder: Path) -> str:
+    """LLaMA-Factory computes in the dtype of the model's configuration, and bfloat16 is very slow on most CPUs."""
+    from huggingface_hub import snapshot_download
+
+    name, patterns = "HuggingFaceTB/SmolLM2-135M-Instruct", ["*.json", "*.txt", "model.safetensors"]
+    folder.mkdir()
+    for file in Path(snapshot_download(name, allow_patterns=patterns)).iterdir():
+        if file.name == "config.json":
+            written(folder / file.name, **json.loads(file.read_text()) | {"torch_dtype": "float32"})
+        else:
+            (folder / file.name).symlink_to(file)
+    return str(folder)
+
+
 def test_llama_factory_survives_a_kill_with_the_same_adapter(tmp_path: Path) -> None:
     """LLaMA-Factory pins its own libraries, so it has its own environment: make test-llama-factory."""
     if importlib.util.find_spec("llamafactory") is None:
@@ -95,13 +109,13 @@ def test_llama_factory_survives_a_kill_with_the_same_adapter(tmp_path: Path) -> 
     sums = [{"instruction": f"What is {one} plus 3?", "input": "", "output": f"{one + 3}."} for one in range(12)]
     (tmp_path / "sums.json").write_text(json.dumps(sums))
     written(tmp_path / "dataset_info.json", sums={"file_name": "sums.json"})
-    model = {"model_name_or_path": "HuggingFaceTB/SmolLM2-135M-Instruct", "template": "smollm2"}
+    model = {"model_name_or_path": smollm2_in_float32(tmp_path / "model"), "template": "alpaca", "default_system": ""}
     lora = {"stage": "sft", "do_train": True, "finetuning_type": "lora", "lora_rank": 4, "lora_dropout": 0.1}
     data = {"dataset": "sums", "dataset_dir": str(tmp_path), "cutoff_len": 64, "per_device_train_batch_size": 1}
-    steps = {"max_steps": 8, "learning_rate": 0.001, "use_cpu": True, "report_to": "none", "output_dir": "out"}
+    steps = {"max_steps": 6, "learning_rate": 0.001, "use_cpu": True, "report_to": "none", "output_dir": "out"}
     command = ["llamafactory-cli", "train", written(tmp_path / "lora.yaml", **model, **lora, **data, **steps)]
     adapter = "out/adapter_model.safetensors"
-    assert_survives_a_kill(tmp_path, command, adapter, step=5, FORCE_TORCHRUN="1", NPROC_PER_NODE="2")
+    assert_survives_a_kill(tmp_path, command, adapter, step=4, FORCE_TORCHRUN="1", NPROC_PER_NODE="2")
 
 
 @pytest.mark.parametrize(
