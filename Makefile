@@ -173,7 +173,8 @@ ENDS ?= oldest newest
 MICROMAMBA ?= micromamba
 VERSION_TESTS := tests/versions tests/interop/test_recovery.py tests/interop/test_private_names.py \
 	tests/multiprocess/test_keep_ranks.py tests/multiprocess/test_rebuildable_groups.py \
-	tests/unit/runtime/state/test_dtensor.py tests/unit/runtime/test_torch_compat.py tests/unit/launcher/agent/test_torch_compat.py
+	tests/unit/runtime/rank/test_hang_probe.py tests/unit/launcher/check tests/unit/runtime/state/test_dtensor.py \
+	tests/unit/runtime/test_torch_compat.py tests/unit/launcher/agent/test_torch_compat.py
 SMOKE_FILES = $(shell grep -rl mark.smoke tests/multiprocess)
 
 test-versions: $(addprefix versions-,$(ENDS))  ## run the smoke jobs on the oldest and newest versions; needs micromamba

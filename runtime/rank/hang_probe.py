@@ -183,7 +183,10 @@ def _takes_a_lock(frame: FrameType) -> bool:
     before = itertools.takewhile(lambda i: i.offset <= frame.f_lasti, dis.get_instructions(code))
     done = [instruction for instruction in before if instruction.opname not in _BESIDE]
     last = done.pop()
-    if last.opname == "CALL" and (last.arg or done.pop().argval != "acquire"):
+    if last.opname == "CALL" and done[-1].opname == "LOAD_SPECIAL":  # `with` from Python 3.14 on
+        while done[-1].opname in ("LOAD_SPECIAL", "SWAP", "COPY"):
+            done.pop()
+    elif last.opname == "CALL" and (last.arg or done.pop().argval != "acquire"):
         return False
     attributes = []
     while done[-1].opname == "LOAD_ATTR":

@@ -132,7 +132,7 @@ def test_a_chosen_base_seed_reaches_the_workers_and_nothing_is_drawn(monkeypatch
     monkeypatch.setattr(base, "__init__", base.__init__)  # Undoes the patch after the test.
     seeds, started = [None, 1234], []
     torch_compat.hook_base_seed(lambda _: seeds.pop(), lambda _, iterator: started.append(iterator._base_seed))
-    loader = DataLoader(WorkerInfo("seed"), batch_size=None, num_workers=1)
+    loader = DataLoader(WorkerInfo("seed"), batch_size=None, num_workers=1, multiprocessing_context="fork")
     before = torch.get_rng_state()
     assert list(loader) == started == [1234]
     assert torch.equal(torch.get_rng_state(), before)
@@ -165,7 +165,7 @@ def test_dropped_persistent_workers_are_started_again():
 
 def test_a_worker_reports_the_dataset_that_was_set():
     options = {"batch_size": None, "num_workers": 1, "worker_init_fn": lambda _: torch_compat.set_worker_dataset("set")}
-    assert list(DataLoader(WorkerInfo("dataset"), **options)) == ["set"]
+    assert list(DataLoader(WorkerInfo("dataset"), **options, multiprocessing_context="fork")) == ["set"]
 
 
 def test_the_outermost_mode_outlives_open_blocks_and_stays_above_the_default_device():
