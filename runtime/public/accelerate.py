@@ -1,7 +1,7 @@
 """Fault tolerance for training loops that use Hugging Face Accelerate.
 
-Start the script with `holdfast run` instead of `accelerate launch`. Megatron-LM is not supported, because its engine
-owns the training state.
+Start the script with `holdfast run`, or put that before `accelerate launch`. Megatron-LM is not supported, because its
+engine owns the training state.
 """
 
 from __future__ import annotations
