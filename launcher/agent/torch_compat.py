@@ -20,6 +20,8 @@ from typing import Any, Final
 
 from holdfast.proto.compat.torch_table import TORCH
 
+from ..scheduler_env import MASTER_PORT
+
 _LAUNCHER: Final = "torch.distributed.launcher.api"
 _MULTIPROCESSING: Final = "torch.distributed.elastic.multiprocessing.api"
 _RENDEZVOUS: Final = "torch.distributed.elastic.rendezvous"
@@ -37,13 +39,23 @@ NEWER_OPTIONS: Final = {
 
 
 def add_missing_options(parser: argparse.ArgumentParser) -> None:
-    """Add --signals-to-handle to the parser of torch 2.9, because Holdfast handles Slurm's SIGUSR1 through it."""
-    if not TORCH.at_least("2.10"):
+    """Give an older torchrun's parser the options and defaults that Holdfast relies on."""
+    if not TORCH.at_least("2.12") and "PET_MASTER_PORT" not in os.environ:
+        parser.set_defaults(master_port=None)  # see default_to_free_port()
+    if not TORCH.at_least("2.10"):  # Slurm's SIGUSR1 is handled through this option
         parser.add_argument(
             *("--signals-to-handle", "--signals_to_handle"),
             default=os.environ.get("PET_SIGNALS_TO_HANDLE", "SIGTERM,SIGINT,SIGHUP,SIGQUIT"),
             help="signals that stop the job, separated by commas",
         )
+
+
+def default_to_free_port(arguments: argparse.Namespace) -> None:
+    """Let a one-host job that names no port meet on a free one, as torchrun does from 2.12 on."""
+    if arguments.master_port is None and not TORCH.at_least("2.12"):
+        is_unplaced = arguments.rdzv_backend == "static" and not arguments.rdzv_endpoint
+        arguments.standalone |= is_unplaced and arguments.nnodes in ("1", "1:1")
+        arguments.master_port = MASTER_PORT
 
 
 def has_virtual_local_rank(spec: Any) -> bool:

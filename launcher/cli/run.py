@@ -329,6 +329,7 @@ def _start(arguments: argparse.Namespace, run: LocalRun) -> None:
     from ..agent.memory_dir.lifecycle import save_to_disk
 
     _check_history(run.saving)
+    torch_compat.default_to_free_port(arguments)
     try:
         record(torchrun.run)(arguments)
     finally:
