@@ -114,6 +114,8 @@ class SnapshotMetadata(TypedDict):
     """The "memory" of the script's loop and the "rank" that it belongs to, if the script uses it."""
     model: NotRequired[dict[str, Any]]
     """With Trainer(model=...), the "aliases" needed to export the weights under the model's own names."""
+    parameter_order: NotRequired[str]
+    """With Trainer(model=...), the names of `model.named_parameters()`, one on each line."""
     nonfinite: NotRequired[dict[str, bool]]
     """The tensors that were not finite when training started, each with whether it had NaNs. Absent if none."""
 
@@ -134,6 +136,8 @@ class SnapshotMetadata(TypedDict):
     """Whether replicas snapshot their full state instead of one share each."""
     sharding: NotRequired[str]
     """A digest of the placements and meshes of the model's DTensors. Absent if it has none."""
+    framework: NotRequired[dict[str, Any]]
+    """What a framework's own checkpoint has beyond the protected state (ckpt/formats/frameworks/from_job.py)."""
 
 
 def script_origin(

@@ -18,7 +18,7 @@ from ..universal.disk import explained, is_below, place_of, resolved
 from ..universal.errors import UsageError, ignoring_faults
 from ..universal.inventory import with_files, with_neighbours
 from ..universal.model import Checkpoint
-from ..universal.model_names import under_model_names
+from ..universal.model_names import MODEL_NAMES, under_model_names
 from ..universal.open import is_ours, named_by_latest, open_checkpoint
 from ..universal.retention import ITERATION, POINTER, committed, read_latest
 from ..universal.tools.adopt import default_home
@@ -129,12 +129,10 @@ def open_reader(arguments: argparse.Namespace, path: str, *, model_names: bool =
 
     verify = not getattr(arguments, "no_verify", False)
     checkpoint = _with_every_file(open_path(path), place_of(path))
-    if names := getattr(arguments, "param_names", None):
+    if (names := parameter_names(arguments)) and MODEL_NAMES not in checkpoint.metadata:  # see from_job.for_target()
         from ..formats.frameworks.optimizers import with_parameter_names
 
-        checkpoint = with_parameter_names(
-            checkpoint, read_text(parse_path(names, what="--param-names"), what="--param-names").split()
-        )
+        checkpoint = with_parameter_names(checkpoint, names)
     reader = Reader(under_model_names(checkpoint) if model_names else checkpoint, verify=verify)
     layouts: list[str] = getattr(arguments, "layout", [])
     if not layouts:
@@ -146,6 +144,15 @@ def open_reader(arguments: argparse.Namespace, path: str, *, model_names: bool =
     except BaseException:
         reader.close()
         raise
+
+
+def parameter_names(arguments: argparse.Namespace) -> list[str]:
+    """Return the names in the file of --param-names, if it was given. Raises UsageError if it has none."""
+    if not (path := getattr(arguments, "param_names", None)):
+        return []
+    if not (names := read_text(parse_path(path, what="--param-names"), what="--param-names").split()):
+        raise UsageError("--param-names needs one name for each parameter, but the file is empty", path=path)
+    return names
 
 
 def mapped(reader: Reader, layouts: list[str], given: dict[str, int], cache: int) -> Reader:

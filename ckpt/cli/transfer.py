@@ -44,6 +44,7 @@ from ..universal.tools.plan import Estimate, Wanted, check, estimate
 from ..universal.view import View, blocks
 from ..universal.write.writer import Details, WriteOptions, Writer
 from .console import Console, duration, human
+from .source import parameter_names
 from .url_target import scratch_of, stream_holdfast, writing
 
 HOLDFAST = "holdfast"
@@ -67,6 +68,10 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     options = _writer_options(kind, job, arguments)
     if kind in ("hf", "peft"):
         reader = _as_adapter(reader, kind, options, console)
+    elif kind != HOLDFAST:
+        from ..formats.frameworks.from_job import for_target
+
+        reader = for_target(reader, kind, order=parameter_names(arguments))
     native = job.spec.partition(",")[0]
     # Only these targets get a dtype here, because the others also keep the master copies.
     dtype = float_dtype(options["dtype"]) if kind in ("hf", "peft") and options.get("dtype") else ""

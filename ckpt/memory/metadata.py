@@ -62,6 +62,25 @@ def decode(json_value: Any, tensors: Sequence[Any] = ()) -> Any:
     return _decode(json_value, tensors, "", 0)
 
 
+def as_json(value: Any, other: Callable[[Any], Any]) -> Any:
+    """Spell a decoded value as a checkpoint's metadata topics do, which keeps tuples, Counters and integer keys.
+
+    `other` converts tensors and any other object.
+    """
+    if isinstance(value, Counter):
+        return {"$object": "collections.Counter", "args": [as_json(dict(value), other)], "state": None}
+    if isinstance(value, dict):
+        return {key if isinstance(key, str) else f"$key:{key!r}": as_json(item, other) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        items = [as_json(item, other) for item in value]
+        return {"$tuple": items} if isinstance(value, tuple) else items
+    if isinstance(value, bytes):
+        return {"$bytes": value.hex()}
+    if is_numpy_scalar(value):
+        return value.item()
+    return value if value is None or type(value) in (bool, int, float, str) else other(value)
+
+
 class _Encoder:
     """The state of one call to encode()."""
 

@@ -27,7 +27,8 @@ from holdfast.proto.errors import SnapshotIncomplete
 from ..memory import metadata as blob
 from ..memory.digest import digest_of
 from ..memory.table import ArenaEntry
-from ..snapshot_metadata import MASTER, Origin, SnapshotMetadata
+from ..scheduler_state import scheduler_for
+from ..snapshot_metadata import MASTER, Origin, SnapshotMetadata, is_from_trainer
 from ..universal.hyperparameters import Small, spelt
 from ..universal.model import ParamGroup, Role
 from ..universal.model_names import MODEL_NAMES
@@ -100,7 +101,7 @@ def compose(taken: Sequence[Taken | Description], *, job: str, time_s: float) ->
     loss = float(report["loss"]) if report is not None else None
     first = shares[0].origin
     details = Details(
-        metadata=_topics(shares, job=job, time_s=time_s, loss=loss, step_dtype=step_dtype),
+        metadata=_topics(shares, groups, job=job, time_s=time_s, loss=loss, step_dtype=step_dtype),
         groups=groups,
         steps={name: value for name, value in sorted(steps.items()) if name not in aliases},
         aliases=aliases,
@@ -253,8 +254,22 @@ def _groups(shares: Sequence[Share], aliases: Mapping[str, str]) -> tuple[ParamG
     for hyper, names in ordered:
         own = [name for name in dict.fromkeys(names) if name not in seen]
         seen.update(own)
-        groups.append(ParamGroup(len(groups), hyper, tuple(own)))
+        groups.append(ParamGroup(len(groups), hyper, _in_model_order(own, shares[0].meta)))
     return tuple(groups)
+
+
+def _in_model_order(names: Sequence[str], meta: SnapshotMetadata) -> tuple[str, ...]:
+    """Order a Trainer's parameters as `model.parameters()` does, because optimizers load their state by position."""
+    if not is_from_trainer(meta["origin"]):
+        return tuple(names)
+    position = {name: index for index, name in enumerate(meta.get("parameter_order", "").split("\n"))}
+    aliases = meta.get("model", {}).get("aliases", {})
+
+    def place(name: str) -> tuple[int, int]:
+        layer, _, own = name.partition(".")
+        return position.get(aliases.get(own, own), 0), int(layer) if layer.isdecimal() else 0
+
+    return tuple(sorted(names, key=place))
 
 
 def _setting(share: Share, value: Any) -> Small | None:
@@ -264,7 +279,15 @@ def _setting(share: Share, value: Any) -> Small | None:
     return Small(value.entry.dtype, value.entry.shape, bytes(share.taken.view(value.entry)))
 
 
-def _topics(shares: Sequence[Share], *, job: str, time_s: float, loss: float | None, step_dtype: str) -> dict[str, Any]:
+def _topics(
+    shares: Sequence[Share],
+    groups: Sequence[ParamGroup],
+    *,
+    job: str,
+    time_s: float,
+    loss: float | None,
+    step_dtype: str,
+) -> dict[str, Any]:
     first = shares[0]
     origin: Mapping[str, object] = first.origin
     kept = ("seed", "shuffle", "microbatch_size", "microbatches", "exact", "world_size", "replicas", "units")
@@ -292,8 +315,8 @@ def _topics(shares: Sequence[Share], *, job: str, time_s: float, loss: float | N
         topics[MODEL_NAMES] = plain(first.meta["model"])
     if first.meta.get("config"):
         topics["model_config"] = json.loads(first.meta["config"])
-    scheduler = next((share.meta["scheduler"] for share in shares if share.meta.get("scheduler") is not None), None)
-    return topics if scheduler is None else {**topics, "scheduler": plain(scheduler)}
+    scheduler = scheduler_for([group.params for group in groups], [share.meta for share in shares])
+    return topics if scheduler is None else {**topics, "scheduler": blob.as_json(scheduler, plain)}
 
 
 def plain(value: Any) -> Any:

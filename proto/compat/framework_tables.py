@@ -77,6 +77,7 @@ LIGHTNING: Final = Library(
             "self._callback_metrics self._first_loop_iter self._current_fx",
         ),
         Use(_TRAINER, f"{_PYTORCH}.strategies.launchers", "_MultiProcessingLauncher"),
+        Use(_TRAINER, f"{_PYTORCH}.core.mixins:HyperparametersMixin", "self._hparams_name"),
         Use(_TRAINER, _RESULT, "_Metadata _Sync _ResultMetric"),
         Use(_TRAINER, f"{_RESULT}:_Metadata", "_sync"),
         Use(_TRAINER, f"{_RESULT}:_Sync", "_should"),

@@ -186,7 +186,8 @@ def _describe(parts: ModelParts) -> dict[str, Any]:
     first |= parts.parameter_names
     named = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
     aliases = {name: first[id(tensor)] for name, tensor in named if first.get(id(tensor), name) != name}
-    return {"model": {"aliases": aliases}, "config": _config_of(model)}
+    order = "\n".join(name for name, _ in model.named_parameters())  # One string is quick to encode in every step.
+    return {"parameter_order": order, "model": {"aliases": aliases}, "config": _config_of(model)}
 
 
 def _config_of(model: nn.Module) -> str:

@@ -48,7 +48,7 @@ from ..state.tensor_views import DTYPES
 from ..state.untracked import Outside
 from .module_flags import Attributes, Flags, WaitingGradients
 from .param_names import Named, Registered, named
-from .state_adapters import HookStates, Implicit, OptimizerExtras, active_layers, adapted, bare
+from .state_adapters import FrameworkRecord, HookStates, Implicit, OptimizerExtras, active_layers, adapted, bare
 from .unsupported import refuse_unsupported
 
 log = logging.getLogger(__name__)
@@ -408,6 +408,8 @@ class ScriptState:
         }
         if self._ranges:
             metadata["sharding"] = self._sharding
+        for record in (one for one in self._others.values() if isinstance(one, FrameworkRecord)):
+            metadata["framework"] = {**record.values, "modules": len(self._modules)}
         return with_devices(metadata, self._devices)
 
     def _user_states(self) -> dict[str, Any]:

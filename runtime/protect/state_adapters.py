@@ -7,6 +7,7 @@ communication hooks.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -31,6 +32,25 @@ class Implicit:
     def growth_bytes(self) -> int:
         """An estimate of the tensors that state_dict() will gain in training. Parity needs room for them in advance."""
         return 0
+
+
+class FrameworkRecord(Implicit):
+    """What a framework needs to continue from a converted checkpoint. It is stored, but never restored or compared."""
+
+    def __init__(self, name: str, **facts: Any) -> None:
+        """`facts` are stored as JSON, which is encoded once."""
+        self.values: dict[str, Any] = {"name": name, "facts": json.dumps(facts)}
+
+    def growth_bytes(self) -> int:
+        """Room for the states of the random generators, which an integration may add to `values`."""
+        return 1 << 15
+
+    def state_dict(self) -> dict[str, Any]:
+        """Nothing: see ScriptState.metadata()."""
+        return {}
+
+    def load_state_dict(self, state: Any) -> None:
+        """Do nothing."""
 
 
 def trained_bytes(parameters: Iterable[torch.Tensor]) -> int:

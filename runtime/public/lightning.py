@@ -31,6 +31,7 @@ from holdfast.runtime.protect.framework_state import Extra, named_extra, replace
 from holdfast.runtime.protect.labels import labelled
 from holdfast.runtime.protect.lightning_files import CheckpointFiles, continue_csv_logs
 from holdfast.runtime.protect.lightning_metrics import EpochMetrics
+from holdfast.runtime.protect.lightning_record import record_of
 from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.state_adapters import Implicit
 from holdfast.runtime.protect.state_values import Packer, Unpacker
@@ -175,6 +176,7 @@ class _Keeper:
         self._files = {one.state_key: CheckpointFiles(one, self._undo, lists=trainer.is_global_zero) for one in savers}
         kept |= {"trainer": self, "checkpoint hooks": self._hooks, "callback values": CallbackValues(trainer.callbacks)}
         kept["epoch metrics"] = EpochMetrics(trainer)
+        kept["framework record"] = record_of(trainer, _package_of(trainer).__version__, kept)
         kept = with_held(kept, self._extra, self._owners, self._averages())
         self._starts_twice = self._early is None or trainer.ckpt_path is not None  # A restore replaces this.
         self._run = run = ProtectedLoop(kept, every=self._every, skip=self._skip)

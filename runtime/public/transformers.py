@@ -29,18 +29,21 @@ from holdfast.proto import env
 from holdfast.proto.compat import features
 from holdfast.proto.compat.framework_tables import ACCELERATE, TRANSFORMERS, TRL
 from holdfast.runtime import startup
+from holdfast.runtime.device import rng
 from holdfast.runtime.protect.automatic import SEARCH, announcement, refuse, refuse_unless_supported
 from holdfast.runtime.protect.callback_values import CallbackValues
 from holdfast.runtime.protect.framework_state import Extra, named_extra, replace_until, with_held
 from holdfast.runtime.protect.labels import labelled
 from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.sequence import repeats_script
+from holdfast.runtime.protect.state_adapters import FrameworkRecord
 from holdfast.runtime.protect.trl_rollouts import Rollouts, has_rollouts
 
 from .accelerate import follow
 
 _STATE: Final = ("epoch", "global_step", "num_input_tokens_seen", "total_flos")
 _BEST: Final = ("best_metric", "best_global_step", "best_model_checkpoint")
+_SETTINGS: Final = ("max_steps", "num_train_epochs", "train_batch_size", "logging_steps", "eval_steps", "save_steps")
 _BEGAN: Final = ("_initial_global_step", "_initial_num_input_tokens_seen")
 _COUNTS: Final = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos", *_BEGAN)
 
@@ -111,6 +114,14 @@ def _plain(value: Any) -> Any:
     return value.tolist() if hasattr(value, "tolist") else str(value)
 
 
+def _record_of(trainer: Trainer, callbacks: list[Any]) -> FrameworkRecord:
+    """The parts of trainer_state.json that do not change during training."""
+    settings = {name: getattr(trainer.state, name) for name in _SETTINGS}
+    arguments = [(type(one).__name__, one.state()["args"]) for one in callbacks]
+    plain = json.loads(json.dumps({"settings": settings, "callbacks": arguments}, default=_plain))
+    return FrameworkRecord("trainer", device_index=trainer.args.device.index or 0, **plain)
+
+
 @contextmanager
 def _keeping(
     trainer: Trainer, every: int = 1, extra: Extra = (), *, skip: bool = False, announce: bool = False
@@ -158,6 +169,7 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         kept = {"model": trainer.model_wrapped, "optimizer": trainer.optimizer.optimizer, "trainer": self}
         kept["scheduler"] = trainer.lr_scheduler
         kept["callback values"] = CallbackValues(trainer.callback_handler.callbacks)
+        kept["framework record"] = self._record = _record_of(trainer, self._callbacks())
         if has_rollouts(trainer):
             kept["generated completions"] = Rollouts(trainer)
         if trainer.accelerator.scaler is not None:
@@ -193,6 +205,7 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
             self._committed = self._trainer.state.global_step
             logged = [one for one in self._trainer.state.log_history[-3:] if one.get("step") == self._committed]
             self._run.commit(next((float(one["loss"]) for one in logged if "loss" in one), math.nan))
+            self._record.values["epoch_rng"] = None
 
     # ---- replacements for the Trainer's own methods ---------------------------------------------------
 
@@ -224,6 +237,9 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
             used = epochs.used if epoch == epochs.epoch else 0
             named |= {"resume_from_checkpoint": os.devnull if used else None, "epochs_trained": epoch}
             named["steps_trained_in_current_epoch"] = used
+        # The Trainer resumes at an epoch's beginning with the generators from before it starts the loader.
+        is_due = epoch > epochs.epoch and self._in_epoch and trainer.state.global_step != self._committed
+        self._record.values["epoch_rng"] = rng.capture(trainer.args.device) if is_due else None
         epochs.begin(epoch)
         self._in_epoch = True
         self._original_run_epoch(epoch=epoch, **named)

@@ -20,6 +20,7 @@ from typing import Any, Final
 import torch
 
 from holdfast.ckpt.memory import metadata as blob
+from holdfast.ckpt.scheduler_state import merge_scheduler
 from holdfast.ckpt.snapshot_metadata import MASTER, InexactHistory, Origin, SnapshotMetadata, is_from_trainer
 from holdfast.ckpt.universal.hyperparameters import Small, spelt
 from holdfast.ckpt.universal.model import Checkpoint
@@ -29,8 +30,6 @@ from holdfast.proto.ids import NO_STEP
 from ..state.owner import MODEL_STATES, Entry, StateOwner
 from ..state.tensor_views import DTYPES
 
-PER_GROUP: Final = frozenset({"base_lrs", "_last_lr", "lr_lambdas", "max_lrs", "base_momentums", "max_momentums"})
-"""Lists in the state of torch's schedulers that have one item for each parameter group."""
 MATTERS: Final = {
     "seed": "seed",
     "shuffle": "shuffle",
@@ -235,25 +234,6 @@ def _text(group: Mapping[str, Any], read: Callable[[str, str], torch.Tensor]) ->
         return Small(DTYPES[tensor.dtype], tuple(tensor.shape), tensor.view(-1).view(torch.uint8).numpy().tobytes())
 
     return repr(spelt({key: value for key, value in group.items() if key != "names"}, small, lambda value: value))
-
-
-def merge_scheduler(states: Mapping[int, Any], pairs: Sequence[tuple[int, int]]) -> Any:
-    """Return a scheduler state whose per-group lists are rebuilt from the (slot, index) groups in `pairs`."""
-    return _merged(states[pairs[0][0]], states, pairs)
-
-
-def _merged(base: Any, states: Mapping[int, Any], pairs: Sequence[tuple[int, int]]) -> Any:
-    if isinstance(base, dict):
-        merged = type(base)()
-        for key, value in base.items():
-            inner = {slot: state[key] for slot, state in states.items()}
-            each = key in PER_GROUP and isinstance(value, list)
-            merged[key] = [inner[slot][index] for slot, index in pairs] if each else _merged(value, inner, pairs)
-        return merged
-    if isinstance(base, list):
-        parts = [_merged(v, {slot: state[i] for slot, state in states.items()}, pairs) for i, v in enumerate(base)]
-        return parts
-    return base
 
 
 def _resolve(value: Any, read: Callable[[str, str], torch.Tensor]) -> Any:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from ..torch_files.objects import from_json
 from ..torch_files.write import write_torch
 from .folders import TRAINER_STATE
 from .optimizers import numbered, state_dicts
+from .trainer_files import trainer_state
 
 
 def write(reader: Reader, target: Path, *, framework: str, masters: bool = False, disk: Disk | None = None) -> None:
@@ -39,4 +39,5 @@ def write(reader: Reader, target: Path, *, framework: str, masters: bool = False
         if trainer and optimizers and TRAINER_STATE not in checkpoint.opaque:
             progress = checkpoint.metadata.get("trainer") or {}
             step = progress.get("step") or progress.get("global_steps") or max(checkpoint.steps.values(), default=0)
-            folder.text(TRAINER_STATE, json.dumps({"global_step": int(step)}) + "\n")
+            state = trainer_state({"global_step": int(step), "train_batch_size": progress.get("microbatch_size") or 1})
+            folder.text(TRAINER_STATE, state)

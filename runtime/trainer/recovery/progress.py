@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from ...recovery.remap import merge_scheduler
+from holdfast.ckpt.scheduler_state import merge_scheduler
 
 SCHEDULED: Final = frozenset({"lr", "momentum", "betas"})
 """Settings that a scheduler modifies. Two groups match if they differ only in these."""

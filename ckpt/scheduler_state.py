@@ -1,0 +1,50 @@
+"""Combines the states of the ranks' learning rate schedulers, each of which knows only its own parameter groups."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+PER_GROUP: Final = frozenset({"base_lrs", "_last_lr", "lr_lambdas", "max_lrs", "base_momentums", "max_momentums"})
+"""Lists in the state of torch's schedulers that have one item for each parameter group."""
+
+
+def merge_scheduler(states: Mapping[int, Any], pairs: Sequence[tuple[int, int]]) -> Any:
+    """Return a scheduler state whose per-group lists are rebuilt from the (slot, index) groups in `pairs`."""
+    return _merged(states[pairs[0][0]], states, pairs)
+
+
+def _merged(base: Any, states: Mapping[int, Any], pairs: Sequence[tuple[int, int]]) -> Any:
+    if isinstance(base, dict):
+        merged = type(base)()
+        for key, value in base.items():
+            inner = {slot: state[key] for slot, state in states.items()}
+            each = key in PER_GROUP and isinstance(value, list)
+            merged[key] = [inner[slot][index] for slot, index in pairs] if each else _merged(value, inner, pairs)
+        return merged
+    if isinstance(base, list):
+        parts = [_merged(v, {slot: state[i] for slot, state in states.items()}, pairs) for i, v in enumerate(base)]
+        return parts
+    return base
+
+
+def scheduler_for(groups: Sequence[Sequence[str]], ranks: Sequence[Mapping[str, Any]]) -> Any:
+    """Return the state of one scheduler for the whole model, or None if the job has no scheduler.
+
+    Args:
+        groups: The parameter names of each group of the combined optimizer.
+        ranks: The snapshot metadata of each rank.
+    """
+    states = {rank: meta["scheduler"] for rank, meta in enumerate(ranks) if meta.get("scheduler") is not None}
+    if not states:
+        return None
+    places = {
+        name: (rank, index)
+        for rank in reversed(states)
+        for index, group in enumerate(ranks[rank].get("groups", ()))
+        for name in group["names"]
+    }
+    first = min(states)
+    last_group = len(ranks[first].get("groups", ())) - 1
+    pairs = [places[names[0]] if names else (first, min(index, last_group)) for index, names in enumerate(groups)]
+    return merge_scheduler(states, pairs) if pairs else states[first]
