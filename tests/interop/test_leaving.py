@@ -159,6 +159,12 @@ def test_a_plain_loop_continues_a_trainer_with_its_groups_and_milestones(pipelin
     assert plain_loop(load, convert(folder, 10, target, target)) == pytest.approx(after(unbroken, 10), abs=1e-5)
 
 
+def test_the_milestones_of_a_dcp_checkpoint_are_numbers_again_in_a_torch_file(pipeline, tmp_path):
+    folder, _ = pipeline
+    assert main(["convert", str(convert(folder, 5, "dcp-5", "dcp")), str(tmp_path / "saved.pt"), "--to", "torch"]) == 0
+    assert torch.load(tmp_path / "saved.pt")["lr_scheduler"]["milestones"] == {13: 1}
+
+
 def test_a_checkpoint_without_the_parameter_order_needs_it_for_deepspeed(pipeline, tmp_path, monkeypatch, capsys):
     def of_earlier_release(reader, read=from_job.ranks_of):
         return [{key: value for key, value in meta.items() if key != "parameter_order"} for meta in read(reader)]

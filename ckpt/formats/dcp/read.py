@@ -17,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import groupby
@@ -24,6 +25,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ...dtypes import ITEM_BYTES
+from ...memory.metadata import as_json
 from ...universal.errors import CorruptError, IncompleteError, MappingError
 from ...universal.geometry import box_of, lengths_of, row_major
 from ...universal.hyperparameters import Small, numbers
@@ -103,7 +105,8 @@ def open(path: Path, wanted: BoxFilter | None = None) -> Checkpoint:
     }
     source: dict[str, Any] = {"framework": "megatron" if is_megatron else "torch.distributed.checkpoint"}
     source |= {"version": plan.version, "mesh": {}, **({"notes": found.notes} if found.notes else {})}
-    metadata = {"client": found.builder.split_client(nested(plan.paths, job), tuples=True), "source": source}
+    client = _with_milestones(found.builder.split_client(nested(plan.paths, job), tuples=True))
+    metadata = {"client": client, "source": source}
     form = "megatron:torch_dist" if is_megatron else "dcp"
     checkpoint = found.builder.checkpoint(path, form, metadata=metadata, completeness=kept)
     if plan.compressed:
@@ -256,6 +259,19 @@ def _common(found: DcpContents) -> None:
         {meaning.name for meaning in found.meanings.values() if meaning.kind == "optim"} if len(steps) == 1 else ()
     ):
         found.builder.step(name, min(steps))
+
+
+def _with_milestones(value: Any) -> Any:
+    """Restore the Counter of a MultiStepLR. DCP stores its keys as text, with which the rate would never change."""
+    if isinstance(value, list):
+        return [_with_milestones(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    found = {key: _with_milestones(item) for key, item in value.items()}
+    steps = found.get("milestones")
+    if "last_epoch" in found and isinstance(steps, dict) and all(map(str.isdecimal, steps)):
+        found["milestones"] = as_json(Counter({int(step): count for step, count in steps.items()}), str)
+    return found
 
 
 def _client(found: DcpContents) -> dict[str, Any]:

@@ -115,6 +115,8 @@ def _items(reader: Reader, dp: int, dim: int, model: str, optim: str, *, flat: b
 
 def _leaves(path: Path_, value: Any) -> Iterator[Item]:
     """Flatten a value as DCP does: always dictionaries, lists only if they hold tensors or dicts, never tuples."""
+    if isinstance(value, Construct) and value.cls.name == "Counter" and value.args:
+        value = value.args[0]
     if isinstance(value, Tensor):
         yield Item(path, 0, value, value.shape, full_box(value.shape))
     elif path and (_is_leaf(value) or value == {}):
