@@ -135,7 +135,7 @@ def test_the_stack_of_a_rank_is_cut_where_holdfast_called_the_users_code() -> No
     assert slot.stack() == "", "the rank has not registered a signal for it"
     page.lease.set(Word.STACK_SIGNAL, offer_stack(page.fd))
     first, *_ = slot.stack().splitlines()
-    assert first.endswith((" in stack", " in written"))
+    assert first.endswith((" in _call", " in written"))  # where this process signals itself, or waits for its stack
     slot.close()
     page.close()
     frames = ["threading.py", "train.py", "torch/module.py", offer_stack.__code__.co_filename, "train.py"]
