@@ -191,7 +191,7 @@ def _same_file(one: str, other: str) -> bool:
 
 def _without_interpreter(command: UserCommand) -> UserCommand:
     """Remove `python` and its options, which become variables. Ranks are always unbuffered."""
-    words, options = list(command.program[1:]), []
+    words, options = list(command.program[1:]), list[tuple[str, str]]()
     try:
         # Each word is parsed alone, because everything after the module's name belongs to the module.
         while words and words[0].startswith("-") and "-m" not in dict(options):
