@@ -171,7 +171,7 @@ interop-smoke: venv  ## train with each framework through a kill, and convert ch
 # Each end of the supported range has an environment with conda-forge's Python; tests/versions lists its packages.
 ENDS ?= oldest newest
 MICROMAMBA ?= micromamba
-VERSION_TESTS := tests/versions tests/interop/test_recovery.py tests/interop/test_private_names.py \
+VERSION_TESTS := tests/versions tests/interop/test_launch_commands.py tests/interop/test_recovery.py tests/interop/test_private_names.py \
 	tests/multiprocess/test_keep_ranks.py tests/multiprocess/test_rebuildable_groups.py \
 	tests/unit/runtime/rank/test_hang_probe.py tests/unit/launcher/check tests/unit/runtime/state/test_dtensor.py \
 	tests/unit/runtime/test_torch_compat.py tests/unit/launcher/agent/test_torch_compat.py

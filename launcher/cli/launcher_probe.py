@@ -16,6 +16,8 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NoReturn
 
+from holdfast.proto.compat.features import LAUNCH_COMMAND
+from holdfast.proto.compat.framework_tables import ACCELERATE, DEEPSPEED
 from holdfast.proto.errors import ConfigError
 
 from ..scheduler_env import MASTER_PORT
@@ -121,6 +123,7 @@ def _use(environment: Mapping[str, str]) -> None:
 
 def _deepspeed(argv: Sequence[str]) -> Launch:
     """DeepSpeed's runner starts a launcher for this host, which starts the ranks."""
+    DEEPSPEED.require(LAUNCH_COMMAND)
     runner, local = (importlib.import_module(f"deepspeed.launcher.{name}") for name in ("runner", "launch"))
     given, defaults = runner.parse_args(list(argv)), runner.parse_args(["script"])
     for name, advice in DEEPSPEED_REFUSED.items():
@@ -147,10 +150,10 @@ def _accelerate(argv: Sequence[str]) -> Launch:
     def refuse(*_: object) -> NoReturn:
         raise ConfigError("TPUs and SageMaker are not supported: use another configuration")
 
+    ACCELERATE.require(LAUNCH_COMMAND)
     launch = importlib.import_module("accelerate.commands.launch")
     stand_ins = dict.fromkeys(("tpu_launcher", "tpu_pod_launcher", "sagemaker_launcher"), refuse)
     for name, stand_in in {**stand_ins, "simple_launcher": _accelerate_alone}.items():
-        getattr(launch, name)  # otherwise a renamed function would start the job
         setattr(launch, name, stand_in)
     found = _until_it_starts(launch.main, argv, lambda words: words[0] == "deepspeed")
     if found.argv[0] != "deepspeed":

@@ -3,6 +3,7 @@
 from typing import Final
 
 RUN: Final = "holdfast run"
+LAUNCH_COMMAND: Final = "a launch command behind holdfast run"
 NUMA_BINDING: Final = "--numa-binding"
 REBUILDABLE_GROUPS: Final = "--keep-ranks or --warm-standbys"
 KEEP_RANKS: Final = "--keep-ranks"

@@ -6,7 +6,7 @@ A caller may test for a name with hasattr() or getattr() only if it is listed he
 from dataclasses import replace
 from typing import Final
 
-from .features import FRAMEWORK_LOOP, FRAMEWORK_TRAINER, TRAINER
+from .features import FRAMEWORK_LOOP, FRAMEWORK_TRAINER, LAUNCH_COMMAND, TRAINER
 from .library import Library, Use
 
 _TRAINER: Final = (FRAMEWORK_TRAINER,)
@@ -14,7 +14,7 @@ _LOOP: Final = (FRAMEWORK_LOOP,)
 
 TRANSFORMERS: Final = Library(
     "transformers",
-    "5.8",
+    "5.3",
     "5.27",
     (
         Use(
@@ -40,6 +40,11 @@ ACCELERATE: Final = Library(
             "self._models self._optimizers self._schedulers self._custom_objects",
         ),
         Use(_TRAINER, "accelerate.data_loader:DataLoaderDispatcher", "self._drop_last"),
+        Use(
+            (LAUNCH_COMMAND,),
+            "accelerate.commands.launch",
+            "main simple_launcher tpu_launcher tpu_pod_launcher sagemaker_launcher",
+        ),
     ),
 )
 
@@ -114,29 +119,33 @@ DEEPSPEED: Final = Library(
     "deepspeed",
     "0.19",
     "0.20",
-    tuple(
-        Use(_LOOP, f"{_RUNTIME}.{owner}", names)
-        for owner, names in {
-            "engine:DeepSpeedEngine": (
-                "_take_model_step _backward_prologue self._config self._step_applied self._global_grad_norm "
-                "self.global_steps self.global_samples self.micro_steps self.skipped_steps self.basic_optimizer "
-                "self.torch_autocast_z0_gradscaler"
-            ),
-            "fp16.loss_scaler:DynamicLossScaler": f"{_SCALE} self.cur_hysteresis",
-            "fp16.loss_scaler:LossScaleConfig": _SCALE,
-            "fp16.fused_optimizer:FP16_Optimizer": "self.loss_scale_config self.fp16_groups self.fp32_groups_flat",
-            "fp16.unfused_optimizer:FP16_UnfusedOptimizer": "self.loss_scale_config self.fp16_groups self.fp32_groups",
-            "bf16_optimizer:BF16_Optimizer": (
-                "self.bf16_groups self.bf16_groups_flat self.fp32_groups_flat_partition self.real_dp_process_group"
-            ),
-            "zero.stage_1_and_2:DeepSpeedZeroOptimizer": (
-                f"{_ZERO} self.bit16_groups self.bit16_groups_flat self.single_partition_of_fp32_groups "
-                "self.real_dp_process_group"
-            ),
-            "zero.stage3:DeepSpeedZeroOptimizer_Stage3": (
-                f"{_ZERO} self.fp16_groups self.fp32_partitioned_groups_flat self.sub_group_to_group_id"
-            ),
-            "lr_schedules:WarmupLR": "self._last_lr",
-        }.items()
+    (
+        Use((LAUNCH_COMMAND,), "deepspeed.launcher.runner", "main parse_args fetch_hostfile"),
+        Use((LAUNCH_COMMAND,), "deepspeed.launcher.launch", "main"),
+        *(
+            Use(_LOOP, f"{_RUNTIME}.{owner}", names)
+            for owner, names in {
+                "engine:DeepSpeedEngine": (
+                    "_take_model_step _backward_prologue self._config self._step_applied self._global_grad_norm "
+                    "self.global_steps self.global_samples self.micro_steps self.skipped_steps self.basic_optimizer "
+                    "self.torch_autocast_z0_gradscaler"
+                ),
+                "fp16.loss_scaler:DynamicLossScaler": f"{_SCALE} self.cur_hysteresis",
+                "fp16.loss_scaler:LossScaleConfig": _SCALE,
+                "fp16.fused_optimizer:FP16_Optimizer": "self.loss_scale_config self.fp16_groups self.fp32_groups_flat",
+                "fp16.unfused_optimizer:FP16_UnfusedOptimizer": "self.loss_scale_config self.fp16_groups self.fp32_groups",
+                "bf16_optimizer:BF16_Optimizer": (
+                    "self.bf16_groups self.bf16_groups_flat self.fp32_groups_flat_partition self.real_dp_process_group"
+                ),
+                "zero.stage_1_and_2:DeepSpeedZeroOptimizer": (
+                    f"{_ZERO} self.bit16_groups self.bit16_groups_flat self.single_partition_of_fp32_groups "
+                    "self.real_dp_process_group"
+                ),
+                "zero.stage3:DeepSpeedZeroOptimizer_Stage3": (
+                    f"{_ZERO} self.fp16_groups self.fp32_partitioned_groups_flat self.sub_group_to_group_id"
+                ),
+                "lr_schedules:WarmupLR": "self._last_lr",
+            }.items()
+        ),
     ),
 )
