@@ -181,7 +181,7 @@ test-versions: $(addprefix versions-,$(ENDS))  ## run the smoke jobs on the olde
 
 versions-%: environment-%
 	$(VENV)/$*/bin/pytest -q -n 2 --dist loadfile -m smoke $(SMOKE_FILES) $(ARGS)
-	$(VENV)/$*/bin/pytest -q -n 2 --dist loadfile $(VERSION_TESTS) $(ARGS)
+	HOLDFAST_INTEROP=1 $(VENV)/$*/bin/pytest -q -n 2 --dist loadfile $(VERSION_TESTS) $(ARGS)
 
 environment-%: $(VENV)/%/.versions
 	$(MAKE) $(VENV)/$*/.package VENV=$(VENV)/$*

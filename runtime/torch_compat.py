@@ -331,7 +331,7 @@ def set_outermost_mode(kind: type[TorchFunctionMode], *, on: bool) -> None:
 
 def versions_preserved(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[None]:
     """A context in which writes to `tensors` leave their version counters unchanged."""
-    return torch.autograd._unsafe_preserve_version_counter(tuple(tensors))
+    return torch.autograd.grad_mode._unsafe_preserve_version_counter(tuple(tensors))
 
 
 def module_of(tensors: Iterable[torch.Tensor]) -> torch.nn.Module:

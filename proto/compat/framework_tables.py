@@ -113,6 +113,7 @@ LIGHTNING_PACKAGES: Final = {
 
 _RUNTIME: Final = "deepspeed.runtime"
 _SCALE: Final = "self.cur_scale self.cur_iter self.last_overflow_iter"
+_FP16: Final = "self.loss_scale_config self.fp16_groups"
 _ZERO: Final = "self.loss_scaler self.overflow self.torch_autocast_gradscaler"
 
 DEEPSPEED: Final = Library(
@@ -132,8 +133,8 @@ DEEPSPEED: Final = Library(
                 ),
                 "fp16.loss_scaler:DynamicLossScaler": f"{_SCALE} self.cur_hysteresis",
                 "fp16.loss_scaler:LossScaleConfig": _SCALE,
-                "fp16.fused_optimizer:FP16_Optimizer": "self.loss_scale_config self.fp16_groups self.fp32_groups_flat",
-                "fp16.unfused_optimizer:FP16_UnfusedOptimizer": "self.loss_scale_config self.fp16_groups self.fp32_groups",
+                "fp16.fused_optimizer:FP16_Optimizer": f"{_FP16} self.fp32_groups_flat",
+                "fp16.unfused_optimizer:FP16_UnfusedOptimizer": f"{_FP16} self.fp32_groups",
                 "bf16_optimizer:BF16_Optimizer": (
                     "self.bf16_groups self.bf16_groups_flat self.fp32_groups_flat_partition self.real_dp_process_group"
                 ),

@@ -33,7 +33,7 @@ class Rank:
 
         self.rank = rank
         self.world_size = world_size
-        self.store: Any = dist.TCPStore("127.0.0.1", port, world_size, rank == 0, use_libuv=False)  # type: ignore[attr-defined]
+        self.store: Any = dist.TCPStore("127.0.0.1", port, world_size, rank == 0, use_libuv=False)
         # Waiting needs its own client: a client serializes requests, so a blocking get would delay every set. The
         # client is created once, because each TCPStore connection does a name lookup that may take seconds.
         self._reader = self.store.clone()  # type: ignore[attr-defined]

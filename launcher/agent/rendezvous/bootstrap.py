@@ -117,7 +117,7 @@ def running(endpoint: str, admission: Admission, *, spare: bool = False, timeout
         ConfigError: This host is not admitted, or the job's coordinator is unreachable.
         TryAgain: The rendezvous accepts a connection and then does not answer for `timeout_s`.
     """
-    from torch.distributed import TCPStore  # type: ignore[attr-defined]
+    from torch.distributed import TCPStore
 
     try:
         host, port = split(endpoint, RENDEZVOUS_PORT)

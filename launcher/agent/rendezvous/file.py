@@ -175,7 +175,7 @@ class FileRendezvous:
 
     def _begin(self, stale: Round | None, least: int, most: int, last_call_s: float) -> NodeRank | None:
         """Gather the hosts of a new round. Returns None if another host does so instead."""
-        from torch.distributed import TCPStore  # type: ignore[attr-defined]
+        from torch.distributed import TCPStore
 
         address = own_address(self._options.local_address, "")
         listener, where = listen(address, backlog=socket.SOMAXCONN)

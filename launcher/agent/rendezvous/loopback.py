@@ -42,7 +42,7 @@ def bound_store(
     **options: Any,
 ) -> Any:
     """TCPStore(), with a server that listens only on `host`. Raises DistNetworkError if it cannot, as torch does."""
-    from torch.distributed import DistNetworkError, TCPStore  # type: ignore[attr-defined]
+    from torch.distributed import DistNetworkError, TCPStore
 
     host = LOOPBACK if host == "localhost" else host
     if is_master:

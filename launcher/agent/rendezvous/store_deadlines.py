@@ -99,7 +99,7 @@ def _open_store(
     **options: Any,
 ) -> Any:
     """TCPStore(), with a deadline for a client."""
-    from torch.distributed import TCPStore  # type: ignore[attr-defined]
+    from torch.distributed import TCPStore
 
     if is_master:
         store = TCPStore(host, port, None, True, timeout, **options)
