@@ -98,6 +98,8 @@ class SnapshotMetadata(TypedDict):
     """Descriptions of module attributes that change but are not snapshotted."""
     config: NotRequired[str]
     """The config.json of a transformers model or the adapter_config.json of a PEFT model. Empty for other models."""
+    model_topics: NotRequired[str]
+    """A JSON object with the checkpoint topics "generation_config" and "adapter" of such a model."""
     devices: NotRequired[dict[str, int | str]]
     """The device of each tensor in this metadata that was on an accelerator, by path (runtime/device/placement.py)."""
 
@@ -132,6 +134,8 @@ class SnapshotMetadata(TypedDict):
     """Parameters that change between optimizer steps, and are therefore cloned at commit."""
     separate: NotRequired[bool]
     """Whether replicas snapshot their full state instead of one share each."""
+    metrics: NotRequired[dict[str, float]]
+    """The scores that the script or its framework reported for this very step. Absent if there are none."""
     sharding: NotRequired[str]
     """A digest of the placements and meshes of the model's DTensors. Absent if it has none."""
 

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 from .dtypes import ITEM_BYTES, TORCH_NAMES
 from .formats.registry import open_any
 from .universal.accounting import notes_of, strange
+from .universal.declared_ties import with_declared_ties
 from .universal.errors import IncompleteError, UsageError
 from .universal.geometry import intersect, lengths_of, share, volume
 from .universal.model import Box, Checkpoint, TensorState
@@ -87,7 +88,7 @@ def load(
         chosen = of in states and (selected is None or name in selected)
         return chosen and intersect(shard_box(name, shape), box) is not None
 
-    checkpoint = under_model_names(open_any(path, wanted_part))
+    checkpoint = with_declared_ties(under_model_names(open_any(path, wanted_part)))
     tensors = _select(checkpoint, state, states, names if into is None else into)
     for note in notes_of(checkpoint) if state not in ("weight", "fp32") else strange(checkpoint):
         warnings.warn(f"{path}: {note}", stacklevel=2)

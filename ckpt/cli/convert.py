@@ -85,8 +85,7 @@ def add(parser: Parser) -> None:
 def run(arguments: argparse.Namespace, console: Console) -> int:
     export = console.verb == "export"
     spec, more = ("hf", _more(arguments)) if export else (arguments.to, {})
-    # Holdfast's format keeps the layer numbers, which a Trainer needs to resume.
-    with open_reader(arguments, arguments.source, model_names=spec != transfer.HOLDFAST) as reader:
+    with open_reader(arguments, arguments.source, layer_numbers=spec == transfer.HOLDFAST) as reader:
         if export and adapter_config(reader.checkpoint) is not None and is_peft_model(reader.checkpoint):
             spec = "peft"
         wanted = Wanted(memory_extra=_memory(reader), weights_only=export)

@@ -14,10 +14,13 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Final
 
+from ..formats.configs import adapter_config, is_adapter, is_peft_model
+from ..formats.frameworks.adapters import AdapterView
 from ..universal.errors import UsageError
 from ..universal.file_kinds import kinds_of
 from ..universal.model import Checkpoint
-from ..universal.model_names import under_model_names
+from ..universal.model_names import has_layer_numbers
+from ..universal.read import Reader
 from ..universal.tools.diff import TensorDiff, compare, details, file_differences
 from .arguments import Parser, add_layout
 from .console import Console, table
@@ -57,9 +60,10 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     unmapped = argparse.Namespace(no_verify=arguments.no_verify)
     with contextlib.ExitStack() as stack:
         sides = ((arguments, arguments.a), (unmapped, arguments.b))
-        a, b = (stack.enter_context(open_reader(*side)) for side in sides)
+        a, b = (stack.enter_context(open_reader(*side, layer_numbers=True)) for side in sides)
         if not arguments.layout and _needs_model_names(a.checkpoint, b.checkpoint):
-            a, b = (stack.enter_context(open_reader(*side, model_names=True)) for side in sides)
+            a, b = (stack.enter_context(open_reader(*side)) for side in sides)
+        a, b = _comparable(a, b.checkpoint, console), _comparable(b, a.checkpoint, console)
         total = a.checkpoint.nbytes + b.checkpoint.nbytes
         with console.progress("diff", total, lambda: a.bytes_wanted + b.bytes_wanted):
             found = compare(a, b, jobs=arguments.jobs, weights_only=arguments.weights_only)
@@ -89,9 +93,18 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
 
 def _needs_model_names(a: Checkpoint, b: Checkpoint) -> bool:
     """Return whether one checkpoint uses a Trainer's layer numbers and the other the model's names, as exports do."""
-    if a.states.keys() & b.states.keys():
-        return False
-    return bool(under_model_names(a).states.keys() & under_model_names(b).states.keys())
+    numbered = has_layer_numbers(a), has_layer_numbers(b)
+    return any(numbered) and not (all(numbered) and a.states.keys() & b.states.keys())
+
+
+def _comparable(reader: Reader, other: Checkpoint, console: Console) -> Reader:
+    """Return only the adapter of a complete model if `other` is an adapter."""
+    if not (is_adapter(other) and adapter_config(reader.checkpoint) and is_peft_model(reader.checkpoint)):
+        return reader
+    view = AdapterView(reader)
+    for line in view.unasked:
+        console.note(f"only the adapter is compared; {line}")
+    return view
 
 
 def _unchecked(a: Checkpoint, b: Checkpoint, arguments: argparse.Namespace) -> dict[str, str]:

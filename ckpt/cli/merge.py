@@ -1,6 +1,7 @@
 """`merge`: compute a streaming weighted average of several checkpoints of one model, and write it in any format.
 
-Steps are read from the checkpoints. Losses and scores come from --values, or from the metadata key given by --metric.
+Steps are read from the checkpoints. Losses and scores come from --values, or from the metric that --metric names.
+Without either, the loss is the validation loss.
 Optimizer state is dropped unless `--moments average` is given. The weighting schemes are in universal/tools/weights.py.
 """
 
@@ -11,16 +12,18 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from ..formats.registry import parse_target
 from ..universal.accounting import Keeps, framework_of, keeps_of, left_out, some
 from ..universal.disk import place_of
+from ..universal.dtype_conversion import float_dtype
 from ..universal.errors import UsageError
 from ..universal.model import Checkpoint
 from ..universal.read import Reader
 from ..universal.tools import weights as kernels
 from ..universal.tools.adapters import lora_note
 from ..universal.tools.merge import INT_POLICIES, MERGE_BYTES, Merged, same_identity
-from ..universal.tools.merge_base import differing_settings
-from ..universal.tools.metrics import available, metric_of, step_of
+from ..universal.tools.merge_base import base_of, differing_settings
+from ..universal.tools.metrics import available, metric_of, step_of, validation_loss_name
 from ..universal.tools.plan import Wanted
 from ..universal.view import is_optimizer
 from . import transfer
@@ -36,6 +39,7 @@ EXAMPLES: Final = """\
   holdfast ckpt merge run/step-* --out soup --weights last-k --k 3 --to hf
   holdfast ckpt merge a b c --out soup --weights loss-exp --penalty 2 --values 1.91,1.87,1.85
   holdfast ckpt merge a b c --out soup --weights loss-power --metric trainer.loss
+  holdfast ckpt merge run/step-* --out adapter --to peft --weights loss-exp
   holdfast ckpt merge out/checkpoint-* --out adapter --to source --weights loss-exp --metric eval_loss
 
 weighting schemes, normalized to sum to 1 (a is --penalty; a = 0 gives uniform weights):
@@ -62,7 +66,10 @@ def add(parser: Parser) -> None:
         "--values", type=floats, metavar="X,Y,..", help="the weight, loss, step or score of each checkpoint, in order"
     )
     parser.add_argument(
-        "--metric", default="", metavar="KEY", help="metadata key of the loss or score, such as eval_loss"
+        "--metric",
+        default="",
+        metavar="KEY",
+        help="logged name of the loss or score (default for a loss: validation_loss, eval_loss or val_loss)",
     )
     parser.add_argument(
         "--penalty",
@@ -110,17 +117,20 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
                 key=lambda source: (source["step"] or 0.0, str(source["id"]), source["weight"]),
             ),
         }
+        every = [reader.checkpoint for reader in readers]
+        spec = target_spec(arguments.to, every[base_of(every, weights)])
+        masters, dtype = _precision(spec, every)
         merged = stack.enter_context(
             Merged(
                 readers,
                 weights,
                 moments=arguments.moments == "average",
-                masters=arguments.masters,
+                masters=arguments.masters or masters,
+                dtype=dtype,
                 int_policy=arguments.int_policy,
                 about=about,
             )
         )
-        spec = target_spec(arguments.to, readers[merged.base].checkpoint)
         _refuse_idle_options(merged.checkpoint, spec, arguments)
         for note in _notes(merged, weights, arguments):
             console.note(note)
@@ -132,6 +142,17 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
             target=place_of(arguments.out), spec=spec, wanted=wanted, parents=parents, bytes_read=read
         )
         return transfer.run(merged, job, arguments, console)
+
+
+def _precision(spec: str, every: Sequence[Checkpoint]) -> tuple[bool, str]:
+    """Return whether the target trains from master copies that all sources have, and the dtype that it asks for."""
+    if spec.startswith(transfer.HOLDFAST):
+        return False, ""
+    target = parse_target(spec)
+    first, *others = ({name for name, state in one.states if state == "fp32"} for one in every)
+    masters = keeps_of(target.kind, target.options.get("masters")).masters and all(one == first for one in others)
+    asked = target.options.get("dtype") if target.kind in ("hf", "peft") else ""
+    return masters, float_dtype(asked) if asked else ""
 
 
 def _refuse_idle_options(merged: Checkpoint, spec: str, arguments: argparse.Namespace) -> None:
@@ -207,14 +228,13 @@ def _values(arguments: argparse.Namespace, checkpoints: Sequence[Checkpoint], wh
                 "--values needs one value for each checkpoint", values=len(given), checkpoints=len(checkpoints)
             )
         return given
+    metric = arguments.metric or (validation_loss_name(checkpoints) if what == "loss" else "")
     found = []
     for checkpoint, path in zip(checkpoints, arguments.sources, strict=True):
-        value = metric_of(checkpoint, arguments.metric) if arguments.metric else None
-        if value is None and what == "step" and not arguments.metric:
-            value = step_of(checkpoint)
+        value = metric_of(checkpoint, metric) if metric else step_of(checkpoint) if what == "step" else None
         if value is None:
-            place = f"at {arguments.metric} " if arguments.metric else ""
-            message = f"no {what} {place}in the metadata: pass --values or --metric"
+            place = f"at {metric} " if metric else ""
+            message = f"no {what} {place}in the metadata of the checkpoint's step: pass --values or --metric"
             raise UsageError(message, checkpoint=path, next=available(checkpoint))
         found.append(value)
     return found

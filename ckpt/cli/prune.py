@@ -81,7 +81,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     if not set(drops) <= set(DROPS):
         raise UsageError("unknown kind of state in --drop", drop=arguments.drop, known=list(DROPS))
     with open_reader(
-        arguments, arguments.source, model_names=arguments.to not in (transfer.HOLDFAST, "source")
+        arguments, arguments.source, layer_numbers=arguments.to in (transfer.HOLDFAST, "source")
     ) as reader:
         source = reader.checkpoint
         absent = [kind for kind in drops if not holds(source, kind)]

@@ -4,7 +4,8 @@ Tensors are split like DTensor's Shard(dim): with shape [13, 8] and 4 ranks, eac
 rank 1 gets rows [4, 8). Every rank gets the scalars.
 
 The header records each shard's offset under DCP_SHARDING_INFO, so the files of all ranks together form a sharded
-Hugging Face folder. States other than weights and buffers are named NAME::STATE.
+Hugging Face folder. It also has the model's ties and configuration, for a later export of that folder. States other
+than weights and buffers are named NAME::STATE.
 """
 
 from __future__ import annotations
@@ -18,11 +19,14 @@ from pathlib import Path
 from typing import Final
 
 from ..dtypes import ITEM_BYTES
+from ..formats.configs import GENERATION_CONFIG
+from ..formats.safetensors import header_configs
 from ..formats.streams import box_stream
 from ..universal.accounting import is_private
 from ..universal.disk import explained, place_of
 from ..universal.errors import UsageError
 from ..universal.geometry import lengths_of, share, volume
+from ..universal.jsonio import parse_saved
 from ..universal.model import Box, Checkpoint, TensorState
 from ..universal.read import Reader
 from ..universal.safetensors_header import build_header
@@ -126,7 +130,21 @@ def stream(reader: Reader, shards: list[Shard]) -> Iterator[bytes | memoryview]:
     """Yield a safetensors file: the header, then the tensor data in blocks of a few MiB."""
     rows = [(shard.name, shard.tensor.dtype, lengths_of(shard.box), shard.nbytes) for shard in shards]
     places = {shard.name: {"saved_offsets": [low for low, _ in shard.box]} for shard in shards}
-    yield build_header(rows, {"format": "pt", "DCP_VERSION": "1.0", "DCP_SHARDING_INFO": json.dumps(places)})
+    metadata = dict(reader.checkpoint.metadata)
+    if GENERATION_CONFIG in reader.checkpoint.opaque:
+        text = b"".join(reader.opaque_blocks(GENERATION_CONFIG))
+        metadata["generation_config"] = parse_saved(text, GENERATION_CONFIG)
+    ties = {alias: owner for alias, owner in reader.checkpoint.aliases.items() if owner in places}
+    yield build_header(
+        rows,
+        {
+            **ties,
+            **header_configs(metadata),
+            "format": "pt",
+            "DCP_VERSION": "1.0",
+            "DCP_SHARDING_INFO": json.dumps(places),
+        },
+    )
     for shard in shards:
         yield from box_stream(reader, shard.tensor, shard.box)
 

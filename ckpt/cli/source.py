@@ -14,11 +14,13 @@ from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import parse_path
 
 from ..remote.location import Location, Place
+from ..universal.accounting import CONFIGS
+from ..universal.declared_ties import with_declared_ties
 from ..universal.disk import explained, is_below, place_of, resolved
 from ..universal.errors import UsageError, ignoring_faults
 from ..universal.inventory import with_files, with_neighbours
 from ..universal.model import Checkpoint
-from ..universal.model_names import under_model_names
+from ..universal.model_names import has_layer_numbers, under_model_names
 from ..universal.open import is_ours, named_by_latest, open_checkpoint
 from ..universal.retention import ITERATION, POINTER, committed, read_latest
 from ..universal.tools.adopt import default_home
@@ -120,10 +122,11 @@ def _pointed_to(folder: Place) -> Place | None:
     return pointed_to(folder)
 
 
-def open_reader(arguments: argparse.Namespace, path: str, *, model_names: bool = False) -> Reader:
+def open_reader(arguments: argparse.Namespace, path: str, *, layer_numbers: bool = False) -> Reader:
     """Open a reader for the checkpoint at `path`, applying each --layout in order. The caller must close it.
 
-    With `model_names`, a checkpoint of `Trainer(model=...)` is read under the model's own tensor names.
+    This is where every command gets the model's own tensor names, its ties and the names of its trained tensors. With
+    `layer_numbers`, a checkpoint of `Trainer(model=...)` keeps the names that a Trainer needs to resume from it.
     """
     from ..universal.read import Reader
 
@@ -135,7 +138,14 @@ def open_reader(arguments: argparse.Namespace, path: str, *, model_names: bool =
         checkpoint = with_parameter_names(
             checkpoint, read_text(parse_path(names, what="--param-names"), what="--param-names").split()
         )
-    reader = Reader(under_model_names(checkpoint) if model_names else checkpoint, verify=verify)
+    named = with_declared_ties(under_model_names(checkpoint))
+    if any(topic in named.metadata for topic in CONFIGS):
+        from ..formats.frameworks.adapters import with_trained_names
+
+        named = with_trained_names(named)
+    if layer_numbers and has_layer_numbers(checkpoint):
+        named = replace(checkpoint, metadata={**checkpoint.metadata, **named.metadata})
+    reader = Reader(named, verify=verify)
     layouts: list[str] = getattr(arguments, "layout", [])
     if not layouts:
         return reader

@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any
 
 from ..dtypes import ITEM_BYTES
-from ..formats.configs import adapter_config, is_adapter, is_peft_model
 from ..formats.registry import kind_for, parse_target, write_as
 from ..remote.location import Location, Place
 from ..universal.accounting import (
@@ -44,6 +43,7 @@ from ..universal.tools.plan import Estimate, Wanted, check, estimate
 from ..universal.view import View, blocks
 from ..universal.write.writer import Details, WriteOptions, Writer
 from .console import Console, duration, human
+from .loadable import for_target, unnamed_ties
 from .url_target import scratch_of, stream_holdfast, writing
 
 HOLDFAST = "holdfast"
@@ -65,14 +65,13 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     """Write the target, or with --dry-run report what would be written. Return the exit code."""
     kind = job.spec.partition(":")[0].partition(",")[0]
     options = _writer_options(kind, job, arguments)
-    if kind in ("hf", "peft"):
-        reader = _as_adapter(reader, kind, options, console)
+    reader = for_target(reader, kind, options, console)
     native = job.spec.partition(",")[0]
     # Only these targets get a dtype here, because the others also keep the master copies.
     dtype = float_dtype(options["dtype"]) if kind in ("hf", "peft") and options.get("dtype") else ""
     layout = kind_for(native if native in TARGETS else kind, reader.checkpoint)
     wanted = replace(job.wanted, kind=layout, masters=options.get("masters"), dtype=dtype)
-    wanted = replace(wanted, losses=tuple(dict.fromkeys(_losses(reader))))
+    wanted = replace(wanted, losses=tuple(dict.fromkeys([*_losses(reader), *unnamed_ties(reader.checkpoint, kind)])))
     for jobs in range(arguments.jobs, 0, -1):  # use as many jobs as fit in memory, but at least one
         found = estimate(reader.checkpoint, scratch_of(job.target), wanted, jobs=jobs, bytes_read=job.bytes_read)
         found = _with_files(found, reader, wanted)
@@ -132,25 +131,6 @@ def _refuse_damaged(checkpoint: Checkpoint) -> None:
         raise CorruptError(
             "a file of the training state is damaged", file=file, next="restore it, or pass --allow-lossy to omit it"
         )
-
-
-def _as_adapter(reader: Reader, kind: str, options: Mapping[str, Any], console: Console) -> Reader:
-    """For "peft", return a view of only the adapter. Raises UsageError if PEFT could not load the result."""
-    checkpoint = reader.checkpoint
-    config, peft_model = adapter_config(checkpoint), is_peft_model(checkpoint)
-    missing = "the checkpoint does not record adapter_config.json (rank, alpha, target modules)"
-    advice = "load the weights of `--to hf` into the PeftModel with load_state_dict(), then call save_pretrained()"
-    if (kind == "peft" or is_adapter(checkpoint)) and "file_bytes" in options:
-        raise UsageError("a shard size has no effect: PEFT loads an adapter from one file", next="remove the option")
-    if kind == "peft" and config is None and not is_adapter(checkpoint):
-        raise UsageError(f"cannot write a PEFT adapter: {missing}", **({"next": advice} if peft_model else {}))
-    if kind == "peft" and peft_model:
-        from ..formats.frameworks.adapters import AdapterView
-
-        return AdapterView(reader)
-    if peft_model and config is None:
-        console.note(f"the output is the complete PeftModel, not an adapter folder, because {missing}; {advice}")
-    return reader
 
 
 def _with_files(found: Estimate, reader: Reader, wanted: Wanted) -> Estimate:

@@ -90,7 +90,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
 
 
 def _with_all_files(arguments: argparse.Namespace) -> Checkpoint:
-    with open_reader(arguments, arguments.path) as reader:
+    with open_reader(arguments, arguments.path, layer_numbers=True) as reader:
         return reader.checkpoint
 
 

@@ -1,4 +1,4 @@
-"""The config.json and adapter_config.json of Hugging Face folders."""
+"""The config.json, generation_config.json and adapter_config.json of Hugging Face folders."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from ..dtypes import TORCH_NAMES
 from ..remote.location import Place
-from ..universal.accounting import CONFIGS, FRAMEWORK, framework_of
+from ..universal.accounting import ADAPTER, CONFIGS, FRAMEWORK, framework_of
 from ..universal.disk import explained, size_of
 from ..universal.errors import CorruptError
 from ..universal.jsonio import parse_saved
@@ -14,6 +14,7 @@ from ..universal.model import Checkpoint
 
 MODEL_CONFIG: Final = "config.json"
 ADAPTER_CONFIG: Final = "adapter_config.json"
+GENERATION_CONFIG: Final = "generation_config.json"
 ADAPTER_NAME: Final = "adapter_name"
 """Key added to the adapter's config by a job that saves a complete PeftModel, whose tensor names contain it."""
 JSON_BYTES_MAX: Final = 256 << 20
@@ -50,12 +51,22 @@ def adapter_name(checkpoint: Checkpoint) -> str:
     return str((adapter_config(checkpoint) or {}).get(ADAPTER_NAME, "default"))
 
 
+def adapter_facts(checkpoint: Checkpoint) -> dict[str, Any]:
+    """The topic ADAPTER. Raises CorruptError."""
+    facts = checkpoint.metadata.get(ADAPTER, {})
+    lists = [facts.get(key, []) for key in ("trained", "resized")] if isinstance(facts, dict) else [None]
+    if not all(isinstance(names, list) and all(isinstance(name, str) for name in names) for names in lists):
+        raise CorruptError("the description of the adapter cannot be read", topic=ADAPTER)
+    return dict(facts)
+
+
 def is_peft_model(checkpoint: Checkpoint) -> bool:
-    """Whether the tensors are named as in a complete PeftModel, that is, with the adapter's name."""
+    """Whether the tensors are named as in a complete model with an adapter, that is, with the adapter's name."""
     adapter = adapter_name(checkpoint)
     if framework_of(checkpoint) and checkpoint.metadata[FRAMEWORK].get("adapter"):
         return False
-    return any(name.startswith("base_model.") and adapter in name.split(".") for name, _ in checkpoint.states)
+    prefix = "" if adapter_facts(checkpoint).get("injected") else "base_model."
+    return any(name.startswith(prefix) and adapter in name.split(".") for name, _ in checkpoint.states)
 
 
 def is_adapter(checkpoint: Checkpoint) -> bool:

@@ -24,7 +24,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from ..universal.accounting import framework_parts, some, texts_of
+from ..universal.accounting import CONFIGS, framework_parts, some, texts_of
 from ..universal.disk import Disk, explained
 from ..universal.dtype_conversion import FLOATS, float_dtype
 from ..universal.errors import CorruptError, IncompleteError, UsageError
@@ -36,8 +36,18 @@ from ..universal.read import Reader
 from ..universal.safetensors_header import Header, HeaderEntry, build_header, read_header
 from ..universal.write.direct import DirectFile
 from ..universal.write.output import Folder
-from .builder import Builder
-from .configs import ADAPTER_CONFIG, MODEL_CONFIG, adapter_config, is_adapter, model_config, read_json, with_dtype
+from .builder import TOPICS, Builder
+from .configs import (
+    ADAPTER_CONFIG,
+    GENERATION_CONFIG,
+    MODEL_CONFIG,
+    adapter_config,
+    is_adapter,
+    is_peft_model,
+    model_config,
+    read_json,
+    with_dtype,
+)
 from .streams import copy_files, master_of, parameters, stream, value_of
 
 INDEX: Final = "model.safetensors.index.json"
@@ -46,6 +56,8 @@ ADAPTER: Final = "adapter_model.safetensors"
 SHARD: Final = re.compile(r"shard-(\d{5})-model-(\d{5})-of-(\d{5})\.safetensors")
 NUMBERED: Final = re.compile(r"(.*)-(\d{5})-of-(\d{5})\.(safetensors|bin)")
 SHARDING: Final = "DCP_SHARDING_INFO"
+MODEL_TOPICS: Final = "holdfast.configs"
+"""Header metadata key for the configuration of a model whose weights have no config file beside them."""
 ABOUT_FILES: Final = ("format", "DCP_VERSION")
 """Header metadata keys that describe the file itself."""
 FILE_BYTES_MAX: Final = 5_000_000_000
@@ -93,7 +105,7 @@ def open(path: Path) -> Checkpoint:
 Headers = dict[str, Header]
 
 
-def add_weights(builder: Builder, root: Path, file: str, prefix: str = "") -> dict[str, str]:
+def add_weights(builder: Builder, root: Path, file: str, prefix: str = "") -> dict[str, Any]:
     """Add one model of a framework's folder, from a file or from INDEX. Return its headers' user metadata."""
     if file == INDEX:
         headers = _indexed(builder, root)
@@ -105,14 +117,16 @@ def add_weights(builder: Builder, root: Path, file: str, prefix: str = "") -> di
     return _texts(builder, headers, prefix)
 
 
-def _texts(builder: Builder, headers: Headers, prefix: str = "") -> dict[str, str]:
+def _texts(builder: Builder, headers: Headers, prefix: str = "") -> dict[str, Any]:
     """Return the headers' user metadata. An alias -> tensor entry, as save_model writes it, is recorded as a tie."""
-    client: dict[str, str] = {}
+    client: dict[str, Any] = {}
     names = {name for name, _ in builder.facts}
     for file, header in headers.items():
         for key, text in header.metadata.items():
             if prefix + text in names and prefix + key not in names:
                 builder.aliases[prefix + key] = prefix + text
+            elif key == MODEL_TOPICS:
+                client[TOPICS] = parse(text.encode(), file)
             elif key not in (*ABOUT_FILES, SHARDING):
                 client[prefix + key if client.get(key, text) == text else f"{file}: {key}"] = text
     return client
@@ -259,7 +273,8 @@ def write_model(
     def about(prefix: str) -> dict[str, str]:
         ties = {a: owner for a, owner in checkpoint.aliases.items() if _model_of(a, further) == prefix}
         ties = {alias.removeprefix(prefix): owner.removeprefix(prefix) for alias, owner in ties.items()}
-        return {**({} if prefix else texts_of(checkpoint)), **ties, "format": "pt"}
+        texts = texts_of(checkpoint) | (header_configs(checkpoint.metadata) if is_peft_model(checkpoint) else {})
+        return {**({} if prefix else texts), **ties, "format": "pt"}
 
     for index, prefix in enumerate(further, 1):
         own = [tensor for tensor in tensors if _model_of(tensor.name, further) == prefix]
@@ -275,11 +290,20 @@ def write_model(
     configs = {
         MODEL_CONFIG: model_config(checkpoint) if adapter else _config_for(checkpoint, tensors, dtype),
         ADAPTER_CONFIG: adapter_config(checkpoint) if adapter else None,
+        GENERATION_CONFIG: None
+        if GENERATION_CONFIG in checkpoint.opaque
+        else checkpoint.metadata.get("generation_config"),
     }
     written = [name for name, config in configs.items() if config is not None]
     for name in written:
         folder.text(name, json.dumps(configs[name], indent=2) + "\n")
     copy_files(reader, folder, rewritten=written)
+
+
+def header_configs(metadata: Mapping[str, Any]) -> dict[str, str]:
+    """Return the header metadata from which open() restores the model's configuration."""
+    configs = {topic: metadata[topic] for topic in CONFIGS if topic in metadata}
+    return {MODEL_TOPICS: json.dumps(configs)} if configs else {}
 
 
 def _model_of(name: str, prefixes: list[str]) -> str:

@@ -292,6 +292,9 @@ def _topics(shares: Sequence[Share], *, job: str, time_s: float, loss: float | N
         topics[MODEL_NAMES] = plain(first.meta["model"])
     if first.meta.get("config"):
         topics["model_config"] = json.loads(first.meta["config"])
+    topics |= json.loads(first.meta.get("model_topics", "{}"))
+    if metrics := {name: value for share in reversed(shares) for name, value in share.meta.get("metrics", {}).items()}:
+        trainer["metrics"] = {name: value for name, value in metrics.items() if math.isfinite(value)}
     scheduler = next((share.meta["scheduler"] for share in shares if share.meta.get("scheduler") is not None), None)
     return topics if scheduler is None else {**topics, "scheduler": plain(scheduler)}
 

@@ -33,7 +33,10 @@ SHOWN: Final = 6
 """The maximum number of names shown in one line."""
 FRAMEWORK: Final = "framework"
 """Topic of the metadata: the framework that saved the checkpoint, and how it lays out its models and optimizers."""
-CONFIGS: Final = ("model_config", "adapter_config")
+ADAPTER: Final = "adapter"
+"""Topic of a complete model with an adapter: what is needed, besides its config, to extract the adapter."""
+CONFIGS: Final = ("model_config", "adapter_config", "generation_config", ADAPTER)
+"""The topics that describe the model. Every target stores them, and every command passes them on."""
 UNNAMED: Final = "$optimizer"
 """Prefix of the placeholder name of a parameter that an optimizer identifies only by its index."""
 _RNG_FILES: Final = {"trainer": "rng_state", "accelerate": "random_states"}

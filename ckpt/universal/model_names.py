@@ -16,15 +16,23 @@ MODEL_NAMES: Final = "model_names"
 """A metadata topic. Its "aliases" map the additional names of each tied tensor to its first name."""
 
 
+def has_layer_numbers(checkpoint: Checkpoint) -> bool:
+    """Whether the names are a model's own with layer numbers before them."""
+    # Earlier releases merged such checkpoints without the topic. A Hugging Face model's own names have no such prefix.
+    is_merge = {"merge", "model_config"} <= checkpoint.metadata.keys()
+    numbered = (name.partition(".")[0].isdigit() for name, _ in checkpoint.states)
+    return MODEL_NAMES in checkpoint.metadata or (is_merge and all(numbered))
+
+
 def under_model_names(checkpoint: Checkpoint) -> Checkpoint:
     """The checkpoint with the model's own names; unchanged if `Trainer(model=...)` did not write it.
 
     Raises:
         CorruptError: The table of aliases is malformed.
     """
-    if MODEL_NAMES not in checkpoint.metadata:
+    if not has_layer_numbers(checkpoint):
         return checkpoint
-    topic = checkpoint.metadata[MODEL_NAMES]
+    topic = checkpoint.metadata.get(MODEL_NAMES, {"aliases": {}})
     aliases = topic.get("aliases") if isinstance(topic, dict) else None
     if not isinstance(aliases, dict) or not all(isinstance(owner, str) for owner in aliases.values()):
         raise CorruptError("the model's tensor names cannot be read", topic=MODEL_NAMES)

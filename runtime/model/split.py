@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import json
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -16,7 +15,7 @@ from holdfast.proto.errors import ConfigError, is_device_error
 
 from ..comm.activations import Tensors
 from ..layers.state import ModelState, is_out_of_memory, one_line
-from ..state.peft_config import adapter_config_json
+from ..state.model_configs import configs_of
 from .blocks import SplitAt, find_blocks
 from .layers import make_layers
 from .loss import Objective, Scored, weighted
@@ -186,19 +185,7 @@ def _describe(parts: ModelParts) -> dict[str, Any]:
     first |= parts.parameter_names
     named = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
     aliases = {name: first[id(tensor)] for name, tensor in named if first.get(id(tensor), name) != name}
-    return {"model": {"aliases": aliases}, "config": _config_of(model)}
-
-
-def _config_of(model: nn.Module) -> str:
-    """Return a transformers model's config.json or a PEFT model's adapter_config.json; empty for other models."""
-    if adapter := adapter_config_json(model):
-        return adapter
-    config: Any = vars(model).get("config")
-    if not hasattr(config, "to_json_string"):
-        return ""
-    dtype = next(p.dtype for p in model.parameters() if p.is_floating_point())
-    added = {"architectures": [type(model).__name__], "dtype": str(dtype).removeprefix("torch.")}
-    return json.dumps({**json.loads(config.to_json_string()), **added})
+    return {"model": {"aliases": aliases}, **configs_of(model)}
 
 
 def _check(model: nn.Module) -> None:

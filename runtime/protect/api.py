@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
-from typing import Any, Literal
+from typing import Any, Literal, SupportsFloat
+
+from holdfast.proto.errors import ConfigError
 
 from .checkpointing import CheckpointRequest
 from .deprecated import DeprecatedMembers
@@ -129,7 +131,7 @@ class Protected(DeprecatedMembers):
         """
         return self._implementation.keeper.guard()
 
-    def commit(self, loss: float = math.nan) -> None:
+    def commit(self, loss: float = math.nan, *, metrics: Mapping[str, SupportsFloat] | None = None) -> None:
         """Mark the current step as complete, and start its snapshot.
 
         Call this after each step of a loop that uses neither batches() nor steps(). Inside those iterators it is
@@ -137,11 +139,17 @@ class Protected(DeprecatedMembers):
 
         Args:
             loss: The loss to show in `holdfast status`, `holdfast top` and `holdfast report`.
+            metrics: Scores of the weights after this step, such as `{"val_loss": 1.9}`. A checkpoint of this step
+                records them for `holdfast ckpt merge` and `prune`. If ranks differ, the lowest rank's value counts.
 
         Raises:
-            ConfigError: The state contains something that cannot be snapshotted.
+            ConfigError: The state contains something that cannot be snapshotted, or a metric is not a single number.
         """
-        self._implementation.commit(loss)
+        try:
+            numbers = {str(name): float(value) for name, value in dict(metrics or {}).items()}
+        except (TypeError, ValueError, RuntimeError) as error:
+            raise ConfigError(f"commit(metrics=...) must map each name to a single number: {error}") from None
+        self._implementation.commit(loss, numbers)
 
     def wait_for_copy(self) -> None:
         """Wait until the last committed step is copied, and count the current step as one that updates the weights.

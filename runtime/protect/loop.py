@@ -405,9 +405,10 @@ class ProtectedLoop:
         self.keeper.refuse("has finished its loop")
         self._session.done()
 
-    def commit(self, loss: float = math.nan) -> None:
+    def commit(self, loss: float = math.nan, metrics: dict[str, float] | None = None) -> None:
         """See Protected.commit()."""
         if not self.keeper.discards_step:
+            self._state.metrics = (self.step + 1, metrics or {})
             self._commit(loss, keep=True)
 
     def _commit(self, loss: float, *, keep: bool) -> None:

@@ -10,10 +10,9 @@ with `persistent=False` are left out.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any
 
 import torch
 from torch import nn
@@ -21,9 +20,7 @@ from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from holdfast.proto.errors import ConfigError
 
-from ..state.peft_config import adapter_config_json
-
-_WRAPPED: Final = frozenset(("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"))
+from ..state.model_configs import WRAPPED, configs_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,8 +49,8 @@ class Named:
     ties: list[tuple[str, str]] = field(default_factory=list)
     """(first name, other name) for each tied tensor. The tensor is listed under its first name."""
     replicated: list[DistributedDataParallel] = field(default_factory=list)
-    config: str = ""
-    """The config.json of a Hugging Face model that is the only module, so that an export is such a model too."""
+    configs: dict[str, str] = field(default_factory=lambda: {"config": ""})
+    """The configuration of a Hugging Face model that is the only module, so that an export is such a model too."""
 
 
 def named(modules: Mapping[str, nn.Module]) -> Named:
@@ -65,12 +62,8 @@ def named(modules: Mapping[str, nn.Module]) -> Named:
         found.modules += dict(_parts(module, "")).values()
         for path, part in _parts(module, label if len(modules) > 1 else ""):
             _check(part, label)
-            config: Any = vars(part).get("config")
-            if not path and hasattr(config, "to_json_string"):
-                name = type(part).__name__.removeprefix("FSDP")
-                found.config = json.dumps({**json.loads(config.to_json_string()), "architectures": [name]})
             if not path:
-                found.config = adapter_config_json(part) or found.config
+                found.configs = configs_of(part)
             if isinstance(part, DistributedDataParallel):
                 found.replicated.append(part)
             speaks = type(part).get_extra_state is not nn.Module.get_extra_state
@@ -93,7 +86,7 @@ def _parts(module: nn.Module, path: str) -> Iterator[tuple[str, nn.Module]]:
     yield path, module
     for name, child in module._modules.items():
         if child is not None:
-            wrapper = name in _WRAPPED or isinstance(module, (DataParallel, DistributedDataParallel))
+            wrapper = name in WRAPPED or isinstance(module, (DataParallel, DistributedDataParallel))
             yield from _parts(child, path if wrapper else _joined(path, name))
 
 

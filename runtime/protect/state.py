@@ -91,6 +91,7 @@ class ScriptState:
     ) -> None:
         self.step = 0
         self.born = 0  # generation that produced the state
+        self.metrics: tuple[int, dict[str, float]] = (0, {})  # a step, and the scores of its weights
         self.overwritten = False  # whether load() has touched the initial weights
         self._rank = rank
         self._world_size = world_size
@@ -402,10 +403,14 @@ class ScriptState:
             "gradients": self.gradients.capture(self._kept, self._still),
             "graded": self.gradients.present(self._parameters),
             "grown": counts if (counts := self._group_counts()) != self._first_groups else [],
-            "config": self._named.config,
+            "config": self._named.configs["config"],
             "early": sorted(self._early),
             "separate": self._separate,
         }
+        if topics := self._named.configs.get("model_topics"):
+            metadata["model_topics"] = topics
+        if self.metrics[0] == self.step and self.metrics[1]:
+            metadata["metrics"] = self.metrics[1]
         if self._ranges:
             metadata["sharding"] = self._sharding
         return with_devices(metadata, self._devices)
@@ -442,6 +447,7 @@ class ScriptState:
         self._kept_attributes = metadata.get("attributes", {})
         self.set_attributes()
         self.outside.names = list(metadata.get("outside", ()))
+        self.metrics = (step, metadata.get("metrics", {}))
         for name in self._named.speaking.keys() & metadata["extra"].keys():
             self._named.speaking[name].set_extra_state(metadata["extra"][name])
         for name, value in self._others.items():

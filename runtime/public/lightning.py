@@ -161,6 +161,8 @@ class _Keeper:
         self._waits, self._loss, self._skip = True, 0.0, skip
         self._early: Epochs | None = None
         self.begun = False
+        self._earlier_metrics: dict[str, Any] = {}
+        self._validated: tuple[int, dict[str, float]] = (0, {})
         self._load_states = replace_until(undo, trainer.fit_loop, "_load_combined_loader_states", self._before_iter)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -216,6 +218,18 @@ class _Keeper:
         self._loss += (outputs or {}).get("loss", nan) if pl_module.automatic_optimization else nan
         self._epochs.used += 1
 
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Note the metrics of earlier steps, which Lightning retains."""
+        self._earlier_metrics = dict(trainer._logger_connector._callback_metrics)
+
+    def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Keep what this validation has logged, for the checkpoint of its step."""
+        new = {
+            name: one for name, one in trainer.callback_metrics.items() if one is not self._earlier_metrics.get(name)
+        }
+        numbers = {name: float(one) for name, one in new.items() if torch.is_tensor(one) and one.numel() == 1}
+        self._validated = (trainer.global_step, {} if trainer.sanity_checking else numbers)
+
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Commit the last step and finish the run."""
         if self._waits:  # The restored step was the last one.
@@ -227,7 +241,8 @@ class _Keeper:
         if self._trainer.global_step != self._committed:
             self._committed, loss, self._loss = self._trainer.global_step, self._loss, 0.0
             self._hooks.committing()
-            self._run.commit(float(loss))
+            step, metrics = self._validated
+            self._run.commit(float(loss), metrics if step == self._committed else None)
 
     def _on_batch(self, batch: Any) -> Any:
         """Commit at the Trainer's first operation on a batch, because transfer hooks may draw random augmentations."""

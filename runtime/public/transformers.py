@@ -15,6 +15,8 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import takewhile
+from numbers import Real
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
@@ -188,11 +190,14 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         """Count the last batch of the step as used."""
         self._epochs.used += 1
 
-    def _commit(self) -> None:
+    def _commit(self, *, scored: bool = True) -> None:
         if self._trainer.state.global_step != self._committed:
             self._committed = self._trainer.state.global_step
-            logged = [one for one in self._trainer.state.log_history[-3:] if one.get("step") == self._committed]
-            self._run.commit(next((float(one["loss"]) for one in logged if "loss" in one), math.nan))
+            logged = takewhile(
+                lambda one: one.get("step") == self._committed, reversed(self._trainer.state.log_history)
+            )
+            numbers = {name: float(value) for one in logged for name, value in one.items() if isinstance(value, Real)}
+            self._run.commit(numbers.get("loss", math.nan), numbers if scored else None)
 
     # ---- replacements for the Trainer's own methods ---------------------------------------------------
 
@@ -257,7 +262,10 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
             self.load_state_dict(self._final)
         if not self._in_epoch:
             self._run.restore_rng()
-        self._commit()
+        state = self._trainer.state  # The last step's scores do not describe the weights of an earlier, better one.
+        self._commit(
+            scored=not self._trainer.args.load_best_model_at_end or state.best_global_step == state.global_step
+        )
         self._run.end()
         return self._original_train_end(*given, **named)
 

@@ -27,7 +27,19 @@ from .values import combined, simple_digest, tensor_digest
 from .variables import script_variables
 
 BOOKKEEPING: Final = frozenset(
-    {"step", "signature", "origin", "outside", "early", "separate", "config", "by_hand", "lossy"}
+    {
+        "step",
+        "signature",
+        "origin",
+        "outside",
+        "early",
+        "separate",
+        "config",
+        "model_topics",
+        "metrics",
+        "by_hand",
+        "lossy",
+    }
 )
 """Topics of the metadata that describe the job or its recoveries, and may change at a restart."""
 _LABELS: Final = {"groups": "param_groups", "scalars": "optimizer state", "data": "data position"}

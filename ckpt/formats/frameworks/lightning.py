@@ -43,7 +43,7 @@ def open(path: Path) -> Checkpoint:
         key, entry["key"] = entry["key"], unused(entry["key"], rest)
         rest.update({entry["key"]: optimizers.rest[key]} if key in optimizers.rest else {})
     metadata: dict[str, Any] = {
-        "trainer": lightning_progress(path.parent, value),
+        "trainer": lightning_progress(path, value),
         FRAMEWORK: {"name": "lightning", "optimizers": optimizers.entries},
         "source": {"framework": "lightning", "version": str(value[VERSION]), "mesh": {}, "notes": optimizers.notes},
     }

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
-from pathlib import Path
-from typing import Any
+from pathlib import Path, PureWindowsPath
+from typing import Any, Final
 
 from ..torch_files.read import number
+
+_MID_EPOCH: Final = r"'every_n_train_steps': [1-9]|'train_time_interval': (?!None)"
+"""Matches the key under which Lightning stores the state of such a ModelCheckpoint."""
+_VALIDATION: Final = r"(?i)(?<![a-z])(e?val|valid|validation|dev|test)(?![a-z])"
 
 
 def trainer_progress(state: Any) -> dict[str, Any]:
@@ -24,15 +29,40 @@ def trainer_progress(state: Any) -> dict[str, Any]:
     return {**current, **own, "step": step, **({"last_logged": earlier} if earlier else {})}
 
 
-def lightning_progress(root: Path, value: Mapping[str, Any]) -> dict[str, Any]:
-    """Read a Lightning file's progress. It holds only the metrics that a ModelCheckpoint monitors."""
-    callbacks = value.get("callbacks")
-    metrics = {
-        state["monitor"]: number(root, state.get("current_score"))
-        for state in (callbacks.values() if isinstance(callbacks, dict) else ())
-        if isinstance(state, dict) and isinstance(state.get("monitor"), str)
-    }
-    return _numbers({**metrics, "epoch": value.get("epoch"), "step": value.get("global_step")})
+def lightning_progress(path: Path, value: Mapping[str, Any]) -> dict[str, Any]:
+    """Read the progress of the Lightning file `path`. It holds only the metrics that a ModelCheckpoint monitors.
+
+    A callback's `current_score` is that of the last file that this callback saved. Unless that file is known to be of
+    this step, the score goes under "last_logged".
+    """
+    callbacks, step = value.get("callbacks"), value.get("global_step")
+    states = (
+        {key: one for key, one in callbacks.items() if isinstance(one, dict)} if isinstance(callbacks, dict) else {}
+    )
+    saved = {key: _last_saved(state) for key, state in states.items()}
+    namesakes = [one for one in saved.values() if one.name == path.name]
+    current: dict[str, Any] = {}
+    earlier: dict[str, Any] = {}
+    for key, state in states.items():
+        if not isinstance(monitor := state.get("monitor"), str):
+            continue
+        if named := re.search(r"(?<![A-Za-z_])step=(\d{1,18})", saved[key].name):
+            is_own = int(named[1]) == step
+        else:
+            in_place = saved[key].parent.name == path.absolute().parent.name
+            is_own = saved[key].name == path.name and (in_place or len(namesakes) == 1)
+        # A callback that saves in the middle of an epoch does so before that step's validation.
+        lags = re.search(_MID_EPOCH, str(key)) and re.search(_VALIDATION, monitor)
+        (current if is_own and not lags else earlier)[monitor] = number(path.parent, state.get("current_score"))
+    earlier = _numbers({key: score for key, score in earlier.items() if key not in current})
+    own = _numbers({**current, "epoch": value.get("epoch"), "step": step})
+    return {**own, **({"last_logged": earlier} if earlier else {})}
+
+
+def _last_saved(state: Mapping[str, Any]) -> PureWindowsPath:
+    """The last file that a ModelCheckpoint saved. This kind of path accepts the separators of every system."""
+    ranked = state.get("best_k_models")
+    return PureWindowsPath(str([*ranked][-1] if isinstance(ranked, dict) and ranked else state.get("best_model_path")))
 
 
 def _numbers(values: Mapping[str, Any]) -> dict[str, Any]:

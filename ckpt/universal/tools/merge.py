@@ -47,7 +47,10 @@ Key = tuple[str, str]
 
 
 class Merged(View):
-    """The weighted sum of several checkpoints of one model. `weights` has one entry per source and sums to 1."""
+    """The weighted sum of several checkpoints of one model. `weights` has one entry per source and sums to 1.
+
+    `dtype` is the dtype in which the weights will be written. They are not rounded to a narrower one before that.
+    """
 
     def __init__(
         self,
@@ -56,6 +59,7 @@ class Merged(View):
         *,
         moments: bool = False,
         masters: bool = False,
+        dtype: str = "",
         int_policy: IntPolicy = "equal",
         about: Mapping[str, Any] = MappingProxyType({}),
     ) -> None:
@@ -69,7 +73,7 @@ class Merged(View):
         self._order_lock = threading.Lock()
         every = [reader.checkpoint for reader in sources]
         conflicts = adapter_conflicts(every)  # first, because a LoRA rank mismatch is clearer than a shape mismatch
-        states = self._states(every, moments=moments, masters=masters)
+        states = self._states(every, moments=moments, masters=masters, dtype=dtype)
         self.base: Final = base_of(every, weights)
         """Index of the source of everything that is not averaged."""
         rest = unaveraged(every[self.base], every, moments=moments)
@@ -89,7 +93,7 @@ class Merged(View):
         base = self.sources[self.base]
         return base.opaque_blocks(name) if name in base.checkpoint.opaque else super().opaque_blocks(name)
 
-    def _states(self, all_of: list[Checkpoint], *, moments: bool, masters: bool) -> dict[Key, TensorState]:
+    def _states(self, all_of: list[Checkpoint], *, moments: bool, masters: bool, dtype: str) -> dict[Key, TensorState]:
         first = all_of[0]
         states: dict[Key, TensorState] = {}
         for key, tensor in first.states.items():
@@ -103,6 +107,8 @@ class Merged(View):
                 source = "fp32"
             elif any(other.dtype != tensor.dtype for other in others):
                 tensor = replace(tensor, dtype=common({tensor.dtype, *(other.dtype for other in others)}))
+            if dtype and tensor.state == "weight" and tensor.dtype in FLOATS and tensor.role != "buffer":
+                tensor = replace(tensor, dtype=common({tensor.dtype, dtype}))
             self._from[key] = source
             states[key] = replace(tensor, slabs=())
         known = {key for key in first.states if not _left_out(first.states[key], moments)}

@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import PurePosixPath
 from typing import Any, Final
 
-from ..accounting import CONFIGS, FRAMEWORK, UNREAD, framework_of, notes_of, some
+from ..accounting import ADAPTER, CONFIGS, FRAMEWORK, UNREAD, framework_of, notes_of, some
 from ..disk import resolved
 from ..errors import MappingError
 from ..file_kinds import ALL_KINDS, kinds_of
@@ -42,6 +42,8 @@ def unaveraged(base: Checkpoint, every: Sequence[Checkpoint], *, moments: bool) 
     rest = without(base, {"tensors"} if resumable else ALL_KINDS - {"companion"})
     topics = (*CONFIGS, FRAMEWORK, "client", "scheduler") if framework_of(base) else CONFIGS
     metadata = {topic: rest.metadata[topic] for topic in topics if topic in rest.metadata}
+    if ADAPTER in metadata:
+        metadata[ADAPTER] = _adapter_facts(metadata[ADAPTER], every)
     if isinstance(base.metadata.get("source"), dict):
         metadata["source"] = _source(base, every, optimizer=moments)
     if resumable and (step := step_of(base)) is not None:
@@ -63,6 +65,13 @@ def unaveraged(base: Checkpoint, every: Sequence[Checkpoint], *, moments: bool) 
         opaque={**others, **rest.opaque},
         skipped={name: why for one in every for name, why in one.skipped.items() if not name.startswith("../")},
     )
+
+
+def _adapter_facts(base: Mapping[str, Any], every: Sequence[Checkpoint]) -> dict[str, Any]:
+    """A tensor that has changed in any source has changed in their average."""
+    facts = [one.metadata.get(ADAPTER, {}) for one in every]
+    keys = [key for key in ("trained", "resized") if any(key in one for one in facts)]
+    return {**base, **{key: sorted({name for one in facts for name in one.get(key, ())}) for key in keys}}
 
 
 def _refuse_other_structure(every: Sequence[Checkpoint], *, moments: bool) -> None:

@@ -2,19 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from ..model import Checkpoint
 
 _TRAINER_STEPS: Final = ("trainer.step", "trainer.global_step", "trainer.global_steps")
+_VALIDATION_LOSSES: Final = ("validation_loss", "eval_loss", "val_loss")
 _CLIENT_STEPS: Final = ("client.global_step", "client.step")
 
 
 def metric_of(checkpoint: Checkpoint, key: str) -> float | None:
     """The number at a dotted path of the metadata. The prefix "trainer." may be left out."""
     found = _lookup(checkpoint.metadata, key)
-    return _lookup(checkpoint.metadata.get("trainer"), key) if found is None else found
+    return _lookup(_scores(checkpoint), key.removeprefix("trainer.")) if found is None else found
+
+
+def _scores(checkpoint: Checkpoint) -> dict[str, Any]:
+    """The topic "trainer", with the metrics of a Holdfast job under their own names."""
+    trainer = checkpoint.metadata.get("trainer")
+    if not isinstance(trainer, Mapping):
+        return {}
+    logged = trainer.get("metrics")
+    named = {str(trainer.get("metric_is")): trainer.get("metric"), **(logged if isinstance(logged, Mapping) else {})}
+    return {**trainer, **{name: value for name, value in named.items() if value is not None}}
+
+
+def validation_loss_name(checkpoints: Sequence[Checkpoint]) -> str:
+    """The first of the usual names of a validation loss that any of the checkpoints records, or ""."""
+    return next((key for key in _VALIDATION_LOSSES for one in checkpoints if metric_of(one, key) is not None), "")
 
 
 def _lookup(value: Any, key: str) -> float | None:
@@ -36,11 +52,15 @@ def step_of(checkpoint: Checkpoint) -> float | None:
 
 def available(checkpoint: Checkpoint) -> str:
     """Advice for a user whose metric was not found: the metrics that the checkpoint does record."""
-    trainer = checkpoint.metadata.get("trainer")
-    trainer = trainer if isinstance(trainer, Mapping) else {}
+    trainer = _scores(checkpoint)
     earlier = trainer.get("last_logged")
     names = [str(name) for name, value in trainer.items() if type(value) in (int, float)]
+    if "job" in trainer:  # the other numbers of a Holdfast job are its settings
+        logged = trainer.get("metrics")
+        names = [name for name in names if name in ("loss", "validation_loss") or name in (logged or ())]
     text = f"--metric can be one of {', '.join(names)}" if names else "it records no metrics for its step"
     if isinstance(earlier, Mapping) and earlier:
         text += f"; logged at an earlier step only: {', '.join(f'last_logged.{name}' for name in earlier)}"
+    if trainer.get("metric_is") == "validation_loss" and trainer.get("metric") is None:
+        text += "; this step was not validated: make --checkpoint-every a multiple of validate_every"
     return text

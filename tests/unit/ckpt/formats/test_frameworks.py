@@ -17,7 +17,7 @@ from holdfast.ckpt.formats import open_any
 from holdfast.ckpt.formats.frameworks.parameter_order import MODULE_ORDER, by_name, by_position, infer_owners
 from holdfast.ckpt.universal.model import TensorState
 from holdfast.ckpt.universal.write.writer import Details, Writer
-from holdfast.runtime.state.peft_config import adapter_config_json
+from holdfast.runtime.state.model_configs import configs_of
 
 pytestmark = pytest.mark.job
 
@@ -221,7 +221,7 @@ def test_the_checkpoint_of_a_whole_peft_model_exports_what_peft_itself_saves(ada
     else:
         config = peft.LoraConfig(r=2, **targets, init_lora_weights=False, **options)
     model = peft.get_peft_model(language_model("llama"), config, adapter_name=adapter)
-    save_whole(model, tmp_path / "job", {"model_config": json.loads(adapter_config_json(model))})
+    save_whole(model, tmp_path / "job", {"model_config": json.loads(configs_of(model)["config"])})
     assert ckpt("export", tmp_path / "job", tmp_path / "out") == 0
     assert "base model is left out" in capsys.readouterr().out
     assert_same(tensors.load(tmp_path / "out"), peft.get_peft_model_state_dict(model, adapter_name=adapter))

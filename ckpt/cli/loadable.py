@@ -1,0 +1,79 @@
+"""Decides whether the library that owns a target would load the right model from it.
+
+Every command that writes a checkpoint passes it through for_target(), in transfer.run(). A result that would load with
+wrong values is a UsageError, which --allow-lossy does not override.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from ..formats.configs import GENERATION_CONFIG, adapter_config, is_adapter, is_peft_model
+from ..formats.frameworks.adapters import AdapterView
+from ..universal.declared_ties import architecture_of, lacks_tied_head
+from ..universal.errors import UsageError
+from ..universal.model import Checkpoint
+from ..universal.read import Reader
+from .console import Console
+
+_TIED_BY_LOADER: Final = ("holdfast", "hf", "peft", "trainer")
+_GENERATES: Final = r"\w+(ForCausalLM|LMHeadModel|ForConditionalGeneration)"
+_NO_CONFIG: Final = "the checkpoint does not record adapter_config.json (rank, alpha, target modules)"
+_ADVICE: Final = "load the weights of `--to torch` into the model with load_state_dict(), then call save_pretrained()"
+
+
+def for_target(reader: Reader, kind: str, options: Mapping[str, Any], console: Console) -> Reader:
+    """Return what to write as `kind`: for "peft", only the adapter. Raises UsageError if it would load wrongly."""
+    if kind not in ("hf", "peft"):
+        return reader
+    checkpoint = reader.checkpoint
+    config, peft_model = adapter_config(checkpoint), is_peft_model(checkpoint)
+    adapted = peft_model or any(_is_adapted(name) for name, _ in checkpoint.states)
+    if (kind == "peft" or is_adapter(checkpoint)) and "file_bytes" in options:
+        raise UsageError("a shard size has no effect: PEFT loads an adapter from one file", next="remove the option")
+    if is_adapter(checkpoint):
+        return reader
+    if kind == "peft" and config is None:
+        raise UsageError(f"cannot write a PEFT adapter: {_NO_CONFIG}", **({"next": _ADVICE} if adapted else {}))
+    if kind == "peft":
+        view = AdapterView(reader)
+        for note in view.notes:
+            console.note(note)
+        return view
+    if adapted and architecture_of(checkpoint):
+        message = f"from_pretrained() would give the model's adapted layers random weights, and {_NO_CONFIG}"
+        raise UsageError(message, next=_ADVICE)
+    if adapted:
+        why = (
+            f"because {_NO_CONFIG}; {_ADVICE}"
+            if config is None
+            else "so only load_state_dict() loads it; see --to peft"
+        )
+        console.note(f"the output is the complete PeftModel, not an adapter folder, {why}")
+    elif _lacks_generation_config(checkpoint):
+        console.note(
+            f"the checkpoint does not record {GENERATION_CONFIG} (stop tokens, sampling settings); "
+            "copy it from the original model"
+        )
+    return reader
+
+
+def unnamed_ties(checkpoint: Checkpoint, kind: str) -> Iterator[str]:
+    """Describe a tie that the target's loader needs by name, and that only transformers could restore."""
+    if kind not in _TIED_BY_LOADER and lacks_tied_head(checkpoint):
+        yield (
+            f"the output layer is left out: config.json ties it to the embedding, but its name in "
+            f"{architecture_of(checkpoint)} is not known (load the result non-strictly, and call tie_weights())"
+        )
+
+
+def _is_adapted(name: str) -> bool:
+    """Whether PEFT has wrapped the tensor's module."""
+    return re.search(r"\.(base_layer|original_module)\.", name) is not None
+
+
+def _lacks_generation_config(checkpoint: Checkpoint) -> bool:
+    recorded = "generation_config" in checkpoint.metadata or GENERATION_CONFIG in checkpoint.opaque
+    return not recorded and re.fullmatch(_GENERATES, architecture_of(checkpoint)) is not None

@@ -1,0 +1,84 @@
+"""The configuration of a transformers or PEFT model, recorded so that `holdfast ckpt export` can write its folder.
+
+Invariant: describing a model uses no network, and gives the same text on every rank.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from typing import Any, Final
+
+from torch import nn
+
+WRAPPED: Final = frozenset(("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"))
+"""The attributes under which torch's wrappers hold a module. Tensor names in a checkpoint omit them."""
+
+
+def configs_of(model: nn.Module) -> dict[str, str]:
+    """Return the keys "config" and "model_topics" of the snapshot metadata. The latter is omitted if it is empty."""
+    base: Any = model.get_base_model() if hasattr(type(model), "get_base_model") else model  # type: ignore[operator]
+    is_transformers = hasattr(vars(base).get("config"), "to_json_string")
+    adapters = getattr(model, "peft_config", None) if is_transformers or base is not model else None
+    config: dict[str, Any] = {}
+    topics: dict[str, Any] = {}
+    if isinstance(adapters, dict) and len(adapters) == 1:
+        config = _adapter_config(base, *next(iter(adapters.items())))
+        resized = is_transformers and _may_be_resized(base, config.get("revision"))
+        topics["adapter"] = {"injected": base is model, "resized": _embedding_names(model, base) if resized else []}
+    elif is_transformers and base is model:
+        config = json.loads(base.config.to_json_string())
+        config["architectures"] = [_class_name(base)]
+        if dtype := next((p.dtype for p in model.parameters() if p.is_floating_point()), None):
+            config["dtype"] = str(dtype).removeprefix("torch.")
+    if hasattr(vars(base).get("generation_config"), "to_diff_dict"):
+        settings = base.generation_config.to_diff_dict()
+        topics["generation_config"] = {key: value for key, value in settings.items() if key != "compile_config"}
+    found = {"config": json.dumps(config, default=_json_value) if config else ""}
+    return found | ({"model_topics": json.dumps(topics, default=_json_value)} if topics else {})
+
+
+def _class_name(model: nn.Module) -> str:
+    """The name of the model's class before fully_shard() replaced it."""
+    return type(model).__name__.removeprefix("FSDP")
+
+
+def _adapter_config(base: nn.Module, name: str, adapter: Any) -> dict[str, Any]:
+    """The adapter_config.json that PEFT would save, plus the adapter's name."""
+    config = {**adapter.to_dict(), "inference_mode": True, "adapter_name": name}
+    config["base_model_name_or_path"] = config.get("base_model_name_or_path") or vars(base).get("name_or_path") or None
+    if config.get("task_type") is None:  # AutoPeftModel then needs the class.
+        kind = next(kind for kind in type(base).__mro__ if kind.__name__ == _class_name(base))
+        config["auto_mapping"] = {"base_model_class": kind.__name__, "parent_library": kind.__module__}
+    return config
+
+
+def _may_be_resized(base: Any, revision: str | None) -> bool:
+    """Whether the vocabulary differs from the pretrained model's, or that model's config cannot be found locally."""
+    path, size = vars(base).get("name_or_path"), _vocabulary_size(base.config)
+    if not path or size is None:
+        return False
+    with suppress(OSError, ValueError):
+        pretrained = type(base.config).from_pretrained(path, revision=revision or "main", local_files_only=True)
+        return _vocabulary_size(pretrained) != size
+    return True
+
+
+def _vocabulary_size(config: Any) -> int | None:
+    return getattr(getattr(config, "text_config", None) or config, "vocab_size", None)
+
+
+def _embedding_names(model: nn.Module, base: Any) -> list[str]:
+    """The parameters that resize_token_embeddings() replaces, under the names of the unwrapped model."""
+    layers = []
+    with suppress(NotImplementedError):
+        layers = [base.get_input_embeddings(), base.get_output_embeddings()]
+    held = {id(parameter) for layer in layers if layer is not None for parameter in layer.parameters()}
+    names = [name for name, parameter in model.named_parameters(remove_duplicate=False) if id(parameter) in held]
+    return [".".join(part for part in name.split(".") if part not in WRAPPED) for name in names]
+
+
+def _json_value(value: Any) -> object:
+    if isinstance(value, (set, frozenset)):
+        return sorted(value)
+    return value.to_dict() if hasattr(value, "to_dict") else str(value)
