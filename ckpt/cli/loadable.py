@@ -1,6 +1,6 @@
-"""Decides whether the library that owns a target would load the right model from it.
+"""Decides whether transformers or PEFT would load the right model from a folder.
 
-Every command that writes a checkpoint passes it through for_target(), in transfer.run(). A result that would load with
+Every command that writes such a folder passes it through as_folder(), in transfer.run(). A result that would load with
 wrong values is a UsageError, which --allow-lossy does not override.
 """
 
@@ -24,10 +24,8 @@ _NO_CONFIG: Final = "the checkpoint does not record adapter_config.json (rank, a
 _ADVICE: Final = "load the weights of `--to torch` into the model with load_state_dict(), then call save_pretrained()"
 
 
-def for_target(reader: Reader, kind: str, options: Mapping[str, Any], console: Console) -> Reader:
-    """Return what to write as `kind`: for "peft", only the adapter. Raises UsageError if it would load wrongly."""
-    if kind not in ("hf", "peft"):
-        return reader
+def as_folder(reader: Reader, kind: str, options: Mapping[str, Any], console: Console) -> Reader:
+    """Return what to write as "hf" or "peft": for the latter, only the adapter. Raises UsageError."""
     checkpoint = reader.checkpoint
     config, peft_model = adapter_config(checkpoint), is_peft_model(checkpoint)
     adapted = peft_model or any(_is_adapted(name) for name, _ in checkpoint.states)

@@ -43,7 +43,8 @@ from ..universal.tools.plan import Estimate, Wanted, check, estimate
 from ..universal.view import View, blocks
 from ..universal.write.writer import Details, WriteOptions, Writer
 from .console import Console, duration, human
-from .loadable import for_target, unnamed_ties
+from .loadable import as_folder, unnamed_ties
+from .source import parameter_names
 from .url_target import scratch_of, stream_holdfast, writing
 
 HOLDFAST = "holdfast"
@@ -65,7 +66,12 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     """Write the target, or with --dry-run report what would be written. Return the exit code."""
     kind = job.spec.partition(":")[0].partition(",")[0]
     options = _writer_options(kind, job, arguments)
-    reader = for_target(reader, kind, options, console)
+    if kind in ("hf", "peft"):
+        reader = as_folder(reader, kind, options, console)
+    elif kind != HOLDFAST:
+        from ..formats.frameworks.from_job import for_target
+
+        reader = for_target(reader, kind, order=parameter_names(arguments))
     native = job.spec.partition(",")[0]
     # Only these targets get a dtype here, because the others also keep the master copies.
     dtype = float_dtype(options["dtype"]) if kind in ("hf", "peft") and options.get("dtype") else ""

@@ -70,7 +70,11 @@ LIGHTNING: Final = Library(
             "self._loaded_from_state_dict self._restart_stage self._resuming_from_checkpoint>=2.6",
         ),
         Use(_TRAINER, f"{_PYTORCH}.loops.training_epoch_loop:_TrainingEpochLoop", "on_run_start self._results"),
-        Use(_TRAINER, f"{_CONNECTORS}.checkpoint_connector:_CheckpointConnector", "_get_loops_state_dict"),
+        Use(
+            _TRAINER,
+            f"{_CONNECTORS}.checkpoint_connector:_CheckpointConnector",
+            "_get_loops_state_dict self._hparams_name",
+        ),
         Use(
             _TRAINER,
             f"{_CONNECTORS}.logger_connector:_LoggerConnector",
