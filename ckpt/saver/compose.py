@@ -315,6 +315,9 @@ def _topics(
         topics[MODEL_NAMES] = plain(first.meta["model"])
     if first.meta.get("config"):
         topics["model_config"] = json.loads(first.meta["config"])
+    topics |= json.loads(first.meta.get("model_topics", "{}"))
+    if metrics := {name: value for share in reversed(shares) for name, value in share.meta.get("metrics", {}).items()}:
+        trainer["metrics"] = {name: value for name, value in metrics.items() if math.isfinite(value)}
     scheduler = scheduler_for([group.params for group in groups], [share.meta for share in shares])
     return topics if scheduler is None else {**topics, "scheduler": blob.as_json(scheduler, plain)}
 
