@@ -46,5 +46,8 @@ def scheduler_for(groups: Sequence[Sequence[str]], ranks: Sequence[Mapping[str, 
     }
     first = min(states)
     last_group = len(ranks[first].get("groups", ())) - 1
-    pairs = [places[names[0]] if names else (first, min(index, last_group)) for index, names in enumerate(groups)]
-    return merge_scheduler(states, pairs) if pairs else states[first]
+    try:
+        pairs = [places[names[0]] if names else (first, min(index, last_group)) for index, names in enumerate(groups)]
+        return merge_scheduler(states, pairs)
+    except (LookupError, TypeError):  # The ranks' states differ in structure, which must not prevent a checkpoint.
+        return states[first]

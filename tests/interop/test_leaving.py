@@ -74,6 +74,14 @@ def test_transformers_continues_with_dropout_from_within_an_epoch_and_from_its_e
     assert len(list(tmp_path.glob("losses-*.d/checkpoint-18"))) == 3, "each run saves at the script's own interval"
 
 
+@pytest.mark.long
+def test_transformers_continues_an_adapter_from_a_job_that_has_recovered(tmp_path, monkeypatch):
+    monkeypatch.setenv("ADAPTER", "1")
+    unbroken = train(tmp_path, ["torch.distributed.run", "--standalone"], 2, "transformers")
+    job(tmp_path, 2, "transformers", "--protect", "--faults", "rank=1,step=8,at=commit")
+    assert continued(tmp_path, 2, "transformers", convert(tmp_path, 10, "10", "trainer")) == after(unbroken, 10)
+
+
 @pytest.mark.parametrize("ranks", RANKS)
 def test_lightning_loads_the_module_and_continues_from_the_end_of_an_epoch(ranks, tmp_path, capsys):
     unbroken = job(tmp_path, ranks, "lightning", "--protect")
