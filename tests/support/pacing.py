@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import time
 from pathlib import Path
 
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto.ids import NO_STEP
 from holdfast.runtime.protect import snapshots
+from holdfast.runtime.trainer import step_timing
 
 POLL_S = 0.02
 
@@ -38,3 +40,8 @@ def await_saver(path: str, rank: int) -> None:
 def skip_no_snapshot() -> None:
     """Make protect() wait for a starved coordinator's retention decision instead of skipping a snapshot."""
     snapshots.SOON_S = 10.0
+
+
+def report_no_timings() -> None:
+    """Keep a busy machine from making a Trainer's rank a straggler, for which an elastic job would repartition."""
+    step_timing.SECONDS = math.inf

@@ -33,6 +33,7 @@ from holdfast.launcher.coordinator_client import ControlClient
 from holdfast.runtime import Trainer
 from holdfast.runtime.trainer import step_timing as pace
 
+from support.pacing import report_no_timings
 from support.scripts.gates import await_saved
 
 DIM, WORDS, CONTEXT = 16, 32, 4
@@ -125,6 +126,8 @@ def main() -> None:
     arguments = parser.parse_args()
     if "slow" in arguments.orders:
         pace.STEPS, pace.SECONDS = 1, 0.0  # report every step, because the job is short
+    else:
+        report_no_timings()
     orders = dict(order.strip().split(":") for order in arguments.orders.split(";") if order.strip())
     trainer = Trainer(
         layers=[lambda: nn.Embedding(WORDS, DIM), *[Block] * (arguments.units - 2), lambda: nn.Linear(DIM, WORDS)],

@@ -23,6 +23,7 @@ from torch import nn
 
 from holdfast.runtime import Trainer
 
+from support.pacing import report_no_timings
 from support.scripts.gates import await_saved
 
 DIM, WORDS, CONTEXT = 8, 16, 4
@@ -255,6 +256,7 @@ GROUPS: list[dict[str, Any]] = []
 
 
 def main() -> None:
+    report_no_timings()
     parser = argparse.ArgumentParser()
     parser.add_argument("case")
     parser.add_argument("--steps", type=int, default=12)
