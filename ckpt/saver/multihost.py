@@ -222,7 +222,7 @@ class MultiHostSaver(Saver):
             self._page.due = NO_STEP
             shares = [Description.of(value) for host in chosen for value in attempt.read(host, "shares")]
             composed = compose(shares, job=self._options.job, time_s=time.time())
-            # The page holds only the newest validation loss, which a long write would outlast.
+            # The page holds only the recent validation losses, which a long write would outlast.
             metric = self._metric(composed, step, last=last) if attempt.leader == self._host else None
             work = assign(composed.parts, hosts)
             if self._host in work:

@@ -289,10 +289,11 @@ class Saver:
         if not composed.validation_due:
             return None
         deadline = time.monotonic() + (0.0 if last else VALIDATION_S)
-        while (metric := self._page.validation(step)) is None and time.monotonic() < deadline:
-            if self._page.validated_step > step or self._stopping.wait(RETRY_S):
+        page, trainer = self._page, self._options.trainer
+        while page.validation(step, trainer) is None and time.monotonic() < deadline:
+            if page.validated_after(step, trainer) or self._stopping.wait(RETRY_S):
                 break
-        return metric
+        return page.validation(step, trainer)
 
     def _newest(self) -> int:
         try:

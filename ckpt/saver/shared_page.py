@@ -2,7 +2,7 @@
 
     writer  words                meaning
     saver   DUE, BEAT_NS         first step for which a checkpoint is due; heartbeat
-    rank 0  LOSS, VALIDATED      validation loss of a step, which is known only after its snapshot has started
+    rank 0  LOSSES               validation loss of a step, which is known only after its snapshot has started
     rank 0  RESERVED             the step that is complete on every rank and retained for the saver
     saver   FAILED               the last attempt to write a checkpoint failed
     saver   LISTED, CHECKPOINTS  the newest checkpoints in object storage, so that a recovery need not ask the store
@@ -28,6 +28,8 @@ from holdfast.proto.ids import NO_STEP
 
 PAGE_BYTES: Final = 4096
 LISTED_STEPS: Final = 4
+VALIDATIONS: Final = 200
+"""The number of recent validation losses. A saver may ask for one long after its step."""
 _MASK: Final = (1 << 64) - 1
 
 
@@ -36,13 +38,13 @@ class SaverWord(IntEnum):
 
     DUE = 0  # step + 1; 0 if nothing is due
     BEAT_NS = 1  # monotonic clock
-    VALIDATED = 2  # step + 1, stored after the loss
-    LOSS = 3  # bits of a double
+    VALIDATED = 2  # the number of validations so far
     RESERVED = 4  # step + 1; 0 if none
     TRAINER = 5  # 0 means the first
     FAILED = 6
     LISTED = 7  # the trainer whose checkpoints follow; 0 until the store has answered
     CHECKPOINTS = 8  # LISTED_STEPS words, newest first: step + 1, or 0
+    LOSSES = 16  # a ring of VALIDATIONS pairs: the key of a trainer's step, or 0, and the bits of a double
 
 
 class SaverPage:
@@ -130,28 +132,40 @@ class SaverPage:
             self._words[SaverWord.CHECKPOINTS + index] = newest[index] + 1
         self._words[SaverWord.LISTED] = trainer
 
-    def validated(self, step: int, loss: float) -> None:
-        """Publish the validation loss of `step`. Called by rank 0."""
-        self._words[SaverWord.VALIDATED] = 0
-        (self._words[SaverWord.LOSS],) = struct.unpack("<Q", struct.pack("<d", loss))
-        self._words[SaverWord.VALIDATED] = step + 1
+    def validated(self, step: int, loss: float, trainer: int = 1) -> None:
+        """Publish the validation loss of a trainer's `step`. Called by rank 0."""
+        count = self._words[SaverWord.VALIDATED]
+        at = _pair(count)
+        self._words[at] = 0
+        (self._words[at + 1],) = struct.unpack("<Q", struct.pack("<d", loss))
+        self._words[at] = _key(trainer, step)
+        self._words[SaverWord.VALIDATED] = count + 1
 
-    @property
-    def validated_step(self) -> int:
-        """The step of the newest validation loss, or NO_STEP."""
-        return self._words[SaverWord.VALIDATED] - 1
+    def validated_after(self, step: int, trainer: int = 1) -> bool:
+        """Whether the newest validation is of a later step or trainer."""
+        return self._words[_pair(self._words[SaverWord.VALIDATED] - 1)] > _key(trainer, step)
 
-    def validation(self, step: int) -> float | None:
-        """Return the validation loss of `step`, or None if it is not available."""
-        if self._words[SaverWord.VALIDATED] != step + 1:
-            return None
-        (loss,) = struct.unpack("<d", struct.pack("<Q", self._words[SaverWord.LOSS]))
-        return float(loss) if self._words[SaverWord.VALIDATED] == step + 1 else None
+    def validation(self, step: int, trainer: int = 1) -> float | None:
+        """Return the newest validation loss of a trainer's `step`, or None if it is not available."""
+        count, key = self._words[SaverWord.VALIDATED], _key(trainer, step)
+        for at in map(_pair, range(count - 1, count - 1 - VALIDATIONS, -1)):
+            if self._words[at] == key:
+                (loss,) = struct.unpack("<d", struct.pack("<Q", self._words[at + 1]))
+                return float(loss) if self._words[at] == key else None
+        return None
 
     def close(self) -> None:
         """Unmap the page."""
         self._words.release()
         self._map.close()
+
+
+def _pair(number: int) -> int:
+    return SaverWord.LOSSES + 2 * (number % VALIDATIONS)
+
+
+def _key(trainer: int, step: int) -> int:
+    return trainer << 44 | step
 
 
 def published_checkpoints(path: Path | str, trainer: int) -> set[int] | None:

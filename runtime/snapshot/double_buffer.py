@@ -129,7 +129,7 @@ class SaverReservation:
         if self._page is not None and rank == 0:
             self._page.reserved = reserved(steps, durability)
 
-    def validated(self, step: int, loss: float) -> None:
+    def validated(self, step: int, loss: float, trainer: int) -> None:
         """Publish the validation loss of `step`, by which the saver selects the best checkpoints."""
         if self._page is not None:
-            self._page.validated(step, loss)
+            self._page.validated(step, loss, trainer)

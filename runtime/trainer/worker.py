@@ -179,7 +179,7 @@ class Worker:
     def _validate(self) -> None:
         validated = self.engine.validate_if_due() if not self.session.solo else None
         if validated is not None and self.engine.rank == 0:
-            self.snapshots.saver.validated(*validated)
+            self.snapshots.saver.validated(*validated, self.session.trainer)
 
     # ---- generations --------------------------------------------------------------------------------
 

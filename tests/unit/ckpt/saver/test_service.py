@@ -75,6 +75,9 @@ def test_nothing_is_due_on_a_new_page(page: SaverPage) -> None:
     assert page.validation(5) is None
     page.validated(5, -0.25)
     assert (page.validation(5), page.validation(4)) == (-0.25, None)
+    page.validated(6, 0.5)
+    page.validated(5, 1.5, trainer=2)
+    assert (page.validation(5), page.validation(5, trainer=2), page.validation(6, trainer=2)) == (-0.25, 1.5, None)
 
 
 def test_a_missing_page_is_one_clear_error(tmp_path: Path) -> None:
@@ -353,7 +356,7 @@ def test_with_validation_only_validated_steps_are_rated(shelf: Shelf, page: Save
     run.await_(lambda: page.due == 20)
     fill(shelf, 1, 20, validates=True)
     run.await_(lambda: page.due == 30)
-    page.validated(35, 0.5)  # replaces the loss of step 30, so the saver does not wait for that
+    page.validated(35, 0.5)  # a later step, so the saver does not wait for the loss of step 30
     fill(shelf, 0, 30, validates=True, validation_due=True)
     run.await_(lambda: page.due == 40)
     run.end()
