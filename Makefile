@@ -172,7 +172,7 @@ interop-smoke: venv  ## train with each framework through a kill, and convert ch
 # Each end of the supported range has an environment with conda-forge's Python; tests/versions lists its packages.
 ENDS ?= oldest newest
 MICROMAMBA ?= micromamba
-VERSION_TESTS := tests/versions tests/interop/test_recovery.py tests/interop/test_private_names.py \
+VERSION_TESTS := tests/versions tests/interop/test_launch_commands.py tests/interop/test_recovery.py tests/interop/test_private_names.py \
 	tests/multiprocess/test_keep_ranks.py tests/multiprocess/test_rebuildable_groups.py \
 	tests/unit/runtime/rank/test_hang_probe.py tests/unit/launcher/check tests/unit/runtime/state/test_dtensor.py \
 	tests/unit/runtime/test_torch_compat.py tests/unit/launcher/agent/test_torch_compat.py
@@ -182,7 +182,7 @@ test-versions: $(addprefix versions-,$(ENDS))  ## run the smoke jobs on the olde
 
 versions-%: environment-%
 	$(VENV)/$*/bin/pytest -q -n 2 --dist loadfile -m smoke $(SMOKE_FILES) $(ARGS)
-	$(VENV)/$*/bin/pytest -q -n 2 --dist loadfile $(VERSION_TESTS) $(ARGS)
+	HOLDFAST_INTEROP=1 $(VENV)/$*/bin/pytest -q -n 2 --dist loadfile $(VERSION_TESTS) $(ARGS)
 
 environment-%: $(VENV)/%/.versions
 	$(MAKE) $(VENV)/$*/.package VENV=$(VENV)/$*
