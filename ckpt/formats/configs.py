@@ -65,8 +65,9 @@ def is_peft_model(checkpoint: Checkpoint) -> bool:
     adapter = adapter_name(checkpoint)
     if framework_of(checkpoint) and checkpoint.metadata[FRAMEWORK].get("adapter"):
         return False
-    prefix = "" if adapter_facts(checkpoint).get("injected") else "base_model."
-    return any(name.startswith(prefix) and adapter in name.split(".") for name, _ in checkpoint.states)
+    if ADAPTER_NAME in (adapter_config(checkpoint) or {}):
+        return True
+    return any(name.startswith("base_model.") and adapter in name.split(".") for name, _ in checkpoint.states)
 
 
 def is_adapter(checkpoint: Checkpoint) -> bool:

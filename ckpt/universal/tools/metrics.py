@@ -62,5 +62,5 @@ def available(checkpoint: Checkpoint) -> str:
     if isinstance(earlier, Mapping) and earlier:
         text += f"; logged at an earlier step only: {', '.join(f'last_logged.{name}' for name in earlier)}"
     if trainer.get("metric_is") == "validation_loss" and trainer.get("metric") is None:
-        text += "; this step was not validated: make --checkpoint-every a multiple of validate_every"
+        text += "; --checkpoint-every must be a multiple of validate_every"
     return text

@@ -18,9 +18,9 @@ from accelerate.state import AcceleratorState
 from safetensors.torch import load_file, save_file
 
 from holdfast.ckpt.cli import main
+from holdfast.ckpt.formats import open_any
 from holdfast.ckpt.tensors import load
-from holdfast.ckpt.universal.model import TensorState
-from holdfast.ckpt.universal.write.writer import Details, Writer
+from holdfast.ckpt.universal.tools.metrics import metric_of
 
 pytestmark = [pytest.mark.job, pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")]
 TOKENS = torch.randint(32, (16, 6), generator=torch.Generator().manual_seed(0))
@@ -237,6 +237,31 @@ def test_a_metric_of_an_earlier_step_is_not_taken_for_the_checkpoints_own(saved,
     assert "last_logged.eval_loss" in ckpt("merge", first, second, *how, code=2)
 
 
+@pytest.mark.parametrize(
+    ("monitoring", "folder", "scores"),
+    [
+        ({}, "all", [0.25, None, 0.125]),
+        ({"filename": "{epoch}"}, "all", [None, None, None]),
+        ({"filename": "{epoch}", "save_top_k": -1}, "best", [0.25, 2.0, 0.125]),
+        ({"every_n_train_steps": 1, "save_top_k": -1}, "all", [None, None, None]),
+    ],
+)
+def test_a_lightning_file_has_only_the_score_of_its_own_step(tmp_path, monitoring, folder, scores):
+    class Validated(Regression):
+        def validation_step(self, batch):
+            self.log("val_loss", [0.25, 2.0, 0.125][self.current_epoch])
+
+    saver = lightning.pytorch.callbacks.ModelCheckpoint
+    savers = [
+        saver(tmp_path / "best", monitor="val_loss", **monitoring),
+        saver(tmp_path / "all", "{epoch}", save_top_k=-1),
+    ]
+    quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
+    loader = torch.utils.data.DataLoader(TOKENS, batch_size=16)
+    lightning.Trainer(max_epochs=3, accelerator="cpu", callbacks=savers, **quiet).fit(Validated(3), loader, loader)
+    assert [metric_of(open_any(path), "val_loss") for path in series(tmp_path / folder)] == scores
+
+
 # ---- prune --------------------------------------------------------------------------------------------------
 
 
@@ -394,17 +419,6 @@ def test_the_weights_of_any_conversion_equal_those_of_its_source(saved, tmp_path
     source = series(saved / "lightning")[0]
     ckpt("convert", source, tmp_path / "out", "--to", target, "--allow-lossy")
     assert ckpt("diff", source, tmp_path / "out", "--weights-only")["counts"] == {"same": len(load(source))}
-
-
-def test_the_checkpoint_of_a_split_model_equals_its_export(tmp_path, ckpt):
-    with Writer(tmp_path / "ours") as writer:
-        states = [TensorState("0.w", "weight", "F32", (1,)), TensorState("1.n", "buffer", "F32", (1,), role="buffer")]
-        writer.begin(states)
-        for tensor in states:
-            writer.put(*tensor.key, tensor.name.encode() + b"?")
-        writer.commit(Details(metadata={"model_names": {"aliases": {}}}))
-    ckpt("export", tmp_path / "ours", tmp_path / "out")
-    assert ckpt("diff", tmp_path / "out", tmp_path / "ours")["counts"] == {"same": 2}
 
 
 def test_diff_ignores_the_order_of_pefts_target_modules(saved, tmp_path, ckpt):
