@@ -210,7 +210,7 @@ def save_whole(model, path, metadata):
 
 @pytest.mark.parametrize(
     ("adapter", "options"),
-    [("default", {"trainable_token_indices": [1, 2]}), ("style", {"modules_to_save": ["norm"]}), ("default", None)],
+    [("default", {"use_dora": True}), ("style", {"modules_to_save": ["norm"]}), ("default", None)],
 )
 def test_the_checkpoint_of_a_whole_peft_model_exports_what_peft_itself_saves(adapter, options, tmp_path, capsys):
     import peft
