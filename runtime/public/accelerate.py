@@ -153,10 +153,10 @@ class _AcceleratorLoop(ProtectedLoop):
                 return
             batch = next(given, END)
 
-    def commit(self, loss: float = math.nan) -> None:
+    def commit(self, loss: float = math.nan, metrics: dict[str, float] | None = None) -> None:
         """See Protected.commit(). In a loop over batches(), the current batch becomes the last one of the step."""
         self._use_batch()
-        super().commit(loss)
+        super().commit(loss, metrics)
 
     def _use_batch(self) -> None:
         if self._epochs is not None and self._in_batch:

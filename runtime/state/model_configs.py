@@ -27,7 +27,7 @@ def configs_of(model: nn.Module) -> dict[str, str]:
         resized = is_transformers and _may_be_resized(base, config.get("revision"))
         topics["adapter"] = {"injected": base is model, "resized": _embedding_names(model, base) if resized else []}
     elif is_transformers and base is model:
-        config = json.loads(base.config.to_json_string())
+        config = json.loads(vars(base)["config"].to_json_string())
         config["architectures"] = [_class_name(base)]
         if dtype := next((p.dtype for p in model.parameters() if p.is_floating_point()), None):
             config["dtype"] = str(dtype).removeprefix("torch.")
