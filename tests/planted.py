@@ -205,7 +205,7 @@ blind, grad scaler: the count of finite steps is not restored
     runtime/trainer/loss_scaler.py ─▶ unit/runtime/layers/test_state.py
     float(state["scale"]), int(state["finite_steps"]) ─▶ float(state["scale"]), self.finite_steps
 blind, schedulers: per-group lists of a scheduler are all taken from the first old rank
-    runtime/recovery/remap.py ─▶ unit/runtime/snapshot/test_checkpoint_hold.py
+    ckpt/scheduler_state.py ─▶ unit/runtime/snapshot/test_checkpoint_hold.py
     inner[slot][index] for slot ─▶ value[min(index, len(value) - 1)] for slot
 blind, moving layers: a rank that takes over a layer always gets the first replica's buffers
     runtime/trainer/recovery/migration.py ─▶ unit/runtime/trainer/recovery/test_migration.py

@@ -33,7 +33,7 @@ _UNORDERED: Final = "the job's release did not record the order of the model's p
 _ORDER_ADVICE: Final = "pass --param-names with a file that lists the names of model.named_parameters()"
 
 
-class JobView(View):
+class TranslatedJob(View):
     """A job's checkpoint with the additions for one target."""
 
     def __init__(self, reader: Reader, groups: tuple[ParamGroup, ...], found: Additions) -> None:
@@ -96,7 +96,7 @@ def for_target(reader: Reader, kind: str, order: Sequence[str] = ()) -> Reader:
             "the job protected modules besides the trainer's model, so the framework would not recognize their names",
             next="use --to torch, and load each module's part yourself",
         )
-    return JobView(reader, groups, found)
+    return TranslatedJob(reader, groups, found)
 
 
 def _respell_scheduler(checkpoint: Checkpoint, ranks: Sequence[Any], found: Additions) -> None:

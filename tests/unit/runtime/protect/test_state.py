@@ -238,7 +238,7 @@ def test_a_hugging_face_models_config_is_kept_if_all_names_are_the_models_own() 
 
     model = Model()
     kept = protect(model=torch.compile(model)).metadata()["config"]
-    assert json.loads(kept) == {"model_type": "gpt2", "architectures": ["Model"]}
+    assert json.loads(kept) == {"model_type": "gpt2", "architectures": ["Model"], "dtype": "float32"}
     assert protect(model=model, other=nn.Linear(2, 2)).metadata()["config"] == ""
 
 
