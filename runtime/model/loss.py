@@ -87,24 +87,3 @@ def _own_loss(output: Any) -> torch.Tensor:
 
 def _is_scalar(value: Any) -> bool:
     return isinstance(value, torch.Tensor) and value.dim() == 0
-
-
-def averaged_over(func: Any, args: Any, kwargs: Mapping[str, Any]) -> torch.Tensor | None:
-    """Return the number of targets that a `cross_entropy` or `nll_loss` call averages; None for any other call."""
-    if func is not nn.functional.cross_entropy and func is not nn.functional.nll_loss:
-        return None
-    bound = inspect.signature(func).bind(*args, **kwargs)
-    bound.apply_defaults()
-    target, weight = bound.arguments["target"], bound.arguments["weight"]
-    if bound.arguments["reduction"] != "mean" or target.is_floating_point():
-        return None
-    counted: torch.Tensor = target != bound.arguments["ignore_index"]
-    return counted.sum() if weight is None else weight[target[counted]].sum()
-
-
-def weighted(loss: torch.Tensor, counts: list[torch.Tensor]) -> torch.Tensor | tuple[torch.Tensor, float]:
-    """Convert a mean loss from a single cross-entropy to (sum, count), so that padding does not bias the step."""
-    if len(counts) != 1:
-        return loss
-    count = float(counts[0].cpu())
-    return (loss.float() * count if count else loss.new_zeros(())), count

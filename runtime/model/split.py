@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol
+from functools import partial
+from typing import Any, Final, Protocol
 
 import torch
 from torch import nn
@@ -18,7 +20,8 @@ from ..layers.state import ModelState, is_out_of_memory, one_line
 from ..state.model_configs import configs_of
 from .blocks import SplitAt, find_blocks
 from .layers import make_layers
-from .loss import Objective, Scored, weighted
+from .loss import Objective, Scored
+from .loss_terms import StepTargets, as_sum, is_only_term
 from .partial_model_guard import install_guard, remove_hooks, take_over
 from .stage import StageForward, StageSpan
 from .traced_layout import ModelParts, Trace, join
@@ -26,6 +29,10 @@ from .tracing import trace_model
 from .weight_residency import Weights, is_absent
 
 Batch = tuple[Any, Any]
+_OTHER_TERMS: Final = (
+    "the model's loss was one cross-entropy for the first microbatch and has other terms now, which Trainer cannot "
+    "weight correctly: compute every term for every microbatch, or pass loss="
+)
 
 
 class ModelOptions(Protocol):
@@ -133,18 +140,28 @@ class SplitModel:
             for layer, module in modules.items()
         }
 
+    @property
+    def ignore_indices(self) -> frozenset[int]:
+        """The argument of count_targets(). Empty if the loss does not need the step's targets to be counted first."""
+        needed = self._objective.uses_own_loss and not self.trace.one_term
+        return self.trace.ignore_indices if needed else frozenset()
+
     def forward(
-        self, span: StageSpan, batch: Batch, inputs: Tensors, *, train: bool
+        self, span: StageSpan, batch: Batch, inputs: Tensors, *, train: bool, targets: StepTargets | None = None
     ) -> tuple[Tensors, Scored | None, dict[int, float]]:
         """Run a stage's part of one microbatch.
 
         Returns:
             The tensors for the next stage, the loss if this is the last stage, and the seconds spent in each layer.
         """
-        stage = StageForward(self.parts, self._traces[train], self._device, span, self._owned, inputs)
+        scale = None if targets is None else partial(targets.scaled, batch=batch[0])
+        stage = StageForward(self.parts, self._traces[train], self._device, span, self._owned, inputs, scale)
         outputs, scored = stage.run(self._objective.prepare(batch, self._device))
-        if scored is not None and self._objective.uses_own_loss:
-            scored = replace(scored, loss=weighted(scored.loss, stage.counts))
+        if scored is not None and self._objective.uses_own_loss and self.trace.one_term:
+            if not is_only_term(stage.entropies, scored.loss):
+                warnings.warn(_OTHER_TERMS, stacklevel=1)
+            if len(stage.entropies) == 1:
+                scored = replace(scored, loss=as_sum(scored.loss, stage.entropies[0]))
         return outputs, scored, stage.seconds
 
     @contextmanager

@@ -20,7 +20,7 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.utils.checkpoint import checkpoint
 
 from ..comm.activations import Tensors, as_if_transferred
-from .loss import averaged_over
+from .loss_terms import MeanEntropy
 from .partial_forward import LeaveForward, Recording, checkpoint_region, in_autograd_function
 from .traced_layout import ModelParts, Trace
 
@@ -54,14 +54,19 @@ class StageForward(Recording):
         span: StageSpan,
         owned: Mapping[int, Mapping[int, nn.Parameter]],
         inputs: Tensors,
+        scale: Callable[[MeanEntropy], torch.Tensor] | None = None,
     ) -> None:
-        """`owned[layer][id(parameter)]` is the layer's copy of a parameter. `inputs` come from the previous stage."""
+        """`owned[layer][id(parameter)]` is the layer's copy of a parameter. `inputs` come from the previous stage.
+
+        `scale` replaces the value of each mean cross-entropy in the last layer.
+        """
         super().__init__(parts, trace, device)
         self.span, self.first, self._owned = span, span.first, owned
         self.seconds: dict[int, float] = {}
         """Time spent in each layer that ran."""
-        self.counts: list[torch.Tensor] = []
-        """For each cross-entropy in the last layer, the number of targets that it averages over."""
+        self.entropies: list[MeanEntropy] = []
+        """The mean cross-entropies of the last layer."""
+        self._scale = scale
         self._began = time.perf_counter()
         self._laid_out: dict[str, Any] = {}
         self._forwards = {path: _forward_of(block) for path, block in parts.blocks.items()}
@@ -181,8 +186,9 @@ class StageForward(Recording):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = super().__torch_function__(func, types, args, kwargs)
-        if self.layer == self.trace.layers - 1 and (count := averaged_over(func, args, kwargs or {})) is not None:
-            self.counts.append(count)
+        if self.layer == self.trace.layers - 1 and (entropy := MeanEntropy.of(func, args, kwargs, result)):
+            self.entropies.append(entropy)
+            return result if self._scale is None else self._scale(entropy)
         return result
 
     def numbered(self, name: str) -> bool:

@@ -38,6 +38,10 @@ class Trace:
     """Container classes that operations return."""
     costs: tuple[float, ...] = ()
     """By layer: an estimate of its compute, for balancing the stages."""
+    ignore_indices: frozenset[int] = frozenset()
+    """The `ignore_index` of each mean cross-entropy in the last layer."""
+    one_term: bool = False
+    """Whether the loss has a single such cross-entropy and no other term. Known only in training mode."""
 
     @property
     def layers(self) -> int:

@@ -21,6 +21,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ..device import rng
+from .loss_terms import MeanEntropy, is_only_term
 from .nested_tensors import SCALARS, tensors_in
 from .partial_forward import Recording, checkpoint_region, operands, operation_name, version
 from .traced_layout import Key, ModelParts, Trace
@@ -150,16 +151,18 @@ class _Tracer(Recording):
         self._functions: list[tuple[int, int, str]] = []
         self._weight_memory = {name: _memory(parameter) for name, parameter in parts.parameters.items()}
         self._weight_writes: set[tuple[int, int]] = set()
+        self._entropies: list[MeanEntropy] = []
+        """The mean cross-entropies since the latest call of a block."""
 
     def run(self, forward: Callable[[], Any]) -> Trace:
         """Trace `forward`."""
         buffers = {name: module.get_buffer(key) for name, (module, key) in self.parts.buffers.items()}
         before = {name: buffer.clone() for name, buffer in buffers.items()}
         with self.intercepting():
-            forward()
+            loss = forward().loss
         if not self._calls:
             self.refuse(f"its forward calls none of its blocks ({next(iter(self.parts.blocks))}, ...): check split_at")
-        trace = self._trace()
+        trace = self._trace(loss)
         for why in (why for phase, why in self._problems if phase < self.phase):
             self.refuse(why)
         for name in (name for made, used, name in self._functions if self._layer_of(made) != self._layer_of(used)):
@@ -184,7 +187,7 @@ class _Tracer(Recording):
     def _layer_of(self, phase: int) -> int:
         return phase // 2 + (phase == self.phase)
 
-    def _trace(self) -> Trace:
+    def _trace(self, loss: Any) -> Trace:
         layers = range(len(self._calls) + 2)
         spans = {key: (self._layer_of(self._born[key]), self._layer_of(used)) for key, used in self._used.items()}
         spans = {key: spans[key] for key in self._born if key in spans}
@@ -198,6 +201,8 @@ class _Tracer(Recording):
             users=users,
             replays_hooks=any(":effects.hooks." in key for key in spans),
             costs=self._costs(users),
+            ignore_indices=frozenset(entropy.ignore_index for entropy in self._entropies),
+            one_term=isinstance(loss, torch.Tensor) and is_only_term(self._entropies, loss),
         )
 
     def _costs(self, users: dict[str, frozenset[int]]) -> tuple[float, ...]:
@@ -224,6 +229,7 @@ class _Tracer(Recording):
 
     def _next_phase(self) -> None:
         self.phase += 1
+        self._entropies.clear()
         self._versions.append({key: version(tensor) for key, tensor in self.objects.items()})
         self._nodes.append(torch._C._autograd._get_sequence_nr())
 
@@ -281,6 +287,8 @@ class _Tracer(Recording):
         versions = [version(tensor) for tensor in passed]
         result = super().__torch_function__(func, types, args, kwargs)
         self.note_writes(passed, versions)
+        if entropy := MeanEntropy.of(func, args, kwargs, result):
+            self._entropies.append(entropy)
         return result
 
     def note_writes(self, tensors: list[torch.Tensor], versions: list[int]) -> None:

@@ -10,6 +10,7 @@ A `unit` is a layer, and a `hop` is a run of consecutive layers that a microbatc
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
@@ -31,6 +32,7 @@ from ..data.source import DataSource
 from ..device import rng
 from ..device.determinism import NO_KERNEL_HINT, lacks_kernel
 from ..layers.state import is_out_of_memory
+from ..model.loss_terms import StepTargets, count_targets
 from ..model.split import SplitModel
 from ..model.stage import StageSpan
 from ..parallel.metrics import Totals, totals_of
@@ -126,6 +128,7 @@ class Executor:
         self._latest: dict[int, float] = {}
         self._unread: LayerTimer | None = None
         self._wire: Wire | None = None
+        self._group: Group | None = None
 
     @property
     def seconds(self) -> dict[int, float]:
@@ -153,6 +156,7 @@ class Executor:
 
     def attach(self, group: Group) -> None:
         """Use `group` from now on."""
+        self._group = group
         self._wire = Wire(group, self._plan, self._device)
 
     def run(
@@ -224,9 +228,24 @@ class _Run:
         self.returned: dict[tuple[int, int], Gradients] = {}
         self.outcome = Outcome()
         self.timer = LayerTimer(executor._device)
+        self.read_early: dict[int, tuple[Any, Any]] = {}
+        self.targets: StepTargets | None = None
+
+    def count_targets(self, ignore_indices: Collection[int]) -> StepTargets:
+        """Count the targets of all microbatches. Each is counted by the rank that computes its loss."""
+        x = self.x
+        assert x._group is not None
+        ending = [at for at, path in enumerate(x._plan.paths[: self.first]) if path.hops[-1].rank == x._rank]
+        self.read_early = {microbatch: self.batch(microbatch) for microbatch in ending}
+        own = count_targets((inputs for inputs, _ in self.read_early.values()), ignore_indices)
+        x._lease.renew(Phase.WAITING)
+        counts = (Counter(json.loads(text)) for text in x._group.allgather_bytes(json.dumps(own).encode()).values())
+        return StepTargets(sum(counts, Counter()), self.first)
 
     def all(self) -> Outcome:
         x = self.x
+        if x._model is not None and x._model.ignore_indices:
+            self.targets = self.count_targets(x._model.ignore_indices)
         actions = x._schedule.actions
         if not self.train:
             actions = tuple(a for a in actions if a.kind == "F" and a.microbatch < self.first)
@@ -342,7 +361,7 @@ class _Run:
         watch = partial(self.watcher.layer_output, microbatch) if self.watcher is not None else None
         span = StageSpan(order, first, last, seed, x._numerics.checkpoint_activations, watch)
         batch, began = self.batch(microbatch), self.timer.now()
-        outputs, scored, seconds = x._model.forward(span, batch, inputs, train=self.train)
+        outputs, scored, seconds = x._model.forward(span, batch, inputs, train=self.train, targets=self.targets)
         if x._device.type == "cpu":
             self.timer.measured(seconds)
         else:  # The model's own times are those of launching the kernels.
@@ -351,6 +370,8 @@ class _Run:
 
     def batch(self, microbatch: int) -> tuple[Any, Any]:
         """Read a microbatch during a forward pass. The dataset is user code, which has its own timeout."""
+        if microbatch in self.read_early:
+            return self.read_early.pop(microbatch)
         self.x._lease.renew(Phase.USER)
         batch = self.source.microbatch(self.step, microbatch)
         self.x._lease.renew(Phase.FORWARD if self.train else Phase.VALIDATE)

@@ -72,6 +72,13 @@ def test_blocks_that_are_compiled_give_the_same_bits_in_every_layout():
     torch.testing.assert_close(found, staged(Net(chain), SAMPLE, BATCH, [0]), rtol=0, atol=0)
 
 
+def test_blocks_inside_a_compiled_wrapper_are_refused_with_the_remedy():
+    model = Net(chain)
+    model.blocks[1] = torch.compile(model.blocks[1], backend="eager")
+    with pytest.raises(ConfigError, match=r"inside blocks\.1, .* call block\.compile\(\)"):
+        find_blocks(model)
+
+
 def test_under_autocast_the_bits_do_not_depend_on_the_cuts():
     whole, parts = (
         staged(zoo.build("llama"), *batches("llama"), cuts, autocast=torch.bfloat16) for cuts in ([0], None)
