@@ -144,7 +144,7 @@ interop:
 	$(MAKE) venv VENV=$(VENV)/interop
 	DS_BUILD_OPS=0 $(VENV)/interop/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
 	$(VENV)/interop/bin/pip install -q 'transformers==5.27.1' 'accelerate==1.16.0' 'lightning==2.6.6' 'peft==0.22.0' \
-		'trl==1.20.0' datasets 'sentence-transformers==6.3.0' 'torchdata==0.11.0' tyro tomli einops
+		'trl==1.20.0' datasets 'sentence-transformers==6.3.0' 'torchdata==0.11.0' 'diffusers==0.43.0' tyro tomli einops
 	$(VENV)/interop/bin/pip install -q --no-deps 'torchtitan==0.2.2'  # later releases need a newer torch
 
 stacks: interop  ## run each training stack with a kill, and write the table in docs/guides/frameworks.md (ARGS: -k NAME)
@@ -163,17 +163,17 @@ test-llama-factory:  ## fine-tune SmolLM2 with an unmodified LLaMA-Factory, with
 # The quick subset of test-interop. Its environment reuses the packages of $(VENV).
 interop-smoke: venv  ## train with each framework through a kill, and convert checkpoints to the universal format and back
 	$(call UPON,$(VENV)/smoke)
-	$(VENV)/smoke/bin/pip install -q 'setuptools>=77'
+	$(VENV)/smoke/bin/pip install -q 'setuptools>=77' 'diffusers==0.43.0'
 	DS_BUILD_OPS=0 $(VENV)/smoke/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
 	HOLDFAST_INTEROP=1 HOLDFAST_INTEROP_QUICK=1 $(VENV)/smoke/bin/python -m pytest -q -n 2 --dist loadfile --durations 10 \
 		tests/interop/test_recovery.py tests/interop/test_smoke.py tests/interop/test_private_names.py \
-		tests/interop/test_leaving.py $(ARGS)
+		tests/interop/test_leaving.py tests/interop/test_real_folders.py $(ARGS)
 
 # Each end of the supported range has an environment with conda-forge's Python; tests/versions lists its packages.
 ENDS ?= oldest newest
 MICROMAMBA ?= micromamba
 VERSION_TESTS := tests/versions tests/interop/test_launch_commands.py tests/interop/test_recovery.py tests/interop/test_private_names.py \
-	tests/multiprocess/test_keep_ranks.py tests/multiprocess/test_rebuildable_groups.py \
+	tests/multiprocess/test_keep_ranks.py tests/multiprocess/test_platforms.py tests/multiprocess/test_rebuildable_groups.py \
 	tests/unit/runtime/rank/test_hang_probe.py tests/unit/launcher/check tests/unit/runtime/state/test_dtensor.py \
 	tests/unit/runtime/test_torch_compat.py tests/unit/launcher/agent/test_torch_compat.py
 SMOKE_FILES = $(shell grep -rl mark.smoke tests/multiprocess)

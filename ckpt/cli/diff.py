@@ -16,14 +16,16 @@ from typing import Final
 
 from ..formats.configs import adapter_config, is_adapter, is_peft_model
 from ..formats.frameworks.adapters import AdapterView
+from ..universal.accounting import some, strange
 from ..universal.errors import UsageError
 from ..universal.file_kinds import kinds_of
 from ..universal.model import Checkpoint
 from ..universal.model_names import has_layer_numbers
 from ..universal.read import Reader
-from ..universal.tools.diff import TensorDiff, compare, details, file_differences
+from ..universal.tools.diff import TensorDiff, compare, details, file_differences, same_file
 from .arguments import Parser, add_layout
 from .console import Console, table
+from .second_copies import second_copies
 from .source import open_reader
 from .unchecked import as_json, as_lines
 
@@ -74,7 +76,16 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
             other += details(a.checkpoint, b.checkpoint, weights_only=arguments.weights_only)
         if not (arguments.tensors_only or arguments.weights_only):
             other += file_differences(a, b, common=arguments.common)
-        unchecked = _unchecked(a.checkpoint, b.checkpoint, arguments)
+        unchecked, lone = _unchecked(a.checkpoint, b.checkpoint, arguments), set()
+        if arguments.tensors_only or arguments.weights_only:
+            unread = _unread_weights(a), _unread_weights(b)
+            both = sorted((unread[0] | unread[1]) & a.checkpoint.opaque.keys() & b.checkpoint.opaque.keys())
+            lone = (unread[0] | unread[1]).difference(both)
+            other += [f"file {name}: the bytes differ" for name in both if not same_file(a, b, name)]
+            unchecked = {name: why for name, why in unchecked.items() if name not in both}
+        lone |= {*strange(a.checkpoint), *strange(b.checkpoint)}
+        if not found:
+            other.append("no tensors were compared")
     unequal = [d for d in found if not accepted(d, arguments)]
     same = not unequal and not other
     value = {
@@ -87,7 +98,8 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         "unchecked": as_json(unchecked),
     }
     *lines, verdict = _lines(found, found if arguments.all else unequal, other, same=same)
-    console.result(value, [*lines, *as_lines(unchecked), verdict])
+    caveat = f"; not compared: {some(sorted(lone))}" if same and lone else ""
+    console.result(value, [*lines, *as_lines(unchecked), verdict + caveat])
     return 0 if same else 1
 
 
@@ -105,6 +117,13 @@ def _comparable(reader: Reader, other: Checkpoint, console: Console) -> Reader:
     for line in view.unasked:
         console.note(f"only the adapter is compared; {line}")
     return view
+
+
+def _unread_weights(reader: Reader) -> set[str]:
+    """Return the files that may hold weights which the reader does not present."""
+    return {name for name, kind in kinds_of(reader.checkpoint.opaque).items() if kind == "tensors"} - second_copies(
+        reader
+    )
 
 
 def _unchecked(a: Checkpoint, b: Checkpoint, arguments: argparse.Namespace) -> dict[str, str]:
@@ -157,4 +176,5 @@ def _lines(found: Sequence[TensorDiff], listed: Sequence[TensorDiff], other: lis
         lines.append(f"... and {len(other) - SHOWN_MAX} more; --json lists all")
     counts = Counter(diff.kind for diff in found)
     text = ", ".join(f"{count} {kind.replace('_', ' in ')}" for kind, count in sorted(counts.items()))
-    return [*lines, f"{'equal' if same else 'different'}: {len(found)} tensors: {text or 'none'}"]
+    more = f"; other differences: {len(other)}" if other else ""
+    return [*lines, f"{'equal' if same else 'different'}: {len(found)} tensors: {text or 'none'}{more}"]

@@ -35,6 +35,7 @@ from ..universal.disk import Disk, Unsynced
 from ..universal.dtype_conversion import float_dtype
 from ..universal.duplicate_check import agree
 from ..universal.errors import CorruptError, UsageError
+from ..universal.file_kinds import SECOND_COPY
 from ..universal.files import scratch
 from ..universal.manifest import TOPIC
 from ..universal.model import Checkpoint, TensorState
@@ -44,6 +45,7 @@ from ..universal.view import View, blocks
 from ..universal.write.writer import Details, WriteOptions, Writer
 from .console import Console, duration, human
 from .loadable import as_folder, unnamed_ties
+from .second_copies import second_copies
 from .source import parameter_names
 from .url_target import scratch_of, stream_holdfast, writing
 
@@ -78,9 +80,10 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     layout = kind_for(native if native in TARGETS else kind, reader.checkpoint)
     wanted = replace(job.wanted, kind=layout, masters=options.get("masters"), dtype=dtype)
     wanted = replace(wanted, losses=tuple(dict.fromkeys([*_losses(reader), *unnamed_ties(reader.checkpoint, kind)])))
+    repeated = second_copies(reader) if "tensors" not in keeps_of(layout).files else set()
     for jobs in range(arguments.jobs, 0, -1):  # use as many jobs as fit in memory, but at least one
         found = estimate(reader.checkpoint, scratch_of(job.target), wanted, jobs=jobs, bytes_read=job.bytes_read)
-        found = _with_files(found, reader, wanted)
+        found = _with_files(found, reader, wanted, repeated)
         if not arguments.max_memory or found.memory_bytes <= arguments.max_memory:
             break
     streamed = _is_streamed(reader.checkpoint, job, arguments)
@@ -139,11 +142,16 @@ def _refuse_damaged(checkpoint: Checkpoint) -> None:
         )
 
 
-def _with_files(found: Estimate, reader: Reader, wanted: Wanted) -> Estimate:
+def _with_files(found: Estimate, reader: Reader, wanted: Wanted, repeated: set[str]) -> Estimate:
     """Extend the estimate with the source's other files: add the bytes of those copied, and list those omitted."""
     checkpoint, keeps = reader.checkpoint, keeps_of(wanted.kind, wanted.masters)
     nbytes = sum(checkpoint.opaque[name].nbytes for name in copied(checkpoint, keeps))
     base = getattr(reader, "unasked", ())
+    checkpoint = replace(
+        checkpoint,
+        opaque={name: span for name, span in checkpoint.opaque.items() if name not in repeated},
+        skipped={**checkpoint.skipped, **dict.fromkeys(repeated, SECOND_COPY)},
+    )
     return replace(
         found,
         bytes_read=found.bytes_read + nbytes,

@@ -53,6 +53,9 @@ from .streams import copy_files, master_of, parameters, stream, value_of
 INDEX: Final = "model.safetensors.index.json"
 SINGLE: Final = "model.safetensors"
 ADAPTER: Final = "adapter_model.safetensors"
+DIFFUSERS: Final = "diffusion_pytorch_model"
+STEMS: Final = ("model", DIFFUSERS, "pytorch_lora_weights")
+"""The names under which transformers and diffusers look for weights, without their extensions."""
 SHARD: Final = re.compile(r"shard-(\d{5})-model-(\d{5})-of-(\d{5})\.safetensors")
 NUMBERED: Final = re.compile(r"(.*)-(\d{5})-of-(\d{5})\.(safetensors|bin)")
 SHARDING: Final = "DCP_SHARDING_INFO"
@@ -102,13 +105,20 @@ def open(path: Path) -> Checkpoint:
     return builder.checkpoint(root, "safetensors", metadata=metadata, completeness=kept)  # type: ignore[arg-type]
 
 
+def open_index(root: Path) -> Checkpoint:
+    """Open only the files that a folder's INDEX names."""
+    builder = Builder()
+    add_weights(builder, root, INDEX)
+    return builder.checkpoint(root, "safetensors", metadata={}, completeness={})
+
+
 Headers = dict[str, Header]
 
 
 def add_weights(builder: Builder, root: Path, file: str, prefix: str = "") -> dict[str, Any]:
-    """Add one model of a framework's folder, from a file or from INDEX. Return its headers' user metadata."""
-    if file == INDEX:
-        headers = _indexed(builder, root)
+    """Add one model of a framework's folder, from a file or an index. Return its headers' user metadata."""
+    if file.endswith(".index.json"):
+        headers = _indexed(builder, root, file, prefix)
     else:
         headers = {file: read_header(root / file)}
         for entry in headers[file].entries:
@@ -159,8 +169,10 @@ def _add_entry(builder: Builder, file: str, entry: HeaderEntry) -> None:
 
 
 def read_index(root: Path, index: str) -> dict[str, str]:
-    """Return the file of each tensor according to an index. Raises IncompleteError if a file is missing."""
+    """Return each tensor's file below `root` according to an index. Raises IncompleteError if a file is missing."""
     value = read_json(root, index)
+    folder = index[: index.rfind("/") + 1]
+    root = root / folder
     places = value.get("weight_map") if isinstance(value, dict) else None
     if not isinstance(places, dict) or not all(isinstance(f, str) and safe_path(f) for f in places.values()):
         raise CorruptError("the index has no weight_map of files in its folder", file=index)
@@ -175,13 +187,13 @@ def read_index(root: Path, index: str) -> dict[str, str]:
                 file=index,
                 next="restore the index; safetensors shards can also be converted after removing it",
             )
-    return places
+    return {name: folder + file for name, file in places.items()}
 
 
-def _indexed(builder: Builder, root: Path) -> Headers:
+def _indexed(builder: Builder, root: Path, index: str = INDEX, prefix: str = "") -> Headers:
     """Add all tensors in the indexed files, as transformers does. If two files have a tensor, the index decides."""
-    places = read_index(root, INDEX)
-    builder.parsed.append(INDEX)
+    places = read_index(root, index)
+    builder.parsed.append(index)
     headers = {file: read_header(root / file) for file in sorted(set(places.values()))}
     found = {entry.name: file for file, header in headers.items() for entry in header.entries} | places
     for file, header in headers.items():
@@ -189,7 +201,7 @@ def _indexed(builder: Builder, root: Path) -> Headers:
         for name in (name for name, place in found.items() if place == file):
             if name not in entries:
                 raise IncompleteError("a tensor listed in the index is missing from its file", tensor=name, file=file)
-            _add_entry(builder, file, entries[name])
+            _add_entry(builder, file, replace(entries[name], name=prefix + name))
     return headers
 
 
@@ -262,13 +274,14 @@ def write_model(
 ) -> None:
     """Write the weights, their config and the copied files into `folder`.
 
-    The additional models of an Accelerate checkpoint go to model_1.safetensors and so on. Without `adapter_files`, an
-    adapter is written as model.safetensors.
+    The additional models of an Accelerate checkpoint go to model_1.safetensors and so on, and models that were read
+    from subfolders go back there. Without `adapter_files`, an adapter is written as model.safetensors.
     """
     checkpoint = reader.checkpoint
     tensors = [(master_of if masters else value_of)(checkpoint, name) for name in parameters(checkpoint)]
     tensors = [replace(t, dtype=dtype) if dtype and t.role != "buffer" and t.dtype in FLOATS else t for t in tensors]
-    further = [str(model.get("prefix")) for model in framework_parts(checkpoint, "models")[1:]]
+    models = framework_parts(checkpoint, "models")
+    further = [str(model["prefix"]) for model in models if model.get("prefix")]
 
     def about(prefix: str) -> dict[str, str]:
         ties = {a: owner for a, owner in checkpoint.aliases.items() if _model_of(a, further) == prefix}
@@ -276,19 +289,24 @@ def write_model(
         texts = texts_of(checkpoint) | (header_configs(checkpoint.metadata) if is_peft_model(checkpoint) else {})
         return {**({} if prefix else texts), **ties, "format": "pt"}
 
-    for index, prefix in enumerate(further, 1):
-        own = [tensor for tensor in tensors if _model_of(tensor.name, further) == prefix]
-        if own:
+    for index, model in enumerate(models):
+        prefix = str(model.get("prefix") or "")
+        own = [tensor for tensor in tensors if prefix and _model_of(tensor.name, further) == prefix]
+        if own and "folder" in model:
+            _write_submodel(reader, folder, model, binned(own, file_bytes), about(prefix))
+        elif own:
             path = folder.path / f"model_{index}.safetensors"
             write_file(reader, path, own, about(prefix), folder.disk, prefix=prefix)
     tensors = [tensor for tensor in tensors if not _model_of(tensor.name, further)]
     adapter = is_adapter(checkpoint)
     if adapter and adapter_files:
         write_file(reader, folder.path / ADAPTER, tensors, about(""), folder.disk)
-    else:
-        _write_shards(reader, folder, binned(tensors, file_bytes), about(""))
+    elif tensors or not further:
+        is_diffusers = adapter_files and "_diffusers_version" in _as_dict(model_config(checkpoint))
+        stem = _stem(models[0] if models else {}, DIFFUSERS if is_diffusers else "model")
+        _write_shards(reader, folder, stem, binned(tensors, file_bytes), about(""))
     configs = {
-        MODEL_CONFIG: model_config(checkpoint) if adapter else _config_for(checkpoint, tensors, dtype),
+        MODEL_CONFIG: model_config(checkpoint) if adapter else _config_for(model_config(checkpoint), tensors, dtype),
         ADAPTER_CONFIG: adapter_config(checkpoint) if adapter else None,
         GENERATION_CONFIG: None
         if GENERATION_CONFIG in checkpoint.opaque
@@ -310,25 +328,53 @@ def _model_of(name: str, prefixes: list[str]) -> str:
     return next((prefix for prefix in prefixes if name.startswith(prefix)), "")
 
 
-def _config_for(checkpoint: Checkpoint, tensors: list[TensorState], asked: str) -> Any:
+def _as_dict(value: Any) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
+
+
+def _stem(model: Mapping[str, Any], default: str) -> str:
+    return str(model["stem"]) if model.get("stem") in STEMS else default
+
+
+def _write_submodel(
+    reader: Reader, folder: Folder, model: Mapping[str, Any], parts: list[list[TensorState]], about: Mapping[str, str]
+) -> None:
+    name = str(model["folder"])
+    if not safe_path(name):
+        raise CorruptError("a model's subfolder is outside the checkpoint", folder=name)
+    folder.folder(name)
+    _write_shards(reader, folder, f"{name}/{_stem(model, 'model')}", parts, about, prefix=str(model["prefix"]))
+    if (config := _config_for(model.get("config"), [tensor for part in parts for tensor in part], "")) is not None:
+        folder.text(f"{name}/{MODEL_CONFIG}", json.dumps(config, indent=2) + "\n")
+
+
+def _config_for(config: Any, tensors: list[TensorState], asked: str) -> Any:
     """Return the model's config, with its dtype updated if all written weights have the same one."""
-    config = model_config(checkpoint)
     dtypes = {tensor.dtype for tensor in tensors if tensor.dtype in FLOATS and tensor.role != "buffer"}
     quantized = isinstance(config, dict) and "quantization_config" in config
-    if len(dtypes) != 1 or (quantized and not asked):
+    if len(dtypes) != 1 or (quantized and not asked) or "_diffusers_version" in _as_dict(config):
         return config
     return with_dtype(config, dtypes.pop(), add=bool(asked))
 
 
-def _write_shards(reader: Reader, folder: Folder, parts: list[list[TensorState]], about: Mapping[str, str]) -> None:
-    names = [f"model-{i + 1:05d}-of-{len(parts):05d}.safetensors" for i in range(len(parts))]
+def _write_shards(
+    reader: Reader,
+    folder: Folder,
+    stem: str,
+    parts: list[list[TensorState]],
+    about: Mapping[str, str],
+    prefix: str = "",
+) -> None:
+    names = [f"{stem}-{i + 1:05d}-of-{len(parts):05d}.safetensors" for i in range(len(parts))]
     for name, part in zip(names, parts, strict=True):
-        write_file(reader, folder.path / (name if len(parts) > 1 else SINGLE), part, about, folder.disk)
+        path = folder.path / (name if len(parts) > 1 else f"{stem}.safetensors")
+        write_file(reader, path, part, about, folder.disk, prefix=prefix)
     if len(parts) > 1:
-        places = {tensor.name: name for name, part in zip(names, parts, strict=True) for tensor in part}
+        files = zip((name.rpartition("/")[2] for name in names), parts, strict=True)
+        places = {tensor.name.removeprefix(prefix): name for name, part in files for tensor in part}
         total = sum(tensor.nbytes for part in parts for tensor in part)
         index = {"metadata": {"total_size": total}, "weight_map": dict(sorted(places.items()))}
-        folder.text(INDEX, json.dumps(index, indent=2) + "\n")
+        folder.text(f"{stem}.safetensors.index.json", json.dumps(index, indent=2) + "\n")
 
 
 def write_file(

@@ -16,7 +16,7 @@ from typing import Final
 from ..dtypes import ITEM_BYTES
 from ..universal.accounting import FRAMEWORK, Keeps, copied, evened, framework_of, framework_parts, is_unnamed
 from ..universal.disk import explained
-from ..universal.dtype_conversion import FLOATS, overflows
+from ..universal.dtype_conversion import FLOATS, settle_overflows
 from ..universal.errors import IncompleteError, LossyError, UsageError
 from ..universal.geometry import pieces_of, volume
 from ..universal.model import Box, Checkpoint, Region, Role, TensorState
@@ -44,7 +44,8 @@ def stream(
         end = min(at + step, stop)
         piece = buffer[: (end - at) * item]
         reader.read(tensor.name, state, (at, end), piece, dtype=dtype)
-        if largest := overflows(partial(reader.read, tensor.name, state, (at, end)), tensor.dtype, piece, dtype):
+        original = partial(reader.read, tensor.name, state, (at, end))
+        if largest := settle_overflows(original, tensor.dtype, piece, dtype):
             raise LossyError(
                 f"values overflow the range of {dtype} and would become infinite",
                 name=tensor.name,

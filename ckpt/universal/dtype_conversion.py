@@ -29,6 +29,8 @@ _EXACT: Final[Mapping[str, str]] = {
     "U32": "I64 U64 F64", "BOOL": "U8 I8 I16 U16 I32 U32 I64 U64 F16 BF16 F32 F64",
 }  # fmt: skip
 
+_BF16_MAX: Final = float.fromhex("0x1.fep127")
+
 
 def float_dtype(asked: str) -> str:
     """Parse the name of a dtype that weights can be converted to, in any common spelling: bf16, bfloat16, BF16."""
@@ -67,8 +69,12 @@ def convert(data: Any, source: str, target: str) -> np.ndarray[Any, Any]:
         return _to_bf16(values) if target == "BF16" else values.astype(NUMPY[target])
 
 
-def overflows(original: Callable[[], Any], source: str, result: Any, target: str) -> float:
-    """The largest finite magnitude that became infinite in `result`, or 0.0. `original` reads the source's bytes."""
+def settle_overflows(original: Callable[[], Any], source: str, result: Any, target: str) -> float:
+    """Return the largest finite magnitude that became infinite in `result`, or 0.0.
+
+    Masks use their dtype's extreme values, so these are replaced in `result` by the target's extremes and do not count.
+    `original` reads the source's bytes.
+    """
     import numpy as np
 
     if source not in FLOATS or target not in FLOATS or lossless(source, target):
@@ -77,7 +83,10 @@ def overflows(original: Callable[[], Any], source: str, result: Any, target: str
     infinite = (converted & 0x7FFF) == 0x7F80 if target == "BF16" else np.isinf(converted)
     if not infinite.any():
         return 0.0
-    before = np.abs(convert(original(), source, "F64")[infinite])
+    before = np.abs(convert(original(), source, "F64"))
+    extreme = infinite & (before == (_BF16_MAX if source == "BF16" else np.finfo(NUMPY[source]).max))
+    converted.view(f"<u{converted.itemsize}")[extreme] -= 1  # the bits of the largest finite value precede infinity's
+    before = before[infinite & ~extreme]
     return float(before[np.isfinite(before)].max(initial=0.0))
 
 

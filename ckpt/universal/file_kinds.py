@@ -30,7 +30,8 @@ _MODULE_FOLDER: Final = r"\d+_[A-Za-z]+/.*"
 
 TOOL_FOLDER: Final = "version control or cache data"
 OTHER_CHECKPOINT: Final = "outside the checkpoint that the folder's pointer names"
-NO_LOSS: Final = (TOOL_FOLDER, OTHER_CHECKPOINT)
+SECOND_COPY: Final = "a second copy of the weights"
+NO_LOSS: Final = (TOOL_FOLDER, OTHER_CHECKPOINT, SECOND_COPY)
 """Reasons for skipping a file that are reported but need no --allow-lossy."""
 
 

@@ -6,7 +6,6 @@ import os
 import sys
 from pathlib import Path
 
-import pytest
 import torch
 
 from holdfast.ckpt.universal.tools.verify import verify
@@ -26,7 +25,6 @@ sys.addaudithook(like_a_bucket)
 """
 
 
-@pytest.mark.smoke
 def test_a_killed_rank_changes_no_bit_when_all_optional_calls_are_refused(tmp_path: Path) -> None:
     unbroken = reference(tmp_path / "reference", SCRIPT)
     (tmp_path / "sitecustomize.py").write_text(SITE)

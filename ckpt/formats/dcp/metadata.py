@@ -12,7 +12,8 @@ Invariant: every file that the metadata refers to exists and is long enough.
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -57,6 +58,21 @@ def read_metadata(path: Path) -> DcpMetadata:
     plan = _plan(loads(data, allowed=None, where=METADATA))
     _check_files(path, plan)
     return plan
+
+
+def read_subfolders(path: Path, names: Iterable[str]) -> DcpMetadata:
+    """Combine the checkpoints in these subfolders, whose keys differ, into one whose files are relative to `path`."""
+    whole = DcpMetadata()
+    for name in names:
+        part = read_metadata(path / name)
+        moved = {place: replace(place, file=f"{name}/{place.file}") for place in part.places.values()}
+        whole.tensors |= part.tensors
+        whole.values += part.values
+        whole.places |= {key: moved[place] for key, place in part.places.items()}
+        whole.paths |= part.paths
+        whole.compressed |= {moved[place] for place in part.compressed}
+        whole.version = part.version
+    return whole
 
 
 def _corrupt(what: str, **fields: object) -> CorruptError:

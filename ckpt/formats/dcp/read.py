@@ -26,6 +26,7 @@ from typing import Any, Final
 
 from ...dtypes import ITEM_BYTES
 from ...memory.metadata import as_json
+from ...universal.accounting import UNREAD, some
 from ...universal.errors import CorruptError, IncompleteError, MappingError
 from ...universal.geometry import box_of, lengths_of, row_major
 from ...universal.hyperparameters import Small, numbers
@@ -37,10 +38,11 @@ from ..torch_files.read import Stored, opened, read_region
 from . import megatron
 from .compressed import decompressed, label_of, located
 from .keys import Meaning, assign_roles, classify_keys, client, groups_of, names_in, nested
-from .metadata import METADATA, DcpMetadata, read_metadata
+from .metadata import METADATA, DcpMetadata, read_metadata, read_subfolders
 
 BOXES: Final = frozenset([("_io", "BytesIO")])
 """The classes in which TransformerEngine's modules store their extra state."""
+FSDP_SUBFOLDERS: Final = ("pytorch_model_fsdp_0", "optimizer_0")
 
 
 @dataclass(slots=True)
@@ -56,6 +58,8 @@ class DcpContents:
     """States in Megatron's flat blocks: the parameter's shape, and the block's."""
     notes: list[str] = field(default_factory=list)
     """Notes on what could not be interpreted."""
+    unsupported: set[str] = field(default_factory=set)
+    """Keys of tensors whose stored values differ from their logical ones, such as conjugated views."""
     builder: Builder = field(default_factory=Builder)
 
     def demote(self, keys: Iterable[str], why: str) -> None:
@@ -65,8 +69,15 @@ class DcpContents:
 
 
 def detect(path: Path) -> bool:
-    """Whether the path is a folder with .metadata, or a Megatron run folder whose newest checkpoint has it."""
-    return path.is_dir() and os.path.lexists(_newest(path) / METADATA)
+    """Whether the path is a folder with .metadata, a Megatron run folder, or Accelerate's sharded FSDP checkpoint."""
+    return path.is_dir() and (os.path.lexists(_newest(path) / METADATA) or bool(_fsdp_subfolders(path)))
+
+
+def _fsdp_subfolders(path: Path) -> list[str]:
+    """The separate checkpoints of the model and the optimizer, unless the folder also has unsharded weights."""
+    found = [name for name in FSDP_SUBFOLDERS if (path / name / METADATA).is_file()]
+    is_sharded = FSDP_SUBFOLDERS[0] in found and not (path / METADATA).exists()
+    return found if is_sharded and not any(path.glob("*.safetensors")) else []
 
 
 def _newest(path: Path) -> Path:
@@ -80,13 +91,16 @@ def open(path: Path, wanted: BoxFilter | None = None) -> Checkpoint:
     which are also archives, are always read.
     """
     path = _newest(path)
-    plan = read_metadata(path)
+    subfolders = _fsdp_subfolders(path)
+    plan = read_subfolders(path, subfolders) if subfolders else read_metadata(path)
     is_megatron = (path / "metadata.json").is_file()
     names = [*plan.tensors, *plan.values]
     found = DcpContents(path, plan, megatron.classify_keys(names) if is_megatron else classify_keys(plan.paths, names))
-    found.builder.parsed += [METADATA, *sorted({place.file for place in plan.places.values()})]
+    found.builder.parsed += [f"{name}/{METADATA}" for name in subfolders] or [METADATA]
+    found.builder.parsed += sorted({place.file for place in plan.places.values()})
     # A rank that had nothing to save leaves an empty file.
-    found.builder.parsed += [file.name for file in path.glob("*.distcp") if file.is_file() and not file.stat().st_size]
+    files = (file for name in subfolders or [""] for file in (path / name).glob("*.distcp") if file.is_file())
+    found.builder.parsed += [str(file.relative_to(path)) for file in files if not file.stat().st_size]
     _read_values(found)
     _groups(found)
     _shapes(found, is_megatron)
@@ -105,6 +119,8 @@ def open(path: Path, wanted: BoxFilter | None = None) -> Checkpoint:
     }
     source: dict[str, Any] = {"framework": "megatron" if is_megatron else "torch.distributed.checkpoint"}
     source |= {"version": plan.version, "mesh": {}, **({"notes": found.notes} if found.notes else {})}
+    if found.unsupported:
+        source[UNREAD] = [f"tensors of an unsupported kind (conjugated, negated): {some(sorted(found.unsupported))}"]
     client = _with_milestones(found.builder.split_client(nested(plan.paths, job), tuples=True))
     metadata = {"client": client, "source": source}
     form = "megatron:torch_dist" if is_megatron else "dcp"
@@ -285,6 +301,7 @@ def _client(found: DcpContents) -> dict[str, Any]:
         elif meaning.kind != "group" and name not in found.plan.tensors:
             kept[name] = value
     tensors = (name for name in found.plan.tensors if found.meanings[name].kind == "client")
+    tensors = (name for name in tensors if name not in found.unsupported)
     return kept | {name: {"$tensor": CLIENT + name} for name in tensors}
 
 
@@ -345,9 +362,14 @@ def _add_tensors(found: DcpContents, choose: BoxFilter | None) -> dict[tuple[str
     for file, chunks in groupby(wanted, key=lambda chunk: chunk.place.file):
         with opened(found.root / file) as fd:
             for chunk in chunks:
-                tensor = _stored(found.plan, fd, chunk)
+                if (tensor := _stored(found.plan, fd, chunk)) is None:
+                    found.unsupported.add(chunk.name)
+                    continue
                 place = replace(chunk.place, file=tensor.file)  # a compressed chunk counts as a file of its own
                 replace(chunk, place=place).add(found.builder, tensor.offset, tensor.strides)
+    for key in {(chunk.meaning.name, chunk.meaning.state) for chunk in wanted if chunk.name in found.unsupported}:
+        for held in (found.builder.facts, found.builder.slabs, unopened):
+            held.pop(key, None)
     return unopened
 
 
@@ -373,11 +395,14 @@ def _chunks(found: DcpContents) -> Iterator[StoredChunk]:
                 yield StoredChunk(name, meaning, dtype, full_shape, place, offsets, sizes, block)
 
 
-def _stored(plan: DcpMetadata, fd: int, chunk: StoredChunk) -> Stored:
+def _stored(plan: DcpMetadata, fd: int, chunk: StoredChunk) -> Stored | None:
+    """Return where the chunk's data is, or None if its tensor is of an unsupported kind."""
     place = chunk.place
     with _item(plan, fd, place, edges_only=True) as (_, tensor):
         if isinstance(tensor, Stored) and (tensor.shape, tensor.dtype) == (chunk.sizes, chunk.dtype):
             return tensor
+        if isinstance(tensor, Instance) and tensor.cls.module == "torch._utils":
+            return None
     raise CorruptError(
         "a chunk does not match the shape and dtype in the metadata", file=place.file, name=chunk.name, at=place.offset
     )

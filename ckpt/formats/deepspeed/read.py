@@ -359,8 +359,10 @@ def finished(opened: Opened, found: OptimizerFacts, form: str = "") -> Checkpoin
         more = {key: value for key, value in client.pop("optimizer").items() if key not in ("fp32_groups", STATE)}
         client.update({"optimizer": more} if more else {})
     scheduler = main.get("lr_scheduler")
+    saved = {name for name, _ in builder.facts}
     for model in opened.models.values():
-        builder.aliases.update(shared_of(model, ""))
+        # With exclude_frozen_parameters, the files list ties between parameters that they do not contain.
+        builder.aliases.update({alias: owner for alias, owner in shared_of(model, "").items() if owner in saved})
         opened.compare(model)
     differing = sorted(opened.differing - {INFO})
     unread = [f"values that differ between ranks: {some(differing)}"] if differing else []

@@ -5,14 +5,16 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+from ...universal.accounting import framework_parts
 from ...universal.disk import Disk
 from ...universal.file_kinds import kinds_of
 from ...universal.read import Reader
 from ...universal.write.output import Folder
 from ..safetensors import FILE_BYTES_MAX, write_model
 from ..torch_files.objects import from_json
+from ..torch_files.state_dict import model_of
 from ..torch_files.write import write_torch
-from .folders import TRAINER_STATE
+from .folders import FSDP_MODEL, TRAINER_STATE
 from .optimizers import numbered, state_dicts
 from .trainer_files import trainer_state
 
@@ -21,13 +23,18 @@ def write(reader: Reader, target: Path, *, framework: str, masters: bool = False
     """Write a folder for `framework`, "trainer" or "accelerate". With `masters`, the fp32 copies are the weights."""
     checkpoint, trainer = reader.checkpoint, framework == "trainer"
     suffix, other = (".pt", ".bin") if trainer else (".bin", ".pt")
+    under_fsdp = any(entry.get("fsdp") for entry in framework_parts(checkpoint, "optimizers"))
     optimizers = state_dicts(reader)
     with Folder(target, disk=disk) as folder:
         for index, optimizer in enumerate(optimizers):
-            write_torch(folder.path / (numbered("optimizer", index) + suffix), optimizer, disk=folder.disk)
+            file = numbered("optimizer", index) + (".bin" if under_fsdp else suffix)
+            write_torch(folder.path / file, optimizer, disk=folder.disk)
         # Accelerate loads one file for each model, however large.
         file_bytes = FILE_BYTES_MAX if trainer else sys.maxsize
         write_model(reader, folder, file_bytes=file_bytes, masters=masters, adapter_files=trainer)
+        stems = [model.get("stem") for model in framework_parts(checkpoint, "models")]
+        if (under_fsdp or Path(FSDP_MODEL).stem in stems) and FSDP_MODEL not in checkpoint.opaque:
+            write_torch(folder.path / FSDP_MODEL, model_of(reader, masters=masters), disk=folder.disk)
         schedulers = [name for name, kind in kinds_of(checkpoint.opaque).items() if kind == "scheduler"]
         for name in schedulers:
             renamed = folder.path / name.replace(other, suffix)

@@ -1,8 +1,9 @@
-"""Reads the folders of transformers' Trainer, Accelerate's save_state(), PEFT, and pytorch_model.bin weights.
+"""Reads the folders of transformers' Trainer, Accelerate's save_state(), PEFT, diffusers, and pickled weights.
 
 Weights, optimizers and configs are converted. Scheduler, RNG and loop state are copied byte for byte, so that the
 framework gets back exactly what it saved. The first scheduler, the step and the metrics are also read into the
-metadata. The tensors of Accelerate's additional models are named "model_1.NAME", "model_2.NAME", and so on.
+metadata. The tensors of Accelerate's additional models are named "model_1.NAME", "model_2.NAME", and so on, and
+those of a model in a subfolder, as diffusers saves them, "SUBFOLDER.NAME".
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from itertools import count, takewhile
 from pathlib import Path
 from typing import Any, Final
@@ -21,7 +22,7 @@ from ...universal.accounting import FRAMEWORK, UNREAD, some
 from ...universal.disk import explained
 from ...universal.errors import CheckpointError, IncompleteError, UnsafeError
 from ...universal.file_kinds import kinds_of
-from ...universal.model import Checkpoint, Kept
+from ...universal.model import Checkpoint, Kept, safe_path
 from .. import safetensors
 from ..builder import Builder
 from ..configs import ADAPTER_CONFIG, MODEL_CONFIG, read_json
@@ -36,6 +37,14 @@ from .progress import trainer_progress
 TRAINER_STATE: Final = "trainer_state.json"
 PICKLED: Final = "pytorch_model.bin"
 PICKLED_INDEX: Final = "pytorch_model.bin.index.json"
+FSDP_MODEL: Final = "pytorch_model_fsdp.bin"
+_PIPELINE: Final = "model_index.json"
+_DIFFUSERS: Final = tuple(
+    stem + extension
+    for stem in safetensors.STEMS[1:]
+    for extension in (".safetensors.index.json", ".safetensors", ".bin.index.json", ".bin")
+)
+_SUBMODEL: Final = (*_DIFFUSERS, safetensors.INDEX, safetensors.SINGLE, PICKLED_INDEX, PICKLED)
 _FIRST_MODEL: Final = (
     safetensors.INDEX,
     safetensors.SINGLE,
@@ -43,6 +52,8 @@ _FIRST_MODEL: Final = (
     PICKLED,
     safetensors.ADAPTER,
     "adapter_model.bin",
+    *_DIFFUSERS,
+    FSDP_MODEL,
 )
 """In order of preference."""
 _ACCELERATE: Final = r"optimizer\.bin|random_states_\d+\.pkl|model_1\.safetensors|pytorch_model_1\.bin"
@@ -54,7 +65,7 @@ def _listed(folder: Path) -> list[str]:
 
 
 def _format(folder: Path, names: Collection[str]) -> str:
-    """One of "trainer", "accelerate", "peft", "transformers" (pickled weights only), or "" otherwise."""
+    """One of "trainer", "accelerate", "peft", "diffusers", "transformers" (pickled weights only), or """ ""
     first = next((name for name in _FIRST_MODEL if name in names), "")
     if TRAINER_STATE in names or "optimizer.pt" in names:
         return "trainer" if first else ""
@@ -64,11 +75,21 @@ def _format(folder: Path, names: Collection[str]) -> str:
         return "accelerate" if first or hooked else ""
     if first.startswith("adapter_"):
         return "peft"
+    if first in _DIFFUSERS or (_PIPELINE in names and not first and _submodels(folder)):
+        return "diffusers"
     return "transformers" if first.startswith("pytorch_") and not safetensors.detect(folder) else ""
 
 
 def _subfolder_kinds(folder: Path) -> Collection[str]:
     return kinds_of(str(path.relative_to(folder)) for path in folder.glob("*/*")).values()
+
+
+def _submodels(folder: Path) -> dict[str, str]:
+    """Map each subfolder that contains a model to the file of its weights."""
+    inner = {name: _listed(folder / name) for name in _listed(folder) if safe_path(name) and (folder / name).is_dir()}
+    found = {name: [file for file in _SUBMODEL if file in files] for name, files in inner.items()}
+    nested = {name for name, files in inner.items() if {"optimizer", "training"} & {*kinds_of(files).values()}}
+    return {name: f"{name}/{files[0]}" for name, files in found.items() if files and name not in nested}
 
 
 def detect(path: Path) -> bool:
@@ -82,7 +103,9 @@ def open(path: Path) -> Checkpoint:
     form = _format(path, names)
     files = [name for name in _FIRST_MODEL if name in names][:1]
     further = _series(names, "model{}.safetensors", "pytorch_model{}.bin", start=1) if form == "accelerate" else []
-    client, unread, models = _add_models(builder, path, files + further)
+    weights = _Weights(builder, path)
+    for index, file in enumerate(files + further):
+        weights.add(file, numbered("model", index) if index else "")
     metadata: dict[str, Any] = {}
     adapter = bool(files) and files[0].startswith("adapter_")
     for topic, name in (("model_config", MODEL_CONFIG), ("adapter_config", ADAPTER_CONFIG if adapter else "")):
@@ -99,6 +122,10 @@ def open(path: Path) -> Checkpoint:
     kinds, saved = kinds_of(names), _series(names, "optimizer{}.pt", "optimizer{}.bin")
     small, damaged = _training_state(path, [*saved, *(name for name in names if kinds[name] in ("scheduler", "rng"))])
     _add_optimizers(optimizers, saved, small)
+    # These come after the optimizers, whose files do not show which subfolder's model they trained.
+    for name, file in _submodels(path).items() if form in ("accelerate", "diffusers") else ():
+        weights.add(file, name)
+    client, unread, models = weights.texts, weights.unread, weights.models
     for name in _series(names, "scheduler{}.pt", "scheduler{}.bin")[:1]:
         if isinstance(small.get(name), dict):
             metadata["scheduler"] = builder.split_client(small[name], "scheduler", tuples=True)
@@ -135,23 +162,36 @@ def _series(names: Collection[str], *patterns: str, start: int = 0) -> list[str]
     return found
 
 
-def _add_models(builder: Builder, root: Path, files: list[str]) -> tuple[dict[str, str], list[str], list[Any]]:
-    """Add the weights. Return the safetensors headers' metadata, what was not read, and each model's entry."""
-    texts: dict[str, str] = {}
-    unread, models = [], []
-    for index, file in enumerate(files):
-        stem = unused(numbered("model", index), {name.partition(".")[0] for name, _ in builder.facts})
-        prefix = f"{stem}." if index else ""
-        models.append({"prefix": prefix})
-        if "safetensors" in file:
-            texts |= safetensors.add_weights(builder, root, file, prefix)
-            continue
-        shards = sorted(set(safetensors.read_index(root, file).values())) if file == PICKLED_INDEX else [file]
+@dataclass(slots=True)
+class _Weights:
+    """Adds the models of a folder to a builder."""
+
+    builder: Builder
+    root: Path
+    texts: dict[str, str] = field(default_factory=dict)
+    """The metadata of the safetensors headers."""
+    unread: list[str] = field(default_factory=list)
+    models: list[dict[str, Any]] = field(default_factory=list)
+    """Each model's entry in the topic "framework"."""
+
+    def add(self, file: str, name: str) -> None:
+        """Add the model in a file or an index. The names of its tensors start with `name`, unless that is empty."""
+        builder, (folder, _, base) = self.builder, file.rpartition("/")
+        prefix = f"{unused(name, {known.partition('.')[0] for known, _ in builder.facts})}." if name else ""
+        entry: dict[str, Any] = {"prefix": prefix, **({"folder": folder} if folder else {})}
+        entry |= {"stem": base.partition(".")[0]} if base in (*_DIFFUSERS, FSDP_MODEL) else {}
+        if folder and (self.root / folder / MODEL_CONFIG).is_file():
+            entry["config"] = read_json(self.root, f"{folder}/{MODEL_CONFIG}")
+            builder.parsed.append(f"{folder}/{MODEL_CONFIG}")
+        self.models.append(entry)
+        if "safetensors" in base:
+            self.texts |= safetensors.add_weights(builder, self.root, file, prefix)
+            return
+        shards = sorted(set(safetensors.read_index(self.root, file).values())) if file.endswith(".json") else [file]
         builder.parsed += [file, *shards]
         for shard in shards:
-            if left := add_model(builder, read_file(root / shard), prefix):
-                unread.append(f"entries of {shard} that are not tensors: {some(map(str, left))}")
-    return texts, unread, models
+            if left := add_model(builder, read_file(self.root, shard), prefix):
+                self.unread.append(f"entries of {shard} that are not tensors: {some(map(str, left))}")
 
 
 def _add_optimizers(optimizers: OptimizerCollector, files: list[str], values: Mapping[str, Any]) -> None:
@@ -159,6 +199,8 @@ def _add_optimizers(optimizers: OptimizerCollector, files: list[str], values: Ma
     if all(is_optimizer_state(values.get(file)) for file in files):
         for file in files:
             optimizers.add(values[file], file)
+            if optimizers.by_decay and file.endswith(".bin"):  # transformers' Trainer uses this name under FSDP
+                optimizers.entries[-1]["fsdp"] = True
             optimizers.builder.parsed.append(file)
     elif readable := [file for file in files if file in values]:
         optimizers.notes.append(f"copied without conversion, as not all are standard optimizers: {some(readable)}")

@@ -28,7 +28,7 @@ WRITTEN_VERSION: Final = "2.0.0"
 
 def open(path: Path) -> Checkpoint:
     """Open any torch.save file. Only its content shows whether Lightning saved it."""
-    value = state_dict.read_file(path)
+    value = state_dict.read_file(path.parent, path.name)
     if not (isinstance(value, dict) and VERSION in value and isinstance(value.get("state_dict"), dict)):
         return state_dict.checkpoint_of(path, value)
     builder, rest = Builder(), dict(value)

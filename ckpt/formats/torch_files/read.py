@@ -214,7 +214,8 @@ class _Reader:
         data = self.archive.read(self.archive.members[self.prefix + "data.pkl"], BYTES_MAX)
         allowed = Data(names)  # objects that jobs save next to their tensors become stand-ins
         value = loads(data, allowed=allowed, persistent=self._storage, make=self.rebuilds, where=self.file)
-        if isinstance(value, Instance) and any(isinstance(arg, Storage) for arg in value.args):
+        is_unknown = isinstance(value, Instance) and (value.cls.module, value.cls.name) not in self.rebuilds
+        if is_unknown and any(isinstance(arg, Storage) for arg in value.args):
             raise CorruptError("a tensor is built by an unknown function", file=self.file, by=str(value.cls))
         members = self.archive.members
         used = [members[f"{self.prefix}data/{key}"] for key in self.storages]

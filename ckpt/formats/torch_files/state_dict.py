@@ -43,18 +43,18 @@ def detect(path: Path) -> bool:
 
 def open(path: Path) -> Checkpoint:
     """Open the file: parameters by name, and optimizer states by parameter where they fit."""
-    return checkpoint_of(path, read_file(path))
+    return checkpoint_of(path, read_file(path.parent, path.name))
 
 
-def read_file(path: Path) -> Any:
-    """Return the value in a torch.save file."""
-    if is_old(path):
+def read_file(root: Path, name: str) -> Any:
+    """Return the value in a torch.save file below `root`."""
+    if is_old(root / name):
         raise UsageError(
             "the file format of torch before 1.6 is not supported",
-            file=path.name,
+            file=name,
             next="load it with torch.load and save it again with torch.save",
         )
-    return read_torch(path.parent, path.name)
+    return read_torch(root, name)
 
 
 def checkpoint_of(path: Path, value: Any) -> Checkpoint:

@@ -221,7 +221,9 @@ def _apart(x: Array, y: Array) -> int:
 
 def details(a: Checkpoint, b: Checkpoint, *, weights_only: bool = False) -> Iterator[str]:
     """Yield a line for each difference in ties and, unless `weights_only`, in steps, groups and metadata."""
-    for topic, one, other in [("tied", a.aliases, b.aliases), *([] if weights_only else [("step", a.steps, b.steps)])]:
+    # DCP stores a tied weight under each name without recording the tie. compare() covers those values.
+    ties = [] if any(c.format == "dcp" and not c.aliases for c in (a, b)) else [("tied", a.aliases, b.aliases)]
+    for topic, one, other in [*ties, *([] if weights_only else [("step", a.steps, b.steps)])]:
         for name in sorted({*one, *other}):
             if one.get(name) != other.get(name):
                 yield f"{topic} {name}: {one.get(name)} and {other.get(name)}"
