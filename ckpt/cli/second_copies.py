@@ -26,8 +26,8 @@ def second_copies(reader: Reader) -> set[str]:
         try:
             other = open_index(root) if name == INDEX else open_any(root / name)
             if _adds_nothing(other, reader):
-                files = {*other.by_file(), *other.parsed}
-                found |= {str((other.root / file).relative_to(root)) for file in files} & unread
+                folder = "" if other.root == root else f"{name}/"
+                found |= {folder + file for file in (*other.by_file(), *other.parsed)} & unread
         except CheckpointError:  # It is in an unknown format, or has a tensor that the reader lacks.
             continue
     return found

@@ -34,10 +34,10 @@ def find_blocks(model: nn.Module, split_at: SplitAt | None = None) -> dict[str, 
             f"cannot split {type(model).__name__}: it has no ModuleList or Sequential of blocks with parameters; name "
             "its blocks with split_at=[...], by path or by class"
         )
-    blocks = {paths[id(block)]: block for block in found}
-    for wrapper in (path.partition("._orig_mod")[0] for path in blocks if "_orig_mod" in path.split(".")):
+    by_path = {paths[id(block)]: block for block in found}
+    for wrapper in (path.partition("._orig_mod")[0] for path in by_path if "_orig_mod" in path.split(".")):
         raise ConfigError(f"cannot split inside {wrapper}, which torch.compile() wraps: call block.compile() instead")
-    return blocks
+    return by_path
 
 
 def _is_list(module: nn.Module) -> bool:
