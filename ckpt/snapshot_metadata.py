@@ -31,6 +31,8 @@ class PlanOrigin(TypedDict):
     """Number of data-parallel replicas."""
     ties: list[list[str]]
     """Tied parameters, as pairs of the first name and another name."""
+    shared: NotRequired[dict[str, str]]
+    """Each tied name that this rank's snapshots omit -> the name under which they store its tensors."""
     optimizer: str
     """Qualified class name of the optimizer, or several joined by " and ". Empty if the rank trains nothing."""
     seed: int

@@ -17,6 +17,7 @@ from .ids import NO_STEP
 from .keep_ranks import CannotStay, CanStay
 from .nonfinite import NonFinite
 from .plan import INITIAL_PARTITION, Partition, Stage
+from .recovery.choice import RebuildChoice
 
 Rung = Literal["live", "peer", "snapshot", "parity", "disk", "ready", "stale", "neighbours"]
 
@@ -144,6 +145,8 @@ class Join:
     """
     snapshot_every: int = 0
     """Steps between the snapshots of a `protect()` script."""
+    has_initial: bool = False  # whether it may use its initial weights for a layer that no live layer resembles
+    rejected: RebuildChoice | None = None  # why it has tried those weights in vain
 
     def under(self, partition: int) -> Mapping[int, frozenset[int]]:
         """Slot -> steps that are completely copied under that partition."""
@@ -191,6 +194,7 @@ class Restored:
     restored_ns: int = 0
     doubt: str = ""
     """Why the following steps may not be exact. It counts as a note unless a recomputed step is verified."""
+    choice: RebuildChoice | None = None  # with the source "neighbours"
 
 
 @dataclass(frozen=True, slots=True)

@@ -112,6 +112,10 @@ class Recovery:
         if rank not in self.inexact.ranks:  # its source was exact, but it then found that its data differs
             lossy = {**self.inexact.ranks, rank: InexactRank(restored.note, {"rung": "data", "stage": ""})}
             self.inexact = Formation(lossy, self.inexact.since or restored.inexact_since)
+        elif restored.choice is not None:
+            facts = {key: self.inexact.ranks[rank].facts[key] for key in ("rung", "stage")}
+            chosen = InexactRank(restored.choice.line(int(str(facts["stage"]))), facts | restored.choice.fields())
+            self.inexact = Formation({**self.inexact.ranks, rank: chosen}, self.inexact.since)
 
     def compared(self, verified: list[int], difference: Difference | None) -> int:
         """Record the comparison of a script's recomputed steps. Returns the first inexact step, or 0 if none."""

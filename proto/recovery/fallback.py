@@ -4,12 +4,14 @@
     ready        the rank was interrupted at the barrier, and applies its own final gradients
     exact        a replica, a snapshot or parity of the current step (resume_step.py)
     stale        this rank alone goes back to an older snapshot, including its optimizer state
-    neighbours   the rank is rebuilt from the adjacent stages (neighbours.py)
+    neighbours   the rank is rebuilt from the adjacent stages (neighbours.py), or from its own older weights (choice.py)
     disk         all ranks go back to a checkpoint, which is exact but older
 
     mode exact                    live/ready/exact, all at one step
     mode stale | neighbours(+)    live/ready/exact, then that source, then disk
     mode auto                     decide_resume from memory; then stale or neighbours for each lost rank; then disk
+
+A layer that no live layer resembles comes from its initial weights, but only if not even a checkpoint is left.
 
 With stale and neighbours, the other ranks do not roll back: the job stays at the newest step that a survivor applied.
 The barrier makes that possible, because if one rank has applied a step, every survivor has applied it or has its final
@@ -30,6 +32,7 @@ from typing import Final, Literal
 from ..ids import NO_STEP
 from ..messages import Join, Source
 from ..plan import NO_STATE
+from .choice import RebuildChoice
 from .neighbours import UnitLayout, plan_rebuild
 from .resume_step import (
     Impossible,
@@ -68,7 +71,10 @@ def decide(
     if isinstance(found, Resume):
         return _with_ready(found, reports)
     back = _exactly(reports, step, reachable)
-    return back if isinstance(back, Resume) else found
+    if isinstance(back, Resume):
+        return back
+    found = _with_fallbacks(mode, present, step, reachable, initial=True)
+    return _with_ready(found, reports) if isinstance(found, Resume) else found
 
 
 def _exactly(reports: Sequence[Join], step: int, reachable: Reachable) -> Resume | Impossible:
@@ -99,7 +105,7 @@ def announce(sources: Mapping[int, Source], numbers: Mapping[int, int], step: in
             age = step - source.step
             text = f"stage {numbers[rank]} went back alone to step {source.step} ({age} step{'s' * (age != 1)} old)"
         elif source.rung == "neighbours":
-            text = f"stage {numbers[rank]} rebuilt from its neighbours"
+            text = RebuildChoice().line(numbers[rank])
         else:
             continue
         lines[text] = None
@@ -141,8 +147,13 @@ def _with_ready(decision: Resume, reports: Sequence[Join]) -> Resume:
     return replace(decision, sources=sources)
 
 
-def _with_fallbacks(mode: str, reports: Sequence[Join], step: int, reachable: Reachable) -> Resume | Impossible:
-    """Resume at `step`, giving each rank without an exact source the inexact source that `mode` allows."""
+def _with_fallbacks(
+    mode: str, reports: Sequence[Join], step: int, reachable: Reachable, *, initial: bool = False
+) -> Resume | Impossible:
+    """Resume at `step`, giving each rank without an exact source the inexact source that `mode` allows.
+
+    With `initial`, layers that no live layer resembles may continue from their initial weights.
+    """
     without = {*ranks_without_source(reports, step, reachable)}
     # A replica that alone could read the step from disk uses its peers' source, or they would diverge.
     lost = [report.rank for report in reports if not without.isdisjoint((report.rank, *report.peers))]
@@ -160,8 +171,10 @@ def _with_fallbacks(mode: str, reports: Sequence[Join], step: int, reachable: Re
         missing = plan_rebuild(layout, rank, live, {}).missing
         if mode == "stale":
             failed[rank] = "no older snapshot of it is left"
-        elif missing:
+        elif missing and not (initial and live and by_rank[rank].has_initial):
             failed[rank] = f"no live rank has {_layers(missing)}, nor a layer of the same kind"
+            if (tried := by_rank[rank].rejected) is not None and tried.losses:
+                failed[rank] += f", and the loss is too high with {tried.older}{tried.measured}"
         else:
             sources[rank] = Source("neighbours")
     if not failed:

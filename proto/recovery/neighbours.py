@@ -36,7 +36,7 @@ STAGES_MIN: Final = 4
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NeighbourOptions:
-    """Settings for rebuilding a lost stage from its neighbours. The defaults are those of the CheckFree paper's code.
+    """Settings for rebuilding a lost stage. Except for `rebuild`, the defaults are the CheckFree paper's.
 
     Args:
         exponent: A neighbour's weight is its gradient norm raised to this power, from 0 to 2.
@@ -45,6 +45,9 @@ class NeighbourOptions:
         lr_decay_steps: Number of steps over which that factor returns to 1. With None, it is permanent.
         partners: With swapped stages, whether the second and the second-to-last stage are rebuilt as a "copy" of the
             stage that they swap with, or as an "average" like the middle stages.
+        rebuild: The weights of a lost stage. "average" is the paper's method. "older" takes the stage's own weights
+            from the newest checkpoint, or else as the script built them. "best" tries both on the current batch, and
+            keeps the average unless the older weights are clearly better.
 
     Raises:
         ConfigError: A value is out of range.
@@ -55,6 +58,7 @@ class NeighbourOptions:
     lr_factor: float = 1.1
     lr_decay_steps: int | None = None
     partners: Literal["copy", "average"] = "copy"
+    rebuild: Literal["best", "average", "older"] = "best"
 
     def __post_init__(self) -> None:
         if not 0 <= self.exponent <= 2:
@@ -67,6 +71,8 @@ class NeighbourOptions:
             raise ConfigError(f"neighbours: lr_decay_steps must be at least 1, got {self.lr_decay_steps}")
         if self.partners not in ("copy", "average"):
             raise ConfigError(f"neighbours: partners must be 'copy' or 'average', got {self.partners!r}")
+        if self.rebuild not in ("best", "average", "older"):
+            raise ConfigError(f"neighbours: rebuild must be 'best', 'average' or 'older', got {self.rebuild!r}")
 
     def factor(self, steps: int) -> float:
         """Return the learning rate multiplier when `steps` steps have passed since the rebuild."""

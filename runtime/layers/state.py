@@ -146,6 +146,8 @@ class ModelState:
         self.shards: Shards | None = None
         # The optimizer updates the first of the parameters that share memory, and only this rank's ZeRO-1 shards.
         self._same = {key: first for key, first in (same or {}).items() if key in self.parameters}
+        self.shared = {f"{key[0]}.{key[1]}": f"{first[0]}.{first[1]}" for key, first in (same or {}).items()}
+        """The name of a tied weight, trained or frozen -> the name of the local one whose memory it shares."""
         self.trained = {key: self.parameters[self._same.get(key, key)] for key in self.parameters}
         names: dict[nn.Parameter, str] = {}
         for (unit, name), parameter in self.trained.items():
@@ -188,9 +190,10 @@ class ModelState:
         found = []
         for unit, module in self.modules.items():
             for name, parameter in module.named_parameters():
-                found.append(Entry(f"{unit}.{name}", "weight", parameter.detach(), frozen=not parameter.requires_grad))
-                if parameter.requires_grad and self._kept is not None:
-                    found += self._kept.entries(f"{unit}.{name}")
+                full, frozen = f"{unit}.{name}", not parameter.requires_grad
+                found.append(Entry(full, "weight", parameter.detach(), frozen=frozen, shared=full in self.shared))
+                if not frozen and self._kept is not None:
+                    found += self._kept.entries(full)
             found += [Entry(f"{unit}.{name}", "buffer", buffer, early=True) for name, buffer in _persistent(module)]
         return found
 
@@ -198,7 +201,7 @@ class ModelState:
         """Return the entry for one optimizer state tensor of a parameter, or of this rank's shard of it."""
         region = self.region(name, state)
         if region is None:
-            return Entry(name, state, tensor)
+            return Entry(name, state, tensor, shared=name in self.shared)
         unit, _, path = name.partition(".")
         return Entry(name, state, tensor, whole=tuple(self.parameters[int(unit), path].shape), start=region[0])
 
@@ -262,7 +265,7 @@ class ModelState:
         with torch.no_grad():
             for unit, module in self.modules.items():
                 for name, parameter in module.named_parameters():
-                    if (unit, name) not in self._same:
+                    if f"{unit}.{name}" not in self.shared:
                         parameter.copy_(needed(tensors, f"{unit}.{name}", "weight"))
                 for name, buffer in _persistent(module):
                     buffer.copy_(needed(tensors, f"{unit}.{name}", "buffer"))
@@ -295,10 +298,14 @@ class ModelState:
             self.optimizer.step()
             for parameter in self.trained.values():
                 parameter.grad = None
-        for key, first in self._same.items():
-            self.parameters[key].data = self.parameters[first].data  # some optimizers replace a parameter's storage
+        self.share_tied_memory()  # some optimizers replace a parameter's storage
         if self.scheduler is not None:
             self.scheduler.step()
+
+    def share_tied_memory(self) -> None:
+        """Point this rank's copies of each tied weight at the memory of the first one."""
+        for key, first in self._same.items():
+            self.parameters[key].data = self.parameters[first].data
 
     def masters(self) -> dict[Key, bool]:
         """Map each parameter that is updated through a master to whether that master exists yet."""

@@ -164,12 +164,16 @@ class Executor:
         loss_scale: float = 1.0,
         first: int | None = None,
         evidence: Evidence | None = None,
+        training_mode: bool = False,
     ) -> Outcome:
         """Run this rank's actions. Without a `reducer`, only evaluate the `first` microbatches, in evaluation mode.
 
+        With `training_mode`, such forward passes compute what they would in a step, and may change buffers.
+
         Raises Fenced, PeerLost, ConfigError, or any exception from the user's layers.
         """
-        run, train = _Run(self, step, source, reducer, loss_scale, first, evidence), reducer is not None
+        train = training_mode or reducer is not None
+        run = _Run(self, step, source, reducer, loss_scale, first, evidence, training_mode=train)
         self._set_mode(train)
         try:
             with rng.preserved(self._device), torch.set_grad_enabled(train):
@@ -203,7 +207,10 @@ class _Run:
         loss_scale: float,
         first: int | None,
         evidence: Evidence | None,
+        *,
+        training_mode: bool,
     ) -> None:
+        self.training_mode = training_mode
         self.evidence = evidence
         self.watcher = evidence if evidence is not None and evidence.watches_layers else None
         self.x = executor
@@ -318,9 +325,8 @@ class _Run:
         else:
             self.x._lease.renew(Phase.WAITING)
             crossing, requires = self.wire.wait_forward(self.arriving.pop(action))
-        return tuple(
-            t.detach().requires_grad_(needed and self.train) for t, needed in zip(crossing, requires, strict=True)
-        )
+        pairs = zip(crossing, requires, strict=True)
+        return tuple(t.detach().requires_grad_(needed and self.training_mode) for t, needed in pairs)
 
     def layers_forward(self, action: Action, tensors: Tensors) -> tuple[Tensors, torch.Tensor | None]:
         """Run a hop of a list of layers. Returns its outputs, and the loss if it is the last hop."""
@@ -342,7 +348,7 @@ class _Run:
         watch = partial(self.watcher.layer_output, microbatch) if self.watcher is not None else None
         span = StageSpan(order, first, last, seed, x._numerics.checkpoint_activations, watch)
         batch, began = self.batch(microbatch), self.timer.now()
-        outputs, scored, seconds = x._model.forward(span, batch, inputs, train=self.train)
+        outputs, scored, seconds = x._model.forward(span, batch, inputs, train=self.training_mode)
         if x._device.type == "cpu":
             self.timer.measured(seconds)
         else:  # The model's own times are those of launching the kernels.

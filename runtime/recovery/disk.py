@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections import Counter
+from collections.abc import Iterable
 from typing import Any, Final
 
 import torch
@@ -125,7 +126,7 @@ class Checkpoints:
         step = formed.resume_step
         if formed.sources[self._session.identity.rank].rung != "disk":
             return []
-        path = self._path if step == self._start or not self._folder else str(self._folder / name_of(step))
+        path = self._path_of(step)
         try:
             checkpoint = open_checkpoint(path)
             old = self._examine(checkpoint)
@@ -240,6 +241,22 @@ class Checkpoints:
         for tile, box in pairs if len(tiles) > 1 else ():
             made.as_strided(box.shape, tile.strides, tile.offset).copy_(box)
         return made
+
+    def weights(self, step: int, keys: Iterable[tuple[str, str]]) -> dict[tuple[str, str], torch.Tensor] | None:
+        """Read complete tensors of one of steps() without loading them. Returns None if that is impossible."""
+        try:
+            with Reader(open_checkpoint(self._path_of(step)), jobs=2) as reader:
+                found = {}
+                for key in sorted(keys):
+                    self._session.lease.renew(Phase.RECOVERING)
+                    found[key] = self._read(reader, *key)
+                return found
+        except CheckpointError as error:
+            log.warning("the checkpoint of step %d cannot be read: %s", step, error)
+            return None
+
+    def _path_of(self, step: int) -> str:
+        return self._path if step == self._start or not self._folder else str(self._folder / name_of(step))
 
     @staticmethod
     def _read(reader: Reader, name: str, state: str) -> torch.Tensor:

@@ -18,6 +18,7 @@ import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -40,7 +41,7 @@ from ..snapshot.writer import Snapshots
 from ..state.owner import MODEL_STATES, Region, StateOwner, mark_of
 from ..state.tensor_views import tensor_of
 from .assemble import Keeper, Pieces, old_of
-from .remap import compose, wanted
+from .remap import Ref, compose, wanted
 
 log = logging.getLogger(__name__)
 
@@ -94,7 +95,7 @@ class Memory:
             with ExitStack() as opened:
                 partition = self._owner.partition
                 halves = [self._open(slot, half, step, opened) for slot, half in self._where(step, partition)]
-                pieces = Pieces(halves)
+                pieces = Pieces(half.with_tied_names() for half in halves)
                 for name, state in pieces.names():
                     if name in wished and state in MODEL_STATES:
                         for keeper, _, _ in pieces.parts(name, state, None):
@@ -118,7 +119,7 @@ class Memory:
             half.verify()
         if lost := {*slots} - {half.slot for half in halves}:
             raise SnapshotIncomplete("no complete snapshot", step=step, slot=min(lost))
-        return rung, halves
+        return rung, [half.with_tied_names() for half in halves]
 
     def _rebuild(self, step: int, before: Partition, slots: Iterable[int]) -> str:
         """Bring these ranks' snapshots into this host's memory. Returns "parity" if any was decoded, else "remote"."""
@@ -148,7 +149,7 @@ class Memory:
             metadata = next(half for half in halves if half.slot == self._slot).metadata(pieces.copy)
         else:
             halves += [self._open(slot, half, step, opened) for slot, half in where.items() if slot not in peers]
-            halves = [half for half in halves if half.table.plan_digest != mark]
+            halves = [half.with_tied_names() for half in halves if half.table.plan_digest != mark]
             if not halves:
                 lost = next(slot for slot in peers if slot not in where)
                 raise SnapshotIncomplete("no complete snapshot", step=step, slot=lost)
@@ -227,6 +228,12 @@ class Snapshot(Keeper):
         self._client = client
         self._running = RunningDigest(mapped.half.data()) if digests else None
         self._verified = self._extra_verified = False
+
+    def with_tied_names(self) -> Snapshot:
+        """List each tied weight under all its names. It is stored once, but another plan may separate its layers."""
+        stored, shared = self.table.entries, self.metadata(Ref)["origin"].get("shared", {})
+        self.pieces = [*stored, *(replace(e, name=name) for name in shared for e in stored if e.name == shared[name])]
+        return self
 
     def verify(self, since_ns: int | None = None) -> None:
         """Raise SnapshotCorrupt unless the data matches its sealed digest.

@@ -251,7 +251,8 @@ class Snapshots:
 
     def _captured(self, *, clone: bool = False) -> tuple[list[Entry], Any, dict[int, list[Entry]]]:
         """Return this rank's entries, the encoded metadata and each holder's share. Raises ConfigError."""
-        live = [replace(e, tensor=e.tensor.clone()) if clone and e.early else e for e in self._owner.entries()]
+        stored = (entry for entry in self._owner.entries() if not entry.shared)
+        live = [replace(e, tensor=e.tensor.clone()) if clone and e.early else e for e in stored]
         split = shares(sorted(live, key=lambda entry: not entry.frozen), self._owner.peers())
         entries = list(split[self._slot])
         meta, extra = blob.encode(self._owner.metadata(), is_tensor=lambda v: isinstance(v, torch.Tensor))
@@ -511,7 +512,7 @@ class Snapshots:
     def _whole(self, *, at_most: bool = False) -> tuple[int, int]:
         """Return the image and arena sizes after the first step. `at_most` is for parity, whose size cannot grow."""
         entries, meta, split = self._captured()
-        future = self._owner.future_entries(at_most=at_most)
+        future = [entry for entry in self._owner.future_entries(at_most=at_most) if not entry.shared]
         return whole_sizes(entries, future, meta, replicated=len(split) > 1)
 
     def rebuilt(self, half: int, step: int, partition: int) -> None:

@@ -52,6 +52,8 @@ class Entry:
     """No optimizer updates it. A hint only: user code can still write to it, also through `.data`."""
     selection: Selection | None = None
     """The elements of the logical tensor that `tensor` holds, if they are not a flat range (tensor parallelism)."""
+    shared: bool = False
+    """An earlier entry of a tied weight has the same memory. Snapshots store only that one."""
 
 
 def is_selection(region: Region) -> TypeIs[Selection]:

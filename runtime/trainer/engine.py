@@ -91,9 +91,8 @@ class Engine:
         self._lease = lease
         self.injector = injector
         self.layers = check_layers(config.layers) if config.layers is not None else []
-        layout = (
-            Layout.of(config, self.layers, identity.world_size, identity.recovery) if config.model is None else None
-        )
+        ranks = identity.world_size
+        layout = Layout.of(config, self.layers, ranks, identity.recovery) if config.model is None else None
         # Fork the data loader workers before the device is initialized.
         self.feed = Feed(config, layout.training() if layout is not None else None, self.rank)
         self._validation = Validation(config, layout, self.rank, lease) if config.validation is not None else None
@@ -301,6 +300,7 @@ class Engine:
         self._trained_ties = agree([row["ties"] for row in stages], [row["names"] for row in stages])
         tied = {name for tie in self._trained_ties for name in tie.names}
         self._take_parts(whole=tied)
+        self.lossy.boosts.exempt(p for (unit, name), p in self.state.trained.items() if f"{unit}.{name}" in tied)
         self._counted = counted_here(self.plan, self.rank, self.state, self._trained_ties)
         check_position({rank: row["gate"] for rank, row in reports.items()})
         check_settings({rank: row["groups"] for rank, row in reports.items()}, self._trained_ties)
@@ -457,7 +457,7 @@ class Engine:
         history = extended(config, self.report.history if self.report is not None else (), gathered.loss, norm)
         self.report = StepReport(step, *values, ledger, gathered.metrics, history)
         self.roll_forward.applied(step, gathered)
-        self.lossy.applied(mean, scale)
+        self.lossy.applied(mean, scale, gathered.loss)
 
     def apply_pending(self, gathered: BarrierResult, born: int) -> None:
         """Commit the pending step with the barrier result that other ranks got, exactly as if uninterrupted."""

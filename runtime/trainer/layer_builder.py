@@ -91,6 +91,7 @@ def origin_of(
         "exact": config.exact,
         "compute": compute,
         "validates": config.validation is not None and config.validate_every > 0,
+        **({"shared": state.shared} if state.shared else {}),
         **({"accumulate": config.accumulate} if config.accumulate > 1 else {}),
         **({"master_weights": True} if config.master_weights else {}),
     }

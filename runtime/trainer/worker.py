@@ -38,8 +38,10 @@ from .gather_weights import WeightGatherer
 from .guard.redo import Halted
 from .guard.state_check import StateCheck
 from .initial_weights import share_initial_weights
+from .recovery.candidates import Candidates
 from .recovery.migration import Live, Migration
-from .recovery.restore import restore_state
+from .recovery.restore import choose_weights, restore_state
+from .recovery.trial import check_swap
 from .step_timing import PaceWindow
 from .weight_sync import recall, spread, sync_initial_weights
 
@@ -62,6 +64,7 @@ class Worker:
         self._state_check = StateCheck(engine, self.snapshots, session)
         engine.on_redone = self._report_redone
         self.memory = Memory(engine, self.snapshots, session)
+        self._candidates = Candidates(engine, self.checkpoints, session.lease)
         self.gatherer = WeightGatherer(engine, engine.model) if engine.model is not None else None
         self.tracer = Tracer.from_environment(engine, self.snapshots, session.trainer)
         self._divisions: tuple[Partition, ...] = (INITIAL_PARTITION,)
@@ -209,6 +212,8 @@ class Worker:
             self._migration = None
             migration.end()
         self._state_check.discard()
+        if self._candidates.unfinished:
+            engine.forget()
         held = snapshots.held()
         under = max(held, default=0)
         return Join(
@@ -235,6 +240,8 @@ class Worker:
             costs=engine.costs() if lossy.mode == "exact" else {},
             replicates=engine.replicates(),
             by_hand=engine.adjustments.parting(),
+            has_initial=lossy.allowed and self._candidates.has_initial,
+            rejected=self._candidates.rejected,
         )
 
     @property
@@ -253,7 +260,8 @@ class Worker:
         snapshots.redundancy.placement = formed.placement
         self._divisions = tuple(dict.fromkeys((formed.kept, formed.partition)))
         moved = self._follow(formed, group)
-        restored = restore_state(engine, self.memory, self.checkpoints, group, formed, session.lease, moved)
+        candidates = self._candidates
+        restored = restore_state(engine, self.memory, self.checkpoints, candidates, group, formed, session.lease, moved)
         session.lease.joined(formed.generation, formed.resume_step)
         session.lease.describe(self.until, engine.plan.worked(engine.rank))
         session.lease.page.give_numerics(session.trainer, engine.compute_identity)
@@ -263,12 +271,16 @@ class Worker:
         ahead, holdings = engine.attach(group, snapshots.holdings(), formed.by_hand)
         if self._migration is not None:
             self._migration.start()
+        restored, inexact = choose_weights(engine, candidates, formed, restored)
         if engine.step == 0:
             if engine.model is None:
                 sync_initial_weights(engine, group)
             else:
                 share_initial_weights(engine.model, engine.state.modules, group)
             engine.shadows.start(group)
+            if engine.lossy.mode == "neighbours+":
+                is_first = not (engine.begun or session.identity.incarnation or engine.rank)
+                check_swap(engine, session.lease, warns=is_first)
         if engine.step == 0 or any(source.rung == "disk" for source in formed.sources.values()):
             self._state_check.starts(group, from_disk=formed.sources[engine.rank].rung == "disk")
         if self.gatherer is not None:
@@ -279,7 +291,7 @@ class Worker:
         snapshots.resumed(engine.step, holdings, formed.kept.number)
         if snapshots.settled:
             session.lease.owe(False)
-        session.announced = "; ".join(filter(None, (formed.inexact, ahead)))
+        session.announced = "; ".join(filter(None, (inexact, ahead)))
         note = "; ".join(filter(None, (restored.note, ahead)))
         return replace(restored, note=note, inexact_since=engine.lossy.since)
 

@@ -15,12 +15,14 @@ rebuilds the layers.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
 from torch import nn
 
+from holdfast.proto.recovery.choice import RECENT_STEPS
 from holdfast.proto.recovery.fallback import Mode
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 
@@ -45,6 +47,11 @@ class Boosts:
         if optimizer is not None:
             optimizer.register_step_pre_hook(self._before)
             optimizer.register_step_post_hook(self._after)
+
+    def exempt(self, tied: Iterable[nn.Parameter]) -> None:
+        """Never boost these parameters, because all copies of a tied weight must receive the same update."""
+        for parameter in tied:
+            self._unit_of.pop(id(parameter), None)
 
     def factor(self, unit: int) -> float:
         """Return the learning-rate multiplier of layer `unit` in the next step."""
@@ -83,6 +90,8 @@ class Lossy:
         self.boosts = boosts
         self.norms: dict[int, float] = {}
         """Norm of each hosted layer's latest gradient."""
+        self.recent: deque[float] = deque(maxlen=RECENT_STEPS)
+        """The finite losses of the latest steps."""
         self.since = 0
         """First step that was not exact, or 0 if all steps were exact."""
         self._clipped = clipped
@@ -104,8 +113,10 @@ class Lossy:
             squares.setdefault(unit, []).append(norm**2)
         self._raw = {unit: math.sqrt(math.fsum(listed)) for unit, listed in squares.items()}
 
-    def applied(self, mean: float, final: float) -> None:
+    def applied(self, mean: float, final: float, loss: float = math.nan) -> None:
         """Record a commit. The gradients were multiplied by `final`; `mean` is that factor without clipping."""
+        if math.isfinite(loss):
+            self.recent.append(loss)
         scale = final if self._clipped else mean
         if all(map(math.isfinite, self._raw.values())):
             self.norms = {unit: norm * scale for unit, norm in self._raw.items()}
@@ -120,4 +131,5 @@ class Lossy:
         """Load the output of metadata()."""
         lossy = metadata.get("lossy", {"since": 0, "rebuilt": {}})
         self.since, self.norms = int(lossy["since"]), {}
+        self.recent.clear()
         self.boosts.since = {int(unit): int(step) for unit, step in lossy["rebuilt"].items()}

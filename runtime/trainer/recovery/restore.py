@@ -5,8 +5,9 @@
 3. Survey: all ranks exchange their layer shapes and gradient norms.
 4. Transfer: the sources of each lost rank send it the job's progress, weights, and optimizer state of shared layers.
 5. Load: a lost rank combines these, or merges the progress into its older snapshot.
+6. Share: it takes tied weights from their best copy. candidates.py later chooses the weights of a rebuilt stage.
 
-Phases 1, 3 and 4 run only if the Form names a recovery source (`rung`) that needs them. Senders and receivers follow
+Phases 1, 3, 4 and 6 run only if the Form names a recovery source (`rung`) that needs them. Senders and receivers follow
 from the Form and the plan, so ranks agree without negotiation. Transfers follow one global order, so they cannot
 deadlock. proto/recovery/fallback.py chooses the sources, and proto/recovery/neighbours.py the rebuild recipes.
 
@@ -17,37 +18,42 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 import torch
 
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Fetched, Form, Restored
+from holdfast.proto.recovery.choice import RebuildChoice
 from holdfast.proto.recovery.durability import Holdings
 from holdfast.proto.recovery.fallback import INEXACT, announce, stage_numbers
+from holdfast.proto.recovery.known import Routes, plan_routes, unit_of
 from holdfast.proto.recovery.neighbours import Average, Copy, Recipe, UnitLayout, describe, plan_rebuild
 
 from ...comm.group import Group
 from ...layers.state import LayerSpec, name_in_block
+from ...layers.tied_weights import join_ties
 from ...parallel.step_barrier import BarrierResult
 from ...rank.heartbeat import Lease
 from ...recovery.disk import Checkpoints
 from ...recovery.memory import Memory
 from ...recovery.peer import Parcel, receive_parcel, send_parcel, transfer_state
+from ...state.owner import MODEL_STATES
 from ..engine import Engine
+from .candidates import Candidates, Tensors
 from .progress import merge_progress, progress_of
 
 log = logging.getLogger(__name__)
-
-Tensors = dict[tuple[str, str], torch.Tensor]
 
 
 def restore_state(
     engine: Engine,
     memory: Memory,
     checkpoints: Checkpoints,
+    candidates: Candidates,
     group: Group | None,
     formed: Form,
     lease: Lease,
@@ -59,7 +65,6 @@ def restore_state(
     """
     step, rolled = formed.resume_step, engine.roll_forward
     mine = formed.sources[engine.rank]
-    lossy = sorted(rank for rank, source in formed.sources.items() if source.rung in INEXACT)
     gathered = None
     if group is not None and any(source.rung == "ready" for source in formed.sources.values()):
         gathered, born = _share_barrier_result(engine, group, step, lease)
@@ -75,8 +80,8 @@ def restore_state(
     lease.renew(Phase.WAITING)
     sources += transfer_state(engine, group, formed)
     note = ""
-    if lossy:
-        sources, note = _rebuild(engine, memory, group, formed, lossy, sources, lease)
+    if any(source.rung in INEXACT for source in formed.sources.values()):
+        sources, note = _rebuild(engine, memory, candidates, group, formed, sources, lease)
     if formed.inexact_since:
         engine.lossy.began(formed.inexact_since)
     if gathered is not None:
@@ -100,7 +105,7 @@ def _share_barrier_result(engine: Engine, group: Group, step: int, lease: Lease)
     return BarrierResult(**{**row["gathered"], "holdings": holdings}), row["born"]
 
 
-# ---- 3 to 5: inexact recovery ------------------------------------------------------------------------
+# ---- 3 to 6: inexact recovery ------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +117,9 @@ class _Stages:
     trains: frozenset[int]
     """Live ranks with an optimizer."""
     recipes: Mapping[int, tuple[Recipe, ...]]
+    routes: Routes
+    recent: list[float]
+    """The losses of the latest steps."""
 
     def giver(self, rank: int) -> int:
         """Return the live rank that sends the job's progress to lost `rank`: the nearest one in the model."""
@@ -141,13 +149,14 @@ class _Stages:
 def _rebuild(
     engine: Engine,
     memory: Memory,
+    candidates: Candidates,
     group: Group,
     formed: Form,
-    lossy: list[int],
     exact: list[Fetched],
     lease: Lease,
 ) -> tuple[list[Fetched], str]:
-    """Run phases 3 to 5. Returns this rank's sources and, if its state is not exact, how it was produced."""
+    """Run phases 3 to 6. Returns this rank's sources and, if its state is not exact, how it was produced."""
+    lossy = sorted(rank for rank, source in formed.sources.items() if source.rung in INEXACT)
     lease.renew(Phase.WAITING)
     stages = _survey(engine, group, formed, lossy)
     parcels: dict[int, Parcel] = {}
@@ -157,26 +166,53 @@ def _rebuild(
                 _send(engine, group, rank, stages.wanted(rank, source), giver=source == stages.giver(rank))
             elif rank == engine.rank:
                 parcels[source] = receive_parcel(group, source)
-    numbers = stage_numbers({rank: engine.plan.hosted(rank) for rank in formed.sources})
-    if engine.rank not in lossy:
-        return exact, ""
-    present = parcels[stages.giver(engine.rank)].metadata["present"]
-    if formed.sources[engine.rank].rung == "stale":
-        sources = _load_stale(engine, memory, formed, present)
-        note = announce({engine.rank: formed.sources[engine.rank]}, numbers, formed.resume_step)
-    else:
-        sources = _load_combined(engine, formed.resume_step, present, parcels, stages.recipes[engine.rank])
-        note = f"stage {numbers[engine.rank]} is rebuilt: {describe(stages.recipes[engine.rank])}"
-    log.warning("step %d is not exact: %s", formed.resume_step, note)
+    sources, note, own = exact, "", formed.sources[engine.rank]
+    if engine.rank in lossy:
+        candidates.unfinished = True
+        present, number = parcels[stages.giver(engine.rank)].metadata["present"], _stage_numbers(engine, formed)
+        if own.rung == "stale":
+            sources = _load_stale(engine, memory, formed, present)
+            note = announce({engine.rank: own}, number, formed.resume_step)
+        else:
+            sources = _load_combined(engine, candidates, formed, present, parcels, stages)
+            note = f"stage {number[engine.rank]} is rebuilt: {describe(stages.recipes[engine.rank])}"
+    engine.lossy.recent.clear()
+    engine.lossy.recent.extend(stages.recent)
+    candidates.share(group, formed, stages.routes)
     return sources, note
+
+
+def choose_weights(engine: Engine, candidates: Candidates, formed: Form, restored: Restored) -> tuple[Restored, str]:
+    """Finish an inexact recovery once the ranks are attached. Collective. Raises Fenced or PeerLost.
+
+    Returns this rank's report and the description of the generation, both with the choices for the rebuilt stages.
+    """
+    choices, told = candidates.choose(formed), formed.inexact
+    numbers = _stage_numbers(engine, formed) if choices else {}
+    for stage, choice in {numbers[rank]: choice for rank, choice in choices.items()}.items():
+        told = told.replace(RebuildChoice().line(stage), choice.line(stage))
+    if (own := choices.get(engine.rank)) is not None:
+        note = restored.note + own.measured if own.chosen == "average" else own.line(numbers[engine.rank])
+        restored = replace(restored, note=note, choice=own)
+    if restored.note:
+        log.warning("step %d is not exact: %s", formed.resume_step, restored.note)
+    return restored, told
+
+
+def _stage_numbers(engine: Engine, formed: Form) -> dict[int, int]:
+    return stage_numbers({rank: engine.plan.hosted(rank) for rank in formed.sources})
 
 
 def _survey(engine: Engine, group: Group, formed: Form, lossy: list[int]) -> _Stages:
     """Exchange the layer shapes and gradient norms of all ranks, and plan the rebuild. Collective."""
+    last = [engine.report.loss] if engine.report is not None and math.isfinite(engine.report.loss) else []
     mine: dict[str, Any] = {
         "kinds": {str(unit): kind for unit, kind in engine.kinds().items()},
         "norms": {str(unit): norm for unit, norm in engine.lossy.norms.items()},
         "trains": engine.state.optimizer is not None,
+        "ties": [tie.places for tie in engine.ties],
+        "names": [entry.name for entry in engine.entries() if entry.state in MODEL_STATES and engine.rank in lossy],
+        "recent": [*engine.lossy.recent] or last,
     }
     rows = {rank: json.loads(row) for rank, row in group.allgather_bytes(json.dumps(mine).encode()).items()}
     kinds = {int(unit): str(kind) for row in rows.values() for unit, kind in row["kinds"].items()}
@@ -191,7 +227,16 @@ def _survey(engine: Engine, group: Group, formed: Form, lossy: list[int]) -> _St
         else ()
         for rank in lossy
     }
-    return _Stages(layout, live, frozenset(rank for rank in live if rows[rank]["trains"]), recipes)
+    ties = join_ties([(unit, path) for unit, path in places] for row in rows.values() for places in row["ties"])
+    exact = {rank: _exact_units(recipes[rank]) for rank in lossy}
+    inexact = {rank: {name for name in rows[rank]["names"] if unit_of(name) not in exact[rank]} for rank in lossy}
+    routes = plan_routes(formed.sources, layout.holders, [tie.names for tie in ties], inexact)
+    recent = max((rows[rank]["recent"] for rank in live), key=len)
+    return _Stages(layout, live, frozenset(rank for rank in live if rows[rank]["trains"]), recipes, routes, recent)
+
+
+def _exact_units(recipes: Sequence[Recipe]) -> set[int]:
+    return {recipe.unit for recipe in recipes if isinstance(recipe, Copy) and recipe.exact}
 
 
 def _send(engine: Engine, group: Group, rank: int, wanted: list[tuple[int, bool]], *, giver: bool) -> None:
@@ -202,12 +247,12 @@ def _send(engine: Engine, group: Group, rank: int, wanted: list[tuple[int, bool]
     tensors = [
         (entry.name, entry.state, entry.tensor)
         for entry in engine.state.entries()
-        if _unit(entry.name) in (units if entry.state in ("weight", "buffer") else moments)
+        if unit_of(entry.name) in (units if entry.state in ("weight", "buffer") else moments)
     ]
     scalars = metadata.get("scalars", {})
     contents = {
         "present": progress_of(metadata) if giver else None,
-        "scalars": {name: values for name, values in scalars.items() if _unit(name) in moments},
+        "scalars": {name: values for name, values in scalars.items() if unit_of(name) in moments},
         "rebuilt": {str(unit): since for unit, since in engine.lossy.boosts.since.items() if unit in moments},
     }
     send_parcel(group, rank, contents, tensors)
@@ -227,12 +272,15 @@ def _load_stale(engine: Engine, memory: Memory, formed: Form, present: Mapping[s
 
 def _load_combined(
     engine: Engine,
-    step: int,
+    candidates: Candidates,
+    formed: Form,
     present: Mapping[str, Any],
     parcels: Mapping[int, Parcel],
-    recipes: tuple[Recipe, ...],
+    stages: _Stages,
 ) -> list[Fetched]:
-    """Load the layers that the recipes produce. Optimizer state is reset, except in layers that were copied exactly."""
+    """Load the first candidate. Optimizer state is reset, except in layers that were copied exactly."""
+    step, recipes = formed.resume_step, stages.recipes[engine.rank]
+    exact = _exact_units(recipes)
     tensors: Tensors = {}
     for recipe in recipes:
         made = combine(recipe, lambda unit, rank: _of_unit(parcels[rank].tensors, unit, engine.layers[unit]))
@@ -240,10 +288,13 @@ def _load_combined(
         paths = {name_in_block(module, path): path for path, _ in (*module.named_parameters(), *module.named_buffers())}
         for name, tensor in made.items():
             path, _, state = name.rpartition("@")
-            if state in ("weight", "buffer") or (isinstance(recipe, Copy) and recipe.exact):
+            if state in MODEL_STATES or recipe.unit in exact:
                 tensors[f"{recipe.unit}.{paths[path]}", state] = tensor
+    better = [rank for rank, source in formed.sources.items() if source.rung != "neighbours"]
+    copied = {name for giver in better for name in stages.routes.get((giver, engine.rank), ())}
+    tensors = candidates.offer(step, tensors, exact, copied)
     rebuilt = {unit: since for parcel in parcels.values() for unit, since in parcel.metadata["rebuilt"].items()}
-    rebuilt |= {str(r.unit): step for r in recipes if isinstance(r, Average) or not r.exact}
+    rebuilt |= {str(unit): step for unit in stages.layout.hosted(engine.rank) if unit not in exact}
     own = engine.metadata()
     meta = merge_progress(own, own.get("groups", []), present)
     meta["scalars"] = {name: v for parcel in parcels.values() for name, v in parcel.metadata["scalars"].items()}
@@ -279,11 +330,7 @@ def _of_unit(tensors: Tensors, unit: int, layer: LayerSpec) -> dict[str, torch.T
     """Return a layer's tensors by "path@state". 16-bit floats are converted to float32 for averaging."""
     found: dict[str, torch.Tensor] = {}
     for (name, state), tensor in tensors.items():
-        if _unit(name) == unit:
+        if unit_of(name) == unit:
             small = tensor.is_floating_point() and tensor.element_size() < 4
             found[f"{name_in_block(layer, name.partition('.')[2])}@{state}"] = tensor.float() if small else tensor
     return found
-
-
-def _unit(name: str) -> int:
-    return int(name.partition(".")[0])

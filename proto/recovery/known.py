@@ -1,0 +1,51 @@
+"""Plans which tensors an inexactly recovered rank takes from a better copy of the same tensor. No I/O.
+
+Tied weights, shadows and replicas are copies. The best copy is an exact one, then the newest stale one, then that of
+the first rebuilt layer. Invariant: once the routes are carried out, all copies of a weight are equal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+from ..messages import Source
+
+Routes = dict[tuple[int, int], dict[str, str]]
+"""(sender, receiver) -> the receiver's name of each tensor -> the sender's. All ranks follow them in this order."""
+
+
+def plan_routes(
+    sources: Mapping[int, Source],
+    holders: Sequence[Collection[int]],
+    ties: Iterable[Sequence[str]],
+    inexact: Mapping[int, Collection[str]],
+) -> Routes:
+    """Return the transfers that make all copies equal.
+
+    Args:
+        sources: The recovery source of every rank.
+        holders: The ranks that host each layer.
+        ties: The names of each tied weight, as "LAYER.PATH".
+        inexact: Rank -> the tensors whose current value it does not have.
+    """
+    copies = {name: tuple(names) for names in ties for name in names}
+
+    def quality(rank: int, name: str) -> tuple[int, int]:
+        if name not in inexact.get(rank, ()):
+            return 0, rank in inexact
+        return (1, -sources[rank].step) if sources[rank].rung == "stale" else (2, 0)
+
+    routes: Routes = {}
+    for taker, names in inexact.items():
+        for name in sorted(names):
+            places = [(rank, other) for other in copies.get(name, (name,)) for rank in holders[unit_of(other)]]
+            giver, best = min(places, key=lambda place: (quality(*place), unit_of(place[1]), place))
+            same_snapshot = sources[taker].rung == "stale" and quality(giver, best) == quality(taker, name)
+            if giver != taker and not same_snapshot:
+                routes.setdefault((giver, taker), {})[name] = best
+    return dict(sorted(routes.items()))
+
+
+def unit_of(name: str) -> int:
+    """Return the layer of a tensor that is named "LAYER.PATH"."""
+    return int(name.partition(".")[0])

@@ -1,0 +1,53 @@
+"""Forward passes over the next step's batch that leave no trace, to compare weights or orders of the layers.
+
+They run in training mode with the step's own random numbers. Their loss is therefore the one that the step would
+report, and dropout is the same in each. Invariant: the data position, generators, buffers and the user's objects are
+unchanged afterwards, also if the pass is interrupted.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+
+from holdfast.proto.lease import Phase
+from holdfast.proto.plan import Plan
+from holdfast.proto.recovery.choice import swap_warning
+
+from ...data.source import wanted
+from ...parallel.step_barrier import mean
+from ...rank.heartbeat import Lease
+from ..engine import Engine
+from ..rollback import Undo
+
+log = logging.getLogger(__name__)
+
+
+def trial_loss(engine: Engine, lease: Lease, plan: Plan | None = None, counted: slice = slice(None)) -> float:
+    """Return the mean loss of the `counted` microbatches under `plan`. Collective. Raises Fenced or PeerLost."""
+    plan, feed, step = plan or engine.plan, engine.feed, engine.step + 1
+    lease.renew(Phase.USER)  # reading data runs user code
+    feed.begin(step, engine.group)
+    executor, before = engine.make_executor(plan), Undo(engine.state, engine.device.device)
+    executor.attach(engine.group)
+    try:
+        feed.source.rewind(wanted(plan, engine.rank, every_hop=feed.every_hop))
+        outcome = executor.run(step, feed.source, None, training_mode=True)
+    finally:
+        before.restore()
+        feed.source.rewind(wanted(engine.plan, engine.rank, every_hop=feed.every_hop))
+    own = [(microbatch, float(value), count) for microbatch, (value, count) in outcome.losses.items()]
+    lease.renew(Phase.WAITING)
+    rows = engine.group.allgather_bytes(json.dumps(own).encode())
+    losses = sorted(one for row in rows.values() for one in json.loads(row))[counted]
+    lease.renew(Phase.RECOVERING)
+    # math.fsum() raises an error for infinities of both signs.
+    return mean([sum(value for _, value, _ in losses)], [count for _, _, count in losses])
+
+
+def check_swap(engine: Engine, lease: Lease, *, warns: bool) -> None:
+    """Compare the swapped microbatches of the first batch with the same ones in the normal order. Collective."""
+    chain, odd = engine.layout.validation(engine.plan.microbatches), slice(1, None, 2)
+    warning = swap_warning(trial_loss(engine, lease, chain, odd), trial_loss(engine, lease, engine.plan, odd))
+    if warning and warns:
+        log.warning("%s", warning)
