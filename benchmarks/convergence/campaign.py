@@ -29,8 +29,10 @@ KEEP_EVERY: Final = 50
 IMPULSE_AT: Final = 500
 IMPULSE_AFTER: Final = (0, 10, 40)
 IMPULSE_METHODS: Final = ("random", "copy", "checkfree", "checkfree+", "stale-50")
-LOSSY: Final = ("stale-50", "checkfree", "checkfree+", "random", "copy", "uniform", "stale-10")
+LOSSY: Final = ("stale-50", "checkfree", "checkfree+", "best", "random", "copy", "uniform", "stale-10")
 EXECUTED: Final = ("rollback-100", "rollback-50", "rollback-10")
+FINE_TUNED: Final = ("checkfree", "best", "stale-50")
+"""The methods that run with a pretrained model. Its rollbacks are derived from the uninterrupted run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,19 +50,25 @@ def jobs(seeds: Sequence[int]) -> list[Job]:
     each: list[Job] = []
     for seed in seeds:
         each += [Job("all", "0", "none", seed)]
-        each += [Job("all", HIGHEST, method, seed) for method in LOSSY[:3]]
+        each += [Job("all", HIGHEST, method, seed) for method in LOSSY[:4]]
     each += [Job("all", "0", "swap-only", seed) for seed in seeds]
-    each += [Job("all", HIGHEST, LOSSY[3], seed) for seed in seeds]
+    each += [Job("all", HIGHEST, LOSSY[4], seed) for seed in seeds]
     each += [Job("impulse", "", "", seeds[0])]
-    each += [Job("all", HIGHEST, method, seed) for method in LOSSY[4:] for seed in seeds]
+    each += [Job("all", HIGHEST, method, seed) for method in LOSSY[5:] for seed in seeds]
     each += [Job("impulse", "", "", seed) for seed in seeds[1:]]
     each += [Job("all", HIGHEST, method, seeds[0]) for method in EXECUTED]
-    each += [Job("all", label, method, seed) for label in ("10 %", "5 %") for method in LOSSY[:3] for seed in seeds]
+    each += [Job("all", label, method, seed) for label in ("10 %", "5 %") for method in LOSSY[:4] for seed in seeds]
     each += [Job("interior", HIGHEST, method, seed) for method in ("checkfree", "copy", "random") for seed in seeds]
     each += [Job("all", HIGHEST, method, seed) for method in EXECUTED for seed in seeds[1:]]
     each += [Job("interior", HIGHEST, method, seed) for method in ("uniform", "stale-50") for seed in seeds]
     each += [Job("all", HIGHEST, method, seed) for method in ABLATIONS for seed in seeds]
     return each
+
+
+def fine_tuning_jobs(seeds: Sequence[int]) -> list[Job]:
+    """Return the jobs for a pretrained model."""
+    failing = [(label, method) for label in reversed(RATES) for method in FINE_TUNED]
+    return [Job("all", label, method, seed) for seed in seeds for label, method in (("0", "none"), *failing)]
 
 
 def trace_of(job: Job, settings: Settings) -> Trace:
@@ -73,7 +81,7 @@ def trace_of(job: Job, settings: Settings) -> Trace:
 @cache
 def fingerprint(settings: Settings) -> str:
     """Hash the settings and the corpus, to identify the lines that belong to one campaign."""
-    sizes = {name: value for name, value in asdict(settings).items() if name != "final_windows"}
+    sizes = {name: value for name, value in asdict(settings).items() if name != "final_windows" and value != ""}
     text = json.dumps([sizes, corpus_digest()], sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
@@ -185,4 +193,4 @@ class Campaign:
 def main(path: Path, settings: Settings, seeds: Sequence[int]) -> None:
     """Run the remaining jobs of the campaign."""
     print(f"corpus {corpus_digest()}, campaign fingerprint {fingerprint(settings)}", file=sys.stderr, flush=True)
-    Campaign(path, settings).run(jobs(seeds))
+    Campaign(path, settings).run((fine_tuning_jobs if settings.pretrained else jobs)(seeds))

@@ -1,6 +1,6 @@
 """The training script of the real six-rank job that the simulator is compared with.
 
-    holdfast run --nproc-per-node 6 job.py --settings JSON --seed N --losses FILE
+    holdfast run --nproc-per-node 6 job.py --settings JSON --seed N --losses FILE [--rebuild best]
 
 Rank 0 appends one JSON line per step. A redone step appears again, and its last line is the valid one.
 """
@@ -15,7 +15,7 @@ from pathlib import Path
 import torch
 
 from holdfast.benchmarks.convergence.settings import SPLIT, STAGES, Settings, trainer_arguments
-from holdfast.runtime import Trainer
+from holdfast.runtime import NeighbourOptions, Trainer
 
 
 def main() -> None:
@@ -24,10 +24,12 @@ def main() -> None:
     parser.add_argument("--settings", type=json.loads, default={})
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--losses", type=Path, required=True)
+    parser.add_argument("--rebuild", choices=("best", "average"), default="average")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     settings = Settings(**arguments.settings)
-    trainer = Trainer(**trainer_arguments(settings, arguments.seed), stages=STAGES, split=SPLIT)
+    options = NeighbourOptions(rebuild=arguments.rebuild)
+    trainer = Trainer(**trainer_arguments(settings, arguments.seed), stages=STAGES, split=SPLIT, neighbours=options)
     for step in trainer.steps(until=settings.iterations):
         result = step.run()
         if trainer.rank == 0:

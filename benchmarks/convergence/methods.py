@@ -9,7 +9,8 @@
     rollback   its own weights and optimizer state at the last multiple of `every` steps    roll back too
 
 With average, copy and random, the embedding and the head survive: the paper replicates them or puts them in a stage
-that never fails. With stale and rollback they are restored with the rest of their rank's state.
+that never fails. With stale and rollback they are restored with the rest of their rank's state, except that
+a stale stage takes a tied weight from its live copy.
 """
 
 from __future__ import annotations
@@ -36,6 +37,8 @@ class Method:
     every: int = 0
     partners: Literal["copy", "average"] = "copy"
     """CheckFree+: S2 and S(s-1) are copies of the stages that they swap with, or averages."""
+    rebuild: Literal["best", "average"] = "average"
+    """With "best", the block's initial weights replace the average if they are clearly better on the current batch."""
     keep_moments: bool = False
     """Also average the neighbours' optimizer state, instead of resetting it."""
     catch_up: float = 0.0
@@ -51,6 +54,7 @@ _ALL: Final = (
     Method(name="swap-only", title="swap only, no failure", kind="none", swapped=True),
     _reinit("checkfree", "CheckFree", "average"),
     _reinit("checkfree+", "CheckFree+", "average", swapped=True),
+    _reinit("best", "best candidate", "average", rebuild="best"),
     _reinit("copy", "copy neighbour", "copy"),
     _reinit("uniform", "uniform average", "average", exponent=0),
     _reinit("random", "random reinit", "random"),

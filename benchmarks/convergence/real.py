@@ -49,6 +49,7 @@ CASES: Final = (
     Case("exact", (), METHODS["none"]),
     Case("stale k=11", ("--recovery", "stale", "--stale-every", "11"), replace(METHODS["stale-10"], every=11)),
     Case("CheckFree", ("--recovery", "neighbours"), METHODS["checkfree"], interior=True),
+    Case("best candidate", ("--recovery", "neighbours"), METHODS["best"], interior=True),
     Case("CheckFree+", ("--recovery", "neighbours+"), METHODS["checkfree+"]),
 )
 
@@ -66,6 +67,7 @@ def run_job(case: Case, settings: Settings, seed: int, trace: Trace, folder: Pat
     faults = scripted_faults(trace, settings.iterations)
     options = ["--standbys", 2, "--events", folder / "events.jsonl", *(["--faults", faults] if faults else [])]
     script = ["--settings", json.dumps(sizes), "--seed", seed, "--losses", folder / "steps.jsonl"]
+    script += ["--rebuild", case.method.rebuild]
     command = job_command("benchmarks.convergence.job", *script, ranks=STAGES, options=[*options, *case.options])
     started = time.monotonic()
     ended = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=DEADLINE_S)

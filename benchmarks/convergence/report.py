@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from holdfast.benchmarks.convergence import measure, plots, timing
-from holdfast.benchmarks.convergence.campaign import HIGHEST, IMPULSE_AFTER, IMPULSE_AT, Job, jobs, trace_of
+from holdfast.benchmarks.convergence.campaign import FINE_TUNED, HIGHEST, IMPULSE_AFTER, IMPULSE_AT, Job, jobs, trace_of
 from holdfast.benchmarks.convergence.methods import ABLATIONS, MAIN, METHODS, Method
 from holdfast.benchmarks.convergence.results import Results
 from holdfast.benchmarks.convergence.settings import STAGES, Settings, corpus_digest
@@ -23,7 +23,8 @@ def write(folder: Path, settings: Settings) -> dict[str, Any]:
     """Write report.md and the plots, and return a summary of what was written."""
     results = Results.of(folder, settings)
     (folder / "report.md").write_text("\n".join(report(results)) + "\n")
-    return {"report": str(folder / "report.md"), "runs": len(results.runs), "plots": plots.draw(results, folder)}
+    drawn = [] if settings.pretrained else plots.draw(results, folder)
+    return {"report": str(folder / "report.md"), "runs": len(results.runs), "plots": drawn}
 
 
 def report(results: Results) -> Iterator[str]:
@@ -31,11 +32,16 @@ def report(results: Results) -> Iterator[str]:
     yield from _what(results)
     if not results.seeds:
         return
+    if results.settings.pretrained:
+        for label, rate in reversed(RATES.items()):
+            methods = ("none", *FINE_TUNED, "rollback-50", "rollback-100")
+            yield from _losses(results, "all", label, methods, f"All stages may fail, {label} (p = {rate})")
+        return
     yield from _losses(results, "all", HIGHEST, MAIN, f"All stages may fail, {HIGHEST} (p = {RATES[HIGHEST]})")
     yield from _targets(results)
     yield from _times(results)
     for label in ("10 %", "5 %"):
-        names = ("none", "stale-50", "checkfree", "checkfree+", "rollback-100", "rollback-50", "rollback-10")
+        names = ("none", "stale-50", "checkfree", "checkfree+", "best", "rollback-100", "rollback-50", "rollback-10")
         yield from _losses(results, "all", label, names, f"All stages may fail, {label} (p = {RATES[label]})")
     names = ("none", "checkfree", "copy", "uniform", "random", "stale-50")
     yield from _losses(results, "interior", HIGHEST, names, f"Interior stages only, {HIGHEST}")
@@ -60,7 +66,7 @@ def _missing(results: Results) -> Iterator[str]:
 
 
 def _what(results: Results) -> Iterator[str]:
-    settings = {k: v for k, v in asdict(results.settings).items() if v is not None}
+    settings = {k: v for k, v in asdict(results.settings).items() if v not in (None, "")}
     yield "Sizes: " + ", ".join(f"{name} {value}" for name, value in settings.items()) + "."
     yield f"Text: SHA-256 `{corpus_digest()}`."
     for label in RATES:

@@ -14,6 +14,7 @@ import hashlib
 import sysconfig
 from dataclasses import dataclass
 from functools import lru_cache
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
@@ -43,6 +44,8 @@ class Settings:
     iterations: int = 700
     final_windows: int | None = 2048
     """Validation windows for the final loss, or None for all. This does not affect training."""
+    pretrained: str = ""
+    """A causal language model with six blocks that is fine-tuned instead, by its name or folder for transformers."""
 
     @property
     def model(self) -> DecoderConfig:
@@ -59,6 +62,10 @@ class Settings:
 
 TINY: Final = Settings(dim=8, heads=2, context=8, ffn_mult=2.0, microbatch_size=2, iterations=40, final_windows=64)
 """For tests."""
+FINE_TUNING: Final = Settings(microbatch_size=1, lr=5e-5, iterations=300, final_windows=64)
+"""The sizes for a pretrained model."""
+FINE_TUNING_BYTES: Final = 400_000
+"""How much of the training text such a model's tokenizer reads."""
 
 
 class Windows:
@@ -93,14 +100,41 @@ def corpus_digest() -> str:
     return hashlib.sha256(corpus().numpy().tobytes()).hexdigest()
 
 
-def training_windows(context: int) -> Windows:
+def training_windows(settings: Settings) -> Windows:
     """All but the last 200 kB."""
-    return Windows(corpus()[:-VALIDATION_BYTES], context)
+    if settings.pretrained:
+        return _tokenized(settings.pretrained, settings.context)[0]
+    return Windows(corpus()[:-VALIDATION_BYTES], settings.context)
 
 
-def validation_windows(context: int) -> Windows:
+def validation_windows(settings: Settings) -> Windows:
     """The last 200 kB."""
-    return Windows(corpus()[-VALIDATION_BYTES:], context)
+    if settings.pretrained:
+        return _tokenized(settings.pretrained, settings.context)[1]
+    return Windows(corpus()[-VALIDATION_BYTES:], settings.context)
+
+
+@lru_cache(maxsize=1)
+def _tokenized(name: str, context: int) -> list[Windows]:
+    """Return a pretrained model's training and validation windows, shuffled so that the first ones are typical."""
+    tokenizer, found = import_module("transformers").AutoTokenizer.from_pretrained(name), []
+    for part in (corpus()[:FINE_TUNING_BYTES], corpus()[-VALIDATION_BYTES:]):
+        tokens = torch.tensor(tokenizer(part.numpy().tobytes().decode(), verbose=False).input_ids)
+        rows = tokens[: len(tokens) // (context + 1) * (context + 1)].view(-1, context + 1)
+        order = torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))
+        found.append(Windows(rows[order].flatten(), context))
+    return found
+
+
+def _pretrained(settings: Settings) -> dict[str, Any]:
+    """Return the Trainer arguments that differ for a pretrained model."""
+    models = import_module("transformers").AutoModelForCausalLM
+    return {
+        "layers": None,
+        "model": models.from_pretrained(settings.pretrained, dtype=torch.float32, use_cache=False),
+        "loss": lambda output, targets: loss(output.logits, targets),
+        "optimizer": lambda parameters: torch.optim.Adam(parameters, lr=settings.lr, fused=True),
+    }
 
 
 def trainer_arguments(settings: Settings, seed: int) -> dict[str, Any]:
@@ -109,9 +143,10 @@ def trainer_arguments(settings: Settings, seed: int) -> dict[str, Any]:
         "layers": build_layers(settings.model),
         "loss": loss,
         "optimizer": lambda parameters: torch.optim.Adam(parameters, lr=settings.lr, betas=(0.9, 0.999)),
-        "data": training_windows(settings.context),
+        "data": training_windows(settings),
         "microbatch_size": settings.microbatch_size,
         "microbatches": settings.microbatches,
         "clip_norm": settings.clip_norm,
         "seed": seed,
+        **(_pretrained(settings) if settings.pretrained else {}),
     }

@@ -10,7 +10,6 @@ With failures, its losses must equal those of the six-rank job under `holdfast r
 
 from __future__ import annotations
 
-import itertools
 import math
 import time
 from collections.abc import Callable, Iterable
@@ -29,16 +28,19 @@ from holdfast.benchmarks.convergence.settings import (
     validation_windows,
 )
 from holdfast.benchmarks.convergence.trace import Trace, by_iteration
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.recovery.choice import prefers_older
 from holdfast.proto.recovery.durability import Holdings
 from holdfast.proto.recovery.neighbours import Average, Copy, NeighbourOptions, Recipe, UnitLayout, plan_rebuild
 from holdfast.runtime.comm.endpoint import Endpoint
 from holdfast.runtime.comm.group import Group
 from holdfast.runtime.device import rng
-from holdfast.runtime.layers.state import build_unit
+from holdfast.runtime.layers.state import build_unit, name_in_block
 from holdfast.runtime.rank.session import Session
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.engine import Engine
 from holdfast.runtime.trainer.recovery.restore import combine
+from holdfast.runtime.trainer.recovery.trial import trial_loss
 
 QUICK_WINDOWS = 128
 """Validation windows for the curve. All methods use the same ones, which removes sampling noise from comparisons."""
@@ -84,6 +86,8 @@ class Curve:
     validation: list[tuple[int, float]] = field(default_factory=list)
     final: float = math.nan
     cpu_s: float = 0.0
+    older: int = 0
+    """In how many recoveries the initial weights were chosen."""
 
 
 class Simulator(Engine):
@@ -100,7 +104,10 @@ class Simulator(Engine):
         grid = {"swap": True, "stages": STAGES, "split": SPLIT} if swapped else {}
         config = TrainerConfig(**arguments, **grid, neighbours=options or NeighbourOptions())
         super().__init__(config, session.identity, session.lease, session.injector)
+        if len(self.layers) != UNITS:
+            raise ConfigError(f"{settings.pretrained} has {len(self.layers) - 2} blocks, but {STAGES} are needed")
         self._units = [[key for key in self.state.parameters if key[0] == unit] for unit in range(UNITS)]
+        self._initial = self._copy_blocks(range(STAGES))
         self.attach(Group(Endpoint(session.identity.address, 0), 1), Holdings())
 
     def train_step(self) -> None:
@@ -122,9 +129,10 @@ class Simulator(Engine):
 
     # ---- a lost stage -------------------------------------------------------------------------------
 
-    def lose(self, stages: Iterable[int], method: Method, iteration: int) -> None:
-        """Rebuild the stages' blocks from their neighbours or at random, reset their optimizer state and boost their
-        rate.
+    def lose(self, stages: Iterable[int], method: Method, iteration: int) -> bool:
+        """Rebuild the stages' blocks, reset their optimizer state and boost their rate.
+
+        Returns whether their initial weights were chosen.
         """
         lost = tuple(stages)
         live = frozenset(range(STAGES)).difference(lost)
@@ -139,11 +147,27 @@ class Simulator(Engine):
                 values = combine(made, lambda unit, rank: self._weights(unit))
             with torch.no_grad():
                 for key in self._units[block]:
-                    self.state.parameters[key].copy_(values[key[1]])
+                    self.state.parameters[key].copy_(values[name_in_block(self.layers[block], key[1])])
                     self.state.optimizer.state.pop(self.state.parameters[key], None)
             if method.keep_moments and made is not None:
                 self._average_moments(block, [live_block for live_block in _sources(made)])
             self.lossy.boosts.since[block] = self.step
+        return method.rebuild == "best" and self._try_initial(lost)
+
+    def _try_initial(self, stages: Iterable[int]) -> bool:
+        """Switch to the stages' initial weights if the runtime would."""
+        average, average_loss = self._copy_blocks(stages), trial_loss(self, self._lease)
+        for key in average:
+            self.state.parameters[key].detach().copy_(self._initial[key])
+        if prefers_older(average_loss, trial_loss(self, self._lease)):
+            return True
+        for key, tensor in average.items():
+            self.state.parameters[key].detach().copy_(tensor)
+        return False
+
+    def _copy_blocks(self, stages: Iterable[int]) -> dict[tuple[int, str], torch.Tensor]:
+        keys = self.state.keys(map(block_of, stages))
+        return {key: self.state.parameters[key].detach().clone() for key in keys}
 
     def _recipe(self, stage: int, live: frozenset[int], method: Method) -> Recipe | None:
         """Return the method's recipe for a lost block, or None for random initialization."""
@@ -168,8 +192,9 @@ class Simulator(Engine):
     def return_to(self, stage: int, replica: Checkpoint) -> None:
         """Restore only this stage's weights and optimizer state from a stale replica."""
         assert self.state.optimizer is not None
+        tied = {place for tie in self.ties for place in tie.places}  # the other end of the pipeline has them
         with torch.no_grad():
-            for key in itertools.chain(*(self._units[unit] for unit in units_of(stage))):
+            for key in {*self.state.keys(units_of(stage))} - tied:
                 parameter, name = self.state.parameters[key], f"{key[0]}.{key[1]}"
                 parameter.copy_(replica.tensors[(name, "weight")])
                 states = {s: t.clone() for (n, s), t in replica.tensors.items() if n == name and s != "weight"}
@@ -179,7 +204,8 @@ class Simulator(Engine):
                     self.state.optimizer.state.pop(parameter, None)
 
     def _weights(self, unit: int) -> dict[str, torch.Tensor]:
-        return {key[1]: self.state.parameters[key].detach() for key in self._units[unit]}
+        layer = self.layers[unit]
+        return {name_in_block(layer, key[1]): self.state.parameters[key].detach() for key in self._units[unit]}
 
     # ---- measuring ----------------------------------------------------------------------------------
 
@@ -187,14 +213,15 @@ class Simulator(Engine):
         """Return the mean loss over the first `windows` validation windows (None: all), with the stages in normal
         order.
         """
-        data = validation_windows(self.settings.context)
+        data = validation_windows(self.settings)
         count = len(data) if windows is None else min(windows, len(data))
+        modules, size = (self.state.modules.values(), 256) if self.model is None else ([self.model.module], 8)
         total = 0.0
         with torch.no_grad():
-            for begin in range(0, count, 256):
-                end = min(begin + 256, count)
+            for begin in range(0, count, size):
+                end = min(begin + size, count)
                 x, y = data.batch(begin, end)
-                for module in self.state.modules.values():
+                for module in modules:
                     x = module.eval()(x)
                 total += float(self.config.loss(x, y)) * (end - begin)
         return total / count
@@ -208,7 +235,9 @@ def options_of(method: Method) -> NeighbourOptions:
     """The runtime's options for a method."""
     if method.catch_up:
         return NeighbourOptions(lr_factor=1.0 + method.catch_up, lr_decay_steps=method.every)
-    return NeighbourOptions(exponent=method.exponent, lr_factor=method.lr_factor, partners=method.partners)
+    return NeighbourOptions(
+        exponent=method.exponent, lr_factor=method.lr_factor, partners=method.partners, rebuild=method.rebuild
+    )
 
 
 # ---- a run -------------------------------------------------------------------------------------------------
@@ -253,7 +282,8 @@ class Run:
             curve.steps.append(simulator.step)
             self._keep()
             if iteration % self.validate_every == 0:
-                curve.validation.append((iteration, simulator.validate(QUICK_WINDOWS)))
+                windows = simulator.settings.final_windows if simulator.settings.pretrained else QUICK_WINDOWS
+                curve.validation.append((iteration, simulator.validate(windows)))
             if observe is not None:
                 observe(simulator, iteration)
         curve.final = simulator.validate(simulator.settings.final_windows)
@@ -274,7 +304,7 @@ class Run:
             case "rollback":
                 self.simulator.become(self.newest(self.simulator.step))
             case _:
-                self.simulator.lose(lost, self.method, iteration)
+                self.curve.older += self.simulator.lose(lost, self.method, iteration)
 
     def newest(self, step: int) -> Checkpoint:
         """Return the newest retained state at or before `step`, or the oldest one if there is none."""

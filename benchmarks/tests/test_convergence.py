@@ -13,7 +13,7 @@ from holdfast.benchmarks.convergence import measure, report, timing
 from holdfast.benchmarks.convergence.campaign import Campaign, Job, fingerprint, jobs, read
 from holdfast.benchmarks.convergence.methods import METHODS, Method
 from holdfast.benchmarks.convergence.settings import SPLIT, STAGES, TINY, trainer_arguments
-from holdfast.benchmarks.convergence.simulator import Checkpoint, Run, Simulator, block_of, units_of
+from holdfast.benchmarks.convergence.simulator import Checkpoint, Run, Simulator, block_of, options_of, units_of
 from holdfast.benchmarks.convergence.trace import RATES, Failure, Trace, draw, scripted_faults
 from holdfast.proto.faults import parse_faults
 from holdfast.proto.recovery.fallback import Mode
@@ -160,13 +160,15 @@ def test_an_executed_rollback_is_the_unbroken_run_replayed() -> None:
     ("method", "mode", "trace"),
     [
         ("checkfree", "neighbours", (Failure(4, 2), Failure(6, 4), Failure(6, 1))),
+        ("best", "neighbours", (Failure(4, 2), Failure(6, 4), Failure(6, 1))),
         ("checkfree+", "neighbours+", (Failure(4, 0), Failure(6, 1), Failure(7, 3), Failure(7, 5))),
     ],
 )
 def test_six_ranks_that_lose_stages_are_the_simulator_bit_for_bit(method: str, mode: Mode, trace: Trace) -> None:
     """Ranks are threads here. `holdfast bench convergence --real` checks the same with processes and SIGKILL."""
     settings = replace(TINY, iterations=9)
-    crew = Crew(STAGES, mode, **trainer_arguments(settings, 5), stages=STAGES, split=SPLIT)
+    options = options_of(METHODS[method])
+    crew = Crew(STAGES, mode, **trainer_arguments(settings, 5), stages=STAGES, split=SPLIT, neighbours=options)
     for at in sorted({failure.iteration for failure in trace}):
         faults = [fault for fault in scripted_faults(trace, at).split(";") if f"step={at}," in fault]
         crew.train(settings.iterations, faults)

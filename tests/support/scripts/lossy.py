@@ -189,7 +189,7 @@ def main() -> None:
         replicas=arguments.replicas,
         split=None if plain and not arguments.swapped else split,
         swap=plain and arguments.swapped,
-        neighbours=NeighbourOptions(exponent=arguments.exponent),
+        neighbours=NeighbourOptions(exponent=arguments.exponent, rebuild="average"),
     )
     rank, at = (int(part) for part in (arguments.cut or "-1:0").split(":"))
     if rank == trainer.rank and os.environ.get("HOLDFAST_INCARNATION") == "0":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from dataclasses import replace
 
 import pytest
 
@@ -109,6 +110,17 @@ def test_without_an_inexact_source_all_ranks_go_back_to_a_common_checkpoint() ->
         decision = resumed(mode, reports)
         assert decision.step == 6
         assert rungs(decision) == "disk disk disk disk"
+
+
+def test_an_embedding_continues_from_its_initial_weights_only_if_nothing_else_is_left() -> None:
+    def reports(disk: set[int]) -> list[Join]:
+        return [replace(lost(0, disk=disk), has_initial=True), *(report(r, 9, disk=disk) for r in (1, 2, 3))]
+
+    for mode in ("neighbours", "auto"):
+        assert rungs(resumed(mode, reports(set()))) == "neighbours live live live"
+        assert rungs(resumed(mode, reports({4}))) == "disk disk disk disk"
+    for mode in ("exact", "stale"):
+        assert isinstance(decide(mode, reports(set())), Impossible)
 
 
 def test_a_lost_stage_alone_returns_to_its_newest_older_snapshot() -> None:

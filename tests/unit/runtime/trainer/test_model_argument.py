@@ -13,6 +13,7 @@ from torch.utils.data import default_collate
 from holdfast import ConfigError, Trainer
 from holdfast.proto.messages import Form, Participant, Source
 from holdfast.proto.plan import INITIAL_PARTITION, Partition, Stage
+from holdfast.proto.recovery.neighbours import NeighbourOptions
 from holdfast.runtime.model.weight_residency import is_absent
 from holdfast.runtime.trainer.initial_weights import choose_sources
 
@@ -174,7 +175,7 @@ def test_an_initial_value_comes_from_the_lowest_synchronised_rank_or_else_from_a
 
 
 def test_a_lost_block_of_a_model_is_rebuilt_from_its_neighbours():
-    crew = Crew(4, "neighbours", **arguments(split=[2, 1, 1, 2]))
+    crew = Crew(4, "neighbours", **arguments(split=[2, 1, 1, 2], neighbours=NeighbourOptions(rebuild="average")))
     crew.train(9, ["rank=1,step=3,at=forward"])
     name = "model.layers.{}.mlp.up_proj.weight"
     below, above = (

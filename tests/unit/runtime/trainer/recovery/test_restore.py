@@ -1,6 +1,7 @@
 """Inexact recovery of lost stages, with threads as ranks.
 
 The reference is a single engine that trains normally, and to whose layers the test applies the expected rebuild.
+That is the paper's average; test_candidates.py covers the other candidates.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import torch
 from torch import nn
 
 from holdfast.proto.recovery.fallback import Mode
+from holdfast.proto.recovery.neighbours import NeighbourOptions
 from holdfast.proto.recovery.resume_step import Impossible, Resume
 
 from support.crew import Crew, assert_equal
@@ -33,6 +35,7 @@ def arguments(split: list[int], *, edges: bool = False, plain: bool = False, rep
         "data": Pairs(edges),
         "microbatch_size": 2,
         "microbatches": 4,
+        "neighbours": NeighbourOptions(rebuild="average"),
         **({"stages": 1} if plain else {"stages": len(split), "split": split, "replicas": replicas}),
     }
 

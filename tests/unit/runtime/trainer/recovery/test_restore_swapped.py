@@ -12,6 +12,7 @@ import pytest
 import torch
 from torch import nn
 
+from holdfast.proto.recovery.neighbours import NeighbourOptions
 from holdfast.proto.recovery.resume_step import Impossible, Resume
 
 from support.crew import Crew, assert_equal
@@ -33,6 +34,7 @@ def arguments(stages: int, *, plain: bool = False, **more: Any) -> dict[str, Any
         "microbatch_size": 2,
         "microbatches": MICROBATCHES,
         "stages": stages,
+        "neighbours": NeighbourOptions(rebuild="average"),
         **more,
     }
 
