@@ -129,8 +129,8 @@ def _add_recovery(add: Callable[..., object]) -> None:
         choices=MODES,
         default=DEFAULT.recovering.mode,
         help="how lost state is recovered: exactly (exact, the default), from the neighbouring pipeline stages "
-        "(neighbours, neighbours+), from an older snapshot of the lost stage only (stale), or from the best source "
-        "that is left (auto). Every inexact recovery is reported",
+        "or the stage's own older weights (neighbours, neighbours+), from an older snapshot of the lost stage only "
+        "(stale), or from the best source that is left (auto). Every inexact recovery is reported",
     )
     add(
         "--stale-every",

@@ -387,7 +387,7 @@ class _Run:
             ) from None
         layer = f"layer {unit} ({type(module).__name__})"
         tensors = _tensors(outputs, layer)
-        if unit not in x._proven and self.train and before == _origins(inputs):
+        if unit not in x._proven and self.training_mode and before == _origins(inputs):
             _check_registered(layer, tensors, before, module.parameters())
         x._proven.add(unit)
         self.timer.forward({unit: 1.0}, began)
@@ -411,7 +411,7 @@ class _Run:
         with torch.no_grad():
             metrics = self.x._metrics(output, targets) if self.x._metrics is not None else None
         value = self.record(microbatch, result, targets, metrics)
-        if LOSS not in self.x._proven and self.train and before == _origins(outputs):
+        if LOSS not in self.x._proven and self.training_mode and before == _origins(outputs):
             _check_registered("the loss", (value,), before, ())
         self.x._proven.add(LOSS)
         return value
