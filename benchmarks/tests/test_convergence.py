@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -10,7 +11,7 @@ import pytest
 import torch
 
 from holdfast.benchmarks.convergence import measure, report, timing
-from holdfast.benchmarks.convergence.campaign import Campaign, Job, fingerprint, jobs, read
+from holdfast.benchmarks.convergence.campaign import Campaign, Job, fine_tuning_jobs, fingerprint, jobs, read
 from holdfast.benchmarks.convergence.methods import METHODS, Method
 from holdfast.benchmarks.convergence.settings import SPLIT, STAGES, TINY, trainer_arguments
 from holdfast.benchmarks.convergence.simulator import Checkpoint, Run, Simulator, block_of, options_of, units_of
@@ -244,6 +245,26 @@ def test_random_weights_differ_between_failures() -> None:
     weights = [s.state.parameters[3, "attn.wq.weight"].detach() for s in (simulator, again)]
     assert changed(simulator, before) == {3}
     assert not torch.equal(*weights)
+
+
+def test_a_pretrained_model_is_rebuilt_from_its_initial_weights_and_reported(tmp_path: Path) -> None:
+    transformers, tokenizers = (pytest.importorskip(name) for name in ("transformers", "tokenizers"))
+    letters = tokenizers.Tokenizer(tokenizers.models.BPE({letter: i for i, letter in enumerate("etaoinsr")}, []))
+    transformers.PreTrainedTokenizerFast(tokenizer_object=letters).save_pretrained(tmp_path)
+    config = transformers.GPT2Config(vocab_size=8, n_embd=8, n_head=2, n_layer=STAGES, n_positions=8)
+    transformers.GPT2LMHeadModel(config).save_pretrained(tmp_path)
+    settings = replace(TINY, pretrained=str(tmp_path), iterations=25, final_windows=8)
+    run = Run(settings, 0, METHODS["best"], (Failure(3, 2),))
+    simulator, key = run.simulator, (block_of(2), "transformer.h.2.mlp.c_fc.weight")
+    initial = simulator.state.parameters[key].clone()
+    simulator.train_step()
+    simulator.lossy.norms[block_of(1)] = math.inf  # the average is then not finite
+    run.fail(3)
+    assert run.curve.older == 1
+    assert torch.equal(simulator.state.parameters[key], initial)
+    Campaign(tmp_path / "runs.jsonl", settings).run(fine_tuning_jobs([0])[:3:2])
+    report.write(tmp_path, settings)
+    assert "| best candidate | " in (tmp_path / "report.md").read_text()
 
 
 # ---- the campaign ------------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.proto.messages import Form, Participant, Source
 from holdfast.proto.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.proto.recovery.fallback import Mode
@@ -261,7 +262,7 @@ def test_a_stale_rank_takes_what_a_live_replica_has() -> None:
 
 
 @pytest.mark.parametrize("frozen", [False, True])
-def test_a_tied_weight_is_snapshotted_once_and_restores_under_any_plan(host: Any, frozen: bool) -> None:
+def test_a_tied_weight_is_snapshotted_once_and_restores_under_any_plan(host: Any, tmp_path: Path, frozen: bool) -> None:
     given = pretrained(tied=True, stages=2, split=[3, 3])
     given["layers"][0].requires_grad_(not frozen)
     plain, crew = Crew(2, "exact", **given), Crew(2, "exact", smp=host.smp, **given)
@@ -278,6 +279,8 @@ def test_a_tied_weight_is_snapshotted_once_and_restores_under_any_plan(host: Any
     enter(2, alone, alone)
     stored = {entry.name for entry in crew.workers[0].snapshots._captured()[0]}
     assert ("0.weight" in stored, "5.1.weight" in stored) == (True, False)
+    crew.train(3)
+    assert open_checkpoint(save(host.smp, crew.leave(), 1, tmp_path)).aliases == {"5.1.weight": "0.weight"}
     enter(3, Partition(3), alone)
     for one in (crew, plain):
         one.train(4)
