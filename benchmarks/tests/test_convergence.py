@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -10,10 +11,10 @@ import pytest
 import torch
 
 from holdfast.benchmarks.convergence import measure, report, timing
-from holdfast.benchmarks.convergence.campaign import Campaign, Job, fingerprint, jobs, read
+from holdfast.benchmarks.convergence.campaign import Campaign, Job, fine_tuning_jobs, fingerprint, jobs, read
 from holdfast.benchmarks.convergence.methods import METHODS, Method
 from holdfast.benchmarks.convergence.settings import SPLIT, STAGES, TINY, trainer_arguments
-from holdfast.benchmarks.convergence.simulator import Checkpoint, Run, Simulator, block_of, units_of
+from holdfast.benchmarks.convergence.simulator import Checkpoint, Run, Simulator, block_of, options_of, units_of
 from holdfast.benchmarks.convergence.trace import RATES, Failure, Trace, draw, scripted_faults
 from holdfast.proto.faults import parse_faults
 from holdfast.proto.recovery.fallback import Mode
@@ -160,13 +161,15 @@ def test_an_executed_rollback_is_the_unbroken_run_replayed() -> None:
     ("method", "mode", "trace"),
     [
         ("checkfree", "neighbours", (Failure(4, 2), Failure(6, 4), Failure(6, 1))),
+        ("best", "neighbours", (Failure(4, 2), Failure(6, 4), Failure(6, 1))),
         ("checkfree+", "neighbours+", (Failure(4, 0), Failure(6, 1), Failure(7, 3), Failure(7, 5))),
     ],
 )
 def test_six_ranks_that_lose_stages_are_the_simulator_bit_for_bit(method: str, mode: Mode, trace: Trace) -> None:
     """Ranks are threads here. `holdfast bench convergence --real` checks the same with processes and SIGKILL."""
     settings = replace(TINY, iterations=9)
-    crew = Crew(STAGES, mode, **trainer_arguments(settings, 5), stages=STAGES, split=SPLIT)
+    options = options_of(METHODS[method])
+    crew = Crew(STAGES, mode, **trainer_arguments(settings, 5), stages=STAGES, split=SPLIT, neighbours=options)
     for at in sorted({failure.iteration for failure in trace}):
         faults = [fault for fault in scripted_faults(trace, at).split(";") if f"step={at}," in fault]
         crew.train(settings.iterations, faults)
@@ -242,6 +245,26 @@ def test_random_weights_differ_between_failures() -> None:
     weights = [s.state.parameters[3, "attn.wq.weight"].detach() for s in (simulator, again)]
     assert changed(simulator, before) == {3}
     assert not torch.equal(*weights)
+
+
+def test_a_pretrained_model_is_rebuilt_from_its_initial_weights_and_reported(tmp_path: Path) -> None:
+    transformers, tokenizers = (pytest.importorskip(name) for name in ("transformers", "tokenizers"))
+    letters = tokenizers.Tokenizer(tokenizers.models.BPE({letter: i for i, letter in enumerate("etaoinsr")}, []))
+    transformers.PreTrainedTokenizerFast(tokenizer_object=letters).save_pretrained(tmp_path)
+    config = transformers.GPT2Config(vocab_size=8, n_embd=8, n_head=2, n_layer=STAGES, n_positions=8)
+    transformers.GPT2LMHeadModel(config).save_pretrained(tmp_path)
+    settings = replace(TINY, pretrained=str(tmp_path), iterations=25, final_windows=8)
+    run = Run(settings, 0, METHODS["best"], (Failure(3, 2),))
+    simulator, key = run.simulator, (block_of(2), "transformer.h.2.mlp.c_fc.weight")
+    initial = simulator.state.parameters[key].clone()
+    simulator.train_step()
+    simulator.lossy.norms[block_of(1)] = math.inf  # the average is then not finite
+    run.fail(3)
+    assert run.curve.older == 1
+    assert torch.equal(simulator.state.parameters[key], initial)
+    Campaign(tmp_path / "runs.jsonl", settings).run(fine_tuning_jobs([0])[:3:2])
+    report.write(tmp_path, settings)
+    assert "| best candidate | " in (tmp_path / "report.md").read_text()
 
 
 # ---- the campaign ------------------------------------------------------------------------------------------
