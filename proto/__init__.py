@@ -1,7 +1,7 @@
 """Definitions that all Holdfast processes share: messages, the plan, recovery decisions, errors and the lease page.
 
-This package imports neither torch nor any other Holdfast package, and only `inputs`, `tls` and `linux` do I/O. Any
-process may import it, including the snapshot manager and the coordinator, which must start in milliseconds.
+This package imports neither torch nor any other Holdfast package, and only `inputs`, `tls`, `repeat` and `linux` do
+I/O. Any process may import it, including the snapshot manager and the coordinator, which must start in milliseconds.
 """
 
 if __name__ != "holdfast.proto":

@@ -21,3 +21,8 @@ MEANINGS: Final = {
 }
 
 HELP: Final = "exit codes:\n" + "".join(f"  {code:<3} {meaning}\n" for code, meaning in MEANINGS.items())
+
+
+def left_early(rank: int, step: int) -> str:
+    """Describe a rank that has exited successfully inside its training loop."""
+    return f"rank {rank} exited with code 0 after step {step}, before the end of its training loop"

@@ -115,7 +115,7 @@ class Word(IntEnum):
     HOLD = 16  # HELD or LET_GO once the job is being stopped; written by the agent
     PARKED = 32  # 1: the training thread has seen HELD, and waits between two steps
     OWED = 17  # 1: a barrier was passed, and the resulting state is not completely copied yet
-    OWN_END = 18  # 1: the script has its own SIGTERM handler; written by the monitor thread
+    OWN_END = 18  # bit n - 1: the script has its own handler for stop signal n; written by the monitor thread
     FOUND = 19  # ACTION << 8 | Finding: a finding applies only to that action
     THREAD = 20  # kernel thread id of the training thread
     STACK_SIGNAL = 21  # the signal that makes the process dump its stack after this page; 0: none
@@ -129,6 +129,7 @@ class Word(IntEnum):
     DEVICE_STALL_NS = 27
     DEVICE_STEP = 28  # like STEP, for the newest step that the GPU has finished; written by the monitor thread
     DEVICE_BROKEN = 40  # 1: the fault `device` was injected; the agent sets it again for later processes in the place
+    UNPROTECTED = 41  # 1: the rank has warned about state that is in no snapshot
     VALUES = 50  # number of StepValues written to their ring
     NUMERICS = 51  # number of the trainer whose numerics identity the page holds; 0: none
 

@@ -510,6 +510,8 @@ class RankExited:
     stack: str = ""
     """Its stack at that time, if it could report one."""
     fired: int = 0  # Word.FIRED_MASK, which Adopt passes on, so that a scripted fault does not follow a rank that moves
+    step: int = 0  # the last step that it committed
+    in_loop: bool = False  # whether it had state, and had not reported the end of its training loop
 
 
 @dataclass(frozen=True, slots=True)

@@ -241,6 +241,11 @@ def _end_iteration(root: Any) -> None:
         group._to_sharded()
 
 
+def scale_writes(scaler: Any) -> int | None:
+    """A number that changes with each update() of a GradScaler, and is read without waiting for its device."""
+    return None if scaler._scale is None else int(scaler._scale._version)
+
+
 def reset_scaler(scaler: Any) -> None:
     """Make a GradScaler forget that it has unscaled gradients or stepped since its last update()."""
     if scaler.is_enabled():

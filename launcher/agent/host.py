@@ -275,6 +275,7 @@ class HostServices:
                 target=options.standbys,
                 preload=options.preload,
                 settings=self.run.settings,
+                argv=self.site.argv,
                 environment={**os.environ},
                 on_ready=self._parts.daemons.smp.rank_started,
                 on_change=supervisor.on_pool_change,

@@ -17,6 +17,7 @@ class Site:
         address: Address at which the other hosts reach this one.
         python: Whether the program is a Python script or module that a standby can run.
         max_hosts: Maximum number of hosts of an elastic job.
+        argv: The name and the arguments of a Python program.
     """
 
     index: int
@@ -26,6 +27,7 @@ class Site:
     address: str
     python: bool
     max_hosts: int = 0
+    argv: tuple[str, ...] = ()
 
     @property
     def leads(self) -> bool:

@@ -58,8 +58,7 @@ class RankEnvironment:
             variables[env.RESUME] = daemons.saving.told()
         if memory is not None:
             variables[env.MEMORY] = str(memory.path)
-        if options.warm_standbys or options.keep_ranks:
-            variables[env.SETUP_RECORDS] = str(daemons.directory)
+        variables[env.SETUP_RECORDS] = str(daemons.directory)
         if self.run.handover:
             variables[env.HANDOVER] = self.run.handover
         if options.min_ranks:

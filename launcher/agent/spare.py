@@ -94,6 +94,7 @@ def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) ->
         capacity=config.nproc_per_node,
         address=own_address(run.options.local_address, bootstrap.coordinator),
         python=python is not None and may_fork(config.numa_options),
+        argv=python[0] if python is not None else (),
     )
     host = HostServices(run, site, bootstrap)
     try:

@@ -27,9 +27,11 @@ from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, W
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.api import SignalException, SubprocessContext
 
+from holdfast.proto import env
+
 from . import torch_compat
 from .forkserver.fresh import fresh_arguments
-from .forkserver.import_env import opens_store, protects_state
+from .forkserver.import_env import opens_store, path_of_program, protects_state
 from .forkserver.run_script import Assignment
 from .forkserver.standby_pool import Standby
 from .host import HostServices
@@ -61,8 +63,10 @@ class HoldfastAgent(LocalElasticAgent):
         self._restarting = False
         spec = self._worker_group.spec
         python = python_argv(spec.entrypoint, tuple(spec.args)) if isinstance(spec.entrypoint, str) else None
-        protects = run.options.protect or (python is not None and protects_state(python[0][0], is_module=python[1]))
-        self._protects = protects
+        self._owner: dict[str, str] = {}
+        if python is not None and protects_state(python[0][0], is_module=python[1]):
+            self._owner = {env.OWNER: f"{os.getpid()}:{path_of_program(python[0][0], is_module=python[1])}"}
+        self._protects = protects = run.options.protect or bool(self._owner)
         ranks_open = run.ranks_open_store or (python is not None and opens_store(python[0][0], is_module=python[1]))
         # The store that c10d would open for the ranks, or that rank 0 opens otherwise, listens on all addresses.
         self._opens_rank_store = run.local and not ranks_open and spec.rdzv_handler.get_backend() == "c10d"
@@ -116,7 +120,7 @@ class HoldfastAgent(LocalElasticAgent):
             phase = ALONE if self._host.site.hosts == 1 else PLAIN
             publish(self._restarts.store, self._host.bootstrap(), phase, self._local_run.admission)
         self._restarts.begin(self._host)
-        supervisor, ours = self._host.supervisor, self._host.environment(self._epoch) | sharing
+        supervisor, ours = self._host.supervisor, self._host.environment(self._epoch) | sharing | self._owner
         if self._protects and NCCL_ERRORS not in os.environ:
             ours[NCCL_ERRORS] = EXIT_WITHOUT_ABORT
         supervisor.attached = False
@@ -138,13 +142,15 @@ class HoldfastAgent(LocalElasticAgent):
     def _open_host(self, worker_group: WorkerGroup) -> HostServices:
         spec, options, admission = worker_group.spec, self._local_run.options, self._local_run.admission
         assert isinstance(spec.entrypoint, str)
+        python = python_argv(spec.entrypoint, tuple(spec.args))
         site = Site(
             index=int(worker_group.group_rank or 0),
             hosts=int(worker_group.group_world_size or 1),
             world_size=int(worker_group.workers[0].world_size),
             capacity=spec.local_world_size,
             address="127.0.0.1",
-            python=python_argv(spec.entrypoint, tuple(spec.args)) is not None and may_fork(spec.numa_options),
+            python=python is not None and may_fork(spec.numa_options),
+            argv=python[0] if python is not None else (),
             max_hosts=options.max_hosts,
         )
         if site.several:

@@ -173,7 +173,7 @@ def _from_csv(text: str, hold_s: float) -> Iterator[_Row]:
         try:
             at_s, held_s = parse_duration(at, zero=True), parse_duration(hold, zero=True) if hold else hold_s
         except InputError as error:
-            raise row.error(f"expected {error}; a row is seconds,kind,target[,hold] as in 12.5,kill,3") from None
+            raise row.error(f"{error}; a row is seconds,kind,target[,hold] as in 12.5,kill,3") from None
         if kind not in KINDS:
             raise row.error(f"unknown fault kind {excerpt(kind)}; choose from {', '.join(KINDS)}")
         yield at_s, kind, row.count("target"), held_s

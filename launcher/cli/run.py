@@ -29,6 +29,7 @@ from typing import Final, NoReturn
 
 from holdfast.ckpt.parity.placement.redundancy import Redundancy
 from holdfast.ckpt.util.gc_pause import uncollected
+from holdfast.proto import env
 from holdfast.proto import exit_codes as exits
 from holdfast.proto.compat import features
 from holdfast.proto.compat.library import untested
@@ -466,6 +467,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     early: list[int] = []
     handler = signal.signal(signal.SIGTERM, lambda number, frame: early.append(number))
     ensure_temporary_folder()
+    for name in env.OF_RANK if env.AGENT in os.environ else ():  # a rank of another job has started this one
+        os.environ.pop(name, None)
     zygote = run = None
     try:
         command = resolve_command(sys.argv[1:] if argv is None else argv)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from holdfast.proto.messages import StopJob
+
 from .actions import Action
 from .cluster_publisher import ClusterPublisher
 from .host_wait import HostWait
@@ -11,7 +13,7 @@ from .membership import Membership, State
 from .planned_change import PlannedChange
 from .rank_assignment import RankAssignment
 from .recovery_tracker import RecoveryTracker
-from .script_restart import ScriptRestart
+from .script_restart import IDLE_RESTARTS, ScriptRestart
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +46,9 @@ class GenerationStarter:
         actions = [*self._recoveries.on_fence(now_ns, cause), *membership.fence(now_ns, reason)]
         if not restarts:
             return actions
+        if lost is None and restart.is_exhausted():
+            again = f"all ranks have restarted {IDLE_RESTARTS} times without a new step, most recently because {reason}"
+            return [*actions, StopJob(1, again)]
         if lost is not None and not why_all:
             self._recoveries.on_restart(survivors, "")
             return [*actions, *restart.restart_alone(now_ns, lost)]

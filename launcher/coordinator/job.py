@@ -69,6 +69,7 @@ from .parity_placement import ParityPlacements
 from .planned_change import PlannedChange
 from .quorum import configurations
 from .rank_assignment import RankAssignment
+from .ranks import unfinished
 from .recovery_tracker import RecoveryTracker
 from .repartition import Partitioner
 from .script_restart import ScriptRestart
@@ -215,9 +216,12 @@ class Job:
             return self._starter.fall_back(now_ns, f"rank {rank} exited instead of rejoining")
         if exited.finished:
             record.finished = record.ended = True
+            record.in_loop, record.step = exited.in_loop, exited.step or record.step
             actions: list[Action] = [Record({"event": "rank_finished", "rank": rank, "incarnation": incarnation})]
             actions += [*self.recoveries.on_finished(now_ns), *self._devices.on_finished(rank)]
             if self.assignment.is_over():
+                if why := unfinished(self.ranks):
+                    return [*actions, StopJob(1, why)]
                 line = self.recoveries.exactness.last_line()
                 actions += [Announce(line), JobDone()] if line else [JobDone()]
             return [*actions, *self._former.form_if_waiting(now_ns)]
@@ -471,6 +475,8 @@ class Job:
         if (rejoin := self._restart.kept.deadline()) is not None and now_ns >= rejoin[0]:
             actions += self._starter.fall_back(now_ns, rejoin[1])
         if reason := self.membership.take_expired_suspicion(now_ns):
+            if why := unfinished(self.ranks, needed=True):
+                return [*actions, StopJob(1, why)]
             actions += self._starter.begin(now_ns, reason, {"rank": None, "reason": reason, "detected_ns": now_ns})
         if late := sorted(rank for rank, until in self.assignment.deadlines() if now_ns > until):
             reason = f"no host became available for rank {', '.join(map(str, late))}; add one or raise --host-wait"

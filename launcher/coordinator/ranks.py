@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
+from holdfast.proto.exit_codes import left_early
 from holdfast.proto.ids import NO_STEP
 
 
@@ -18,6 +20,7 @@ class RankRecord:
     connected: bool = False
     finished: bool = False
     ended: bool = False  # the process has exited with code 0
+    in_loop: bool = False  # it has done so without finishing its training loop
     trainer: int = 1  # number of the script's trainer that the rank is in, or has finished
     step: int = NO_STEP
     fired: int = 0  # the scripted faults that have fired in it, one bit each
@@ -30,3 +33,19 @@ class RankRecord:
         """Switch to `incarnation` if it is newer. A new process runs the script from the top."""
         if incarnation > self.incarnation:
             self.incarnation, self.finished, self.ended, self.trainer = incarnation, False, False, 1
+            self.in_loop = False
+
+
+def unfinished(ranks: Mapping[int, RankRecord], *, needed: bool = False) -> str:
+    """Why the job is unfinished although a rank has exited with 0; empty if it may be finished.
+
+    A script may leave its loop early, but only on all ranks at the same step. `needed` means that another rank has
+    tried to reach one that has exited.
+    """
+    left = [(record.trainer, record.step, rank) for rank, record in ranks.items() if record.in_loop]
+    if not left:
+        return ""
+    trainer, step, rank = min(left)
+    if not needed and all((one.trainer, one.step) <= (trainer, step) for one in ranks.values() if one.ended):
+        return ""
+    return f"{left_early(rank, step)}, while other ranks went on training: the job is unfinished"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection
+from typing import Final
 
 from holdfast.proto.messages import Adopt
 
@@ -16,6 +17,9 @@ from .cluster_publisher import ClusterPublisher
 from .kept_ranks import KeptRanks
 from .membership import Membership
 from .rank_assignment import RankAssignment
+
+IDLE_RESTARTS: Final = 32
+"""The limit on restarts that no rank's loss has caused, while no new step is committed. Agents count the others."""
 
 
 class ScriptRestart:
@@ -30,6 +34,13 @@ class ScriptRestart:
         self.standbys: dict[int, WarmRanks] = {}
         """The warm standbys that are ready on each host."""
         self._warm = False  # whether rank 0 has started with a setup of its own, so that all others must
+        self._best, self._idle = (0, 0), 0  # the newest (trainer, step), and the restarts since then
+
+    def is_exhausted(self) -> bool:
+        """Count a restart that no agent counts, and return whether it exceeds the limit."""
+        now = self._membership.trainer, self._membership.step
+        self._best, self._idle = max(self._best, now), 1 if now > self._best else self._idle + 1
+        return self._idle > IDLE_RESTARTS
 
     def is_due(self) -> bool:
         """Whether a pending restart has the hosts that it needs."""

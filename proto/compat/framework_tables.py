@@ -97,6 +97,8 @@ LIGHTNING: Final = Library(
         Use(_TRAINER, f"{_PYTORCH}.callbacks:LearningRateFinder", "self._early_exit"),
         Use(_TRAINER, f"{_PYTORCH}.callbacks:BatchSizeFinder", "self._early_exit"),
         Use(_TRAINER, "lightning.fabric.loggers.csv_logs:_ExperimentWriter", "_check_log_dir_exists save"),
+        Use(_TRAINER, "lightning.fabric.loggers:CSVLogger", "_get_next_version"),
+        Use(_TRAINER, f"{_PYTORCH}.loggers:TensorBoardLogger", "_get_next_version"),
         Use(_TRAINER, "torchmetrics:Metric", "self._update_count self._defaults self._computed"),
         Use(_LOOP, "lightning.fabric.wrappers", "_FabricModule _FabricOptimizer _FabricDataLoader"),
         Use(_LOOP, "lightning.fabric.wrappers:_FabricModule", "self._forward_module"),

@@ -110,6 +110,7 @@ _DATA_PARALLEL: Final = (
 
 _INTERRUPTED_STEP: Final = (
     Use((KEEP_RANKS,), "torch.distributed:Reducer", "_reset_state _get_local_used_map"),
+    Use((PROTECT,), "torch.amp:GradScaler", "self._scale"),
     Use((KEEP_RANKS,), "torch.amp:GradScaler", "self._per_optimizer_states"),
     Use((KEEP_RANKS,), "torch.distributed._composable_state", "_module_state_mapping"),
     *(

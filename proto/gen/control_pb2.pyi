@@ -796,7 +796,7 @@ class RankStarted(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., source: _Optional[str] = ..., store: _Optional[str] = ...) -> None: ...
 
 class RankExited(_message.Message):
-    __slots__ = ("rank", "incarnation", "reason", "detected_ns", "last_progress_ns", "finished", "phase", "proof", "stack", "fired")
+    __slots__ = ("rank", "incarnation", "reason", "detected_ns", "last_progress_ns", "finished", "phase", "proof", "stack", "fired", "step", "in_loop")
     RANK_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -807,6 +807,8 @@ class RankExited(_message.Message):
     PROOF_FIELD_NUMBER: _ClassVar[int]
     STACK_FIELD_NUMBER: _ClassVar[int]
     FIRED_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    IN_LOOP_FIELD_NUMBER: _ClassVar[int]
     rank: int
     incarnation: int
     reason: str
@@ -817,7 +819,9 @@ class RankExited(_message.Message):
     proof: str
     stack: str
     fired: int
-    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., detected_ns: _Optional[int] = ..., last_progress_ns: _Optional[int] = ..., finished: _Optional[bool] = ..., phase: _Optional[str] = ..., proof: _Optional[str] = ..., stack: _Optional[str] = ..., fired: _Optional[int] = ...) -> None: ...
+    step: int
+    in_loop: bool
+    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., detected_ns: _Optional[int] = ..., last_progress_ns: _Optional[int] = ..., finished: _Optional[bool] = ..., phase: _Optional[str] = ..., proof: _Optional[str] = ..., stack: _Optional[str] = ..., fired: _Optional[int] = ..., step: _Optional[int] = ..., in_loop: _Optional[bool] = ...) -> None: ...
 
 class AgentOrder(_message.Message):
     __slots__ = ("welcome", "promise", "beat", "cluster", "topology", "adopt", "announce", "inject", "stop", "done", "retire", "change")

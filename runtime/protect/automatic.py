@@ -24,11 +24,11 @@ from holdfast.proto import env
 from holdfast.proto.children import sitecustomize as children
 from holdfast.proto.compat.library import Library
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.repeat.import_hooks import after_import
 
 from ..device import rng
 from ..rank.session import FENCE_S, Session
 from ..requirements import require
-from .import_hooks import after_import
 from .lightning_files import continue_csv_logs
 
 WAY_OUT: Final = "For a loop of your own, call holdfast.protect(), or holdfast.accelerate.protect() with Accelerate"

@@ -19,9 +19,9 @@ from typing import Any, Final
 from fsspec.core import url_to_fs
 
 from holdfast.proto import env
+from holdfast.proto.repeat.import_hooks import after_import
 
 from .framework_state import replace_until
-from .import_hooks import after_import
 from .sequence import repeats_script
 
 _LAST_SAVED: Final = ("_last_global_step_saved", "_last_checkpoint_saved")

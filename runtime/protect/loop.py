@@ -142,7 +142,7 @@ class ProtectedLoop:
         self._checkpoints = Checkpoints(state, session)
         self._sources = ResumeSources(state, self._snapshots, self._checkpoints, session, device.device)
         self._register_hooks(self._objects)
-        self._guard.attach(state, self._snapshots, self._modules)
+        self._guard.attach(state, self._snapshots, self._objects)
         if isinstance(state, DeepSpeedState):
             self.keeper.refuse("trains with DeepSpeed")
         self.keeper.attach(state, self._snapshots, self._objects, traced=self._tracer is not None)

@@ -1,7 +1,7 @@
 """Skips the update of a step in a script's own loop.
 
 Optimizers leave a parameter without a gradient unchanged, so the gradients are hidden for the length of
-`optimizer.step()`, and are zero afterwards. Batch norm statistics that the step made non-finite are put back. All
+`optimizer.step()`, and are zero afterwards. Buffers that the step made non-finite are put back. All
 else in the step runs as usual, including schedulers and the data loader.
 """
 
@@ -13,7 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ..snapshot.finite import must_be_finite
+from ..snapshot.finite import is_faulty, is_watched
 from ..state.dtensor import local_of
 from .state import ScriptState
 from .state_adapters import parameters_of
@@ -41,15 +41,21 @@ class Skipper:
                 optimizer.register_step_pre_hook(self._before)
                 optimizer.register_step_post_hook(self._after)
 
-    def committed(self, *, updated: bool) -> None:
-        """Call at the start and before each commit, to repair the statistics and remember them for a later step."""
+    @property
+    def has_skipped(self) -> bool:
+        """Whether an update has been skipped since the last call of committed()."""
+        return self._skipped
+
+    def committed(self, *, updated: bool, overflowed: bool = False) -> None:
+        """Call at the start and before each commit, to repair the buffers and remember them for a later step."""
+        skipped, self._skipped = self._skipped or overflowed, self._skipped and not updated
         if not updated or not (self._by_gradients or self._state.step < max(self._steps, default=0)):
             return
-        buffers = [entry for entry in self._state.entries() if entry.state == "buffer" and must_be_finite(entry)]
-        for entry in buffers if self._skipped or self._state.step + 1 in self._steps else ():
-            if entry.name in self._statistics and not entry.tensor.isfinite().all():
+        buffers = [entry for entry in self._state.entries() if entry.state == "buffer" and is_watched(entry)]
+        for entry in buffers if skipped or self._state.step + 1 in self._steps else ():
+            if entry.name in self._statistics and is_faulty(entry):
                 entry.tensor.copy_(self._statistics[entry.name])
-        self._statistics, self._skipped = {entry.name: entry.tensor.clone() for entry in buffers}, False
+        self._statistics = {entry.name: entry.tensor.clone() for entry in buffers}
 
     def _before(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
         """`args` begins with the optimizer. With a closure, the gradients exist only once that has run."""

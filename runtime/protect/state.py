@@ -115,6 +115,7 @@ class ScriptState:
         self._list()
         implicit: dict[str, Any] = {f"{name} state_dict": OptimizerExtras(objects[name]) for name in self._trainers}
         self._others = {**implicit, "DDP hooks": HookStates(self.replicated), **self._others}
+        self.others: Mapping[str, Any] = self._others  # the objects with state_dict(), by name
         self.outside = Outside(self._modules)
         self.gradients = WaitingGradients(list(self._trainers.values()))
         self._flags = [Flags(self._named.modules, "training"), Flags(self._parameters.values(), "requires_grad")]
@@ -173,7 +174,7 @@ class ScriptState:
         self._whole = [parameter for _, parameter in whole]
         self._cut: list[Any] = [parameter for name, parameter in self._parameters.items() if name in self._ranges]
         self._still = {n: p for n, p in self._parameters.items() if id(p) not in trained and not p.is_inference()}
-        self._sizes = self._group_sizes()
+        self._sizes, self.untrained = self._group_sizes(), self._still.keys()
         self._settle()
 
     def _find(self) -> Named:
@@ -391,7 +392,7 @@ class ScriptState:
             "signature": self.plan_digest.hex(),
             "origin": self._origin(generation=self.born, resized=bool(self.partition)),
             "user": self._user_states(),
-            "extra": {name: module.get_extra_state() for name, module in self._named.speaking.items()},
+            "extra": self.extra_states(),
             "groups": [group for kept in self._kept for group in kept.groups()],
             "scalars": {name: values for kept in self._kept for name, values in kept.scalars().items()},
             "report": None,
@@ -480,6 +481,10 @@ class ScriptState:
     def set_attributes(self) -> list[str]:
         """Restore the modules' numeric attributes from the loaded state. Returns the names that could not be set."""
         return self._attributes.restore(self._kept_attributes)
+
+    def extra_states(self) -> dict[str, Any]:
+        """Return get_extra_state() of each module that defines it, by name."""
+        return {name: module.get_extra_state() for name, module in self._named.speaking.items()}
 
     def is_implicit(self, name: str) -> bool:
         """Whether Holdfast found this object automatically. Callbacks normally create such state after protect()."""

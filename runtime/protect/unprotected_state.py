@@ -4,16 +4,13 @@
     commit 2    a DataLoader that the loop reads directly
     commit 3    a tensor variable set in step 2 and passed to a model in step 3: a prefetched batch, a recurrent state
 
-Later steps cost nothing. The search misses objects that are created later, counters in the loop, and an averaged model,
-which looks like any other module.
+Later steps cost nothing. The search misses objects that are created later and counters in the loop.
+state/forgotten.py finds modules.
 """
 
 from __future__ import annotations
 
 import gc
-import inspect
-import sys
-import traceback
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack
 from typing import Any, Final
@@ -28,14 +25,11 @@ from torch.utils.hooks import RemovableHandle
 
 from ..data.sampler import nested
 from ..layers.tied_weights import living
+from ..state.forgotten import items_of, script_variables
 from ..state.optimizer import local_optimizer
 from .state_adapters import bare, members_of
 
 COMMITS: Final = 3
-WIDE: Final = 32
-"""A longer container is assumed to be a dataset or a log, and is not searched."""
-_CONTAINERS: Final[dict[Any, Any]] = {dict: dict.values, list: list.__iter__, tuple: tuple.__iter__}
-"""Containers are read with the base class's methods, because those of a subclass may shuffle or import."""
 Variables = WeakKeyDictionary[torch.UntypedStorage, str]
 
 
@@ -99,26 +93,14 @@ def _loaders(kept: set[int], batches: Any) -> WeakKeyDictionary[Any, int]:
 
 def _variables() -> Variables:
     """The storages of the tensors in the callers' variables, with the variables' names."""
-    found = Variables()
-    for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if not frame.f_globals.get("__name__", "").startswith("holdfast."):
-            scope = frame.f_locals
-            held = {one: name for name, value in [*scope.items()] for one in _storages(value)}
-            found.update(held)
-            # Before Python 3.13 the frame caches this copy of its locals, and so these tensors. Clear the copy, unless
-            # the script also holds it through locals().
-            if type(scope) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED and sys.getrefcount(scope) <= 3:
-                scope.clear()
-    return found
+    return Variables({one: name for name, value in script_variables() for one in _storages(value)})
 
 
 def _storages(value: Any, depth: int = 4) -> Iterator[torch.UntypedStorage]:
     if type(value) is torch.Tensor and torch._C._has_storage(value):
         yield value.untyped_storage()
-    for kind, items in _CONTAINERS.items() if depth else ():
-        if issubclass(type(value), kind) and kind.__len__(value) <= WIDE:
-            for item in [*items(value)]:
-                yield from _storages(item, depth - 1)
+    for item in items_of(value) if depth else ():
+        yield from _storages(item, depth - 1)
 
 
 def _is_eager(thing: Any) -> bool:

@@ -211,6 +211,14 @@ class Member:
         """Report a configuration error, which the agent prints once. The job exits with code 2."""
         self._link.say({"config_error": message})
 
+    def failed(self, reason: str) -> None:
+        """Make the agent end the job with code 1."""
+        self._link.say({"failed": reason})
+
+    def passed_over(self, trainer: int) -> None:
+        """Report that this trainer of the script had nothing left to do."""
+        self._link.say({"passed_over": trainer, "done": True})
+
     def say(self, message: RankMessage) -> None:
         """Send a message to the coordinator (any thread). Never blocks."""
         with self._lock:

@@ -35,7 +35,7 @@ class Lease:
         self._phase = Phase.STARTING
         self._witness = Witness(page)
         self._device: DeviceProgress | None = None
-        self.own_end: Callable[[], bool] = lambda: False
+        self.own_end: Callable[[], int] = lambda: 0
         self.on_hold: Callable[[], None] = lambda: None
         """Called on every heartbeat while the job is being stopped."""
 
@@ -95,7 +95,7 @@ class Lease:
 
     def beat(self) -> None:
         """Send a heartbeat from the monitor thread, and diagnose the training thread if it is stalled."""
-        self.page.set(Word.OWN_END, int(self.own_end()))
+        self.page.set(Word.OWN_END, self.own_end())
         self.page.set(Word.BEAT_NS, time.monotonic_ns())
         if self.page.get(Word.HOLD) == HELD:
             self.on_hold()

@@ -13,13 +13,12 @@ in turn. A later trainer starts inside an existing generation, so it joins that 
 
 from __future__ import annotations
 
-import functools
 import logging
 import mmap
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import ClassVar, NoReturn, Protocol, TypeVar
 
@@ -32,7 +31,7 @@ from holdfast.proto.faults import ScriptedFault, parse_faults
 from holdfast.proto.fingerprint import Fingerprint
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.keep_ranks import CannotStay, CanStay
-from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase
+from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
 from holdfast.proto.messages import (
     Committed,
     Form,
@@ -49,13 +48,16 @@ from holdfast.proto.messages import (
 from holdfast.proto.nonfinite import NonFinite
 from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.fallback import MODES, Mode
+from holdfast.proto.repeat import setup
 
 from ..comm.backends import SOCKETS, backends_of, choose_transport
 from ..comm.communicator import Communicators
 from ..comm.endpoint import Endpoint
 from ..comm.group import Group
 from ..device.backend import device_count
-from . import excepthook
+from ..state.forgotten import UPDATES
+from ..state.untracked import Outside
+from . import excepthook, ownership
 from .client import AgentLink, Member
 from .config import Identity
 from .fault_injection import Injector
@@ -70,6 +72,10 @@ FENCE_S = 1.0
 """After a communication error, the longest wait for the coordinator to confirm that a peer is lost."""
 REPORT_S = 5.0
 """Rank 0 reports every eighth step, and any step that comes this long after its last report."""
+MIXED = (
+    "one script cannot use both holdfast.Trainer and protect(), because they recover in different ways: run the two "
+    "trainings as separate jobs"
+)
 
 
 class StatefulRank(Protocol):
@@ -88,6 +94,7 @@ class StatefulRank(Protocol):
 
 def identity_from_environment(*, together: bool = False) -> Identity:
     """Read the identity from the environment. Raises ConfigError for several ranks without agent or `together`."""
+    ownership.drop_inherited_identity()
     get = os.environ.get
     world_size = int(get("WORLD_SIZE", "1"))
     agent = get(env.AGENT, "")
@@ -138,9 +145,14 @@ def _mode(text: str) -> Mode:
 class Seat:
     """Per-process resources that all trainers of a script share."""
 
+    taken: ClassVar[Seat | None] = None
+    """There is one Seat per process: the agent accepts one connection from it, and the lease page has one writer."""
+
     def __init__(self, identity: Identity, faults: tuple[ScriptedFault, ...]) -> None:
         install_fork_hooks()
+        setup.joining()
         link = AgentLink(identity)
+        ownership.claim()
         self.injector = Injector(identity.rank, faults, link.page)
         self.lease = Lease(link.page, self.injector.ordered)
         self.member = Member(identity, link, self.lease)
@@ -163,10 +175,6 @@ class Seat:
         """
         self.on_uncaught(error)
         return excepthook.may_be_communication(error) and self.member.fenced_soon(FENCE_S)
-
-
-seat_of = functools.cache(Seat)
-"""There is one Seat per process: the agent accepts one connection from it, and the lease page has one writer."""
 
 
 class Session:
@@ -221,11 +229,14 @@ class Session:
             page = LeasePage(memoryview(mmap.mmap(-1, PAGE_BYTES)))
             injector = Injector(identity.rank, faults, page)
             return Session(identity, None, Lease(page, injector.ordered), injector)
-        seat = seat_of(identity, faults)
+        seat = Seat.taken = Seat.taken or Seat(identity, faults)
         seat.made += 1
         # A process is not a replacement for a trainer that no rank has run yet, even if it was for an earlier one.
         own = identity if seat.late else replace(identity, incarnation=0)
-        return Session(own, seat.member, seat.lease, seat.injector, seat)
+        session = Session(own, seat.member, seat.lease, seat.injector, seat)
+        if together != seat.member.identity.together:
+            session.refuse(ConfigError(MIXED))
+        return session
 
     def use_device(self, device: torch.device) -> None:
         """Choose the transport for a Trainer's tensors, before its first generation. Raises ConfigError."""
@@ -370,6 +381,17 @@ class Session:
         if self._member is not None:
             self._member.restored(Restored(self.generation, step, (), note, step + 1))
 
+    def look_for_forgotten(self, outside: Outside, objects: Iterable[object], step: int, advice: str) -> None:
+        """After the update of `step`, warn about modules that change but are not among the snapshotted `objects`."""
+        if found := outside.forgotten(objects):
+            line = f"{', '.join(found)} changes in every step, but a failure would reset it: {advice}"
+            if self.identity.incarnation and step > UPDATES:  # The lost process had not found it yet.
+                self.inexact(step - UPDATES, line)
+            elif not (self.identity.together and self.identity.rank):
+                log.warning("%s", line)
+        if outside.names:
+            self.lease.page.set(Word.UNPROTECTED, 1)
+
     def doubt(self, step: int, why: str) -> None:
         """Like inexact(), but withdrawn if the steps recomputed after `step` turn out to be identical."""
         if self._member is None:
@@ -406,8 +428,10 @@ class Session:
     @staticmethod
     def pass_over() -> None:
         """Use up a trainer's number, for a training that had nothing left to do."""
-        if os.environ.get(env.AGENT):
-            Session.from_environment(together=True).done()
+        if os.environ.get(env.AGENT) and (session := Session.from_environment(together=True))._member is not None:
+            setup.resumed()
+            session.over = True
+            session._member.passed_over(session.trainer)
 
     def guarded(self, call: Callable[[], T]) -> T:
         """Return the result of `call`. A ConfigError ends the script through refuse()."""
@@ -423,6 +447,14 @@ class Session:
         self._member.config_error(str(error))
         sys.stdout.flush()
         raise SystemExit(2)
+
+    def fail(self, reason: str) -> NoReturn:
+        """End a job that a restart would not help, with code 1. Without an agent, raise JobFailed."""
+        if self._member is None:
+            raise JobFailed(reason)
+        sys.stdout.flush()
+        self._member.failed(reason)
+        raise SystemExit(1)
 
     # ---- entering a generation -----------------------------------------------------------------------
 
@@ -469,6 +501,8 @@ class Session:
         self.injector.at("restore", rank.step)
         self.announced = formed.inexact
         member.restored(rank.enter(formed, group))
+        if not (formed.solo and formed.overtaken):  # Otherwise the code up to the next trainer is repeated too.
+            setup.resumed()
 
     def _drop_group(self) -> None:
         if self._group is not None:

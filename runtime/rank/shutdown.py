@@ -5,8 +5,8 @@
     the agent terminates the ranks once the state of the last barrier is copied everywhere
     (launcher/agent/ranks/failure_detector.py)
 
-A script with its own SIGTERM handler keeps it, and its loop continues so that it can exit in its own way. If only the
-rank receives the signal, it dies of that signal a moment later.
+A script with its own handler for the signal keeps it, and its loop continues so that it can exit in its own way. If
+only the rank receives the signal, it dies of that signal a moment later.
 """
 
 from __future__ import annotations
@@ -84,10 +84,13 @@ class Stopping:
     def __init__(self, page: LeasePage) -> None:
         self._page = page
         self._signals = DeferredSignals(self._on_signal)
+        self._numbers: set[int] = {signal.SIGTERM}
 
     def outlive(self, names: Iterable[str]) -> None:
         """Do not die at once of the named signals, unless the script handles them. Only works in the main thread."""
-        self._signals.install(getattr(signal, name) for name in names if hasattr(signal, name))
+        numbers = [getattr(signal, name) for name in map(str.strip, names) if hasattr(signal, name)]
+        self._numbers = self._numbers.union(numbers)
+        self._signals.install(numbers)
 
     def _on_signal(self, number: int) -> None:
         threading.Thread(target=self._end_if_alone, args=(number,), name="holdfast-signal", daemon=True).start()
@@ -129,9 +132,10 @@ class Stopping:
             pause.wait(POLL_S)
         return bool(self._page.get(Word.HOLD))
 
-    def own_end(self) -> bool:
-        """Whether the script handles SIGTERM itself (any thread)."""
-        return not self._signals.handles(signal.SIGTERM) and signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
+    def own_end(self) -> int:
+        """The stop signals that the script handles itself, as the value of Word.OWN_END (any thread)."""
+        handled = [number for number in self._numbers if signal.getsignal(number) != signal.SIG_DFL]
+        return sum(1 << (number - 1) for number in handled if not self._signals.handles(number))
 
     def border(self) -> None:
         """Call between steps. While the job is being stopped, block until the rank is released to exit by itself."""

@@ -1,8 +1,8 @@
 """Find the tensors of a training state that contain NaNs or infinities.
 
 One reduction per tensor decides the common case. Only a tensor whose norm is not finite is examined by element, because
-the norm of finite values can overflow. Buffers other than batch norm statistics are not examined: masks and the ranges
-of observers are infinite by design.
+the norm of finite values can overflow. Trainable weights, optimizer state and batch norm statistics must be finite. All
+other tensors are examined only for NaNs: masks and the ranges of observers are infinite by design.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import os
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import torch
@@ -25,6 +25,8 @@ STATISTICS: Final = ("running_mean", "running_var")
 """The buffers of batch norm and instance norm layers."""
 _FIRST_MOMENTS: Final = ("exp_avg", "momentum_buffer")
 """A non-finite value in these reaches the weights in the same update. An infinite second moment does not."""
+_TOPICS: Final = ("user", "extra")
+"""The parts of the metadata that hold the tensors of other objects, and the extra state of modules."""
 _DTYPES: Final = (torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.complex64, torch.complex128)
 ByDesign = Mapping[str, bool]
 """The tensors that were not finite when training started, by name, each with whether it had NaNs.
@@ -40,17 +42,44 @@ def checks_finite() -> bool:
     return value == "on"
 
 
-def must_be_finite(entry: Entry) -> bool:
-    """Whether the entry is a trainable weight, a batch norm statistic, or optimizer state that needs its own check."""
+def is_watched(entry: Entry) -> bool:
+    """Whether training can put a NaN into the entry that no other entry would show."""
     if entry.frozen or entry.tensor.dtype not in _DTYPES or not entry.tensor.numel():
         return False
+    if entry.state == "extra":
+        return entry.name.partition(".")[0] in _TOPICS
+    return entry.state not in _FIRST_MOMENTS and entry.state != "step"
+
+
+def must_be_finite(entry: Entry) -> bool:
+    """Whether an infinity in a watched entry is a fault too."""
     if entry.state == "buffer":
         return entry.name.rpartition(".")[2] in STATISTICS
-    return entry.state == "weight" or (entry.state not in ("extra", *_FIRST_MOMENTS) and entry.tensor.dim() > 0)
+    return entry.state == "weight" or (entry.state != "extra" and entry.tensor.dim() > 0)
+
+
+def is_faulty(entry: Entry) -> bool:
+    """Whether the entry has a value that it must not have."""
+    return not entry.tensor.isfinite().all() if must_be_finite(entry) else _has_nan(entry.tensor)
+
+
+def metadata_entries(metadata: Mapping[str, Any]) -> list[Entry]:
+    """The watched tensors in a state's metadata, under the names that they have in a snapshot."""
+    return [entry for topic in _TOPICS for entry in _entries_in(metadata.get(topic), topic)]
+
+
+def _entries_in(value: Any, path: str) -> Iterator[Entry]:
+    if isinstance(value, torch.Tensor) and value.layout == torch.strided:
+        yield Entry(path, "extra", value.detach())
+    elif isinstance(value, (dict, list, tuple)):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _entries_in(item, f"{path}[{key}]" if type(key) is int else f"{path}.{key}")
 
 
 def label(entry: Entry) -> str:
     """The entry's name in messages."""
+    if entry.state == "extra":
+        return entry.name.removeprefix("user.")
     return entry.name if entry.state in ("weight", "buffer") else f"{entry.state} of {entry.name}"
 
 
@@ -59,19 +88,26 @@ class Scanner:
 
     def __init__(self) -> None:
         self._streams: dict[torch.device, torch.Stream] = {}
+        self.logs: tuple[str, ...] = ()
+        """Prefixes of the entries whose scalars are only logged, like the loss of a skipped step, and may be NaN."""
 
     def by_design(self, entries: Iterable[Entry], *, fresh: bool) -> dict[str, bool]:
-        """Return the ByDesign of the state that training starts from. NaNs count only in a script's `fresh` state."""
-        return {entry.name: fresh and _has_nan(entry.tensor) for entry in self.nonfinite(entries)}
+        """Return the ByDesign of the state that training starts from.
+
+        In a tensor that must be finite, NaNs count only if this is a script's `fresh` state.
+        """
+        found = self.nonfinite(entries)
+        return {entry.name: (fresh or not must_be_finite(entry)) and _has_nan(entry.tensor) for entry in found}
 
     def nonfinite(self, entries: Iterable[Entry], mark: Any = None, by_design: ByDesign | None = None) -> list[Entry]:
-        """Return those entries that must be finite and are not, in their order.
+        """Return the faulty entries, in their order.
 
         With the device's `mark`, the scan runs on a side stream after it, so only the calling thread waits. Without
         one it runs on the current stream.
         """
         exempt = by_design or {}
-        watched = [entry for entry in entries if must_be_finite(entry) and not exempt.get(entry.name)]
+        watched = [entry for entry in entries if is_watched(entry) and not exempt.get(entry.name)]
+        watched = [entry for entry in watched if entry.tensor.dim() or not entry.name.startswith(self.logs)]
         alike: dict[tuple[torch.device, torch.dtype], list[Entry]] = defaultdict(list)
         for entry in watched:
             alike[entry.tensor.device, entry.tensor.dtype].append(entry)
@@ -91,10 +127,9 @@ class Scanner:
 @torch.no_grad()
 def _nonfinite(entries: Sequence[Entry], exempt: ByDesign) -> list[Entry]:
     norms = torch.stack(torch._foreach_norm([entry.tensor for entry in entries])).tolist()
-    doubtful = [entry for entry, norm in zip(entries, norms, strict=True) if not math.isfinite(norm)]
-    return [
-        one for one in doubtful if (_has_nan(one.tensor) if one.name in exempt else not one.tensor.isfinite().all())
-    ]
+    pairs = zip(entries, norms, strict=True)
+    doubtful = [entry for entry, norm in pairs if math.isnan(norm) or (math.isinf(norm) and must_be_finite(entry))]
+    return [one for one in doubtful if (_has_nan(one.tensor) if one.name in exempt else is_faulty(one))]
 
 
 def _has_nan(tensor: torch.Tensor) -> bool:

@@ -17,13 +17,15 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import torch
 from torch import nn
 
 from holdfast.proto.compat.torch_table import TORCH
+
+from .forgotten import ForgottenModules
 
 log = logging.getLogger(__name__)
 
@@ -41,9 +43,17 @@ class Outside:
         self.names: list[str] = []
         """Attributes known to change, such as "layer 3: calls of gate (Gate)"."""
         self._modules = dict(modules)
+        self._forgotten = ForgottenModules()
         self._looks = 0
         self._last: dict[tuple[int, str, str], Any] = {}
         self._moving: set[tuple[int, str, str]] = set()
+
+    def forgotten(self, objects: Iterable[Any]) -> list[str]:
+        """After an update, return the modules outside these and `objects` that are newly found to change."""
+        changing = self._forgotten.look([*self._modules.values(), *objects])
+        found = [name for name in changing if name not in self.names]
+        self.names += found
+        return found
 
     def look(self) -> None:
         """Check the modules after a step. Does nothing after the first few calls."""

@@ -65,7 +65,7 @@ from .recovery.inexact import Boosts, Lossy
 from .recovery.roll_forward import Gradients, PendingStep, RollForward
 from .resume_checks import check_position, check_settings, settings
 from .rollback import Undo
-from .step_report import StepReport
+from .step_report import StepReport, skipped_in_a_row
 from .validation import Validation
 
 log = logging.getLogger(__name__)
@@ -453,9 +453,9 @@ class Engine:
         self.adjustments.applied(step)
         self.step, self.born = step, self.group.generation
         ledger = entered(self.report.ledger if self.report is not None else 0, gathered.data)
-        values = (gathered.loss, gathered.tokens, norm, gathered.lr, skipped, gathered.sealed)
+        values = (gathered.loss, gathered.tokens, norm, gathered.lr, skipped, gathered.sealed, ledger)
         history = extended(config, self.report.history if self.report is not None else (), gathered.loss, norm)
-        self.report = StepReport(step, *values, ledger, gathered.metrics, history)
+        self.report = StepReport(step, *values, gathered.metrics, history, skipped_in_a_row(self.report, skipped))
         self.roll_forward.applied(step, gathered)
         self.lossy.applied(mean, scale)
 

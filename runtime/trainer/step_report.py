@@ -21,3 +21,10 @@ class StepReport:
     metrics: dict[str, float] = field(default_factory=dict)
     history: list[list[float]] = field(default_factory=list)
     """The loss and the gradient norm of recent steps, if spikes are detected (guard/suspicion.py)."""
+    skipped_in_a_row: int = 0
+    """The number of steps up to this one since the last applied update."""
+
+
+def skipped_in_a_row(before: StepReport | None, skipped: bool) -> int:
+    """That count for the step after `before`."""
+    return (before.skipped_in_a_row if before is not None else 0) + 1 if skipped else 0

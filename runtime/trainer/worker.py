@@ -11,6 +11,7 @@ barrier. engine.py computes a step, and rank/session.py forms generations.
 from __future__ import annotations
 
 import itertools
+import logging
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -31,6 +32,7 @@ from ..rank.session import Session
 from ..recovery.disk import Checkpoints
 from ..recovery.memory import Memory
 from ..snapshot.writer import Snapshots
+from ..state.skipped_updates import NEVER_UPDATED, collapse, skip_warning
 from ..trace.writer import Tracer
 from .config import TrainerConfig
 from .engine import Engine
@@ -42,6 +44,8 @@ from .recovery.migration import Live, Migration
 from .recovery.restore import restore_state
 from .step_timing import PaceWindow
 from .weight_sync import recall, spread, sync_initial_weights
+
+log = logging.getLogger(__name__)
 
 
 class Worker:
@@ -121,6 +125,9 @@ class Worker:
         if self.gatherer is not None:
             self.gatherer.publish()
         engine.outside.look()
+        if engine.report is not None and not engine.report.skipped:
+            kept_objects = (*engine.state.modules.values(), *engine.state.user.values(), engine.loop)
+            session.look_for_forgotten(engine.outside, kept_objects, step, "keep its tensors in trainer.memory")
         try:
             engine.feed.begin(step + 1, engine.group)
         finally:  # The step is already reported, so snapshot it even if prefetching fails.
@@ -129,6 +136,18 @@ class Worker:
             lease.owe(False)
         if self.tracer is not None:
             self.tracer.committed(gathered.loss)
+        self._check_skips()
+
+    def _check_skips(self) -> None:
+        """Warn about a long run of skipped updates, and end the job if the loss scale has collapsed."""
+        engine = self.engine
+        assert engine.report is not None
+        if (line := skip_warning(self.step, engine.report.skipped_in_a_row)) and engine.rank == min(engine.group.ranks):
+            log.warning("%s", line)
+        if engine.scaler.dynamic and (reason := collapse(self.step, engine.scaler.scale)):
+            if self.session.managed:
+                self.snapshots.finish(engine.group, self.step)
+            self.session.fail(reason)
 
     def _record_values(self) -> None:
         """Pass the newest step's values to the agent, which records them for `holdfast replay`."""
@@ -321,6 +340,9 @@ class Worker:
                 self.snapshots.finish(engine.group, self.step)
 
         recovered = self.survive(attempt)
+        # `holdfast check` runs only the first steps, in which a loss scale may still be falling.
+        if engine.report is not None and engine.report.skipped_in_a_row == self.step and self.tracer is None:
+            session.fail(NEVER_UPDATED)
         session.goodbye(self.step, engine.report.ledger if engine.report is not None else 0)
         engine.leave()
         self.snapshots.leave()

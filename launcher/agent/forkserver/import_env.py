@@ -64,6 +64,11 @@ def protects_state(program: str, *, is_module: bool) -> bool:
     return _mentions(_PROTECTS, program, is_module)
 
 
+def path_of_program(program: str, *, is_module: bool) -> str:
+    """The real path of a script's or module's source."""
+    return os.path.realpath((source_of_module(program) if is_module else None) or program)
+
+
 def opens_store(program: str, *, is_module: bool) -> bool:
     """Whether the source chooses the address of its store, so its ranks would not find one that the agent opens.
 

@@ -53,9 +53,13 @@ class Imported:
     """Variables that all ranks have set to the same value. None means removed."""
     own: tuple[str, ...]
     """Variables that the ranks have set to different values, or that only some have set."""
+    argv: tuple[str, ...] = ()
+    """The script's name and arguments."""
 
     @staticmethod
-    def of(modules: Sequence[str], ranks: Sequence[tuple[Mapping[str, str], Mapping[str, str]]]) -> Imported:
+    def of(
+        modules: Sequence[str], ranks: Sequence[tuple[Mapping[str, str], Mapping[str, str]]], argv: Sequence[str] = ()
+    ) -> Imported:
         """`ranks` holds each rank's initial and current environment."""
         changed: list[dict[str, str | None]] = [
             {name: now.get(name) for name in began.keys() | now.keys() if began.get(name) != now.get(name)}
@@ -63,11 +67,12 @@ class Imported:
         ]
         names = sorted({name for one in changed for name in one})
         own = [name for name in names if any(name not in one or one[name] != changed[0][name] for one in changed)]
-        return Imported(tuple(modules), {name: changed[0][name] for name in names if name not in own}, tuple(own))
+        shared = {name: changed[0][name] for name in names if name not in own}
+        return Imported(tuple(modules), shared, tuple(own), tuple(argv))
 
     def encode(self) -> bytes:
         """Encode for the fork server."""
-        return json.dumps([self.modules, self.environment, self.own]).encode()
+        return json.dumps([self.modules, self.environment, self.own, self.argv]).encode()
 
 
 @uncollected()
@@ -82,7 +87,7 @@ def import_learnt(learnt: Imported, without: Collection[str]) -> dict[str, str]:
             os.environ.pop(name, None)
         else:
             os.environ[name] = value
-    with _readers_of(PER_RANK.union(learnt.own)) as wrong, _writes_recorded():
+    with _readers_of(PER_RANK.union(learnt.own)) as wrong, _writes_recorded(), script_arguments(learnt.argv, wrong):
         for name in learnt.modules:
             package = name.partition(".")[0]
             if package in without or name in sys.modules:
@@ -90,7 +95,7 @@ def import_learnt(learnt: Imported, without: Collection[str]) -> dict[str, str]:
             threads, had_driver = _threads(), driver_is_initialised()
             try:
                 importlib.import_module(name)
-            except Exception as error:  # the rank will import it itself
+            except (Exception, SystemExit) as error:  # the rank will import it itself
                 if name == package:  # a submodule may depend on the script's import order
                     print(f"[holdfast] standbys cannot preload {name}: {error}", file=sys.stderr)
             if not had_driver and driver_is_initialised():
@@ -98,6 +103,37 @@ def import_learnt(learnt: Imported, without: Collection[str]) -> dict[str, str]:
             elif _has_new_thread(threads):
                 wrong[package] = f"importing {name} starts a thread"
     return {package: why for package, why in wrong.items() if package not in without}
+
+
+@contextlib.contextmanager
+def script_arguments(argv: Sequence[str], readers: dict[str, str]) -> Iterator[None]:
+    """Give the modules that are imported meanwhile the script's arguments.
+
+    Some launchers pass each rank its number as an argument. The packages that read such arguments are then added to
+    `readers`, with the reason.
+    """
+
+    def traced(method: Any) -> Any:
+        def read(self: Any, *index: Any) -> Any:
+            if index != (0,) and (modules := _being_imported()):
+                readers.update(dict.fromkeys(_packages_of(modules), f"{modules[0]} reads the rank's arguments"))
+            return method(self, *index)
+
+        return read
+
+    shared = sys.argv
+    shared[:] = argv or shared
+    if any(word.startswith(("--local_rank", "--local-rank")) for word in shared):
+        methods = {name: traced(getattr(list, name)) for name in ("__getitem__", "__iter__")}
+        sys.argv = type("Arguments", (list,), methods)(shared)
+    try:
+        yield
+    finally:
+        sys.argv = shared
+
+
+def _packages_of(modules: Sequence[str]) -> set[str]:
+    return {one.partition(".")[0] for one in modules} - sys.stdlib_module_names - {"__main__", "holdfast"}
 
 
 def repeat_effects() -> None:
@@ -157,8 +193,7 @@ def _readers_of(variables: Collection[str]) -> Iterator[dict[str, str]]:
         if name in variables and not any(name is one for one in listed):
             modules = _being_imported()
             if modules and modules[0] not in RANK_READERS:
-                packages = {one.partition(".")[0] for one in modules} - sys.stdlib_module_names
-                readers.update(dict.fromkeys(packages - {"__main__", "holdfast"}, f"{modules[0]} reads {name}"))
+                readers.update(dict.fromkeys(_packages_of(modules), f"{modules[0]} reads {name}"))
         return read(self, name)
 
     def traced_iterate(self: Any) -> Iterator[str]:

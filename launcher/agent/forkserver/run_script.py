@@ -33,6 +33,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NoReturn
 
 from holdfast.proto import env
+from holdfast.proto.repeat import setup
 
 from .learnt_imports import repeat_effects
 
@@ -83,13 +84,14 @@ def become(assignment: Assignment, await_promotion: Callable[[], None] | None = 
     for thread in os.listdir("/proc/self/task") if assignment.cpus else ():
         with contextlib.suppress(ProcessLookupError):
             os.sched_setaffinity(int(thread), assignment.cpus)
-    sys.argv = list(argv)
+    sys.argv[:] = argv  # a preloaded module may hold the list
     sys.orig_argv = [sys.executable, "-u", *(["-m"] if assignment.is_module else []), *argv]
     for folder in [folder for folder, finder in sys.path_importer_cache.items() if finder is None]:
         del sys.path_importer_cache[folder]  # it did not exist when the libraries were loaded, but may now
     startup = importlib.import_module(STARTUP) if has_startup(os.environ) else None
     _reset_inherited_state()
     repeat_effects()
+    setup.begin()
     if startup is not None:
         startup.before_script(await_promotion)
     if assignment.is_module:
@@ -168,8 +170,10 @@ def run_to_exit(program: Callable[[], object]) -> NoReturn:
     try:
         program()
     except SystemExit as error:
+        setup.ended_by(error)
         code = _exit_code(error)
     except BaseException as error:
+        setup.ended_by(error)
         interrupted = isinstance(error, KeyboardInterrupt)
         code = _show(error)
     code = _finish(loaded) or code

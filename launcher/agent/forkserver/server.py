@@ -34,7 +34,7 @@ from holdfast.ckpt.util.gc_pause import uncollected
 from holdfast.proto.linux import ProcessHandle
 
 from .import_env import apply
-from .learnt_imports import Imported, driver_is_initialised, import_learnt
+from .learnt_imports import Imported, driver_is_initialised, import_learnt, script_arguments
 from .run_script import HEADER, Assignment, become, run_to_exit
 
 FORK: Final = b"fork"
@@ -60,21 +60,26 @@ OWN_PACKAGES: Final = ("holdfast.runtime", "holdfast.ckpt.memory", "holdfast.pro
 
 
 @uncollected()
-def preload(modules: Sequence[str]) -> str | None:
+def preload(modules: Sequence[str], argv: Sequence[str] = ()) -> str | None:
     """Import what the ranks need. A missing module is left for the ranks to report.
 
     Returns:
-        The first of `modules` that initialises a GPU's driver, after which no fork could use the GPU.
+        The first of `modules` that initialises a GPU's driver, after which no fork could use the GPU, or that
+        reads arguments that differ between ranks.
     """
     was_initialised = driver_is_initialised()
     for name in (*PRELOADED, *_own_modules(), *modules):
+        wrong: dict[str, str] = {}
         try:
-            importlib.import_module(name)
-        except Exception as error:  # a user's module may raise anything, and must not prevent the other imports
+            with script_arguments(argv if name in modules else (), wrong):
+                importlib.import_module(name)
+        except (Exception, SystemExit) as error:  # a user's module may raise anything, and must not prevent the others
             if name in modules or not isinstance(error, ImportError):
                 print(f"[holdfast] standbys cannot preload {name}: {error}", file=sys.stderr)
         if name in modules and not was_initialised and driver_is_initialised():
-            print(f"[holdfast] standbys cannot preload {name}: it initialises the GPU's driver", file=sys.stderr)
+            wrong[name] = "it initialises the GPU's driver"
+        if name in modules and wrong:
+            print(f"[holdfast] standbys cannot preload {name}: {wrong.popitem()[1]}", file=sys.stderr)
             return name
     return None
 
@@ -268,6 +273,7 @@ def main() -> NoReturn:
     parser.add_argument("--learnt", type=int, default=-1, help="descriptor of a file that lists the ranks' imports")
     parser.add_argument("--without", action="append", default=[], help="a package that must not be imported here")
     parser.add_argument("--settings", type=json.loads, default=(), help="the script's changes to its environment")
+    parser.add_argument("--argv", type=json.loads, default=(), help="the script's name and arguments")
     parser.add_argument("--room", help="padding: a rank's title in `ps` cannot be longer than these arguments")
     arguments = parser.parse_args()
     began = dict(os.environ)
@@ -288,7 +294,7 @@ def main() -> NoReturn:
         more = [word for name in sorted(names) for word in ("--without", name)]
         os.execve(sys.executable, [*sys.orig_argv, *more, *options], began)
 
-    if unsafe := preload(modules):
+    if unsafe := preload(modules, arguments.argv):
         restart_without([unsafe])
     if modules and not sys.flags.safe_path:
         sys.path.remove(os.getcwd())

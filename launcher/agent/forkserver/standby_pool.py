@@ -80,8 +80,12 @@ class Zygote:
         preload: Sequence[str] = (),
         settings: Sequence[Setting] = (),
         learnt: Imported | None = None,
+        argv: Sequence[str] = (),
     ) -> None:
-        """`preload` lists the modules that the user asked for, and `learnt` those that the ranks have imported."""
+        """`preload` lists the modules that the user asked for, and `learnt` those that the ranks have imported.
+
+        `argv` is the script's command line, for the modules in `preload`.
+        """
         self.environment = dict(environment)
         self.preload = tuple(preload)
         self.settings = tuple(settings)
@@ -96,7 +100,7 @@ class Zygote:
             ROOM,
         ]
         if preload:
-            command += ["--preload", ",".join(preload)]
+            command += ["--preload", ",".join(preload), "--argv", json.dumps(argv)]
         if settings:
             command += ["--settings", json.dumps(settings)]
         descriptors = [theirs.fileno()]
@@ -237,6 +241,7 @@ class StandbyPool:
         on_ready: Called with the pid of each standby before it can become a rank.
         on_change: Called when a standby has become ready or is lost.
         settings: The script's changes to its environment.
+        argv: The script's name and arguments.
         early: A fork server that is already running. It is used if it matches the other arguments.
     """
 
@@ -250,12 +255,13 @@ class StandbyPool:
         on_ready: Callable[[int], None],
         on_change: Callable[[], None],
         settings: Sequence[Setting] = (),
+        argv: Sequence[str] = (),
         early: Zygote | None = None,
     ) -> None:
         self._loop = loop
         self._target = target
         self._preload = preload
-        self._settings = settings
+        self._settings, self._argv = settings, argv
         self._environment = dict(environment)
         self._on_ready = on_ready
         self._on_change = on_change
@@ -299,7 +305,7 @@ class StandbyPool:
 
     def start(self) -> None:
         """Start the fork server and request the first standbys, which arrive when it has finished importing."""
-        self._zygote = self._early or Zygote(self._environment, self._preload, self._settings, self._learnt)
+        self._zygote = self._early or Zygote(self._environment, self._preload, self._settings, self._learnt, self._argv)
         self._early = None
         self._starts += 1
         self._control = self._zygote.control

@@ -24,7 +24,7 @@ not make a rank look hung. Invariants:
 
 * A rank that has not sent a hello is judged only by its kernel state, until its start lease expires.
 * A rank that is blocked on a peer (WAITING) is never declared hung for lack of progress. Its peer is.
-* Exit status 0 means finished, not dead.
+* Exit status 0 means finished, not dead, unless a replacement exits before it has caught up (`ends_early`).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, IntEnum
 from typing import Final
 
 from holdfast.proto.lease import COMPUTE_PHASES, Finding, LeasePage, Phase, Word
@@ -192,6 +192,30 @@ def all_blocked(samples: Collection[Sample], limits: Limits) -> bool:
 
 def _hung(sample: Sample, silence_ns: int) -> str:
     return f"hung in {sample.phase.name.lower()} for {_seconds(silence_ns)}"
+
+
+class Milestone(IntEnum):
+    """How far a process has come in one of the script's trainers."""
+
+    NONE = 0
+    CONNECTED = 1  # it has called protect() or created a Trainer
+    RESTORED = 2  # it has joined a generation
+    LOOPING = 3  # its loop has announced its start
+    DONE = 4
+
+
+ScriptPosition = tuple[int, Milestone]
+"""The number of a trainer, and the milestone in it. Later positions compare as greater."""
+
+
+def ends_early(reached: ScriptPosition, furthest: ScriptPosition) -> bool:
+    """Whether a replacement that exits with 0 has skipped training that an earlier process had come to.
+
+    A loop that was done need not run again, but its final state must have been restored.
+    """
+    trainer, milestone = furthest
+    needed = Milestone.RESTORED if milestone is Milestone.DONE else max(milestone, Milestone.CONNECTED)
+    return reached < (trainer, needed)
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,8 +52,10 @@ class JobStatus:
 
     @property
     def finished(self) -> bool:
-        """Whether every rank of the job has exited with 0."""
-        return self.done if self.decided_by_coordinator else self._states() == {SlotState.FINISHED}
+        """Whether every rank of the job has finished and exited with 0."""
+        if self.decided_by_coordinator:
+            return self.done
+        return self.error is None and self._states() == {SlotState.FINISHED}
 
     def fail(self, error: HoldfastError) -> None:
         """End the job with `error`, unless it already has one. Often every rank reports the same mistake."""

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from holdfast.proto.bad_device import BadDevice, contradicted_by
 from holdfast.proto.errors import DeviceFault, JobFailed
+from holdfast.proto.exit_codes import left_early
 from holdfast.proto.lease import Word
 from holdfast.proto.messages import Adopt, AgentFailed, HeldBefore, Retire, Retired
 
@@ -23,7 +24,7 @@ from ..control.client import CoordinatorSession
 from .device_blame import Failure, Remedy, after_check, choose_place, has_other_place, signature, suspect_device
 from .devices import DeviceChecks, HostDevices
 from .exit_reason import OUT_OF_MEMORY, OomKills, Raised
-from .failure_detector import Death, Health, Refuse, Verdict, decide_replacement
+from .failure_detector import Death, Health, Milestone, Refuse, ScriptPosition, Verdict, decide_replacement, ends_early
 from .job_status import JobStatus
 from .process_table import ProcessTable
 from .spawner import Program, Starter
@@ -31,6 +32,9 @@ from .watcher import Slot, SlotState, Watcher, describe_end, exit_of
 
 DEVICE_GONE: Final = f"exit {os.EX_UNAVAILABLE}"
 """The exit code with which a script's own health check reports that its device is gone."""
+REPEATED_SETUP: Final = "docs/guides/repeated-setup.md"
+EARLY_EXIT: Final = "exit 0"
+"""The reason for the loss of a replacement that exited before it had resumed training."""
 
 
 class Replacer:
@@ -59,6 +63,7 @@ class Replacer:
         self._may_shrink = options.min_ranks > 0
         self._used = 0
         self._trainer = 1
+        self._furthest: ScriptPosition = (1, Milestone.NONE)  # of this host's processes so far
         self._rejoining: dict[int, int] = {}  # local rank -> the incarnation that another rank's loss has interrupted
         self._raised = Raised()
         self._oom = OomKills()
@@ -109,6 +114,11 @@ class Replacer:
 
     def on_lost(self, slot: Slot, verdict: Verdict, now_ns: int) -> None:
         """Handle a process that is dead, dying or about to be killed. The coordinator is notified first."""
+        self._note_positions()
+        # Under --keep-ranks, the coordinator restarts all ranks if a setup that runs alone exits.
+        replaces = slot.repeats and self._starter.alone != "1"
+        if verdict.health is Health.FINISHED and replaces and ends_early(slot.position, self._furthest):
+            verdict = Verdict(Health.EXITED, EARLY_EXIT)
         verdict = self._report_exit(slot, verdict, now_ns)
         slots = self._watcher.slots.values()
         self.best_step = max([self.best_step, *(other.live_step for other in slots if other.trainer == self._trainer)])
@@ -117,7 +127,8 @@ class Replacer:
             slot.close()
             return
         self._processes.disconnect(slot)
-        raised = self._raised.take(slot.rank)
+        in_setup = self._starter.setup_failure(slot)
+        raised = self._raised.take(slot.rank) or (in_setup.partition(": ")[0] if verdict.reason == "exit 1" else "")
         if slot.page.lease.get(Word.DEVICE_BROKEN):
             self._checks.injected.add(slot.local_rank)
         if (bad := self._known_bad(slot, verdict)) is not None:
@@ -131,6 +142,11 @@ class Replacer:
         slot.deaths.append(Death(self.best_step, verdict.reason, slot.injected, raised))
         decision = decide_replacement(slot.rank, slot.deaths, self._used, self._budget)
         refusal = decision.reason if isinstance(decision, Refuse) else ""
+        refusal = refusal and refusal + self._circumstances(slot, in_setup)
+        if verdict.reason == EARLY_EXIT:
+            early = f"rank {slot.rank} exited with code 0 before it resumed training, so the job is unfinished"
+            self._give_up(slot, early + self._circumstances(slot, in_setup), raised=True)
+            return
         if (failure := self._suspect_device(slot, device_error, refusal)) is not None:
             self._checks.begin(slot, self._starter.programs[slot.local_rank], failure, gpu_job=self._is_gpu_job())
         elif refusal:
@@ -148,6 +164,17 @@ class Replacer:
         for slot in self._watcher.slots.values():
             if slot.state is SlotState.REPLACING:
                 self._replace(slot)
+
+    def _note_positions(self) -> None:
+        """Call before processes are replaced."""
+        self._furthest = max([self._furthest, *(slot.position for slot in self._watcher.slots.values())])
+
+    def _circumstances(self, lost: Slot, in_setup: str) -> str:
+        """What else the user must know about a rank that is given up. `in_setup` says where its setup ended."""
+        if in_setup or (lost.repeats and lost.position[1] < Milestone.RESTORED <= self._furthest[1]):
+            return f"; the script's setup failed when repeated{in_setup and ': '}{in_setup} (see {REPEATED_SETUP})"
+        left = [slot for slot in self._watcher.slots.values() if slot.state is SlotState.FINISHED and not slot.done]
+        return "".join(f"; before that, {left_early(slot.rank, max(0, slot.live_step))}" for slot in left[:1])
 
     def _report_exit(self, slot: Slot, verdict: Verdict, now_ns: int) -> Verdict:
         if verdict.reason == "SIGKILL" and not slot.injected and self._oom.one_more():
@@ -272,6 +299,7 @@ class Replacer:
             return
         if any(slot.state is SlotState.REFUSED for slot in slots):
             return  # the job is ending, which the coordinator did not yet know when it sent the order
+        self._note_positions()
         if order.together:
             self.together = True
             self._cancel_starts_before(incarnation)

@@ -10,6 +10,7 @@ It also decides when the standby pool is refilled and what standbys import.
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 import time
@@ -21,6 +22,7 @@ from holdfast.proto import env
 from holdfast.proto.address import join, split
 from holdfast.proto.lease import Word
 from holdfast.proto.messages import Adopt
+from holdfast.proto.repeat import setup
 
 from ...processes import RankHandler, has_descriptors, spawn_rank
 from ..forkserver.fresh import fresh_arguments
@@ -112,6 +114,8 @@ class Starter:
         self.coordinator = ""
         self.store = ""
         """HOST:PORT of the store at which ranks that restart together meet. If empty, they use torchrun's."""
+        self.training_since: float | None = None
+        """When all ranks on this host had first reached protect() or a Trainer, in seconds since the epoch."""
         self._sizes: tuple[int, ...] = ()
         self._opened: Any = None
         self._replaced: tuple[Slot, float] | None = None  # the last replaced slot, and the refill's deadline
@@ -130,6 +134,8 @@ class Starter:
     def _environment(self, slot: Slot) -> dict[str, str]:
         changed = {env.COORDINATOR: self.coordinator, env.INCARNATION: str(slot.incarnation + 1)}
         changed |= {env.SETUP_ALONE: self.alone} if self.alone else {}
+        # A spare does not know when the job began to train, so it assumes that any file may be the job's.
+        changed[env.TRAINING_SINCE] = repr(self.training_since or (0.0 if slot.adopted else math.inf))
         return {**self.programs[slot.local_rank].environment, **changed, **self._rendezvous(slot.incarnation + 1)}
 
     def _assignment(self, slot: Slot) -> Assignment:
@@ -167,6 +173,11 @@ class Starter:
             handler = spawn_rank(slot.local_rank, bound, environment, **logs)
         self.on_started(handler.proc.pid)
         return Started(handler, "fresh")
+
+    def setup_failure(self, slot: Slot) -> str:
+        """The exception or exit that has ended the repeated setup of the slot's process, and where. Or empty."""
+        environment = self.programs[slot.local_rank].environment
+        return setup.failure_of(slot.proc.pid, environment.get(env.SETUP_RECORDS, ""))
 
     def open_store(self, address: str) -> str:
         """Open a store on a free port for the ranks that start now. It replaces the store of the previous ranks."""
@@ -220,7 +231,8 @@ class Starter:
         self._modules |= dict.fromkeys(modules)
         if self.pool is not None and len(self._environments) >= ranks and len(self._modules) > self._taught:
             self._taught = len(self._modules)
-            self.pool.learn(Imported.of(list(self._modules), list(self._environments.values())))
+            argv, _ = self.programs[local_rank].python or ((), False)
+            self.pool.learn(Imported.of(list(self._modules), list(self._environments.values()), argv))
 
     def prepare_warm_standbys(self, slots: Collection[Slot]) -> None:
         """Start the missing warm standbys, once the ranks are training and the fork server has all their modules."""

@@ -47,6 +47,10 @@ NO_LEADER_S: Final = 120.0
 """How long a host without ranks waits for a leader before it exits."""
 REFUSAL_S: Final = 30.0
 """How long a host that refuses the job waits for the coordinator to stop all hosts."""
+JOINED_TWICE: Final = (
+    "has joined the job from two processes: only one of the programs that its command starts may use protect() or "
+    "Trainer, so run the others as separate jobs"
+)
 
 
 class Supervisor:
@@ -228,8 +232,13 @@ class Supervisor:
         with self._lock:  # also held while torch starts the ranks, so a fast rank waits instead of being refused
             for slot in self.watcher.slots.values():
                 if (slot.rank, slot.incarnation, slot.state) == (rank, incarnation, SlotState.RUNNING):
+                    if slot.hello:
+                        self._status.fail(ConfigError(f"rank {rank} {JOINED_TWICE}"))
+                        return None
                     self._begin_watching()
                     slot.hello = True
+                    if not any(one.adopted or not one.hello for one in self.watcher.slots.values()):
+                        self.starter.training_since = self.starter.training_since or time.time()
                     self._replacer.on_hello(slot)
                     return Welcome(slot.local_rank, {"coordinator": self._route()}, slot.page.fd)
         return None
@@ -241,7 +250,12 @@ class Supervisor:
         if "raised" in message:
             self._replacer.on_exception(slot, message["raised"])
         if "done" in message:
-            slot.done = message["done"]
+            slot.done, slot.looping = message["done"], True
+        if "failed" in message:
+            self._session.say(AgentFailed(str(message["failed"])))
+            self._status.fail(JobFailed(str(message["failed"])))
+        if "passed_over" in message:
+            slot.trainer = int(message["passed_over"])
         if "checkpoints" in message:
             self.on_checkpoints(*message["checkpoints"])
         if "rejoining" in message:
@@ -251,7 +265,7 @@ class Supervisor:
         if "imports" in message:
             self.starter.learn(local_rank, message["imports"], message["environment"], len(self.watcher.slots))
         if "trainer" in message:
-            slot.done, slot.trainer = False, int(message["trainer"])
+            slot.done, slot.looping, slot.trainer = False, False, int(message["trainer"])
             if self._replacer.advance_trainer(slot.trainer):
                 for follow in self.on_trainer:
                     follow(slot.trainer)

@@ -31,7 +31,19 @@ from holdfast.proto.messages import Beat, RankExited
 from ...options import Limits
 from ...processes import AdoptedProcess, is_running, kill_group, parse_stat
 from .activity import LOOK_NS, Signs, halted
-from .failure_detector import LOST, Death, Health, Sample, Standing, Verdict, all_blocked, judge, settled
+from .failure_detector import (
+    LOST,
+    Death,
+    Health,
+    Milestone,
+    Sample,
+    ScriptPosition,
+    Standing,
+    Verdict,
+    all_blocked,
+    judge,
+    settled,
+)
 
 TICK_S: Final = 0.01
 JUDGE_NS: Final = 100_000_000
@@ -127,6 +139,8 @@ class Slot:
     adopted: bool = False  # taken over from a lost host, and unknown to torch's agent on this one
     hello: bool = False
     done: bool = False
+    looping: bool = False  # the loop of its current trainer has announced its start
+    repeats: bool = False  # an earlier process of the rank has run the script
     trainer: int = 1  # which of the script's Trainers the rank has reached
     fired_at_start: int = 0
     ordered: bool = False  # a fault was injected into this process by an order
@@ -157,7 +171,7 @@ class Slot:
         self.stat_fd = os.open(f"/proc/{self.proc.pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
         self.marks = Marks(progress_at_ns=clock_ns, beat_at_ns=clock_ns, opened_at_ns=clock_ns)
         self.fired_at_start = self.page.lease.get(Word.FIRED_MASK)
-        self.hello = self.done = self.ordered = False
+        self.hello = self.done = self.looping = self.ordered = False
         self.trainer = 1
 
     def give_to(self, proc: subprocess.Popen[bytes] | AdoptedProcess, clock_ns: int) -> None:
@@ -168,7 +182,7 @@ class Slot:
         self.incarnation += 1
         self.page, self.proc = Page.create(time.monotonic_ns(), fired), proc
         self.open(clock_ns)
-        self.state = SlotState.RUNNING
+        self.state, self.repeats = SlotState.RUNNING, True
 
     def close(self) -> None:
         """Stop watching the process."""
@@ -204,6 +218,12 @@ class Slot:
     def live_step(self) -> int:
         """The step of the rank's live state, or -1."""
         return self.page.lease.get(Word.STEP) - 1
+
+    @property
+    def position(self) -> ScriptPosition:
+        """How far the process has come in the script."""
+        passed = (True, self.hello, self.live_step >= 0, self.looping, self.done)
+        return self.trainer, max(milestone for milestone in Milestone if passed[milestone])
 
     @property
     def gpu(self) -> int | None:
@@ -418,7 +438,7 @@ class Watcher:
         while not settled([standing(slot) for slot in slots], others=others) and time.monotonic() < deadline:
             pause.wait(SETTLE_POLL_S)
         for slot in slots if number is not signal.SIGINT else ():
-            if slot.page.lease.get(Word.OWN_END):
+            if slot.page.lease.get(Word.OWN_END) >> (number - 1) & 1:
                 # The script's handler may only set a flag, so its loop must run on to see it.
                 slot.page.lease.set(Word.HOLD, LET_GO)
             elif slot.hello:
@@ -445,6 +465,8 @@ def exit_of(slot: Slot, verdict: Verdict, detected_ns: int) -> RankExited:
         proof=verdict.proof,
         stack=slot.stack() if verdict.health is Health.HUNG and verdict.proof else "",
         fired=slot.page.lease.get(Word.FIRED_MASK),
+        step=max(0, slot.live_step),
+        in_loop=slot.live_step >= 0 and not slot.done,
     )
 
 

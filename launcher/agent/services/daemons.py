@@ -312,6 +312,7 @@ class SaverProcess(Service):
         self._events = EventLog(events)
         self._trainer = self._running = 1
         """Numbers of the script's current trainer and of the trainer that the running process saves."""
+        self._waiting: list[int] = []  # the trainers that still need a saver, in order
         self._began = False
         self._closing_s = 0.0
         self._lost = self._finished = False
@@ -365,15 +366,16 @@ class SaverProcess(Service):
             tell(f"the last state of the script's trainer {self._running} is not on disk")
             if code is None or self._last_failed:  # a trainer that did no step has nothing to save
                 self._unsaved_trainer = self._running
-        self._running, self._last_failed = self._trainer, False
+        self._running, self._last_failed = self._waiting.pop(0), False
 
     def follow(self, trainer: int) -> None:
         """Switch to the script's next trainer.
 
         The running process writes the previous trainer's final state and exits. A new process then saves the new
-        trainer's steps in a separate folder.
+        trainer's steps in a separate folder. Every trainer gets a process, even one that has finished by then.
         """
         self._trainer = trainer
+        self._waiting.append(trainer)
         page = SaverPage(self.page)
         page.trainer = trainer
         page.close()

@@ -210,6 +210,12 @@ class Recorder:
         write_report([model], path, now)
         summary = summarize(model, now)
         recoveries = counted(summary.recoveries, "recovery")
-        figures = f"goodput {number(summary.goodput, '.1%')}, {recoveries}, {summary.exactness}"
+        figures = f"goodput {number(summary.goodput, '.1%')}, {recoveries}"
+        if self._outcome == "failed":
+            figures = f"FAILED, {figures}"
+        elif summary.exact and any(one.page.get(Word.UNPROTECTED) for one in self._ranks.values()):
+            figures += ", some state was not protected"
+        else:
+            figures += f", {summary.exactness}"
         figures += f", {summary.redone}" if summary.redone else ""
         tell(f"report: {path} ({figures})")

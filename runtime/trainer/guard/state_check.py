@@ -23,7 +23,7 @@ from holdfast.proto.lease import Phase
 from ...comm.group import Group
 from ...rank.session import Session
 from ...snapshot.buffer import CopyJob
-from ...snapshot.finite import Scanner, checks_finite
+from ...snapshot.finite import Scanner, checks_finite, metadata_entries
 from ...snapshot.writer import Snapshots
 from ...state.owner import Entry
 from ..engine import Engine
@@ -52,7 +52,7 @@ class StateCheck:
         """
         engine, lease = self._engine, self._session.lease
         scans = self._enabled and (from_disk or not engine.step)  # An infinity in a live state may be a fault.
-        own = self._scanner.by_design(engine.entries(), fresh=not engine.step) if scans else {}
+        own = self._scanner.by_design(self._entries(), fresh=not engine.step) if scans else {}
         lease.renew(Phase.WAITING)
         rows = map(json.loads, group.allgather_bytes(json.dumps(own).encode()).values())
         found = {name: has_nan for row in rows for name, has_nan in row.items()}
@@ -65,7 +65,7 @@ class StateCheck:
         """
         self._snapshots.fence()
         if scan and self._enabled and self._found is None:
-            entries = [entry for entry in self._engine.entries() if buffers or entry.state != "buffer"]
+            entries = [entry for entry in self._entries() if buffers or entry.state not in ("buffer", "extra")]
             if self._is_finite(self._engine.step, entries) and buffers:
                 self._finite_step = self._engine.step
         found, redoing = self._found, self._redoing
@@ -89,14 +89,18 @@ class StateCheck:
         self._engine.forget()
         return True
 
+    def _entries(self) -> list[Entry]:
+        return [*self._engine.entries(), *metadata_entries(self._engine.state.metadata())]
+
     def _admits(self, job: CopyJob) -> bool:
-        if finite := self._is_finite(job.step, job.whole, job.mark):
+        extra = [entry for entry in job.entries if entry.state == "extra"]
+        if finite := self._is_finite(job.step, [*job.whole, *extra], job.mark):
             self._finite_step = job.step
         return finite
 
     def _is_finite(self, step: int, entries: Sequence[Entry], mark: Any = None) -> bool:
         """Scan the state after `step`, and record a finding."""
         if bad := self._scanner.nonfinite(entries, mark, self._engine.state.by_design):
-            layer = int(bad[0].name.partition(".")[0])
+            layer = -1 if bad[0].state == "extra" else int(bad[0].name.partition(".")[0])
             self._found = StepRedone(self._session.generation, step, "state", "unknown", "stopped", layer=layer)
         return not bad

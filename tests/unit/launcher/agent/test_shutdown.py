@@ -185,7 +185,7 @@ def test_a_signalled_rank_waits_for_the_agent_if_the_agent_was_signalled_too(kin
     rank = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     assert rank.stdout is not None
     own_end, pid = rank.stdout.readline().split()
-    assert own_end == str(kind == "own")
+    assert own_end == str((kind == "own") << (signal.SIGTERM - 1))
     os.kill(int(pid), signal.SIGTERM)
     if code is None:
         with pytest.raises(subprocess.TimeoutExpired):

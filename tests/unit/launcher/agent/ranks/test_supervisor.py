@@ -104,7 +104,8 @@ def test_a_stopped_script_whose_handler_only_sets_a_flag_runs_on_to_its_own_exit
         for rank, page in enumerate(pages)
     }
     supervisor.watcher.slots = slots  # type: ignore[assignment]
-    pages[1].set(Word.OWN_END, 1)
+    pages[0].set(Word.OWN_END, 1 << (signal.SIGUSR1 - 1))
+    pages[1].set(Word.OWN_END, 1 << (signal.SIGTERM - 1))
     between_steps = [threading.Thread(target=Stopping(page).border, daemon=True) for page in pages]
     for page in pages:
         page.set(Word.HOLD, 1)

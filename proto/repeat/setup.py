@@ -1,0 +1,127 @@
+"""The life cycle of a script's setup, which is the code before protect() or Trainer.steps(), in one process.
+
+    begin() ──▶ the setup ──▶ joining(): the journal is saved ──▶ resumed(): files are no longer guarded
+                    └──▶ ended_by(): a repeated setup leaves a note for the agent, which reads it with failure_of()
+
+The launcher calls begin() and ended_by(), and the runtime calls the others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sysconfig
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from .. import env
+from . import atomic_save, frameworks
+from .file_guard import FileGuard
+from .import_hooks import after_import
+from .journal import Journal
+from .patches import replace_everywhere
+
+NOTE_LIMIT: Final = 400
+
+
+class ScriptSetup:
+    """The setup of this process. `since` is None in a rank's first process; see FileGuard."""
+
+    def __init__(self, folder: Path, since: float | None) -> None:
+        self._folder, self._repeats, self._pid = folder, since is not None, os.getpid()
+        self._alone = os.environ.get(env.SETUP_ALONE) == "1"
+        self._journal = Journal(folder / f"journal-{os.environ.get('RANK', '0')}", repeats=self._repeats)
+        self._joined = self._saves_atomically = False
+        if self._repeats:
+            atomic_save.remove_torn(folder)
+            self._make_saves_atomic()
+        after_import(frameworks.hooks(self._first_value, repeats=self._repeats))
+        self._guard: FileGuard | None = FileGuard(self._journal, str(folder), since, alone=self._alone)
+
+    def joining(self) -> None:
+        """See joining()."""
+        self._joined = True
+        self._make_saves_atomic()
+        self._journal.save(self._guard.written if self._guard is not None and self._repeats else ())
+
+    def resumed(self) -> None:
+        """See resumed()."""
+        guard, self._guard = self._guard, None
+        if guard is not None:
+            guard.close()
+            self._journal.save()
+
+    def ended_by(self, error: BaseException) -> None:
+        """See ended_by()."""
+        if self._repeats and self._guard is not None and os.getpid() == self._pid:
+            with contextlib.suppress(OSError, ValueError):
+                (self._folder / f"failed-{self._pid}").write_text(describe(error))
+
+    def _first_value(self, key: str, choose: Callable[[], Any]) -> Any:
+        value = self._journal.first_value(key, choose)
+        if self._joined and os.getpid() == self._pid:
+            self._journal.save()
+        return value
+
+    def _make_saves_atomic(self) -> None:
+        def is_spared(path: str) -> bool:
+            return self._guard is not None and self._guard.applies(None) and self._guard.spares(path)
+
+        def patch(torch: Any) -> None:
+            replace_everywhere({torch.save: atomic_save.atomic(torch.save, self._folder, is_spared)})
+
+        if not self._saves_atomically:
+            self._saves_atomically = True
+            after_import({"torch": patch})
+
+
+_current: ScriptSetup | None = None
+
+
+def begin() -> None:
+    """Call before the script runs, in the environment of a rank."""
+    global _current
+    if folder := os.environ.get(env.SETUP_RECORDS):
+        since = os.environ.get(env.TRAINING_SINCE)
+        _current = ScriptSetup(Path(folder), None if since is None else float(since))
+
+
+def joining() -> None:
+    """The script is about to join the job. From now on, any failure makes another process repeat its setup."""
+    if _current is None:  # The launcher has not run this script itself.
+        begin()
+    if _current is not None:
+        _current.joining()
+
+
+def resumed() -> None:
+    """The script has reached the point at which the job continues."""
+    if _current is not None:
+        _current.resumed()
+
+
+def ended_by(error: BaseException) -> None:
+    """The script has exited or failed with this exception."""
+    if _current is not None:
+        _current.ended_by(error)
+
+
+def failure_of(pid: int, folder: str) -> str:
+    """What has ended the repeated setup of a dead process, and where. Empty if it has left no note."""
+    with contextlib.suppress(OSError, ValueError):
+        return Path(folder, f"failed-{pid}").read_text() if folder else ""
+    return ""
+
+
+def describe(error: BaseException) -> str:
+    """Name an exception and the innermost line of the user's code that led to it, or of a library if there is none."""
+    ours = str(Path(os.path.abspath(__file__)).parents[2])
+    frames = [one for one in traceback.extract_tb(error.__traceback__) if not one.filename.startswith((ours, "<"))]
+    libraries = tuple(sysconfig.get_path(name) for name in ("stdlib", "platstdlib"))
+    users = [one for one in frames if not one.filename.startswith(libraries) and "-packages" not in one.filename]
+    place = "".join(f" at {os.path.basename(one.filename)}:{one.lineno}" for one in (users or frames)[-1:])
+    if isinstance(error, SystemExit):
+        return f"sys.exit(){place}"
+    return ": ".join([type(error).__name__ + place, *str(error).strip().splitlines()[:1]])[:NOTE_LIMIT]

@@ -1,0 +1,130 @@
+"""Finds modules that training changes although they are in no snapshot, such as a moving average of the weights.
+
+The search starts from the variables of the script's frames, and follows attributes and small containers. A module is
+reported if it has changed between all of the first few updates. Changes are found by a checksum of a sample of its
+elements, because torch does not count writes through `.data`. Later steps cost nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import itertools
+import sys
+import traceback
+from collections import deque
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from types import FunctionType, MethodType, ModuleType
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import nn
+
+from .dtensor import local_of
+
+UPDATES: Final = 3
+DEPTH: Final = 3
+WIDE: Final = 32
+"""A longer container is assumed to be a dataset or a log, and is not searched."""
+SAMPLE: Final = 256
+"""The number of elements of each tensor that its checksum covers."""
+_CONTAINERS: Final[dict[Any, Any]] = {dict: dict.values, list: list.__iter__, tuple: tuple.__iter__}
+"""Containers are read with the base class's methods, because those of a subclass may shuffle or import."""
+
+
+def items_of(value: Any) -> list[Any]:
+    """The items of a small dictionary, list or tuple. Empty for any other value."""
+    for kind, items in _CONTAINERS.items():
+        if issubclass(type(value), kind) and kind.__len__(value) <= WIDE:
+            return [*items(value)]
+    return []
+
+
+def script_variables(*, with_globals: bool = False) -> Iterator[tuple[str, Any]]:
+    """The variables of the callers outside Holdfast, innermost first."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        if not frame.f_globals.get("__name__", "").startswith("holdfast."):
+            scope = frame.f_locals
+            yield from [*scope.items(), *(frame.f_globals.items() if with_globals else ())]
+            # Before Python 3.13 the frame caches this copy of its locals, and so their tensors. Clear the copy, unless
+            # the script also holds it through locals().
+            if type(scope) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED and sys.getrefcount(scope) <= 3:
+                scope.clear()
+
+
+class ForgottenModules:
+    """The search in one process."""
+
+    def __init__(self) -> None:
+        self._looks = 0
+        self._watched = WeakKeyDictionary[nn.Module, tuple[str, Any]]()  # with its name and last checksums
+
+    def look(self, protected: Iterable[Any]) -> list[str]:
+        """Call after each update with the snapshotted objects. One of the calls returns the forgotten modules."""
+        self._looks += 1
+        if self._looks > UPDATES or (self._looks > 1 and not self._watched):
+            return []
+        held = [one for _, one in _held_by(("", one) for one in protected)]
+        modules = [one for one in held if isinstance(one, nn.Module)]
+        parts = {id(part) for module in modules for part in module.modules()}
+        tensors = [*(one for one in held if isinstance(one, torch.Tensor)), *_tensors(modules, set())]
+        addresses = set(map(_address, tensors))
+        if self._looks == 1:
+            self._watch(parts)
+        for module, (name, before) in list(self._watched.items()):
+            now = [_checksum(tensor) for tensor in _tensors([module], parts) if _address(tensor) not in addresses]
+            self._watched[module] = name, now
+            if not now or now == before:
+                del self._watched[module]
+        return sorted(name for name, _ in self._watched.values()) if self._looks == UPDATES else []
+
+    def _watch(self, protected: set[int]) -> None:
+        known = set(protected)
+        for name, module in _held_by(list(script_variables(with_globals=True))):
+            if isinstance(module, nn.Module) and id(module) not in known and isinstance(module, Hashable):
+                self._watched[module] = (f"the module {name} ({type(module).__name__})", None)
+                known.update(map(id, module.modules()))
+
+
+def _held_by(variables: Iterable[tuple[str, Any]]) -> Iterator[tuple[str, nn.Module | torch.Tensor]]:
+    """The modules and tensors in these values, their attributes and their items, nearest first."""
+    pending, seen = deque((name, value, DEPTH) for name, value in variables), set()
+    while pending:
+        name, value, depth = pending.popleft()
+        if id(value) in seen or issubclass(type(value), (type, ModuleType, FunctionType, MethodType)):
+            continue
+        seen.add(id(value))
+        if issubclass(type(value), (nn.Module, torch.Tensor)):
+            yield name, value
+        elif depth:
+            pending += [(name, item, depth - 1) for item in items_of(value)]
+            pending += [(f"{name}.{key}", item, depth - 1) for key, item in [*_attributes(value).items()]]
+
+
+def _attributes(value: Any) -> Mapping[str, Any]:
+    with contextlib.suppress(AttributeError):
+        found = object.__getattribute__(value, "__dict__")  # getattr() may run the script's code.
+        return found if type(found) is dict else {}
+    return {}
+
+
+def _tensors(modules: Iterable[nn.Module], without: set[int]) -> Iterator[torch.Tensor]:
+    """The parameters and persistent buffers, except those of the submodules with these ids."""
+    for part in itertools.chain.from_iterable(module.modules() for module in modules):
+        if id(part) not in without:
+            buffers = (one for name, one in part._buffers.items() if name not in part._non_persistent_buffers_set)
+            yield from (one for one in itertools.chain(part._parameters.values(), buffers) if one is not None)
+
+
+def _address(tensor: torch.Tensor) -> int:
+    with contextlib.suppress(RuntimeError, ValueError):  # It has no storage.
+        return local_of(tensor).data_ptr() or id(tensor)
+    return id(tensor)
+
+
+def _checksum(tensor: torch.Tensor) -> str:
+    with contextlib.suppress(RuntimeError, ValueError, TypeError):  # Lazy, meta, sparse or quantized.
+        part = local_of(tensor).detach().reshape(-1)
+        return repr(part[:: max(1, part.numel() // SAMPLE) | 1].cpu().double().sum().item())
+    return ""
