@@ -54,6 +54,7 @@ nav:
       - guides/protect.md
       - guides/frameworks.md
       - guides/deepspeed.md
+      - guides/repeated-setup.md
       - guides/fast-recovery.md
       - guides/keep-ranks.md
       - guides/data-loading.md

@@ -431,6 +431,7 @@ def test_a_script_in_a_fork_sees_what_a_fresh_process_sees(job: Job) -> None:
         assert started == [source, source]
     seen = [json.loads(line) for line in job.out.splitlines()]
     assert [one.pop("incarnation") for one in seen] == [0, 1, 0, 1]
+    assert [bool(one["environment"].pop("HOLDFAST_TRAINING_SINCE", "")) for one in seen] == [False, True] * 2
     for one in seen:
         # These values differ between runs, so only their presence is compared.
         one["environment"] |= dict.fromkeys(one["environment"].keys() & PER_RUN)
@@ -444,6 +445,7 @@ PER_RUN = {
     "HOLDFAST_TOKEN",
     "HOLDFAST_SMP",
     "HOLDFAST_SAVER",
+    "HOLDFAST_SETUP_RECORDS",
     "HOLDFAST_AGENT",
     "MASTER_PORT",
     "TORCHELASTIC_ERROR_FILE",

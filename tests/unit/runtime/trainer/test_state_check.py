@@ -122,3 +122,32 @@ def test_the_check_of_the_state_can_be_turned_off(host: Host, monkeypatch: pytes
     job.workers[0].snapshots.fence()
     assert 3 in job.workers[0].snapshots.steps()
     assert job.workers[0].session.redos == []
+
+
+class Tracking(nn.Linear):
+    """Has a running statistic that the output does not depend on. Its third value is NaN."""
+
+    def __init__(self, place: str) -> None:
+        super().__init__(DIM, DIM)
+        self.register_buffer("seen", torch.zeros(()))
+        self.register_buffer("placeholder", torch.tensor([math.nan, math.inf]))
+        self.register_buffer("buffer", torch.zeros(2))
+        self.extra, self._place = torch.zeros(2), place
+
+    def get_extra_state(self) -> dict[str, torch.Tensor]:
+        return {"extra": self.extra}
+
+    def set_extra_state(self, state: dict[str, torch.Tensor]) -> None:
+        self.extra = state["extra"].clone()
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        self.seen += 1
+        getattr(self, self._place).add_(math.nan if self.seen == 5 else 1)
+        return super().forward(x)
+
+
+@pytest.mark.parametrize("place", ["buffer", "extra"])
+def test_a_nan_that_no_weight_shows_is_not_snapshotted(host: Host, place: str) -> None:
+    job = crew(1, 1, smp=host.smp, layers=[lambda: Tracking(place)])
+    job.train(6)
+    assert resumed_step(job) == 2

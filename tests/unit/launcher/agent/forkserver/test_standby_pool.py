@@ -18,7 +18,7 @@ import pytest
 
 from holdfast.launcher.agent.event_loop import Loop
 from holdfast.launcher.agent.forkserver import standby_pool as standby
-from holdfast.launcher.agent.forkserver.learnt_imports import Imported
+from holdfast.launcher.agent.forkserver.learnt_imports import Imported, script_arguments
 from holdfast.launcher.agent.forkserver.run_script import HEADER, Assignment
 from holdfast.launcher.agent.forkserver.standby_pool import Standby, StandbyPool, Zygote, early_environment
 from holdfast.launcher.agent.ranks.spawner import Program, Starter
@@ -357,6 +357,22 @@ def test_harmless_threads_and_reads_are_shared_and_a_fork_has_the_effects_of_the
     assert run.stdout == "on import,on import,2,None\n3\n", run.stderr
 
 
+@pytest.mark.parametrize("rank_option", [[], ["--local_rank=0"]])
+def test_a_preloaded_package_sees_the_arguments_unless_they_differ_between_ranks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rank_option: list[str]
+) -> None:
+    (tmp_path / "reads_arguments.py").write_text("import sys\nseen = sys.argv[1:]\n")
+    (tmp_path / "reads_name.py").write_text("import sys\nseen = sys.argv[0]\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "argv", ["server.py"])
+    readers: dict[str, str] = {}
+    with script_arguments(["train.py", *rank_option, "--gain", "3"], readers):
+        seen = [__import__(name).seen for name in ("reads_name", "reads_arguments")]
+    del sys.modules["reads_name"], sys.modules["reads_arguments"]
+    assert seen == ["train.py", [*rank_option, "--gain", "3"]]
+    assert [name for name in readers if name.startswith("reads_")] == ["reads_arguments"] * len(rank_option)
+
+
 def test_only_variables_that_all_ranks_set_alike_are_set_for_standbys() -> None:
     began = {"HOME": "/root", "PROXY": "x", "RANK": "0"}
     now = {"HOME": "/root", "HF_HOME": "/data", "RANK": "0"}
@@ -368,7 +384,7 @@ def test_only_variables_that_all_ranks_set_alike_are_set_for_standbys() -> None:
 WITHOUT_TORCH = """
 from holdfast.launcher.agent.forkserver import server as zygote
 
-zygote.preload = lambda modules: None
+zygote.preload = lambda modules, argv: None
 zygote.main()
 """
 

@@ -1,0 +1,147 @@
+"""A repeated setup leaves the job's files alone, and an interrupted torch.save() leaves no partial file."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from holdfast.proto.repeat.atomic_save import atomic, remove_torn
+from holdfast.proto.repeat.file_guard import FileGuard
+from holdfast.proto.repeat.journal import Journal
+from holdfast.proto.repeat.setup import describe
+
+LOG = Path("out/log")
+
+
+@pytest.fixture(autouse=True)
+def _job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("private").mkdir()
+    with running_setup(None):
+        os.makedirs("out/empty")
+    LOG.write_text("step 1\n")
+
+
+@contextlib.contextmanager
+def running_setup(since: float | None = 0.0, *, alone: bool = False) -> Iterator[None]:
+    journal = Journal(Path("private/journal"), repeats=since is not None)
+    with contextlib.closing(FileGuard(journal, "private", since, alone=alone)) as guard:
+        yield
+    journal.save(guard.written)
+
+
+def replace_with_new() -> None:
+    with tempfile.NamedTemporaryFile(dir="out", delete=False) as file:
+        os.replace(file.name, LOG)
+
+
+DESTRUCTIONS: dict[str, Callable[[], Any]] = {
+    "remove": lambda: os.remove(LOG),
+    "unlink": LOG.unlink,
+    "rmtree": lambda: (shutil.rmtree("out"), os.makedirs("out/empty")),
+    "write": lambda: LOG.write_text("header\n"),
+    "descriptor": lambda: os.close(os.open(LOG, os.O_WRONLY | os.O_TRUNC)),
+    "remove and create": lambda: (os.remove(LOG), LOG.open("x").close()),
+    "truncate": lambda: os.truncate(LOG, 0),
+    "rotate": lambda: os.rename(LOG, "out/log.1"),
+    "move the folder": lambda: (shutil.move("out", "old"), os.mkdir("out")),
+    "copy": lambda: shutil.copy(__file__, LOG),
+    "replace": replace_with_new,
+}
+
+
+@pytest.mark.parametrize("alone", [False, True])
+@pytest.mark.parametrize("how", DESTRUCTIONS)
+def test_a_file_of_the_job_survives(how: str, alone: bool, capsys: pytest.CaptureFixture[str]) -> None:
+    functions = (os.remove, open, os.mkdir)
+    with running_setup(alone=alone):
+        DESTRUCTIONS[how]()
+    assert LOG.read_text() == "step 1\n"
+    assert sorted(os.listdir("out")) == ["empty", "log"]
+    assert "which the repeated setup would have destroyed" in capsys.readouterr().err
+    assert (os.remove, open, os.mkdir) == functions
+
+
+def test_a_log_that_stays_open_continues_without_its_second_header() -> None:
+    with running_setup():
+        log = LOG.open("w")
+        log.write("header\n")
+    with log:
+        log.write("step 2\n")
+    assert LOG.read_text() == "step 1\nstep 2\n"
+
+
+def test_a_restart_may_rewrite_what_only_setups_have_written_but_a_standby_may_not() -> None:
+    port = Path("out/port")
+    port.write_text("1")
+    for since, alone, value, expected in [(math.inf, False, "2", "2"), (0, False, "3", "3"), (0, True, "4", "3")]:
+        with running_setup(since, alone=alone):
+            port.write_text(value)
+        assert port.read_text() == expected
+
+
+def test_a_standby_may_remove_its_own_files() -> None:
+    with running_setup(alone=True), tempfile.TemporaryDirectory(dir="out") as folder:
+        Path(folder, "part").write_text("x")
+    assert sorted(os.listdir("out")) == ["empty", "log"]
+
+
+def test_only_a_folder_of_the_first_setup_can_be_created_again() -> None:
+    Path("of another job").mkdir()
+    with running_setup():
+        Path("out").mkdir()
+        with pytest.raises(FileExistsError):
+            Path("of another job").mkdir()
+
+
+def test_a_repeated_setup_makes_the_choices_of_the_first() -> None:
+    first = Journal(Path("private/choices"), repeats=False)
+    assert [first.first_value("version", lambda n=n: n) for n in (4, 5)] == [4, 5]
+    first.save()
+    again = Journal(Path("private/choices"), repeats=True)
+    assert [again.first_value("version", lambda: 6) for _ in range(3)] == [4, 5, 6]
+
+
+def test_a_failure_is_located_in_the_users_code() -> None:
+    with pytest.raises(FileExistsError) as caught:
+        Path("out").mkdir()
+    assert describe(caught.value).startswith(f"FileExistsError at test_repeat.py:{caught.tb.tb_lineno}: ")
+
+
+class Interrupts:
+    """Copies the working directory in the middle of a save, as a kill would leave it."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        remove_torn(Path("private"))  # Another process must leave a save alone while it runs.
+        shutil.copytree("private", "markers")
+        self.left = {path: path.read_bytes() for path in Path("out").rglob("*") if path.is_file()}
+        return set, ()
+
+
+def test_a_save_replaces_the_file_only_when_it_is_complete_and_has_the_usual_bytes() -> None:
+    save, interrupts = atomic(torch.save, Path("private"), lambda path: False), Interrupts()
+    torch.save({}, "last.pt")
+    save({}, "out/last.pt")
+    assert Path("out/last.pt").read_bytes() == Path("last.pt").read_bytes()
+    save(interrupts, "out/last.pt")
+    assert interrupts.left[Path("out/last.pt")] == Path("last.pt").read_bytes()
+    assert torch.load("out/last.pt", weights_only=False) == set()
+    assert sorted(os.listdir("out")) == ["empty", "last.pt", "log"]
+
+
+def test_an_open_file_is_removed_only_if_its_save_was_interrupted() -> None:
+    with open("out/last.pt", "wb") as file:
+        atomic(torch.save, Path("private"), lambda path: False)(Interrupts(), file)
+    remove_torn(Path("private"))
+    assert Path("out/last.pt").exists()
+    remove_torn(Path("markers"))
+    assert not Path("out/last.pt").exists()
