@@ -26,6 +26,7 @@ from .protect import precompile
 from .protect.automatic import AutomaticProtection
 from .protect.groups.registry import ProcessGroups
 from .protect.groups.setup_record import NotRecorded, SetupRecord
+from .protect.lightning_files import continue_csv_logs
 from .protect.state_adapters import bare
 from .rank.excepthook import excuse_setup
 from .state.optimizer import reserve_state
@@ -57,6 +58,7 @@ def end_setup(objects: Collection[Any] = (), prepare: Callable[[], Prepared | No
 
     A warm standby calls `prepare` before it waits, and returns the result. Any other process returns None.
     """
+    continue_csv_logs()  # A repeated setup gives Lightning's loggers their previous folder.
     groups, prepared = ProcessGroups.installed, None
     if groups is None or not groups.in_setup:
         return None

@@ -28,6 +28,7 @@ from .membership import Membership, State
 from .parity_placement import ParityPlacements
 from .planned_change import PlannedChange
 from .rank_assignment import RankAssignment
+from .ranks import unfinished
 from .recovery_record import formed_event
 from .recovery_tracker import RecoveryTracker
 from .repartition import Division, Partitioner
@@ -135,6 +136,8 @@ class GenerationFormer:
         finished = membership.finished()
         if len(joins) + len(finished) < self._assignment.present_count():
             return left_behind(membership.ranks, membership.trainer)
+        if any(one.live_step > 0 for one in joins.values()) and (why := unfinished(membership.ranks, needed=True)):
+            return [StopJob(1, why)]  # a surviving rank joins only because it has more to train
         if different := mismatch(joins):
             return [StopJob(2, different)]
         reachable, solo = partial(self._parity.reachable, joins), bool(finished)

@@ -173,6 +173,12 @@ class FakeSession:
         self.redos.append(redone)
         raise JobFailed(redone.line())
 
+    def fail(self, reason: str) -> None:
+        raise JobFailed(reason)
+
+    def look_for_forgotten(self, *given: object) -> None:
+        """The other ranks' modules are in this process too."""
+
     def pace(self, pace: object) -> None:
         """Nobody listens."""
 

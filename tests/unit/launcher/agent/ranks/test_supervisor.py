@@ -188,6 +188,6 @@ def test_ranks_that_arrive_together_wait_for_forks_while_forks_keep_arriving(mon
         now[0] += 0.6 * starter_module.FORK_WAIT_S
         forks += [object()] * (0 < turn < 5)
         for rank in sorted(starter.programs.keys() - sources.keys()):
-            if started := starter.launch(SimpleNamespace(local_rank=rank, incarnation=0)):
+            if started := starter.launch(SimpleNamespace(local_rank=rank, incarnation=0, adopted=True)):
                 sources[rank] = started.source
     assert list(sources.values()) == ["standby"] * 4 + ["fresh"]
