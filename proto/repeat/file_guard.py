@@ -17,6 +17,7 @@ import os
 import pkgutil
 import stat
 import sys
+import time
 import weakref
 from collections.abc import Callable
 from types import FrameType
@@ -47,7 +48,7 @@ class FileGuard:
         self._spared: set[str] = set()
         self._diverted: dict[str, str] = {}  # scratch file -> the job's file
         self._streams = weakref.WeakSet[Any]()
-        self._pid = os.getpid()
+        self._pid, self._began = os.getpid(), time.time()
         handlers: dict[Any, Callable[..., Any]] = {os.mkdir: self._mkdir}
         if since is not None:
             handlers |= dict.fromkeys((os.remove, os.unlink, os.rmdir), self._remove)
@@ -62,7 +63,7 @@ class FileGuard:
             return False
         while caller is not None:
             package = str(caller.f_globals.get("__name__")).partition(".")[0]
-            if package not in sys.stdlib_module_names:
+            if package not in sys.stdlib_module_names and caller.f_globals is not globals():
                 return package not in UNGUARDED
             caller = caller.f_back
         return True
@@ -129,32 +130,36 @@ class FileGuard:
             truncate(path, length)
 
     def _rename(self, rename: Any, src: Any, dst: Any, **folders: int | None) -> None:
-        if self.spares(resolved(src, folders.get("src_dir_fd"))):
+        source = resolved(src, folders.get("src_dir_fd"))
+        # Unless the job is training meanwhile, a file this new is the setup's: a C library or a child has written it.
+        is_new = not self._alone and os.path.isfile(source) and os.lstat(source).st_ctime >= self._began
+        if not is_new and self.spares(source):
             return
         if not self.spares(resolved(dst, folders.get("dst_dir_fd"))):
             rename(src, dst, **folders)
-        elif not os.path.isdir(source := resolved(src, folders.get("src_dir_fd"))):
+        elif not os.path.isdir(source):
             self._unlink(source)
 
     def _open_descriptor(self, open_: Any, path: Any, flags: int, mode: int = 0o777, **folder: int | None) -> Any:
-        if flags & (os.O_TRUNC | os.O_EXCL):
+        if flags & (os.O_TRUNC | os.O_CREAT):
             target = os.path.realpath(resolved(path, folder.get("dir_fd")))
             # An exclusive open is a lock or a test for a free name, unless the setup has tried to remove the file.
-            if flags & os.O_EXCL and target not in self._spared and os.path.lexists(target):
+            replaces = target in self._spared if flags & os.O_EXCL else flags & os.O_TRUNC
+            if not replaces and os.path.lexists(target):
                 return open_(path, flags, mode, **folder)
             if self.spares(target):
                 return self._divert(target)
         return open_(path, flags, mode, **folder)
 
     def _open(self, open_: Any, file: Any, mode: str = "r", *rest: Any, **named: Any) -> Any:
-        if isinstance(file, int) or named.get("opener") or not {"w", "x"} & set(mode):
+        if isinstance(file, int) or named.get("opener") or not {"w", "x", "a"} & set(mode):
             return open_(file, mode, *rest, **named)
         target = os.path.realpath(os.fsdecode(file))
         if "x" in mode and os.path.lexists(target):
             if target not in self._spared and os.path.dirname(target) not in self._journal.folders:
                 return open_(file, mode, *rest, **named)
             mode = mode.replace("x", "w")
-        if os.path.isdir(target) or not self.spares(target):
+        if os.path.isdir(target) or ("a" in mode and os.path.lexists(target)) or not self.spares(target):
             return open_(file, mode, *rest, **named)
         self._streams.add(stream := open_(file, mode, *rest, **named | {"opener": lambda *_: self._divert(target)}))
         return stream

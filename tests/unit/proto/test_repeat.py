@@ -89,6 +89,15 @@ def test_a_restart_may_rewrite_what_only_setups_have_written_but_a_standby_may_n
         assert port.read_text() == expected
 
 
+def test_a_setup_may_append_to_any_file_and_rename_a_new_one() -> None:
+    with running_setup(alone=True):
+        for path in (LOG, Path("out/download.part")):
+            with path.open("a") as file:
+                file.write("more\n")
+        os.rename("out/download.part", "out/download")
+    assert (LOG.read_text(), Path("out/download").read_text()) == ("step 1\nmore\n", "more\n")
+
+
 def test_a_standby_may_remove_its_own_files() -> None:
     with running_setup(alone=True), tempfile.TemporaryDirectory(dir="out") as folder:
         Path(folder, "part").write_text("x")
