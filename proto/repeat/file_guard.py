@@ -23,7 +23,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final
 
-from .journal import Journal
+from .journal import SetupJournal
 from .patches import replace_everywhere
 
 UNGUARDED: Final = frozenset({"holdfast", "torch", "triton", "filelock", "huggingface_hub", "datasets"})
@@ -41,7 +41,7 @@ class FileGuard:
         alone: The job is training meanwhile, so it may be using any file that this process has not created.
     """
 
-    def __init__(self, journal: Journal, scratch: str, since: float | None, *, alone: bool = False) -> None:
+    def __init__(self, journal: SetupJournal, scratch: str, since: float | None, *, alone: bool = False) -> None:
         self._journal, self._scratch, self._since, self._alone = journal, os.path.realpath(scratch), since, alone
         self.written: set[str] = set()
         """The paths that this process has created, replaced or removed."""

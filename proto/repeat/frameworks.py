@@ -11,7 +11,7 @@ from typing import Any, Final
 from .import_hooks import Hook
 
 FirstValue = Callable[[str, Callable[[], Any]], Any]
-"""See Journal.first_value()."""
+"""See SetupJournal.first_value()."""
 _LOGGERS: Final = {
     **dict.fromkeys(("lightning.fabric.loggers.csv_logs", "lightning_fabric.loggers.csv_logs"), "CSVLogger"),
     **{

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 Value = TypeVar("Value")
 
 
-class Journal:
+class SetupJournal:
     """One rank's journal. If it cannot be read or written, a repeated setup just knows less.
 
     Args:

@@ -20,7 +20,7 @@ from .. import env
 from . import atomic_save, frameworks
 from .file_guard import FileGuard
 from .import_hooks import after_import
-from .journal import Journal
+from .journal import SetupJournal
 from .patches import replace_everywhere
 
 NOTE_LIMIT: Final = 400
@@ -32,7 +32,7 @@ class ScriptSetup:
     def __init__(self, folder: Path, since: float | None) -> None:
         self._folder, self._repeats, self._pid = folder, since is not None, os.getpid()
         self._alone = os.environ.get(env.SETUP_ALONE) == "1"
-        self._journal = Journal(folder / f"journal-{os.environ.get('RANK', '0')}", repeats=self._repeats)
+        self._journal = SetupJournal(folder / f"journal-{os.environ.get('RANK', '0')}", repeats=self._repeats)
         self._joined = self._saves_atomically = False
         if self._repeats:
             atomic_save.remove_torn(folder)

@@ -16,7 +16,7 @@ import torch
 
 from holdfast.proto.repeat.atomic_save import atomic, remove_torn
 from holdfast.proto.repeat.file_guard import FileGuard
-from holdfast.proto.repeat.journal import Journal
+from holdfast.proto.repeat.journal import SetupJournal
 from holdfast.proto.repeat.setup import describe
 
 LOG = Path("out/log")
@@ -33,7 +33,7 @@ def _job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextlib.contextmanager
 def running_setup(since: float | None = 0.0, *, alone: bool = False) -> Iterator[None]:
-    journal = Journal(Path("private/journal"), repeats=since is not None)
+    journal = SetupJournal(Path("private/journal"), repeats=since is not None)
     with contextlib.closing(FileGuard(journal, "private", since, alone=alone)) as guard:
         yield
     journal.save(guard.written)
@@ -113,10 +113,10 @@ def test_only_a_folder_of_the_first_setup_can_be_created_again() -> None:
 
 
 def test_a_repeated_setup_makes_the_choices_of_the_first() -> None:
-    first = Journal(Path("private/choices"), repeats=False)
+    first = SetupJournal(Path("private/choices"), repeats=False)
     assert [first.first_value("version", lambda n=n: n) for n in (4, 5)] == [4, 5]
     first.save()
-    again = Journal(Path("private/choices"), repeats=True)
+    again = SetupJournal(Path("private/choices"), repeats=True)
     assert [again.first_value("version", lambda: 6) for _ in range(3)] == [4, 5, 6]
 
 
