@@ -41,6 +41,7 @@ def test_a_rank_sees_what_it_sees_under_torchrun(tmp_path: Path) -> None:
     under_torchrun, under_holdfast = (observed(tmp_path, launcher) for launcher in (TORCHRUN, HOLDFAST))
     assert all(rank.pop("command").startswith("holdfast rank") for rank in under_holdfast), "they were forked"
     assert all(str(SCRIPTS) in rank.pop("command") for rank in under_torchrun)
+    assert all(rank["meta path"].pop(0) == "_HookFinder" for rank in under_holdfast), "it waits for Hydra and Lightning"
     drawn = [rank.pop("drawn") for rank in (*under_torchrun, *under_holdfast)]
     for name in drawn[0]:
         assert len({one[name] for one in drawn}) == 4, f"{name}: each rank of each run draws its own"
