@@ -137,7 +137,7 @@ class WarmStandbys:
         self._remove(local_rank).standby.discard()
         if not self._failed:
             why = _last_line(warm.log) if AdoptedProcess(warm.standby.pid).wait() > 0 else "it was killed or exited"
-            if where := setup.failure_of(warm.standby.pid, str(warm.log.parent)):
+            if where := setup.failure_of(warm.standby.pid, str(warm.log.parent)).partition(": ")[0]:
                 why += f" (the setup failed when repeated: {where})"
             tell(f"rank {warm.rank} has no warm standby, so the next recovery runs the script's setup: {why}")
         self._failed.add(local_rank)
