@@ -104,7 +104,8 @@ def test_a_stopped_script_whose_handler_only_sets_a_flag_runs_on_to_its_own_exit
         for rank, page in enumerate(pages)
     }
     supervisor.watcher.slots = slots  # type: ignore[assignment]
-    pages[1].set(Word.OWN_END, 1)
+    pages[0].set(Word.OWN_END, 1 << (signal.SIGUSR1 - 1))
+    pages[1].set(Word.OWN_END, 1 << (signal.SIGTERM - 1))
     between_steps = [threading.Thread(target=Stopping(page).border, daemon=True) for page in pages]
     for page in pages:
         page.set(Word.HOLD, 1)
@@ -187,6 +188,6 @@ def test_ranks_that_arrive_together_wait_for_forks_while_forks_keep_arriving(mon
         now[0] += 0.6 * starter_module.FORK_WAIT_S
         forks += [object()] * (0 < turn < 5)
         for rank in sorted(starter.programs.keys() - sources.keys()):
-            if started := starter.launch(SimpleNamespace(local_rank=rank, incarnation=0)):
+            if started := starter.launch(SimpleNamespace(local_rank=rank, incarnation=0, adopted=True)):
                 sources[rank] = started.source
     assert list(sources.values()) == ["standby"] * 4 + ["fresh"]
