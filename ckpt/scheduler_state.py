@@ -9,6 +9,18 @@ PER_GROUP: Final = frozenset({"base_lrs", "_last_lr", "lr_lambdas", "max_lrs", "
 """Lists in the state of torch's schedulers that have one item for each parameter group."""
 
 
+def position_of(state: Any) -> int | None:
+    """Return how often a scheduler of torch or DeepSpeed has stepped, or None if `state` is not of a scheduler."""
+    if not isinstance(state, dict):
+        return None
+    if type(state.get("last_epoch")) is int:
+        return int(state["last_epoch"])
+    if type(state.get("last_batch_iteration")) is int:
+        return int(state["last_batch_iteration"]) + 1
+    inner = state.get("_schedulers")
+    return position_of(inner[0]) if isinstance(inner, list) and inner else None
+
+
 def merge_scheduler(states: Mapping[int, Any], pairs: Sequence[tuple[int, int]]) -> Any:
     """Return a scheduler state whose per-group lists are rebuilt from the (slot, index) groups in `pairs`."""
     return _merged(states[pairs[0][0]], states, pairs)

@@ -47,6 +47,8 @@ class PlanOrigin(TypedDict):
     """The Trainer's `accumulate` setting, if it is above 1."""
     master_weights: NotRequired[bool]
     """The Trainer's `master_weights` setting, if it is true."""
+    settings: NotRequired[str]
+    """As JSON, the options and the initial hyperparameters of the script (runtime/state/script.py)."""
     compute: str
     """Identifies what the numerics depend on, such as the torch build and the number of threads."""
     validates: bool

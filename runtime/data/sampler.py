@@ -4,7 +4,8 @@
     a DataLoader with any other sampler                        stream.Steps over Drawn: a position in the sampler
 
 With M microbatches of B samples per step, microbatch m of step s (from 1) holds the job's B samples from
-((s-1)*M + m)*B on, whichever rank runs it. A microbatch may span two epochs, so none is smaller. A DistributedSampler's
+((s-1)*M + m)*B on, whichever rank runs it. A job that resumes with another M or B counts from the saved number of
+samples instead. A microbatch may span two epochs, so none is smaller. A DistributedSampler's
 sharding is ignored, because the Trainer itself divides the job's samples among the replicas.
 """
 
@@ -22,6 +23,7 @@ from torch.utils.data import DataLoader, DistributedSampler, SequentialSampler
 from holdfast.proto.errors import ConfigError
 
 from ..device import rng
+from .rebatching import RestOfEpoch
 from .stream import Steps
 
 _SHUFFLE, _DRAWN = 0xDA7A, 0xD4A3
@@ -30,7 +32,7 @@ _CHUNK: Final = 4096
 
 
 class Counted:
-    """A stateless sample order: sequential, or a permutation for each epoch that depends only on the seed."""
+    """A computed sample order: sequential, or a permutation for each epoch that depends only on the seed."""
 
     def __init__(self, length: int, *, size: int, count: int, seed: int, shuffle: bool) -> None:
         """`size` is the number of samples per microbatch, and `count` the number of microbatches per step."""
@@ -41,12 +43,13 @@ class Counted:
         self._count = count
         self._seed = seed
         self._shuffle = shuffle
+        self._offset = 0  # Samples of earlier jobs, beyond those that the step number implies.
         self._epoch = -1
         self._order: torch.Tensor = torch.empty(0)
 
     def indices(self, step: int, microbatch: int) -> list[int]:
         """The sample indices of one microbatch."""
-        first = ((step - 1) * self._count + microbatch) * self._size
+        first = self._offset + ((step - 1) * self._count + microbatch) * self._size
         return [self._index(position) for position in range(first, first + self._size)]
 
     def _index(self, position: int) -> int:
@@ -59,16 +62,21 @@ class Counted:
         return int(self._order[offset])
 
     def state(self, step: int) -> Any:
-        """None, because the step number determines the position."""
+        """The number of samples up to and including `step`, over all epochs."""
+        samples = self._offset + step * self._count * self._size
+        return {"samples": samples, "length": self._length, "shuffle": self._shuffle}
 
     def load_state(self, step: int, state: Any) -> None:
-        """Nothing to restore."""
+        """Continue after that sample. If the dataset's length has changed, the epoch stays the same."""
+        if state is not None and "samples" in state:
+            epoch, offset = divmod(state["samples"], state.get("length", self._length))
+            self._offset = epoch * self._length + min(offset, self._length) - step * self._count * self._size
 
     def forget(self, step: int) -> None:
         """Nothing is retained."""
 
     def differs(self, step: int) -> bool:
-        """Always false, because the order is stateless."""
+        """Always false, because the order is computed."""
         return False
 
     def reload(self, step: int) -> None:
@@ -92,7 +100,7 @@ def nested(loader: Any) -> list[Any]:
 
 def of_torch(sampler: Any) -> bool:
     """Whether a sampler draws only from the generator passed to it, as torch's own samplers and plain lists do."""
-    return type(sampler) in (list, tuple, range) or type(sampler).__module__.startswith(
+    return type(sampler) in (list, tuple, range, RestOfEpoch) or type(sampler).__module__.startswith(
         ("torch.utils.data", "torchdata.")
     )
 
@@ -170,7 +178,7 @@ def epoch_of(
 
 
 class Drawn:
-    """A sampler's items as a Stream of microbatches. Its position is (epoch, items taken in that epoch).
+    """A sampler's items as a Stream of microbatches. Its position is (epoch, samples taken in that epoch).
 
     The sampler draws from generators that are seeded for each epoch. To rewind, it restarts the epoch and skips ahead.
     """
@@ -182,6 +190,7 @@ class Drawn:
         self._size = size
         self._seed = seed
         self._epoch = self._taken = 0
+        self._samples: int | None = 0  # An earlier release has not counted them.
 
     def __iter__(self) -> Iterator[Any]:
         items = self._items()
@@ -195,20 +204,41 @@ class Drawn:
         while True:
             value = rng.key(self._seed, _DRAWN, self._epoch)
             self._shuffler.own.manual_seed(value)
-            for item in epoch_of(self._sampler, self._epoch, value, self._shuffler, skip=self._taken, at_once=_CHUNK):
+            skip = 0 if self._size is None else self._taken
+            items = epoch_of(self._sampler, self._epoch, value, self._shuffler, skip=skip, at_once=_CHUNK)
+            for item in self._unused(items) if self._size is None else items:
                 self._taken += 1
                 yield item
             if not self._taken:
                 return
-            self._epoch, self._taken = self._epoch + 1, 0
+            self._epoch, self._taken, self._samples = self._epoch + 1, 0, 0
 
-    def state_dict(self) -> dict[str, int]:
-        """See stream.Stream."""
-        return {"epoch": self._epoch, "taken": self._taken}
+    def _unused(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Skip the samples that were taken. If the batch size has changed since, the first batch may be partial."""
+        seen, skipped, self._taken = 0, self._taken, 0
+        for batch in batches:
+            seen += len(batch) if isinstance(batch, list) else 1
+            if self._taken < skipped if self._samples is None else seen <= self._samples:
+                self._taken += 1
+                continue
+            used, self._samples = self._samples, seen
+            yield batch[used - seen :] if used is not None and isinstance(batch, list) else batch
 
-    def load_state_dict(self, state: dict[str, int]) -> None:
+    def skip(self, samples: int) -> None:
+        """Advance by at least that many samples, over as many epochs as it takes."""
+        items = self._items()
+        while samples > 0 and (item := next(items, None)) is not None:
+            samples -= len(item) if self._size is None and isinstance(item, list) else 1
+
+    def state_dict(self) -> dict[str, Any]:
         """See stream.Stream."""
-        self._epoch, self._taken = state["epoch"], state["taken"]
+        samples = self._samples if self._size is None else self._taken
+        return {"epoch": self._epoch, "taken": self._taken, "samples": samples}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """See stream.Stream."""
+        self._epoch, self._samples = state["epoch"], state.get("samples")
+        self._taken = state["taken"] if self._size is None or self._samples is None else self._samples
 
 
 def order_of(loader: DataLoader[Any], *, size: int, count: int, seed: int) -> Counted | Steps:
@@ -222,7 +252,7 @@ def order_of(loader: DataLoader[Any], *, size: int, count: int, seed: int) -> Co
         data: Any = sampler.dataset if isinstance(sampler, DistributedSampler) else sampler.data_source
         return Counted(len(data), size=size, count=count, seed=seed, shuffle=shuffle)
     drawn = Drawn(sampler, size, seed) if loader.batch_size is not None else Drawn(items_of(loader), None, seed)
-    return Steps(drawn, count=count, seed=seed, what="the DataLoader's sampler")
+    return Steps(drawn, count=count, seed=seed, what="the DataLoader's sampler", skip=drawn.skip)
 
 
 def _shuffles(sampler: Any) -> bool | None:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import copy
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
@@ -71,7 +71,12 @@ class _Read:
 class Steps:
     """A stream divided into steps of `count` items. `what` names the stream in error messages."""
 
-    def __init__(self, stream: Stream, *, count: int, seed: int, what: str) -> None:
+    def __init__(
+        self, stream: Stream, *, count: int, seed: int, what: str, skip: Callable[[int], None] | None = None
+    ) -> None:
+        """`skip` advances the stream by a number of samples, if that is possible without reading them."""
+        self._skip = skip
+        self._first: Any = None  # The position at which the script has passed the stream.
         self._stream = stream
         self._count = count
         self._seed = seed
@@ -100,6 +105,7 @@ class Steps:
 
     def _read_next(self) -> None:
         before, step = self._position(), self._newest + 1
+        self._first = self._first if self._begun else before
         self._begun, self._given = True, None
         if self._iterator is None:
             self._begin_epoch()
@@ -155,7 +161,16 @@ class Steps:
         """See Position. Items that this process has already read take precedence over the position."""
         if step + 1 in self._read or (self._begun and self._newest == step):
             return
-        self._load(step, state)
+        self._load(step, self._after(state["samples"]) if isinstance(state, dict) and "foreign" in state else state)
+
+    def _after(self, samples: int) -> Any:
+        """The position for another framework's checkpoint. A stream that cannot skip starts at its beginning."""
+        first = self._first = self._first or self._position()
+        if self._skip is None:
+            return {**first, "next": []}
+        self._stream.load_state_dict(first["stream"])
+        self._skip(samples)
+        return {"stream": self._stream.state_dict(), "epoch": 0, "next": []}
 
     def _load(self, step: int, state: Any) -> None:
         if not isinstance(state, dict) or "stream" not in state:

@@ -25,6 +25,7 @@ from ..device import rng
 from ..parallel.zero1 import Shards, make_shards
 from ..state.optimizer import OptimizerState
 from ..state.owner import Entry, Tensors, needed
+from ..state.script import SCHEDULER, InitialSettings
 from . import masters
 from .skip_init import unfilled
 
@@ -162,6 +163,8 @@ class ModelState:
                 raise ConfigError(
                     f"state[{name!r}] has no state_dict and load_state_dict", got=type(value).__qualname__
                 )
+        objects = self.user if self.scheduler is None else {**self.user, SCHEDULER: self.scheduler}
+        self.initial = InitialSettings(self.optimizer.param_groups if self.optimizer is not None else (), objects)
 
     def shard(self, plan: Plan, rank: int, *, proven: bool) -> None:
         """Shard the optimizer over the replicas of each layer (ZeRO-1).
@@ -265,7 +268,10 @@ class ModelState:
                     if (unit, name) not in self._same:
                         parameter.copy_(needed(tensors, f"{unit}.{name}", "weight"))
                 for name, buffer in _persistent(module):
-                    buffer.copy_(needed(tensors, f"{unit}.{name}", "buffer"))
+                    kept = needed(tensors, f"{unit}.{name}", "buffer")
+                    if buffer.shape != kept.shape:  # observers of quantization-aware training resize theirs
+                        buffer.data = buffer.new_empty(kept.shape)
+                    buffer.copy_(kept)
         self.load_extra(metadata.get("extra", {}))
         self.by_design = dict(metadata.get("nonfinite", {}))
         if self._kept is not None:

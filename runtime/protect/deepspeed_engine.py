@@ -17,6 +17,7 @@ from holdfast.proto.compat.features import FRAMEWORK_LOOP
 from holdfast.proto.compat.framework_tables import DEEPSPEED
 from holdfast.proto.errors import ConfigError
 
+from ..recovery.foreign import SavedProgress
 from ..requirements import require
 from .state_adapters import Implicit
 
@@ -107,6 +108,18 @@ class EngineProgress(Implicit):
         self.accumulating = False
         """Whether there has been a backward pass since the last update. ZeRO keeps its gradients in private buffers."""
         self._engine = engine
+
+    @property
+    def scheduler(self) -> Any:
+        """The engine's learning rate scheduler, or None."""
+        return self._engine.lr_scheduler
+
+    def state_after(self, progress: SavedProgress) -> dict[str, Any]:
+        """The state with the counters of another run."""
+        state, engine, step = self.state_dict(), self._engine, progress.step
+        counts = {"global_steps": step, "micro_steps": step * engine.gradient_accumulation_steps()}
+        state["engine"] |= counts | {"global_samples": progress.samples or step * engine.train_batch_size()}
+        return state
 
     def _attributes(self) -> dict[str, tuple[Any, tuple[str, ...]]]:
         engine, optimizer = self._engine, self._engine.optimizer

@@ -34,6 +34,7 @@ from ..device import rng
 from ..device.backend import device_of
 from ..device.determinism import is_repeatable
 from ..recovery.disk import Checkpoints
+from ..recovery.foreign import SavedProgress
 from ..recovery.memory import Memory
 from ..snapshot.mutation_check import refill
 from ..state.reserved_memory import release_reserved
@@ -139,7 +140,7 @@ class ProtectedLoop:
         self._snapshots.reserve()
         self._tracer = Tracer.from_environment(state, self._snapshots, session.trainer)
         self._memory = Memory(state, self._snapshots, session)
-        self._checkpoints = Checkpoints(state, session)
+        self._checkpoints = Checkpoints(state, session, lambda: state.setup(initialized=not registered.built))
         self._sources = ResumeSources(state, self._snapshots, self._checkpoints, session, device.device)
         self._register_hooks(self._objects)
         self._guard.attach(state, self._snapshots, self._modules)
@@ -219,7 +220,7 @@ class ProtectedLoop:
             rng.restore(self._epoch_generators, self._device.devices)
         self._epoch_count = until
         self.other_loaders.loop_begins()
-        for epoch in range(self.epoch, until):
+        for epoch in (one for one in range(until) if one >= self.epoch):
             self._open_epoch, self._epoch_generators = epoch, rng.capture(self._device.devices)
             yield epoch
         self._overlooked = iter(())
@@ -233,6 +234,8 @@ class ProtectedLoop:
             self.track_position(lambda: Batches(loader, self._device.device)).counted_by_script = True
         batches = self._batches
         assert batches is not None
+        if epoch < batches.epoch:  # Only the loader shows in which epoch another framework's checkpoint is.
+            return
         batches.begin(epoch)
         self._resume()
         while True:
@@ -260,7 +263,7 @@ class ProtectedLoop:
             self._guard.ends()
             self._snapshots.complete()
 
-    def track_position(self, make: Callable[[], AnyBatches]) -> AnyBatches:
+    def track_position(self, make: Callable[[], AnyBatches], batches_per_step: int = 1) -> AnyBatches:
         """Create the batch iterator with `make`, move it to the restored position, and snapshot its position."""
         if self._batches is not None:
             self._session.refuse(
@@ -271,13 +274,7 @@ class ProtectedLoop:
             )
         batches: AnyBatches = self._session.guarded(make)
         self._batches = batches
-        if self._position is not None:
-            if isinstance(batches, Epochs) and self._ranks_before != self._session.identity.world_size:
-                self._position["own"] = None  # It belongs to a different shard of the data.
-            self._session.guarded(lambda: batches.load_state_dict(self._position))
-            if (doubt := batches.doubt).reason:
-                report = self._session.doubt if doubt.verifiable else self._session.inexact
-                report(self.step, f"the data may differ after step {self.step}: {doubt.reason}")
+        self._sources.move(batches, self._position, batches_per_step)
         return batches
 
     def note_batch(self, batch: Batch) -> Batch:
@@ -291,6 +288,7 @@ class ProtectedLoop:
 
     def undo_setup(self) -> None:
         """Undo changes made by the setup code after a restart: the restored state already includes their effect."""
+        self._sources.announce(self.notify)
         formed, self._formed = self._formed, None
         if formed is None:
             return
@@ -459,6 +457,7 @@ class ProtectedLoop:
     def _first_commit(self) -> None:
         """Start the search for unprotected state, now that the script has created everything that it trains with."""
         self._imports.report()
+        self._sources.announce(self.notify)
         self._formed, given, self._given = None, self._given, []
         self._state.unmark()
         if given:
@@ -500,6 +499,10 @@ class ProtectedLoop:
         loop["replaced"] = [name for name, first in self._initial_memory.items() if self.memory.get(name) is not first]
         return {"memory": self.memory, "data": data, "ranks": self._session.identity.world_size, **loop}
 
+    def state_after(self, progress: SavedProgress) -> dict[str, Any]:
+        """The state with which the loop resumes from another framework's checkpoint."""
+        return {**self.state_dict(), "data": {"epoch": 0, "foreign": (progress.step, progress.samples)}}
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of state_dict()."""
         for name, kept in state["memory"].items():
@@ -509,8 +512,8 @@ class ProtectedLoop:
         self._position, before, now = state["data"], state["ranks"], self._session.identity.world_size
         self._ranks_before, self._inexact_since = before, state.get("inexact_since", 0)
         self._guard.by_design = state.get("nonfinite") if before == now else None  # Other shards, other tensors.
-        if before != now and self._position is not None:  # Each rank had a shard of the data.
-            self._position["taken"] = self._position["taken"] * before // now
+        if before != now and self._position is not None:  # Earlier releases have not recorded the loader's layout.
+            self._position = {"ranks": before, **self._position}
 
     # ---- joining a generation (session.StatefulRank) --------------------------------------------------
 

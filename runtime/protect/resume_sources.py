@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import torch
 
@@ -13,6 +14,8 @@ from holdfast.proto.messages import Form, HeldBefore, Join, Participant, Source
 from ..device.backend import numerics_identity
 from ..rank.session import Session
 from ..recovery.disk import Checkpoints
+from ..recovery.settings import ResumeReport
+from .data.loader import Batches
 from .external_launcher import Foreign
 from .snapshots import ScriptSnapshots
 from .state import ScriptState
@@ -46,6 +49,24 @@ class ResumeSources:
             snapshot_every=snapshots.every if snapshots.enabled else 0,
             trainer=self._session.trainer,
         )
+
+    def move(self, batches: Batches, position: dict[str, Any] | None, batches_per_step: int) -> None:
+        """Move the loop's batches to the restored `position`, if there is one, and report what may differ."""
+        session, step = self._session, self._state.step
+        batches.place(session.identity.rank, session.identity.world_size, batches_per_step)
+        if position is None:
+            return
+        session.guarded(lambda: batches.load_state_dict(position))
+        self._checkpoints.report.add(batches.report)
+        if (doubt := batches.doubt).reason and "foreign" not in position:
+            report = session.doubt if doubt.verifiable else session.inexact
+            report(step, f"the data may differ after step {step}: {doubt.reason}")
+
+    def announce(self, notify: Callable[[str], None]) -> None:
+        """Report once how the script differs from its checkpoint. That is complete when the loop has its loader."""
+        report, self._checkpoints.report = self._checkpoints.report, ResumeReport()
+        if text := report.text():
+            notify(text)
 
     def restore_without_agent(self, others: Foreign, enter: Callable[[Form], object]) -> None:
         """Agree on a step and `enter` it. On SnapshotError the launcher restarts all ranks, which try another step."""

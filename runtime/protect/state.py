@@ -16,7 +16,6 @@ was being copied (snapshot/mutation_check.py).
 from __future__ import annotations
 
 import hashlib
-import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
@@ -44,6 +43,7 @@ from ..snapshot.mutation_check import Watch, fingerprint
 from ..state.dtensor import LocalShard, is_sharded, local_of, placement_of, replicas_of, shard_of
 from ..state.optimizer import OptimizerState, is_partitioned, is_torchs, local_optimizer
 from ..state.owner import MODEL_STATES, Entry, Region, Tensors, needed
+from ..state.script import InitialSettings, ScriptSetup
 from ..state.tensor_views import DTYPES
 from ..state.untracked import Outside
 from .module_flags import Attributes, Flags, WaitingGradients
@@ -51,7 +51,6 @@ from .param_names import Named, Registered, named
 from .state_adapters import FrameworkRecord, HookStates, Implicit, OptimizerExtras, active_layers, adapted, bare
 from .unsupported import refuse_unsupported
 
-log = logging.getLogger(__name__)
 MIRRORED_BYTES: Final = 3 << 20
 """Ranks that share a snapshot mirror their other tensors to another host in one message of at most 4 MiB."""
 _TABLES: Final = (nn.Embedding, nn.EmbeddingBag)
@@ -106,6 +105,9 @@ class ScriptState:
         for name, value in self._others.items():
             if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
                 raise ConfigError(f"{name} (a {type(value).__qualname__}) has no state_dict() and load_state_dict()")
+        given = {n: one for n, one in self._others.items() if not self.is_implicit(n) or hasattr(one, "scheduler")}
+        self._initial = InitialSettings(self.param_groups, given)
+        self._record = self._initial.record()
         self._moving: set[str] = set()
         self._early: set[str] = set()
         self._thawed = False
@@ -407,6 +409,7 @@ class ScriptState:
             "early": sorted(self._early),
             "separate": self._separate,
         }
+        metadata["origin"]["settings"] = self._record
         if topics := self._named.configs.get("model_topics"):
             metadata["model_topics"] = topics
         if self.metrics[0] == self.step and self.metrics[1]:
@@ -422,6 +425,11 @@ class ScriptState:
         return {name: one for name, one in states.items() if not self.is_implicit(name) or one}
 
     # ---- restore ------------------------------------------------------------------------------------
+
+    def setup(self, *, initialized: bool = True) -> ScriptSetup:
+        """Describe the script for a restore from disk. Unless `initialized`, holdfast.build() has skipped weights."""
+        unset = [name for name, place in self._named.buffers.items() if place.get() is None]
+        return ScriptSetup(self._initial, self._others, lambda entry: entry.tensor if initialized else None, unset)
 
     def forget(self) -> None:
         """Mark the state as invalid, because it may mix two steps."""
@@ -464,12 +472,6 @@ class ScriptState:
         rng.restore(metadata["rng"], self._devices)
         if origin["replica"] != self._rank:  # a new rank must not draw the same numbers as the one it copied
             rng.seed(self._devices, rng.key(int(torch.randint(1 << 62, ())), self._rank))
-        if origin["world_size"] != self._world_size and not self._rank and self._loaded is None:
-            log.warning(
-                "world size changed from %d to %d: gradient sums may differ in their last bits",
-                origin["world_size"],
-                self._world_size,
-            )
         self._versions = {name: parameter._version for name, parameter in self._still.items()}
         if early := metadata.get("early"):
             self.copy_early(early)

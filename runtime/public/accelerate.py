@@ -109,6 +109,8 @@ class _AcceleratorLoop(ProtectedLoop):
 
     def _rest_of_epoch(self, loader: Any) -> Iterator[tuple[int, Any]]:
         epoch, epochs = self._current_epoch(), self._follow(loader)
+        if epoch < epochs.epoch:  # See ProtectedLoop.
+            return
         epochs.begin(epoch)
         self._resume()
         yield from self._epoch_of(loader, epochs, None)
@@ -118,7 +120,8 @@ class _AcceleratorLoop(ProtectedLoop):
         if self._epochs is None or self._loader is not loader:
             self._loader, self._restored_generators = loader, self._generators
             self._epochs = self.track_position(
-                lambda: _position_in(loader, self._restore_generators, self._device.device)
+                lambda: _position_in(loader, self._restore_generators, self._device.device),
+                self._accelerator.gradient_accumulation_steps,
             )
             if self._position is not None:
                 loader.iteration = self.epoch if self._counter.iteration is None else self._counter.iteration

@@ -36,6 +36,7 @@ from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.state_adapters import Implicit
 from holdfast.runtime.protect.state_values import Packer, Unpacker
 from holdfast.runtime.rank.session import Session
+from holdfast.runtime.recovery.foreign import SavedProgress
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -184,7 +185,8 @@ class _Keeper:
         self._run = run = ProtectedLoop(kept, every=self._every, skip=self._skip)
         if self._announce and run.is_first_process:
             run.notify(announcement(trainer, pl_module, trainer.optimizers))
-        self._epochs = run.track_position(lambda: self._early or self._follow())
+        self._epochs = run.track_position(lambda: self._early or self._follow(), trainer.accumulate_grad_batches)
+        self._follow_position()
         if self._starts_twice:
             differences.note("the training loader is started a second time when Lightning continues an earlier fit")
         elif run.step and not self._epochs.epoch:
@@ -281,6 +283,7 @@ class _Keeper:
             if self._counts is not None:
                 self._count()
                 self._run.undo_setup()
+                self._follow_position()
             if self._counts is not None or self._starts_twice:
                 iter(fetcher)  # Now over Holdfast's loader.
         self._begin(fetcher)
@@ -299,6 +302,26 @@ class _Keeper:
             "metrics": dict(trainer._logger_connector._callback_metrics),  # Schedulers monitor these.
             "stops": trainer.should_stop,
         }
+
+    def state_after(self, progress: SavedProgress) -> dict[str, Any]:
+        """The state with which the Trainer resumes from another framework's checkpoint."""
+        state = self.state_dict()
+        loops, counts = state["loops"], dict.fromkeys(("ready", "completed"), progress.step)
+        if self._trainer.lightning_module.automatic_optimization:
+            loops["automatic_optimization.optim_progress"]["optimizer"]["step"]["total"].update(counts)
+        else:
+            loops["manual_optimization.optim_step_progress"]["total"].update(counts)
+        loops["state_dict"]["_batches_that_stepped"] = progress.step
+        return state
+
+    def _follow_position(self) -> None:
+        """Set the counters of epochs and batches, if the position comes from a loader with other batches."""
+        if self._epochs.moved:
+            loop, epoch = self._trainer.fit_loop, self._epochs.epoch
+            for epochs in (loop.epoch_progress.total, loop.epoch_progress.current):
+                vars(epochs).update(ready=epoch + 1, started=epoch + 1, processed=epoch, completed=epoch)
+            batches = loop.epoch_loop.batch_progress.current
+            vars(batches).update(dict.fromkeys(vars(batches), self._epochs.used))
 
     def _averages(self) -> list[AveragedModel]:
         """The averaged models of callbacks, which leave them out of their state_dict()."""

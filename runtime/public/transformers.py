@@ -40,6 +40,7 @@ from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.sequence import repeats_script
 from holdfast.runtime.protect.state_adapters import FrameworkRecord
 from holdfast.runtime.protect.trl_rollouts import Rollouts, has_rollouts
+from holdfast.runtime.recovery.foreign import SavedProgress
 
 from .accelerate import follow
 
@@ -121,6 +122,7 @@ def _record_of(trainer: Trainer, callbacks: list[Any]) -> FrameworkRecord:
     settings = {name: getattr(trainer.state, name) for name in _SETTINGS}
     arguments = [(type(one).__name__, one.state()["args"]) for one in callbacks]
     plain = json.loads(json.dumps({"settings": settings, "callbacks": arguments}, default=_plain))
+    plain["options"] = {"gradient_accumulation_steps": trainer.args.gradient_accumulation_steps}
     return FrameworkRecord("trainer", device_index=trainer.args.device.index or 0, **plain)
 
 
@@ -182,7 +184,8 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
             run.notify(announcement(trainer, trainer.model, [kept["optimizer"]]))
         run.other_loaders.cached = True
         loader = trainer.callback_handler.train_dataloader
-        self._epochs = run.track_position(lambda: follow(loader, run.restore_rng, args.device))
+        per_step = args.gradient_accumulation_steps
+        self._epochs = run.track_position(lambda: follow(loader, run.restore_rng, args.device), per_step)
         self._committed = state.global_step
         if run.step:
             for name in ("eval_on_start", "ignore_data_skip"):
@@ -314,6 +317,14 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
             "stops": trainer.control.should_training_stop,
             "metrics": json.dumps(self._metrics, default=_plain),
         }
+
+    def state_after(self, progress: SavedProgress) -> dict[str, Any]:
+        """The state with which the Trainer resumes from another framework's checkpoint."""
+        state, step = self.state_dict(), progress.step
+        counts = json.loads(state["counts"])
+        counts |= dict.fromkeys(counts.keys() & {"_globalstep_last_logged", "_initial_global_step"}, step)
+        position = json.loads(state["state"]) | {"global_step": step}
+        return state | {"state": json.dumps(position), "counts": json.dumps(counts)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of state_dict()."""

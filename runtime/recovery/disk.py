@@ -6,6 +6,7 @@
 
 A resumed run uses this source in its first generation: no rank has state, so all load the newest checkpoint that all
 can read. proto/recovery/resume_step.py chooses the step, and remap.py maps old ranks to new ones.
+settings.py compares the script with the checkpoint, and foreign.py adapts the checkpoint of another framework.
 
 Invariants: only the layers that this rank hosts are read; nothing is loaded until everything has been read and
 verified; a checkpoint found to be bad is not offered again.
@@ -14,12 +15,17 @@ verified; a checkpoint found to be bad is not offered again.
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 from collections import Counter
+from collections.abc import Callable
+from dataclasses import asdict
 from typing import Any, Final
 
 import torch
 
+from holdfast.ckpt.formats.registry import open_any
+from holdfast.ckpt.formats.resuming import is_of_job, step_of
 from holdfast.ckpt.remote.location import Location, locate
 from holdfast.ckpt.remote.retry import within
 from holdfast.ckpt.saver.compose import of_replica
@@ -27,7 +33,7 @@ from holdfast.ckpt.saver.shared_page import published_checkpoints
 from holdfast.ckpt.saver.step_selection import BRIEF_S, KnownSteps, committed_steps, folder_of, name_of
 from holdfast.ckpt.selection import Selection, shape_of, tiles_of
 from holdfast.ckpt.snapshot_metadata import Origin, SnapshotMetadata, is_from_trainer
-from holdfast.ckpt.universal.errors import CheckpointError, ObjectStoreError
+from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, ObjectStoreError
 from holdfast.ckpt.universal.geometry import lengths_of
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
 from holdfast.ckpt.universal.nan_probe import has_nan_weights
@@ -39,11 +45,15 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Fetched, Form
 
+from ..comm.group import Group
 from ..rank.session import Session
 from ..snapshot.finite import checks_finite
 from ..state.owner import MODEL_STATES, StateOwner, is_selection
+from ..state.script import ScriptSetup
 from ..state.tensor_views import TORCH, arena_entry, bytes_of
+from .foreign import Resumed, present
 from .remap import Old, compose, trained, wanted
+from .settings import ResumeReport, reconcile
 
 log = logging.getLogger(__name__)
 
@@ -55,11 +65,15 @@ _OUTAGES_MAX: Final = 3
 class Checkpoints:
     """Checkpoints on disk as sources of one owner's state. Main thread only."""
 
-    def __init__(self, owner: StateOwner, session: Session) -> None:
+    def __init__(self, owner: StateOwner, session: Session, script: Callable[[], ScriptSetup]) -> None:
         """Raises ConfigError if the checkpoint to resume from belongs to a different model."""
         identity = session.identity
         self._owner = owner
         self._session = session
+        self._script = script
+        self.report = ResumeReport()
+        """How the script differs from the checkpoint that the job has started from, until that is logged."""
+        self._compared = bool(identity.incarnation)
         self._folder = folder_of(identity.checkpoints, session.trainer) if identity.checkpoints else None
         self._listed = KnownSteps(self._folder) if self._folder else dict
         self._bad: set[int] = set()
@@ -100,13 +114,14 @@ class Checkpoints:
 
     def _start_is_gone(self) -> bool:
         with contextlib.suppress(ObjectStoreError), within(BRIEF_S):
-            return not committed(locate(self._path))
+            place = locate(self._path)
+            return not (committed(place) if place.name == name_of(self._start) else place.exists())
         return False
 
     def check(self) -> None:
         """Raise a one-line ConfigError unless the job's starting checkpoint matches this model and has no NaNs."""
         try:
-            self._examine(checkpoint := open_checkpoint(self._path))
+            checkpoint = self._open(self._path, self._start).checkpoint
         except CheckpointError as error:
             raise ConfigError(f"--resume {self._path}: {error}") from None
         if checks_finite() and has_nan_weights(checkpoint):
@@ -127,11 +142,10 @@ class Checkpoints:
             return []
         path = self._path if step == self._start or not self._folder else str(self._folder / name_of(step))
         try:
-            checkpoint = open_checkpoint(path)
-            old = self._examine(checkpoint)
-            with Reader(checkpoint, jobs=2) as reader:
-                tensors = self._tensors(reader, old)
-                meta = compose(self._owner, old, lambda name, state: self._read(reader, name, state))
+            found = self._open(path, step)
+            with Reader(found.checkpoint, jobs=2) as reader:
+                tensors = self._tensors(reader, found)
+                meta = self._metadata(reader, found, is_start=step == self._start)
                 size, pieces = reader.bytes_read, len(tensors)
         except CheckpointError as error:
             if step == self._start and self._session.generation <= 1:
@@ -141,21 +155,37 @@ class Checkpoints:
                 self._bad.add(step)
             raise SnapshotCorrupt(f"the checkpoint cannot be read: {error}", path=path) from error
         self._owner.load(step, tensors, meta)
+        if step == self._start and not self._compared:
+            self.report, self._compared = found.report, True
         log.info("restored step %d from %s: %d bytes read", step, path, size)
         return [Fetched("disk", size, pieces)]
 
+    def log_report(self, group: Group) -> None:
+        """Log one message with the reports of all ranks, whose stages have different settings. Collective."""
+        rows = group.allgather_bytes(json.dumps(asdict(self.report)).encode())
+        self.report, combined = ResumeReport(), ResumeReport()
+        for rank in sorted(rows):
+            combined.add(ResumeReport(**json.loads(rows[rank])))
+        if group.rank == min(rows) and (text := combined.text()):
+            log.warning("%s", text)
+
     # ---- compatibility --------------------------------------------------------------------------------
 
-    def _examine(self, checkpoint: Checkpoint) -> Old:
-        """Check that the checkpoint matches this model, and describe its ranks. Raises a one-line ConfigError."""
-        own, where = self._owner.metadata(), str(checkpoint.root)
-        old, origin = Old.of(checkpoint), own["origin"]
-        if old.by_trainer != is_from_trainer(origin):
-            that, this = ("a Trainer", "protect()")[:: 1 if old.by_trainer else -1]
-            raise ConfigError(
-                f"{where} was written by a script that uses {that}, but this one uses {this}: load only the weights "
-                "with holdfast.ckpt.tensors.load()"
-            )
+    def _open(self, path: str, step: int) -> Resumed:
+        """Open a checkpoint under the owner's names. Only the one that the job starts from can be foreign."""
+        checkpoint = open_any(path) if step == self._start else open_checkpoint(path)
+        if is_of_job(checkpoint) or step != self._start:
+            old = Old.of(checkpoint)
+            if old.by_trainer == is_from_trainer(self._owner.metadata()["origin"]):
+                return Resumed(checkpoint, old, self._examine(checkpoint, old))
+        if (saved := step_of(checkpoint)) != step:
+            raise CorruptError("the checkpoint was replaced while the job was running", step=saved, expected=step)
+        return present(checkpoint, path, self._owner, self._script())
+
+    def _examine(self, checkpoint: Checkpoint, old: Old) -> ResumeReport:
+        """Check that a job's checkpoint matches this model. Raises a one-line ConfigError."""
+        own, where, report = self._owner.metadata(), old.where, ResumeReport()
+        origin = own["origin"]
         if old.units != origin["units"]:
             raise ConfigError(f"{where} has {old.units} layers, but the script's model has {origin['units']}")
         ours = {(entry.name, entry.state): entry for entry in self._owner.entries() if entry.state in MODEL_STATES}
@@ -165,16 +195,19 @@ class Checkpoints:
             if found is None:
                 raise ConfigError(f"{where} is missing {state} {name}; it comes from a different model")
             mine = arena_entry(entry)
-            if (found.shape, found.dtype) != (mine.shape, mine.dtype):
-                ours_is, theirs = f"{mine.dtype}{list(mine.shape)}", f"{found.dtype}{list(found.shape)}"
+            ours_is, theirs = f"{mine.dtype}{list(mine.shape)}", f"{found.dtype}{list(found.shape)}"
+            if ours_is != theirs and (state == "weight" or entry.whole is not None):
                 raise ConfigError(f"{where} has {name} as {theirs}, but the script has it as {ours_is}")
+            if mine.shape != found.shape and entry.tensor.numel() > 1:  # A smaller buffer is a placeholder.
+                report.differs(f"the buffer {name}", theirs, ours_is, applies="checkpoint")
+        known = {*ours, *((name, "buffer") for name in self._script().unset_buffers)}
         hosted = set(map(str, origin["hosted"]))
         everything = len(hosted) == origin["units"]  # then names without a layer number count too
         tied = {second for _, second in origin["ties"]}
         names = [*checkpoint.states, *((alias, "weight") for alias in checkpoint.aliases if alias not in tied)]
         for name, state in names:
             here = everything or name.partition(".")[0] in hosted
-            if state in MODEL_STATES and here and (name, state) not in ours:
+            if state in MODEL_STATES and here and (name, state) not in known:
                 raise ConfigError(f"{where} has a {state} {name} that the script's model does not have")
         _check_masters(old, origin)
         kind = origin["optimizer"]
@@ -182,28 +215,38 @@ class Checkpoints:
             raise ConfigError(f"{where} has the state of {' and '.join(old.optimizers)}, but the script uses {kind}")
         if missing := sorted(set(own["user"]) - old.user_names()):
             raise ConfigError(f"{where} has no state for {', '.join(missing)}: the run that wrote it did not save that")
-        if self._session.identity.rank == 0:
-            for difference in old.differences(origin):
-                log.warning(
-                    "the %s differs from the checkpoint's; results will differ from the original run", difference
-                )
-            if old.is_resharded(own) and origin["replicas"] == old.replicas:
-                log.warning("the sharding differs from the checkpoint's; results will differ from the original run")
-            apart = {of_replica("weight", replica) for replica in range(old.replicas)}
-            lost = [name for name, state in checkpoint.states if state in apart]
-            if lost and origin["replicas"] != old.replicas:
-                log.warning("%s differed between the %d ranks: all resume with rank 0's weights", lost[0], old.replicas)
-        return old
+        apart = {of_replica("weight", replica) for replica in range(old.replicas)}
+        lost = [name for name, state in checkpoint.states if state in apart]
+        if lost and origin["replicas"] != old.replicas:
+            report.notes.append(
+                f"{lost[0]} differed between the {old.replicas} ranks: all resume with rank 0's weights"
+            )
+        return report
 
     # ---- reading --------------------------------------------------------------------------------------
 
-    def _tensors(self, reader: Reader, old: Old) -> dict[tuple[str, str], torch.Tensor]:
+    def _metadata(self, reader: Reader, found: Resumed, *, is_start: bool) -> SnapshotMetadata:
+        """Return the metadata to load. The script can differ only from the checkpoint that its job starts from."""
+        if found.is_foreign:
+            return found.old.slots[0]
+        meta = compose(self._owner, found.old, lambda name, state: self._read(reader, name, state))
+        if found.old.by_trainer and meta.get("data") is None:  # Earlier releases derived the position from the step.
+            meta["data"] = {
+                "samples": meta["step"] * meta["origin"]["microbatches"] * meta["origin"]["microbatch_size"]
+            }
+        if is_start:
+            found.report.add(reconcile(meta, self._owner.metadata(), found.old, self._script().settings))
+        return meta
+
+    def _tensors(self, reader: Reader, resumed: Resumed) -> dict[tuple[str, str], torch.Tensor]:
         """Read every tensor of the owner's state, keyed by the owner's names."""
-        own, checkpoint = self._owner.metadata(), reader.checkpoint
-        tensors: dict[tuple[str, str], torch.Tensor] = {}
+        own, checkpoint, old = self._owner.metadata(), reader.checkpoint, resumed.old
+        tensors = dict(resumed.kept)
         batch: list[Any] = []
         size = 0
-        for name, state in wanted(self._owner.entries(), own, old):
+        keys = [key for key in wanted(self._owner.entries(), own, old) if key not in tensors]
+        keys += [(name, "buffer") for name in self._script().unset_buffers if _find(checkpoint, name, "buffer")]
+        for name, state in keys:
             found = _own(checkpoint, old, own, name, state) or checkpoint.tensor(name, state)
             region = self._owner.region(name, state, found.shape)
             if is_selection(region):
@@ -217,6 +260,8 @@ class Checkpoints:
                 self._take(reader, batch)
                 batch, size = [], 0
         self._take(reader, batch)
+        for key, dtype in resumed.dtypes.items():
+            tensors[key] = tensors[key].to(dtype)
         if old.step_dtype:
             for name in trained(own, old):
                 value = checkpoint.steps.get(checkpoint.aliases.get(name, name))

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 import torch
 
@@ -29,16 +29,6 @@ from holdfast.proto.ids import NO_STEP
 
 from ..state.owner import MODEL_STATES, Entry, StateOwner
 from ..state.tensor_views import DTYPES
-
-MATTERS: Final = {
-    "seed": "seed",
-    "shuffle": "shuffle",
-    "microbatch_size": "microbatch size",
-    "microbatches": "number of microbatches",
-    "exact": "setting of exact",
-    "accumulate": "setting of accumulate",
-    "compute": "build of torch, device or number of threads",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,10 +101,6 @@ class Old:
         """Return the names of the user's objects."""
         return set(next(iter(self.slots.values()))["user"])
 
-    def differences(self, now: Origin) -> list[str]:
-        """Return the settings in the new run's origin `now` that would make its results differ."""
-        return [text for key, text in MATTERS.items() if self.first.get(key) != now.get(key)]
-
     def is_resharded(self, own: SnapshotMetadata) -> bool:
         """Whether a rank with metadata `own` is known to shard its DTensors differently."""
         now = own.get("sharding")
@@ -132,12 +118,17 @@ class Old:
         before = self.slots[slot]["origin"]
         return bool(before["replicas"] == now["replicas"] and before["replica"] != now["replica"])
 
-    def group_of(self) -> dict[str, tuple[int, int]]:
+    def by_nearness(self, now: Origin | None) -> list[int]:
+        """Return the slots, beginning with the nearest. Unwrapped replicas may differ in any part of their state."""
+        nearest = min(self.slots) if now is None else self.nearest(now)
+        return [nearest, *(slot for slot in sorted(self.slots) if slot != nearest)]
+
+    def group_of(self, now: Origin | None = None) -> dict[str, tuple[int, int]]:
         """Map each parameter to (slot, index of its group in that slot)."""
         return {
             name: (slot, index)
-            for slot, meta in sorted(self.slots.items(), reverse=True)
-            for index, group in enumerate(meta.get("groups", ()))
+            for slot in reversed(self.by_nearness(now))
+            for index, group in enumerate(self.slots[slot].get("groups", ()))
             for name in group["names"]
         }
 
@@ -166,8 +157,12 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
     own = owner.metadata()
     nearest = old.slots[old.nearest(own["origin"])]
     meta = nearest.copy()
+    scalars = [old.slots[slot].get("scalars", {}) for slot in old.by_nearness(own["origin"])]
     meta["scalars"] = {
-        name: values for name in trained(own, old) if (values := _scalars(old, old.aliases.get(name, name))) is not None
+        name: found[first]
+        for name in trained(own, old)
+        for found in reversed(scalars)
+        if (first := old.aliases.get(name, name)) in found
     }
     meta.pop("groups", None)
     meta.pop("scheduler", None)
@@ -182,7 +177,7 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
     meta["by_hand"] = max(slot.get("by_hand", NO_STEP) for slot in old.slots.values())
     meta["lossy"] = _lossy(old, {entry.name.partition(".")[0] for entry in owner.entries()})
     if "groups" in own:
-        pairs = _pairs(_groups(own, old), old, read)
+        pairs = _pairs(_groups(own, old), old, old.group_of(own["origin"]), read)
         meta["groups"] = [old.slots[slot]["groups"][index] for slot, index in pairs]
         schedulers = {slot: old.slots[slot].get("scheduler") for slot, _ in pairs}
         if "scheduler" in own:
@@ -201,15 +196,13 @@ def _lossy(old: Old, hosted: Collection[str]) -> InexactHistory:
     return {"since": since, "rebuilt": rebuilt}
 
 
-def _scalars(old: Old, name: str) -> Any:
-    return next((meta["scalars"][name] for meta in old.slots.values() if name in meta.get("scalars", {})), None)
-
-
 def _pairs(
-    groups: Sequence[Mapping[str, Any]], old: Old, read: Callable[[str, str], torch.Tensor]
+    groups: Sequence[Mapping[str, Any]],
+    old: Old,
+    where: Mapping[str, tuple[int, int]],
+    read: Callable[[str, str], torch.Tensor],
 ) -> list[tuple[int, int]]:
     """For each optimizer group, return (slot, index) of the old group that contained its parameters."""
-    where = old.group_of()
     pairs: list[tuple[int, int]] = []
     for number, group in enumerate(groups):
         found = [where[name] for name in group["names"] if name in where]

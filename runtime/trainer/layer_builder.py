@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import nn
@@ -13,7 +13,12 @@ from holdfast.proto.plan import Plan
 from ..layers.state import LayerSpec, ModelState, build_unit, resting
 from ..layers.tied_weights import Tie, equalise, find_ties, living, reject_hidden_ties, reunite, separate
 from ..model.split import SplitModel
+from ..state.owner import Entry
+from ..state.script import ScriptSetup
 from .config import TrainerConfig
+
+_OPTIONS: Final = ("clip_norm", "autocast", "loss_scale", "skip_nonfinite", "spike_factor", "on_spike", "zero")
+"""The settings that a resume compares, besides those that are keys of the origin."""
 
 
 class LayerBuilder:
@@ -70,6 +75,19 @@ class LayerBuilder:
         self._kept = {unit: module for unit, module in state.modules.items() if unit in made and not rebuild}
 
 
+def setup_of(state: ModelState, model: SplitModel | None) -> ScriptSetup:
+    """Describe the script for a restore from disk. A resumed rank does not initialize a list of layers."""
+
+    def initial_weight(entry: Entry) -> torch.Tensor | None:
+        return None if model is None else model.weights.initial(entry.name.partition(".")[2])
+
+    return ScriptSetup(state.initial, state.user, initial_weight)
+
+
+def _shown(option: Any) -> Any:
+    return str(option) if isinstance(option, torch.dtype) else option
+
+
 def origin_of(
     config: TrainerConfig, plan: Plan, rank: int, state: ModelState, ties: Sequence[Tie], compute: str
 ) -> dict[str, Any]:
@@ -90,6 +108,7 @@ def origin_of(
         "microbatches": config.step_microbatches,
         "exact": config.exact,
         "compute": compute,
+        "settings": state.initial.record(**{name: _shown(getattr(config, name)) for name in _OPTIONS}),
         "validates": config.validation is not None and config.validate_every > 0,
         **({"accumulate": config.accumulate} if config.accumulate > 1 else {}),
         **({"master_weights": True} if config.master_weights else {}),

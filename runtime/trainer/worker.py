@@ -38,6 +38,7 @@ from .gather_weights import WeightGatherer
 from .guard.redo import Halted
 from .guard.state_check import StateCheck
 from .initial_weights import share_initial_weights
+from .layer_builder import setup_of
 from .recovery.migration import Live, Migration
 from .recovery.restore import restore_state
 from .step_timing import PaceWindow
@@ -55,7 +56,7 @@ class Worker:
         """The last step that the script requested."""
         self.engine = engine = Engine(config, identity, session.lease, session.injector)
         session.use_device(engine.device.device)
-        self.checkpoints = Checkpoints(engine, session)
+        self.checkpoints = Checkpoints(engine, session, lambda: setup_of(engine.state, engine.model))
         exact = config.exact and is_repeatable(engine.device.device)
         self.snapshots = Snapshots(engine, session, engine.device, every=config.snapshot_every, exact=exact)
         self.snapshots.reserve()
@@ -263,6 +264,8 @@ class Worker:
         ahead, holdings = engine.attach(group, snapshots.holdings(), formed.by_hand)
         if self._migration is not None:
             self._migration.start()
+        if all(source.rung == "disk" for source in formed.sources.values()):
+            self.checkpoints.log_report(group)
         if engine.step == 0:
             if engine.model is None:
                 sync_initial_weights(engine, group)

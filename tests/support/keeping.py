@@ -54,7 +54,7 @@ class Keeper:
 
     def from_disk(self, step: int) -> list[Fetched]:
         """Restore the checkpoint of `step` from the folder, regardless of which job wrote it."""
-        checkpoints = Checkpoints(self.owner, self.session)  # type: ignore[arg-type]
+        checkpoints = Checkpoints(self.owner, self.session, self.owner.setup)  # type: ignore[arg-type]
         return checkpoints.restore(self._formed(step, Source("disk")))
 
 

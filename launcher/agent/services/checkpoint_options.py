@@ -17,13 +17,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from holdfast.ckpt.formats.registry import open_any
+from holdfast.ckpt.formats.resuming import is_of_job, step_of
 from holdfast.ckpt.remote.location import Location, Place, locate
 from holdfast.ckpt.saver.bucket import prepare
 from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, committed_steps, trainer_folders
 from holdfast.ckpt.saver.trial import try_commit
 from holdfast.ckpt.universal.disk import explained
 from holdfast.ckpt.universal.errors import CheckpointError
-from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.retention import committed
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
@@ -153,7 +154,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         default="",
         metavar="latest|PATH",
         help="resume from the newest checkpoint in --checkpoint-dir (from step 0 if there is none) or from PATH, "
-        "which may be a URL; the parallel layout may differ from the checkpoint's",
+        "a checkpoint or URL in any format that `holdfast ckpt` reads; the parallel layout may differ",
     )
 
 
@@ -223,27 +224,20 @@ def _start(asked: str, there: dict[int, Place]) -> tuple[Place | None, int]:
         if not there:
             tell("--resume latest: no checkpoint found; starting from step 0")
             return None, NO_STEP
-        step = max(there)
-        path = there[step]
+        path = there[max(there)]
     else:
         path = locate(asked, "--resume").absolute()
         with explained(path, "looking for a checkpoint"):
-            if not path.is_dir():
-                raise ConfigError(f"--resume: no such folder: {asked}")
-        if not committed(path):
-            inside = committed_steps(path)
-            hint = f"; the newest checkpoint inside it is {inside[max(inside)]}" if inside else ""
-            raise ConfigError(f"--resume: {asked} is not a committed checkpoint: it has no COMMIT{hint}")
+            if not path.exists():
+                raise ConfigError(f"--resume: no such folder or file: {asked}")
+            inside = committed_steps(path) if path.is_dir() and not committed(path) else {}
+        path = inside[max(inside)] if inside else path
     try:
-        trainer = open_checkpoint(path).metadata.get("trainer")
+        step = step_of(checkpoint := open_any(path))
     except CheckpointError as error:
         raise ConfigError(f"--resume {path}: {error}") from None
-    if not isinstance(trainer, dict) or type(trainer.get("step")) is not int:
-        raise ConfigError(
-            f"--resume {path}: it was not written by a training run and has no trainer section to resume from"
-        )
-    tell(f"resuming from step {trainer['step']}: {path}")
-    return path, int(trainer["step"])
+    tell(f"resuming from step {step}: {path}" + ("" if is_of_job(checkpoint) else f" ({checkpoint.format})"))
+    return path, step
 
 
 @_reaching("--checkpoint-dir")

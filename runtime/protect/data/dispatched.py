@@ -21,13 +21,17 @@ class Dispatched(Epochs):
 
     def __init__(self, dispatcher: Any, restore_rng: Callable[[], None], device: torch.device) -> None:
         """Replaces the dispatcher's `slice_fn`. See Epochs for the arguments."""
-        super().__init__(dispatcher.base_dataloader, restore_rng, device)
         reads_once = dispatcher.split_batches or dispatcher.submesh_tp
         self._reads_per_batch = 1 if reads_once else dispatcher.state.num_processes
+        super().__init__(dispatcher.base_dataloader, restore_rng, device)
         self._is_reader, self._pads = not dispatcher.state.process_index, not dispatcher._drop_last
         self._padding: list[torch.Tensor] = []
         self._slices_padding = False  # Whether the next call of slice_fn takes the samples to pad with.
         self._slice_fn, dispatcher.slice_fn = dispatcher.slice_fn, self._slice
+
+    def place(self, rank: int, ranks: int, batches_per_step: int = 1) -> None:
+        """See Batches. One rank reads for all of them."""
+        super().place(0, 1, batches_per_step * self._reads_per_batch)
 
     @property
     def doubt(self) -> DataDoubt:
@@ -41,15 +45,16 @@ class Dispatched(Epochs):
 
     @used.setter
     def used(self, count: int) -> None:
-        before, self.taken = self.taken, count * self._reads_per_batch
+        # A job with another number of ranks may have left the position between two batches of this one.
+        before, self.taken = self.taken, count * self._reads_per_batch + self.taken % self._reads_per_batch
         for taken in range(before + 1, self.taken + 1) if self._is_reader else ():
-            self._source.use(taken)
+            self._source.use(taken - self._first)
 
     def __iter__(self) -> Iterator[Any]:
         """Iterate over the rest of the epoch. The loader is opened at once, also on ranks that never read."""
         self._resume()
         self._slices_padding = self._pads
-        return self._source.batches(self.epoch, self.taken, early=True)
+        return self._read(early=True)
 
     def _slice(self, *given: Any, **named: Any) -> Any:
         from accelerate.utils import recursively_apply  # not at the top: the fork server imports this module
@@ -70,5 +75,5 @@ class Dispatched(Epochs):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See Batches."""
-        super().load_state_dict(state)
+        super().load_state_dict({**state, "ranks": 1} if "ranks" in state else state)
         self._padding = state.get("padding", [])

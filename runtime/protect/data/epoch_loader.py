@@ -35,7 +35,7 @@ class Epochs(Batches):
     @used.setter
     def used(self, count: int) -> None:
         self.taken = count
-        self._source.use(count)
+        self._source.use(count - self._first)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See Batches."""
@@ -44,13 +44,13 @@ class Epochs(Batches):
 
     def open(self) -> None:
         """Call the loader's `iter()` now, for a framework that runs other code before it asks for the first batch."""
-        self._given = self._source.batches(self.epoch, self.taken, early=True)
+        self._given = self._read(early=True)
 
     def __iter__(self) -> Iterator[Any]:
         """Iterate over the rest of the epoch."""
         self._resume()
         given, self._given = self._given, None
-        yield from self._source.batches(self.epoch, self.taken) if given is None else given
+        yield from self._read() if given is None else given
 
     def _resume(self) -> None:
         if self._resumes:  # The restored RNG state already includes the draws of the framework's setup.

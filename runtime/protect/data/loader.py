@@ -5,25 +5,41 @@
 
 Invariant: an uninterrupted run gets the same batches and RNG states as it would without Holdfast; differences.py
 reports the exceptions. protect/state.py snapshots the global generators, and this module those of the loader and its
-samplers.
+samplers. position.py translates the position for another batch size or number of ranks.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Protocol
+from dataclasses import asdict, fields, replace
+from typing import Any, Final, Protocol
 
 import torch
 
 from holdfast.proto.errors import ConfigError
 
+from ...data.rebatching import RestOfEpoch
 from ...data.stream import CPU
+from ...recovery.settings import ResumeReport
 from .. import differences
-from .introspection import DataDoubt, check, epoch_receivers, has_history, has_indices, layers, own_generators
+from .introspection import (
+    DataDoubt,
+    check,
+    epoch_receivers,
+    has_history,
+    has_indices,
+    keeper_of,
+    layers,
+    own_generators,
+)
 from .iterable import Streamed
 from .legacy_position import Reseeded, is_legacy
 from .map_style import END, Indexed, TaskReader
+from .position import LoaderLayout, Sharding, with_order_only
 from .rng_log import Generators
+
+_ALL: Final = 1 << 62
+"""More samples than any epoch has."""
 
 
 class BatchSource(Protocol):
@@ -82,6 +98,18 @@ class Batches:
         self._loaded: dict[str, Any] | None = None  # The position that was loaded, until reading continues.
         self._announced: list[int] | None = None  # The argument of each set_epoch() call in this epoch.
         self._left_at: dict[int, Any] = {}  # The `epoch` attribute of each receiver when it was last seen.
+        self._rest: RestOfEpoch | None = None  # The batches of this epoch, if it began in another layout.
+        self._start = self._first = 0  # The sample and the batch with which they begin.
+        self.moved = False
+        """Whether load_state_dict() has chosen `epoch` and `taken` anew, so that a framework's counters must follow."""
+        self.report = ResumeReport()
+        """How the loader differs from the one whose position was loaded."""
+        self.place(0, 1)
+
+    def place(self, rank: int, ranks: int, batches_per_step: int = 1) -> None:
+        """Describe the job, before a position is saved or loaded."""
+        self._sharding, self._ranks, self._per_step = Sharding(self._original, rank, ranks), ranks, batches_per_step
+        self._layout = asdict(self._sharding.layout)
 
     @property
     def doubt(self) -> DataDoubt:
@@ -115,10 +143,10 @@ class Batches:
         if given is None:
             self._continue()
             self._announce()
-            given = self._source.batches(self.epoch, self.taken)
+            given = self._read()
         if (batch := next(given, END)) is not END:
             self.taken += 1
-            self._source.use(self.taken)
+            self._source.use(self.taken - self._first)
             self._given = given
         elif not self.taken:
             raise ConfigError(
@@ -128,12 +156,21 @@ class Batches:
             self._see_epochs()
         return batch
 
+    def _read(self, *, early: bool = False) -> Iterator[Any]:
+        """Iterate over the rest of the epoch. See BatchSource.batches() for `early`."""
+
+        def begin() -> Iterator[Any]:
+            return self._source.batches(self.epoch, self.taken - self._first, early=early)
+
+        return begin() if self._rest is None else self._sharding.reading(self._rest, begin)
+
     def begin(self, epoch: int) -> None:
         """Start `epoch`, unless it is already the current one."""
         if epoch != self.epoch:
             self._continue()
             self.epoch, self.taken, self._given, self._announced = epoch, 0, None, None
             self._source.new_epoch()
+            self._begin_at(0)
 
     def _continue(self) -> None:
         """Restore the loader's own generators, discarding the draws of a restarted script's setup code."""
@@ -167,7 +204,10 @@ class Batches:
         position = {"epoch": self.epoch, "taken": self.taken, **self._source.state_dict()}
         if not is_legacy(position):
             position |= {"announced": self._announced, "generators": self._generators.get()}
-        return position
+        sharding = self._sharding
+        ended = sharding.can_rebatch and self.taken >= sharding.batch_count
+        samples = _ALL if ended else sharding.used(self.taken - self._first, self._start)
+        return position | {"layout": {**self._layout, "samples": samples, "start": self._start}}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume with the batch that followed `state`.
@@ -175,6 +215,10 @@ class Batches:
         Raises:
             ConfigError: The position was saved with another kind of loader, or this one cannot go back to it.
         """
+        self._loaded, self._given, self._left_at, self.report = state, None, {}, ResumeReport()
+        if "foreign" in state:
+            self._seek(*state["foreign"])
+            return
         if is_legacy(state):
             self._source.close()
             self._source = Reseeded(self._original, ahead=self._ahead)
@@ -184,9 +228,68 @@ class Batches:
                 "the saved position in the data belongs to another kind of loader: resume with the loader that the "
                 "job used, wrapped in the same way"
             )
-        self._source.load_state_dict(state)
         self.epoch, self.taken, self._announced = state["epoch"], state["taken"], state.get("announced")
-        self._loaded, self._given, self._left_at = state, None, {}
+        now, saved = self._sharding.layout, state.get("layout") or self._earlier_layout(state)
+        before = LoaderLayout(*(saved[field.name] for field in fields(LoaderLayout)))
+        self.report.compare(before.settings(), now.settings())
+        if before.sampler != now.sampler or before.length != now.length:
+            self.report.notes.append("the order of the data has changed, so this epoch may repeat or skip samples")
+        self.moved = (before.batch_size, before.shards) != (now.batch_size, now.shards)
+        self.moved |= bool(saved["start"]) and (before.length != now.length or not self._sharding.can_rebatch)
+        if not self.moved:
+            self._source.load_state_dict(state)
+            self._begin_at(saved["start"])
+        elif self._sharding.is_torchs or self._ahead:  # A state_dict() of these counts the batches of one shard.
+            self._source.load_state_dict(with_order_only(state) | ({"own": None} if "own" in state else {}))
+            self._move_to(saved["samples"])
+        else:
+            self._source.load_state_dict(state)
+            self._move_to(saved["samples"])
+
+    def _earlier_layout(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Earlier releases have recorded only the number of ranks, so the batch size is assumed to be the same."""
+        now = self._sharding.layout
+        before = replace(now, shards=max(now.shards * state.get("ranks", self._ranks) // self._ranks, 1))
+        return {**asdict(before), "samples": self.taken * before.shards * max(before.batch_size, 1), "start": 0}
+
+    def _seek(self, step: int, samples: int | None) -> None:
+        """Go to the position after `step` steps of another framework, whose epochs end with a step."""
+        sharding, self.moved = self._sharding, True
+        per_batch = sharding.used(1, 0)
+        per_step = samples // step if samples and step and sharding.layout.batch_size else per_batch * self._per_step
+        length = sharding.batch_count * per_batch
+        if per_step != per_batch * self._per_step and sharding.layout.length:
+            length = sharding.layout.length
+        self.epoch, steps = divmod(step, -(-length // per_step)) if length else (0, step)
+        if step and not sharding.can_rebatch and keeper_of(self._original) is not None:
+            self.report.lost.append(
+                "the position of a loader that has a state_dict(), which the script may load itself"
+            )
+            self.epoch = steps = 0
+        self._announced = None
+        self._source.new_epoch()
+        self._move_to(steps * per_step)
+
+    def _move_to(self, samples: int) -> None:
+        """Continue the epoch after that many samples of all ranks."""
+        sharding = self._sharding
+        self._begin_at(samples if sharding.can_rebatch else 0)
+        self.taken, again = (self._first, 0) if sharding.can_rebatch else divmod(samples, sharding.used(1, 0))
+        self.taken = min(self.taken, sharding.batch_count or self.taken)
+        if again and samples < _ALL:
+            self.report.notes.append(f"this loader can skip only complete batches, so {again} samples are read again")
+        if samples and not (sharding.is_known and sharding.can_rebatch):
+            self.report.notes.append(
+                "the position in the data is right only if the ranks take turns in one order, which does not depend "
+                "on the batch size"
+            )
+
+    def _begin_at(self, samples: int) -> None:
+        """Make the batches of this epoch begin after that many samples of all ranks."""
+        if self._rest is not None:
+            self._sharding.drop_workers()
+        self._rest, self._start = self._sharding.rest(samples) if samples else None, samples
+        self._first = 0 if self._rest is None else self._sharding.batch_count - len(self._rest)
 
     def close(self) -> None:
         """Stop the worker processes."""

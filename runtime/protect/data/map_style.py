@@ -198,7 +198,7 @@ class Indexed:
         with self._order.reading(OPENING):
             items = self._stand_in.indices()
         indices = self._logged(items)
-        with self._order.replaying() if taken else nullcontext():
+        with self._order.replaying() if taken and again else nullcontext():
             deque(islice(indices, taken), maxlen=0)
         self._states_after = {}
         return self._noted(self._stand_in.batches(indices, epoch, taken), taken)

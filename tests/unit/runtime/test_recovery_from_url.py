@@ -30,7 +30,7 @@ def new_rank(folder: Location, page_file: Path, resume: str = "", trainer: int =
     session: Any = FakeSession(Identity(0, 0, 2, 1, "j", "", "agent", "", "", "", snapshots=True, **saving))
     session.trainer, session.generation = trainer, 2
     owner: Any = None
-    return Checkpoints(owner, session)
+    return Checkpoints(owner, session, owner)
 
 
 def from_disk(step: int) -> Form:

@@ -77,10 +77,7 @@ def test_resume_latest_without_checkpoints_starts_fresh_and_says_so(
         ),
         (("--checkpoint-dir", "{runs}", "--resume", "{runs}/step-00000010"), "the run starts from step 10"),
         (("--resume", "latest"), "needs --checkpoint-dir"),
-        (
-            ("--resume", "{runs}"),
-            "it has no COMMIT; the newest checkpoint inside it is {runs}/step-00000020",
-        ),
+        (("--resume", "{runs}/.."), "not a checkpoint in a supported format"),
         (("--resume", "{runs}/none"), "no such folder"),
         (("--checkpoint-every", "0"), "--checkpoint-every must be at least 1"),
         (("--checkpoint-keep", "0"), "--checkpoint-keep must be at least 1"),

@@ -1,0 +1,48 @@
+"""Divides the rest of an epoch into batches, after a resume with another batch size or number of ranks. No I/O.
+
+    the epoch's order      0 1 2 3 4 | 5 6 7 8 9 10 11     five samples were used, in any layout
+    rank 0 of 2, size 3              | [6 8] [10]
+    rank 1                           | [5 7 9] [11]
+
+A DistributedSampler gives rank r of W every W-th sample from r on, so the samples that all ranks have used are always a
+beginning of the epoch's order. Invariants: that stays true in the rest of the epoch, and all ranks get the same number
+of batches, because a collective would otherwise wait forever.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+
+class RestOfEpoch:
+    """Stands in for a batch sampler during the rest of one epoch. It draws no random numbers of its own."""
+
+    def __init__(self, batch_sampler: Any, count: int, batches: Callable[[], Iterable[Any]]) -> None:
+        """`batches` reads the original `batch_sampler`, and returns the `count` batches that are left."""
+        self.batch_sampler, self._count, self._batches = batch_sampler, count, batches
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from self._batches()
+
+    def __len__(self) -> int:
+        return self._count
+
+
+def batches_left(shard_length: int, used: int, *, shards: int, size: int, drop_last: bool) -> int:
+    """Return the number of batches of `size` that each rank gets after the ranks together have `used` samples."""
+    left = max(shard_length * shards - used, 0)
+    return left // (shards * size) if drop_last else -(-left // (shards * size))
+
+
+def rest_of_shard(indices: Sequence[Any], used: int, *, shard: int, shards: int, size: int, count: int) -> list[Any]:
+    """Return the `count` batches of the rank whose samples of the complete epoch are `indices`.
+
+    A rank that has one sample less than others may lack a batch. It then divides its last one. Only if that is
+    impossible does it repeat a sample, as a DistributedSampler does to fill its shards.
+    """
+    left = list(indices[-((shard - used) // shards) :] if used > shard else indices)
+    batches = [left[at : at + size] for at in range(0, len(left), size)][:count]
+    if len(batches) < count:
+        batches.append([batches[-1].pop() if batches and size > 1 else indices[0]])
+    return batches
