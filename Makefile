@@ -167,7 +167,7 @@ interop-smoke: venv  ## train with each framework through a kill, and convert ch
 	DS_BUILD_OPS=0 $(VENV)/smoke/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
 	HOLDFAST_INTEROP=1 HOLDFAST_INTEROP_QUICK=1 $(VENV)/smoke/bin/python -m pytest -q -n 2 --dist loadfile --durations 10 \
 		tests/interop/test_recovery.py tests/interop/test_smoke.py tests/interop/test_private_names.py \
-		tests/interop/test_leaving.py $(ARGS)
+		tests/interop/test_leaving.py tests/interop/test_arriving.py $(ARGS)
 
 # Each end of the supported range has an environment with conda-forge's Python; tests/versions lists its packages.
 ENDS ?= oldest newest

@@ -29,19 +29,20 @@ class RestOfEpoch:
         return self._count
 
 
-def batches_left(shard_length: int, used: int, *, shards: int, size: int, drop_last: bool) -> int:
-    """Return the number of batches of `size` that each rank gets after the ranks together have `used` samples."""
-    left = max(shard_length * shards - used, 0)
-    return left // (shards * size) if drop_last else -(-left // (shards * size))
+def batches_left(samples: range, *, shards: int, size: int, drop_last: bool) -> int:
+    """Return how many batches of `size` each rank gets of the `samples`, which are positions in the epoch's order."""
+    return len(samples) // (shards * size) if drop_last else -(-len(samples) // (shards * size))
 
 
-def rest_of_shard(indices: Sequence[Any], used: int, *, shard: int, shards: int, size: int, count: int) -> list[Any]:
-    """Return the `count` batches of the rank whose samples of the complete epoch are `indices`.
+def rest_of_shard(
+    indices: Sequence[Any], samples: range, *, shard: int, shards: int, size: int, count: int
+) -> list[Any]:
+    """Return the `count` batches of the `samples` for the rank whose share of the complete epoch is `indices`.
 
     A rank that has one sample less than others may lack a batch. It then divides its last one. Only if that is
     impossible does it repeat a sample, as a DistributedSampler does to fill its shards.
     """
-    left = list(indices[-((shard - used) // shards) :] if used > shard else indices)
+    left = [indices[at // shards] for at in samples[(shard - samples.start) % shards :: shards]]
     batches = [left[at : at + size] for at in range(0, len(left), size)][:count]
     if len(batches) < count:
         batches.append([batches[-1].pop() if batches and size > 1 else indices[0]])

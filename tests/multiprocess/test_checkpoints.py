@@ -406,7 +406,9 @@ def descendants(agent: int) -> dict[int, list[str]]:
     ("resume", "arguments", "says"),
     [
         pytest.param("{saved}/step-00000099", (), "no such folder", marks=pytest.mark.long),
-        pytest.param("{saved}", (), "not a committed checkpoint", marks=pytest.mark.long),
+        pytest.param(
+            "{saved}/step-00000010/state", (), "not a checkpoint in a supported format", marks=pytest.mark.long
+        ),
         ("{saved}/step-00000010", ("--layers", "9"), "has 8 layers, but the script's model has 9"),
         pytest.param(
             "{saved}/step-00000010", ("--width", "24"), "but the script has it as F32[", marks=pytest.mark.long

@@ -183,15 +183,24 @@ class Crew:
     """See the module's docstring."""
 
     def __init__(
-        self, ranks: int, mode: Mode, *, keep_every: int = 0, smp: str = "", resume: int = 0, **arguments: Any
+        self,
+        ranks: int,
+        mode: Mode,
+        *,
+        keep_every: int = 0,
+        smp: str = "",
+        resume: int = 0,
+        checkpoint: object = "",
+        **arguments: Any,
     ) -> None:
         """`smp`: socket of a snapshot manager (else `keep_every` says what is kept), which holds the state after
-        `resume`."""
+        `resume` unless `checkpoint` does."""
         self.arguments, self.mode, self.generation = arguments, mode, 0
         self.keep_every = keep_every
         self.kept: dict[int, dict[int, Any]] = {rank: {} for rank in range(ranks)}
         """Rank -> step -> its state then."""
         self.identity = Identity(0, 0, ranks, 0, JOB, TOKEN, "", smp, "", "", snapshots=bool(smp), recovery=mode)
+        self.identity = replace(self.identity, resume=f"{resume}:{checkpoint}" if checkpoint else "")
         self.workers = [self._worker(rank, 0) for rank in range(ranks)]
         self.dead: set[int] = set()
         self.present = tuple(range(ranks))
@@ -200,9 +209,9 @@ class Crew:
         self.losses: dict[int, float] = {}
         self.exactness = Exactness()
         self.restored: dict[int, Restored] = {}
-        source = Source("snapshot" if resume else "live")
+        source = Source("disk" if checkpoint else "snapshot" if resume else "live")
         members = tuple(Participant(rank, 0, 0, source) for rank in range(ranks))
-        self.enter(Form(1, members, resume, fresh=not resume))
+        self.enter(Form(1, members, resume, fresh=not resume and not checkpoint))
 
     @property
     def engines(self) -> list[Engine]:

@@ -6,6 +6,7 @@ Keeper(another, ...).from_memory(step)  ◀──┘                            
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 from holdfast.ckpt.memory.client import SmpClient
@@ -56,6 +57,13 @@ class Keeper:
         """Restore the checkpoint of `step` from the folder, regardless of which job wrote it."""
         checkpoints = Checkpoints(self.owner, self.session, self.owner.setup)  # type: ignore[arg-type]
         return checkpoints.restore(self._formed(step, Source("disk")))
+
+    def resume(self, step: int, checkpoint: Path) -> str:
+        """Restore as a job does that starts with `--resume checkpoint`, and return its message."""
+        self.session.identity = replace(self.session.identity, resume=f"{step}:{checkpoint}")
+        checkpoints = Checkpoints(self.owner, self.session, self.owner.setup)  # type: ignore[arg-type]
+        checkpoints.restore(self._formed(step, Source("disk")))
+        return checkpoints.report.text()
 
 
 def save(smp: str, step: int, world_size: int, folder: Path) -> Path:

@@ -17,8 +17,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from holdfast.ckpt.formats.registry import open_any
-from holdfast.ckpt.formats.resuming import is_of_job, step_of
 from holdfast.ckpt.remote.location import Location, Place, locate
 from holdfast.ckpt.saver.bucket import prepare
 from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, committed_steps, trainer_folders
@@ -232,6 +230,10 @@ def _start(asked: str, there: dict[int, Place]) -> tuple[Place | None, int]:
                 raise ConfigError(f"--resume: no such folder or file: {asked}")
             inside = committed_steps(path) if path.is_dir() and not committed(path) else {}
         path = inside[max(inside)] if inside else path
+    # Imported here, because a job that does not resume has no use for the readers of other formats.
+    from holdfast.ckpt.formats.registry import open_any
+    from holdfast.ckpt.formats.resuming import is_of_job, step_of
+
     try:
         step = step_of(checkpoint := open_any(path))
     except CheckpointError as error:

@@ -81,9 +81,15 @@ class Sharding:
         """Return the samples that all ranks have used, `batches` after the sample `start` and before the last batch."""
         layout = self.layout
         used = start + batches * layout.shards * max(layout.batch_size, 1)
-        if start and self._dealer is None:  # The last batch of each rank has at least one sample.
-            return max(start, min(used, (len(self._batcher.sampler) - 1) * layout.shards))
+        if start and self._dealer is None and layout.batch_size > 1:  # Each rank keeps a sample for its last batch.
+            return max(start, min(used, self._total() - layout.shards))
         return used
+
+    def _total(self) -> int:
+        """The samples in all shards, without those that the sampler repeats to fill them."""
+        layout = self.layout
+        filled = len(self._batcher.sampler) * layout.shards
+        return layout.length if 0 <= filled - layout.length < layout.shards else filled
 
     def rest(self, used: int) -> RestOfEpoch:
         """Return the batch sampler for the samples after the first `used`. Requires `can_rebatch`."""
@@ -96,9 +102,10 @@ class Sharding:
                 return made
 
             return RestOfEpoch(dealer, len(dealt(range(len(batcher.sampler)))), lambda: dealt([*batcher.sampler]))
-        left = batches_left(len(batcher.sampler), used, shards=shards, size=size, drop_last=batcher.drop_last)
+        samples = range(used, self._total())
+        left = batches_left(samples, shards=shards, size=size, drop_last=batcher.drop_last)
         share = {"shard": self._shard, "shards": shards, "size": size, "count": left}
-        return RestOfEpoch(batcher, left, lambda: rest_of_shard([*batcher.sampler], used, **share))
+        return RestOfEpoch(batcher, left, lambda: rest_of_shard([*batcher.sampler], samples, **share))
 
     def reading(self, rest: RestOfEpoch, begin: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Call `begin`, and return its batches. The loader has `rest` as its batch sampler only while they are read."""

@@ -131,10 +131,13 @@ def test_jobs_without_snapshots_are_refused(tmp_path: Path) -> None:
         ask("--checkpoint-dir", str(tmp_path), snapshots="off")
 
 
-def test_a_checkpoint_that_training_did_not_write_or_that_is_damaged_is_refused(tmp_path: Path) -> None:
+def test_a_run_folder_stands_for_its_newest_checkpoint(runs: Path) -> None:
+    assert ask("--resume", str(runs)).told() == f"20:{runs / 'step-00000020'}"  # type: ignore[attr-defined]
+
+
+def test_a_checkpoint_without_a_step_starts_at_0_and_a_damaged_one_is_refused(tmp_path: Path) -> None:
     path = write(tmp_path / "other", 5, trainer=False)
-    with pytest.raises(ConfigError, match="was not written by a training run"):
-        ask("--resume", str(path))
+    assert ask("--resume", str(path)).told() == f"0:{path}"  # type: ignore[attr-defined]
     manifest = path / "MANIFEST.json"
     manifest.write_bytes(manifest.read_bytes().replace(b"0.w", b"0.x"))
     with pytest.raises(ConfigError, match="MANIFEST"):

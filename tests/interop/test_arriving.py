@@ -1,0 +1,102 @@
+"""A job resumes from the checkpoint of another framework, with the losses that the framework itself goes on to have."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from statistics import fmean
+
+import pytest
+
+from holdfast.ckpt.cli import main
+
+from support import stacks, warm
+from support.jobs import DEADLINE_S
+
+pytestmark = pytest.mark.slow("jobs that import the frameworks")
+SCRIPT = Path(__file__).parent / "fixtures" / "arriving.py"
+KILL = ("--faults", "rank=1,step=23")
+long = pytest.mark.long
+
+
+def train(folder, launcher, ranks, way, *arguments):
+    """The mean loss of each step, and the output."""
+    out = folder / way
+    command = [sys.executable, "-m", *launcher, "--nproc-per-node", ranks, SCRIPT, way, out, *arguments]
+    modules = stacks.DEEPSPEED if way in ("zero2", "engine") else stacks.TRANSFORMERS
+    environment = {**os.environ, warm.MODULES: ",".join(modules), warm.RANKS: str(ranks), "DS_ACCELERATOR": "cpu"}
+    environment["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), environment["PATH"]])
+    with open(log := out.with_suffix(".log"), "w") as file:
+        streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
+        process = warm.Popen(list(map(str, command)), cwd=folder, env=environment, **streams)
+    try:
+        assert process.wait(DEADLINE_S) == 0, log.read_text()
+    finally:
+        process.terminate()
+    each = [dict(map(json.loads, Path(f"{out}.{rank}").read_text().splitlines())) for rank in range(ranks)]
+    return {step: fmean(one[step] for one in each if step in one) for step in set().union(*each)}, log.read_text()
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory):
+    """Returns the checkpoint of step 20 and the later losses of a framework that runs without Holdfast."""
+    made = {}
+
+    def of(way, *arguments):
+        if (way, arguments) not in made:
+            folder = tmp_path_factory.mktemp(way)
+            ranks = 2 if way == "zero2" else 1
+            losses, _ = train(folder, ["torch.distributed.run", "--standalone"], ranks, way, *arguments)
+            saved = folder / f"{way}.d" / ("step=20.ckpt" if way == "lightning" else "checkpoint-20")
+            made[way, arguments] = saved, {step: losses[step] for step in range(21, 41)}
+        return made[way, arguments]
+
+    return of
+
+
+def resumed(folder, checkpoint, ranks, way, *options, arguments=()):
+    return train(folder, ["holdfast.launcher.cli", "run", "--resume", checkpoint, *options], ranks, way, *arguments)
+
+
+@pytest.mark.usefixtures("deepspeed")
+@pytest.mark.parametrize(
+    ("source", "way", "ranks", "options"),
+    [
+        ("zero2", "pipeline", 3, ()),
+        ("zero2", "fsdp2", 2, KILL),
+        pytest.param("zero2", "pipeline", 2, KILL, marks=long),
+        pytest.param("zero2", "transformers", 2, ("--protect", "--faults", "rank=1,step=23,at=commit"), marks=long),
+        pytest.param("zero2", "lightning", 1, ("--protect",), marks=long),
+        pytest.param("transformers", "engine", 2, (), marks=long),
+        pytest.param("transformers", "pipeline", 1, (), marks=long),
+        pytest.param("lightning", "fsdp2", 3, (), marks=long),
+    ],
+)
+def test_the_next_20_losses_are_those_of_the_other_framework(source, way, ranks, options, original, tmp_path):
+    checkpoint, expected = original(source)
+    losses, output = resumed(tmp_path, checkpoint, ranks, way, *options)
+    assert losses == pytest.approx(expected, abs=1e-5, rel=0), output
+    assert output.count("Not carried over: ") == 1, output
+    assert "the optimizer" not in output, output
+    assert ("recovered in" in output) == ("--faults" in options), output
+
+
+@long
+@pytest.mark.usefixtures("deepspeed")
+def test_a_converted_checkpoint_resumes_like_its_source(original, tmp_path):
+    checkpoint, expected = original("zero2")
+    assert main(["convert", str(checkpoint), str(tmp_path / "converted"), "--allow-lossy"]) == 0
+    assert resumed(tmp_path, tmp_path / "converted", 1, "pipeline")[0] == pytest.approx(expected, abs=1e-5, rel=0)
+
+
+@long
+@pytest.mark.usefixtures("deepspeed")
+def test_bfloat16_continues_from_deepspeeds_master_weights(original, tmp_path):
+    """DeepSpeed also sums its gradients and reports its loss in bfloat16, whose spacing at these losses is 1/64."""
+    checkpoint, expected = original("zero2", "bf16")
+    losses, output = resumed(tmp_path, checkpoint, 2, "pipeline", arguments=["bf16"])
+    assert losses == pytest.approx(expected, abs=1 / 64, rel=0)
+    assert "precision" not in output
