@@ -67,6 +67,7 @@ nav:
       - guides/admission.md
       - guides/encryption.md
       - guides/checkpoints.md
+      - guides/resuming.md
       - guides/object-storage.md
       - guides/framework-checkpoints.md
       - guides/bad-steps.md
