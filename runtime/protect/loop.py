@@ -501,7 +501,8 @@ class ProtectedLoop:
 
     def state_after(self, progress: SavedProgress) -> dict[str, Any]:
         """The state with which the loop resumes from another framework's checkpoint."""
-        return {**self.state_dict(), "data": {"epoch": 0, "foreign": (progress.step, progress.samples)}}
+        data = {"epoch": 0, "foreign": (progress.step, progress.samples)}
+        return {**self.state_dict(), "data": data, "turn": rng.capture(self._device.devices)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of state_dict()."""

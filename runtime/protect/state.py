@@ -429,7 +429,8 @@ class ScriptState:
     def setup(self, *, initialized: bool = True) -> ScriptSetup:
         """Describe the script for a restore from disk. Unless `initialized`, holdfast.build() has skipped weights."""
         unset = [name for name, place in self._named.buffers.items() if place.get() is None]
-        return ScriptSetup(self._initial, self._others, lambda entry: entry.tensor if initialized else None, unset)
+        found = list(filter(self.is_implicit, self._others))
+        return ScriptSetup(self._initial, self._others, lambda one: one.tensor if initialized else None, unset, found)
 
     def forget(self) -> None:
         """Mark the state as invalid, because it may mix two steps."""

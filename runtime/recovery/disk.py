@@ -213,7 +213,7 @@ class Checkpoints:
         kind = origin["optimizer"]
         if kind and old.optimizers and kind not in old.optimizers:
             raise ConfigError(f"{where} has the state of {' and '.join(old.optimizers)}, but the script uses {kind}")
-        if missing := sorted(set(own["user"]) - old.user_names()):
+        if missing := sorted(set(own["user"]) - old.user_names() - {*self._script().implicit}):
             raise ConfigError(f"{where} has no state for {', '.join(missing)}: the run that wrote it did not save that")
         apart = {of_replica("weight", replica) for replica in range(old.replicas)}
         lost = [name for name, state in checkpoint.states if state in apart]
@@ -235,7 +235,7 @@ class Checkpoints:
                 "samples": meta["step"] * meta["origin"]["microbatches"] * meta["origin"]["microbatch_size"]
             }
         if is_start:
-            found.report.add(reconcile(meta, self._owner.metadata(), found.old, self._script().settings))
+            found.report.add(reconcile(meta, self._owner.metadata(), found.old, self._script()))
         return meta
 
     def _tensors(self, reader: Reader, resumed: Resumed) -> dict[tuple[str, str], torch.Tensor]:

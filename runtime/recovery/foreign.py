@@ -116,6 +116,7 @@ def _add_optimizer(
         needed.setdefault(entry.name, set()).add(entry.state)
     steps, has_masters, lacking = {}, own["origin"].get("master_weights", False), []
     trained = [name for group in own.get("groups", ()) for name in group["names"] if (name, "weight") in states]
+    is_stateless = own["origin"]["optimizer"] == "torch.optim.sgd.SGD" and not any(g["momentum"] for g in own["groups"])
     for name in trained:
         dtype, value = made.dtypes[name, "weight"], states[name, "weight"]
         if dtype in _LOW_PRECISION and has_masters:
@@ -130,8 +131,8 @@ def _add_optimizer(
         if not saved:
             lacking += [name] * bool(wanted)
             continue
-        if wanted and wanted - {"step"} != saved.keys():
-            kinds = (", ".join(sorted(keys)) for keys in (saved, wanted - {"step"}))
+        if (wanted or is_stateless) and wanted - {"step"} != saved.keys():
+            kinds = (", ".join(sorted(keys)) or "none" for keys in (saved, wanted - {"step"}))
             raise ConfigError("{} has the optimizer state {}, but the script's keeps {}".format(made.old.where, *kinds))
         for state, tensor in saved.items():
             states[name, state] = tensor

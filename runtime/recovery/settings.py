@@ -19,7 +19,7 @@ from typing import Any, Final
 from holdfast.ckpt.scheduler_state import position_of
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 
-from ..state.script import SCHEDULER, InitialSettings, numbers_in, scheduler_part, settings_in
+from ..state.script import SCHEDULER, InitialSettings, ScriptSetup, numbers_in, plain, scheduler_part, settings_in
 from .remap import Old
 
 _OPTIONS: Final = {
@@ -70,9 +70,9 @@ class ResumeReport:
         return ". ".join(["compared the script with the checkpoint", *found]) if found else ""
 
 
-def reconcile(meta: SnapshotMetadata, own: SnapshotMetadata, old: Old, script: InitialSettings) -> ResumeReport:
+def reconcile(meta: SnapshotMetadata, own: SnapshotMetadata, old: Old, setup: ScriptSetup) -> ResumeReport:
     """Put the script's fixed settings into `meta`, which compose() has built from `old`, and list all differences."""
-    report = ResumeReport()
+    report, script = ResumeReport(), setup.settings
     report.compare(_options(meta), _options(own))
     if old.is_resharded(own) and own["origin"]["replicas"] == old.replicas:
         report.differences.append("the sharding (the script's applies)")
@@ -88,6 +88,8 @@ def reconcile(meta: SnapshotMetadata, own: SnapshotMetadata, old: Old, script: I
     changed = _objects(states, first_values, script, report)
     meta["groups"] = groups = [dict(group) for group in meta.get("groups", ())]
     for number, (group, first, ours) in enumerate(zip(groups, firsts, script.groups, strict=False)):
+        if not own["groups"][number]["names"]:  # An empty group has no counterpart in the checkpoint.
+            continue
         for key in _fixed_changes(f" of group {number}" * (len(groups) > 1), group, first, ours, report):
             group[key], changed = ours[key], changed or key in ("initial_lr", "max_lr", "min_lr")
         if first is not None and "initial_lr" in first and "initial_lr" not in ours:
@@ -98,7 +100,7 @@ def reconcile(meta: SnapshotMetadata, own: SnapshotMetadata, old: Old, script: I
         reschedule(states, groups, script, stepped)
     if (old.by_trainer and "scheduler" not in own) and any("scheduler" in slot for slot in old.slots.values()):
         report.lost.append("the scheduler, because the script has none")
-    report.lost += [f"the state of {name}" for name in sorted(old.user_names() - own["user"].keys() - {*script.values})]
+    report.lost += [f"the state of {name}" for name in sorted(old.user_names() - setup.objects.keys())]
     return report
 
 
@@ -158,8 +160,8 @@ def _fixed_changes(
     """Report the differences of one optimizer group, and yield the keys for which the script's value applies."""
     saved, is_scheduled = settings_in(group), "initial_lr" in ours
     unscheduled = first is not None and "initial_lr" in first and not is_scheduled
-    for key, value in settings_in(ours).items():
-        name = f"the optimizer's {key}{where}"
+    for key in ours:
+        name, value = f"the optimizer's {key}{where}", plain(ours[key])
         if key not in group or (is_scheduled and key in scheduled_keys(ours)):
             continue
         if first is not None and (first.get(key) == saved.get(key) or (unscheduled and key == "lr")):

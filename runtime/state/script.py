@@ -132,3 +132,5 @@ class ScriptSetup:
     """Returns the script's own value of a frozen weight, or None if its initialization was skipped."""
     unset_buffers: Collection[str] = ()
     """Buffers that are None, and therefore not among the entries."""
+    implicit: Collection[str] = ()
+    """The objects that Holdfast has found by itself. A checkpoint omits them while their state is empty."""

@@ -264,7 +264,7 @@ class Worker:
         ahead, holdings = engine.attach(group, snapshots.holdings(), formed.by_hand)
         if self._migration is not None:
             self._migration.start()
-        if all(source.rung == "disk" for source in formed.sources.values()):
+        if from_disk := any(source.rung == "disk" for source in formed.sources.values()):
             self.checkpoints.log_report(group)
         if engine.step == 0:
             if engine.model is None:
@@ -272,7 +272,7 @@ class Worker:
             else:
                 share_initial_weights(engine.model, engine.state.modules, group)
             engine.shadows.start(group)
-        if engine.step == 0 or any(source.rung == "disk" for source in formed.sources.values()):
+        if engine.step == 0 or from_disk:
             self._state_check.starts(group, from_disk=formed.sources[engine.rank].rung == "disk")
         if self.gatherer is not None:
             self.gatherer.attach(group)

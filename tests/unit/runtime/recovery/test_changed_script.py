@@ -110,7 +110,7 @@ class Observed(nn.Linear):
             self.register_buffer("first", None)
 
     def forward(self, inputs):
-        self.peak.resize_(3).copy_(self.weight.detach().amax(1))
+        self.peak = self.weight.detach().amax(1)
         if hasattr(self, "first") and self.first is None:
             self.first = self.bias.detach().clone()
         return super().forward(inputs)
