@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from ..scheduler_state import position_of
-from ..universal.accounting import SLOTS
+from ..universal.accounting import SLOTS, framework_of
 from ..universal.dtype_conversion import NUMPY
 from ..universal.model import Checkpoint
 from ..universal.read import Reader
@@ -46,6 +46,22 @@ def samples_of(checkpoint: Checkpoint) -> int | None:
     trainer = [checkpoint.metadata.get("trainer")]
     size, count = (_count(checkpoint, trainer, (key,)) or 0 for key in ("microbatch_size", "microbatches"))
     return _count(checkpoint, trainer, ("global_samples",)) or size * count * step_of(checkpoint) or None
+
+
+def epoch_steps_of(checkpoint: Checkpoint) -> int | None:
+    """Return the number of steps in an epoch, if the counters of transformers or Lightning show it."""
+    step, epochs = step_of(checkpoint), (checkpoint.metadata.get("trainer") or {}).get("epoch")
+    if framework_of(checkpoint) != "lightning":
+        return round(step / epochs) or None if isinstance(epochs, (int, float)) and epochs > 0 else None
+    try:
+        loop = checkpoint.metadata["client"]["loops"]["fit_loop"]
+        current = loop["epoch_loop.automatic_optimization.optim_progress"]["optimizer"]["step"]["current"]["completed"]
+        earlier = loop["epoch_progress"]["total"]["started"] - 1
+        if loop["epoch_loop.batch_progress"]["is_last_batch"]:
+            return int(current) or None
+        return int((step - current) // earlier) or None if earlier > 0 else None
+    except (LookupError, TypeError):
+        return None
 
 
 def schedulers_of(checkpoint: Checkpoint) -> list[dict[str, Any]]:

@@ -35,6 +35,11 @@ Holdings = Mapping[int, Collection[int]]
 """Maps a slot to the steps for which a host has a complete snapshot."""
 
 
+def still_exists(start: Place, step: int) -> bool:
+    """Whether the checkpoint that a job has started from is still there. Another framework's has no COMMIT."""
+    return committed(start) if start.name == name_of(step) else start.exists()
+
+
 def name_of(step: int) -> str:
     """Return the folder name of the checkpoint of `step`."""
     return f"step-{step:08}"

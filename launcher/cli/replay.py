@@ -18,11 +18,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from holdfast.ckpt.saver.step_selection import committed_steps, folder_of
+from holdfast.ckpt.saver.step_selection import committed_steps, folder_of, still_exists
 from holdfast.ckpt.universal.disk import place_of
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.open import open_checkpoint
-from holdfast.ckpt.universal.retention import committed
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.recovery.fallback import MODES
@@ -161,7 +160,7 @@ def _checkpoints(records: RunRecords, variables: Mapping[str, str], trainer: int
         for step, path in committed_steps(folder_of(folder, trainer)).items()
     }
     step, _, path = variables.get(env.RESUME, "").partition(":")
-    if trainer == 1 and step.isdecimal() and committed(place_of(path)):
+    if trainer == 1 and step.isdecimal() and still_exists(place_of(path), int(step)):
         found[int(step)] = path
     return found
 

@@ -15,6 +15,7 @@ import math
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import astuple
 from typing import Any, Final, TypeVar
 
 import torch
@@ -501,7 +502,7 @@ class ProtectedLoop:
 
     def state_after(self, progress: SavedProgress) -> dict[str, Any]:
         """The state with which the loop resumes from another framework's checkpoint."""
-        data = {"epoch": 0, "foreign": (progress.step, progress.samples)}
+        data = {"epoch": 0, "foreign": astuple(progress)}
         return {**self.state_dict(), "data": data, "turn": rng.capture(self._device.devices)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -30,7 +30,7 @@ from holdfast.ckpt.remote.location import Location, locate
 from holdfast.ckpt.remote.retry import within
 from holdfast.ckpt.saver.compose import of_replica
 from holdfast.ckpt.saver.shared_page import published_checkpoints
-from holdfast.ckpt.saver.step_selection import BRIEF_S, KnownSteps, committed_steps, folder_of, name_of
+from holdfast.ckpt.saver.step_selection import BRIEF_S, KnownSteps, committed_steps, folder_of, name_of, still_exists
 from holdfast.ckpt.selection import Selection, shape_of, tiles_of
 from holdfast.ckpt.snapshot_metadata import Origin, SnapshotMetadata, is_from_trainer
 from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, ObjectStoreError
@@ -39,7 +39,6 @@ from holdfast.ckpt.universal.model import Checkpoint, TensorState
 from holdfast.ckpt.universal.nan_probe import has_nan_weights
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
-from holdfast.ckpt.universal.retention import committed
 from holdfast.proto.errors import ConfigError, SnapshotCorrupt
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
@@ -114,8 +113,7 @@ class Checkpoints:
 
     def _start_is_gone(self) -> bool:
         with contextlib.suppress(ObjectStoreError), within(BRIEF_S):
-            place = locate(self._path)
-            return not (committed(place) if place.name == name_of(self._start) else place.exists())
+            return not still_exists(locate(self._path), self._start)
         return False
 
     def check(self) -> None:

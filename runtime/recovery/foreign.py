@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import torch
 
-from holdfast.ckpt.formats.resuming import samples_of, schedulers_of, step_of
+from holdfast.ckpt.formats.resuming import epoch_steps_of, samples_of, schedulers_of, step_of
 from holdfast.ckpt.scheduler_state import position_of
 from holdfast.ckpt.snapshot_metadata import MASTER, SnapshotMetadata
 from holdfast.ckpt.universal.accounting import notes_of, some, strange
@@ -49,6 +49,16 @@ class SavedProgress:
     step: int
     samples: int | None
     """The samples that it had trained on, if that is recorded."""
+    epoch_steps: int | None
+    """The steps in one of its epochs, if that is recorded."""
+
+    def step_samples(self, length: int, own: int) -> int:
+        """Return the samples in one of its steps. An epoch has `length` (0 if unknown), and the script's step `own`."""
+        if self.samples and self.step:
+            return self.samples // self.step or own
+        if not self.epoch_steps or not length or self.epoch_steps in (length // own, -(-length // own)):
+            return own
+        return -(-length // self.epoch_steps)  # The smallest size that gives this many steps, which skips no sample.
 
 
 @dataclass(slots=True)
@@ -151,7 +161,7 @@ def _metadata(
     checkpoint: Checkpoint, found: Matched, own: SnapshotMetadata, script: ScriptSetup, report: ResumeReport
 ) -> SnapshotMetadata:
     """Return the owner's own metadata, moved to the checkpoint's step."""
-    progress = SavedProgress(step_of(checkpoint), samples_of(checkpoint))
+    progress = SavedProgress(step_of(checkpoint), samples_of(checkpoint), epoch_steps_of(checkpoint))
     meta, settings = own.copy(), script.settings
     meta["step"], meta["report"], meta["scalars"] = progress.step, None, {}
     meta["user"] = {
@@ -172,6 +182,7 @@ def _metadata(
         meta["groups"] = groups
     if "data" in own:
         per_step = own["origin"]["microbatch_size"] * own["origin"]["microbatches"]
+        per_step = progress.step_samples((own["data"] or {}).get("length", 0), per_step)
         meta["data"] = {"samples": progress.samples or progress.step * per_step, "foreign": True}
         if "stream" in (own["data"] or {}):
             report.lost.append("the position of a data stream, unless it is a DataLoader's sampler")
@@ -181,7 +192,8 @@ def _metadata(
     report.lost += ["the loss scale"] * (own["scaler"].get("scale", 1.0) != 1.0)
     report.lost += [f"the extra state of {some(own['extra'])}"] if own["extra"] else []
     if progress.step:
-        known = f"{progress.samples} samples" if progress.samples else f"{progress.step} steps of the script's size"
+        size = f"of 1/{progress.epoch_steps} epoch" if progress.epoch_steps else "of the script's size"
+        known = f"{progress.samples} samples" if progress.samples else f"{progress.step} steps {size}"
         report.notes.append(f"the data resumes after {known}, in the script's own order")
     return meta
 

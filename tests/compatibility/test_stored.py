@@ -1,6 +1,7 @@
 """Checkpoints and run folders that earlier releases wrote still open with the values that those jobs had.
 
 Each folder in stored/ was written by the commit that it is named after, running stored/train.py with one injected kill.
+a6affdf6-loop comes from stored/loop.py instead.
 `bucket` holds the objects that it wrote to S3. Only the host name and absolute paths in the event records were
 replaced. Never regenerate them; add a folder instead.
 """
@@ -60,6 +61,23 @@ def test_a_job_resumes_from_a_stored_checkpoint_as_the_old_release_continued(rel
     assert ranks[0]["losses"] == pytest.approx({step: then["losses"][step] for step in "56"}, rel=1e-5)
     for name, values in then["weights"]["6"].items():
         assert (ranks[0]["weights"] | ranks[1]["weights"])[name] == pytest.approx(values, abs=1e-6)
+
+
+@pytest.mark.job
+@pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.long)])
+def test_a_protected_loop_resumes_from_a_stored_checkpoint_at_the_same_sample(ranks, tmp_path):
+    """The old release had two ranks, and went on to read the rest of the second epoch in steps 9 to 11."""
+    release = STORED / "a6affdf6-loop"
+    options = ["--nproc-per-node", str(ranks), "--standbys", "0", "--job-id", f"stored-{uuid.uuid4().hex}"]
+    argv = [*COMMAND, "run", *options, "--resume", release / "step-00000009", STORED / "loop.py", str(9 + 6 // ranks)]
+    subprocess.run(argv, cwd=tmp_path, env=clean_environment(), check=True, timeout=300)
+
+    def in_order(folder, count):
+        each = [json.loads((folder / f"samples-{rank}.json").read_text()) for rank in range(count)]
+        steps = [step for step in each[0] if int(step) >= 9]
+        return [one[step][at] for step in steps for at in range(4) for one in each]
+
+    assert in_order(tmp_path, ranks) == in_order(release, 2) != []
 
 
 @each_release

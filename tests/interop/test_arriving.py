@@ -79,8 +79,8 @@ def test_the_next_20_losses_are_those_of_the_other_framework(source, way, ranks,
     checkpoint, expected = original(source)
     losses, output = resumed(tmp_path, checkpoint, ranks, way, *options)
     assert losses == pytest.approx(expected, abs=1e-5, rel=0), output
-    assert output.count("Not carried over: ") == 1, output
-    assert "the optimizer" not in output, output
+    assert output.count("with the checkpoint. Not carried over: the random generators. Note: ") == 1, output
+    assert "changed before the loop resumed" not in output, output
     assert ("recovered in" in output) == ("--faults" in options), output
 
 
@@ -95,8 +95,9 @@ def test_a_converted_checkpoint_resumes_like_its_source(original, tmp_path):
 @long
 @pytest.mark.usefixtures("deepspeed")
 def test_bfloat16_continues_from_deepspeeds_master_weights(original, tmp_path):
-    """DeepSpeed also sums its gradients and reports its loss in bfloat16, whose spacing at these losses is 1/64."""
+    """The Trainer rounds its gradients to bfloat16 in other sums than DeepSpeed does."""
     checkpoint, expected = original("zero2", "bf16")
     losses, output = resumed(tmp_path, checkpoint, 2, "pipeline", arguments=["bf16"])
-    assert losses == pytest.approx(expected, abs=1 / 64, rel=0)
+    assert losses == pytest.approx(expected, abs=1e-3, rel=0)
     assert "precision" not in output
+    assert resumed(tmp_path, checkpoint, 2, "engine", arguments=["bf16"])[0] == pytest.approx(expected, abs=1e-5, rel=0)

@@ -115,6 +115,17 @@ def test_a_remainder_that_the_ranks_cannot_share_evenly_repeats_nothing():
     assert sorted(sample for batches in rest for batch in batches for sample in batch) == sorted(order[8:])
 
 
+@pytest.mark.parametrize(
+    ("progress", "epoch", "first"),
+    [((20, 240, None), 1, 84), ((20, None, 13), 1, 84), ((20, None, None), 0, 120), ((26, None, 13), 2, 0)],
+)
+def test_the_position_of_another_framework_follows_its_own_batch_size_if_that_is_known(progress, epoch, first):
+    batches = Batches(DataLoader(range(156), 3, sampler=DistributedSampler(range(156), 2, 0, shuffle=False)))
+    batches.place(0, 2)
+    batches.load_state_dict({"epoch": 0, "foreign": progress})
+    assert (next(batches).tolist(), batches.epoch) == ([first, first + 2, first + 4], epoch)
+
+
 TRAINER_DATA = {
     "dataset": lambda data, size: data,
     "sampler": lambda data, size: DataLoader(data, sampler=SubsetRandomSampler(range(len(data)))),

@@ -20,6 +20,7 @@ from holdfast.proto.errors import ConfigError
 
 from ...data.rebatching import RestOfEpoch
 from ...data.stream import CPU
+from ...recovery.foreign import SavedProgress
 from ...recovery.settings import ResumeReport
 from .. import differences
 from .introspection import (
@@ -217,7 +218,7 @@ class Batches:
         """
         self._loaded, self._given, self._left_at, self.report = state, None, {}, ResumeReport()
         if "foreign" in state:
-            self._seek(*state["foreign"])
+            self._seek(SavedProgress(*state["foreign"]))
             return
         if is_legacy(state):
             self._source.close()
@@ -252,11 +253,13 @@ class Batches:
         before = replace(now, shards=max(now.shards * state.get("ranks", self._ranks) // self._ranks, 1))
         return {**asdict(before), "samples": self.taken * before.shards * max(before.batch_size, 1), "start": 0}
 
-    def _seek(self, step: int, samples: int | None) -> None:
-        """Go to the position after `step` steps of another framework, whose epochs end with a step."""
+    def _seek(self, progress: SavedProgress) -> None:
+        """Go to the position of another framework, whose epochs end with a step."""
         sharding, self.moved = self._sharding, True
-        per_batch = sharding.used(1, 0)
-        per_step = samples // step if samples and step and sharding.layout.batch_size else per_batch * self._per_step
+        step, per_batch = progress.step, sharding.used(1, 0)
+        per_step = per_batch * self._per_step
+        if sharding.layout.batch_size:
+            per_step = progress.step_samples(sharding.layout.length, per_step)
         length = sharding.batch_count * per_batch
         if per_step != per_batch * self._per_step and sharding.layout.length:
             length = sharding.layout.length
