@@ -36,7 +36,6 @@ def record_of(trainer: Any, version: str, protected: Mapping[str, Any]) -> Frame
         "lightning",
         values=values,
         unrecorded=unrecorded,
-        options={"accumulate_grad_batches": trainer.accumulate_grad_batches},
         groups=[len(optimizer.param_groups) for optimizer in trainer.optimizers],
         schedulers=[labels[id(config.scheduler)] for config in trainer.lr_scheduler_configs],
         states={key: labels[id(owner)] for key, owner in owners.items() if owner is not None},

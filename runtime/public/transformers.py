@@ -122,7 +122,6 @@ def _record_of(trainer: Trainer, callbacks: list[Any]) -> FrameworkRecord:
     settings = {name: getattr(trainer.state, name) for name in _SETTINGS}
     arguments = [(type(one).__name__, one.state()["args"]) for one in callbacks]
     plain = json.loads(json.dumps({"settings": settings, "callbacks": arguments}, default=_plain))
-    plain["options"] = {"gradient_accumulation_steps": trainer.args.gradient_accumulation_steps}
     return FrameworkRecord("trainer", device_index=trainer.args.device.index or 0, **plain)
 
 

@@ -153,6 +153,8 @@ class Checkpoints:
                 self._bad.add(step)
             raise SnapshotCorrupt(f"the checkpoint cannot be read: {error}", path=path) from error
         self._owner.load(step, tensors, meta)
+        if step != self._start and found.report.notes and not self._session.identity.rank:
+            log.warning("%s", "; ".join(found.report.notes))
         if step == self._start and not self._compared:
             self.report, self._compared = found.report, True
         log.info("restored step %d from %s: %d bytes read", step, path, size)

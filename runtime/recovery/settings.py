@@ -133,7 +133,7 @@ def _options(meta: SnapshotMetadata) -> dict[str, Any]:
     found["shuffle"] = data.get("shuffle", origin["shuffle"]) if "length" in data else origin["shuffle"]
     found |= {"the dataset's length": data["length"]} if "length" in data else {}
     facts = json.loads(meta.get("framework", {}).get("facts", "{}"))
-    return {**found, **facts.get("settings", {}), **facts.get("options", {})}
+    return {**found, **facts.get("settings", {})}
 
 
 def _loss_scale(meta: SnapshotMetadata, own: SnapshotMetadata, report: ResumeReport) -> None:

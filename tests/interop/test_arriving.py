@@ -1,4 +1,4 @@
-"""A job resumes from the checkpoint of another framework, with the losses that the framework itself goes on to have."""
+"""A job resumes from the checkpoint of another framework, and a framework's trainer resumes with other batches."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 from statistics import fmean
 
@@ -17,15 +18,15 @@ from support import stacks, warm
 from support.jobs import DEADLINE_S
 
 pytestmark = pytest.mark.slow("jobs that import the frameworks")
-SCRIPT = Path(__file__).parent / "fixtures" / "arriving.py"
+FIXTURES = Path(__file__).parent / "fixtures"
 KILL = ("--faults", "rank=1,step=23")
 long = pytest.mark.long
 
 
-def train(folder, launcher, ranks, way, *arguments):
-    """The mean loss of each step, and the output."""
+def launch(folder, launcher, ranks, script, way, *arguments):
+    """The exit code and the output. The ranks write to `folder / way`, with their number as a suffix."""
     out = folder / way
-    command = [sys.executable, "-m", *launcher, "--nproc-per-node", ranks, SCRIPT, way, out, *arguments]
+    command = [sys.executable, "-m", *launcher, "--nproc-per-node", ranks, FIXTURES / script, way, out, *arguments]
     modules = stacks.DEEPSPEED if way in ("zero2", "engine") else stacks.TRANSFORMERS
     environment = {**os.environ, warm.MODULES: ",".join(modules), warm.RANKS: str(ranks), "DS_ACCELERATOR": "cpu"}
     environment["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), environment["PATH"]])
@@ -33,11 +34,18 @@ def train(folder, launcher, ranks, way, *arguments):
         streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
         process = warm.Popen(list(map(str, command)), cwd=folder, env=environment, **streams)
     try:
-        assert process.wait(DEADLINE_S) == 0, log.read_text()
+        return process.wait(DEADLINE_S), log.read_text()
     finally:
         process.terminate()
+
+
+def train(folder, launcher, ranks, way, *arguments):
+    """The mean loss of each step, and the output."""
+    out = folder / way
+    code, output = launch(folder, launcher, ranks, "arriving.py", way, *arguments)
+    assert code == 0, output
     each = [dict(map(json.loads, Path(f"{out}.{rank}").read_text().splitlines())) for rank in range(ranks)]
-    return {step: fmean(one[step] for one in each if step in one) for step in set().union(*each)}, log.read_text()
+    return {step: fmean(one[step] for one in each if step in one) for step in set().union(*each)}, output
 
 
 @pytest.fixture(scope="module")
@@ -101,3 +109,18 @@ def test_bfloat16_continues_from_deepspeeds_master_weights(original, tmp_path):
     assert losses == pytest.approx(expected, abs=1e-3, rel=0)
     assert "precision" not in output
     assert resumed(tmp_path, checkpoint, 2, "engine", arguments=["bf16"])[0] == pytest.approx(expected, abs=1e-5, rel=0)
+
+
+@long
+@pytest.mark.parametrize("way", ["transformers", "lightning"])
+def test_a_trainer_reads_each_sample_once_after_its_ranks_batch_size_and_accumulation_change(way, tmp_path):
+    """Ten samples are used, so the rest does not begin with a batch of the second job."""
+    run = ["holdfast.launcher.cli", "run", "--protect", "--checkpoint-dir", "run", "--checkpoint-every", "1"]
+    _, output = launch(tmp_path, [*run, "--max-restarts", "0"], 1, "rebatched.py", way, 5, 2, 1)
+    assert "RuntimeError: stopped" in output
+    code, output = launch(tmp_path, [*run, "--resume", "latest"], 2, "rebatched.py", way, 2, 1)
+    assert code == 0, output
+    read = Counter(int(word) for file in tmp_path.glob(f"{way}.[01]") for word in file.read_text().split())
+    assert read == dict.fromkeys(range(60), 2), output
+    assert output.count("the loader's batch size is 5 in the checkpoint and 2 here") == 1, output
+    assert "the number of batches in a step is 2 in the checkpoint and 1 here" in output

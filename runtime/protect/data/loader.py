@@ -110,7 +110,7 @@ class Batches:
     def place(self, rank: int, ranks: int, batches_per_step: int = 1) -> None:
         """Describe the job, before a position is saved or loaded."""
         self._sharding, self._ranks, self._per_step = Sharding(self._original, rank, ranks), ranks, batches_per_step
-        self._layout = asdict(self._sharding.layout)
+        self._layout = {**asdict(self._sharding.layout), "accumulation": batches_per_step}
 
     @property
     def doubt(self) -> DataDoubt:
@@ -233,6 +233,9 @@ class Batches:
         now, saved = self._sharding.layout, state.get("layout") or self._earlier_layout(state)
         before = LoaderLayout(*(saved[field.name] for field in fields(LoaderLayout)))
         self.report.compare(before.settings(), now.settings())
+        self.report.differs(
+            "the number of batches in a step", saved.get("accumulation", self._per_step), self._per_step
+        )
         if before.sampler != now.sampler or before.length != now.length:
             self.report.notes.append("the order of the data has changed, so this epoch may repeat or skip samples")
         self.moved = (before.batch_size, before.shards) != (now.batch_size, now.shards)
