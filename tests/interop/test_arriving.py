@@ -121,6 +121,7 @@ def test_a_trainer_reads_each_sample_once_after_its_ranks_batch_size_and_accumul
     code, output = launch(tmp_path, [*run, "--resume", "latest"], 2, "rebatched.py", way, 2, 1)
     assert code == 0, output
     read = Counter(int(word) for file in tmp_path.glob(f"{way}.[01]") for word in file.read_text().split())
-    assert read == dict.fromkeys(range(60), 2), output
+    padding = 2 if way == "transformers" else 0  # Accelerate fills the last batches of the 50 that were left.
+    assert [read[sample] for sample in range(60) if read[sample] != 2] == [3] * padding, output
     assert output.count("the loader's batch size is 5 in the checkpoint and 2 here") == 1, output
     assert "the number of batches in a step is 2 in the checkpoint and 1 here" in output
