@@ -50,7 +50,7 @@ from ..snapshot.finite import checks_finite
 from ..state.owner import MODEL_STATES, StateOwner, is_selection
 from ..state.script import ScriptSetup
 from ..state.tensor_views import TORCH, arena_entry, bytes_of
-from .foreign import Resumed, present
+from .foreign import Restorable, present
 from .remap import Old, compose, trained, wanted
 from .settings import ResumeReport, reconcile
 
@@ -171,13 +171,13 @@ class Checkpoints:
 
     # ---- compatibility --------------------------------------------------------------------------------
 
-    def _open(self, path: str, step: int) -> Resumed:
+    def _open(self, path: str, step: int) -> Restorable:
         """Open a checkpoint under the owner's names. Only the one that the job starts from can be foreign."""
         checkpoint = open_any(path) if step == self._start else open_checkpoint(path)
         if is_of_job(checkpoint) or step != self._start:
             old = Old.of(checkpoint)
             if old.by_trainer == is_from_trainer(self._owner.metadata()["origin"]):
-                return Resumed(checkpoint, old, self._examine(checkpoint, old))
+                return Restorable(checkpoint, old, self._examine(checkpoint, old))
         if (saved := step_of(checkpoint)) != step:
             raise CorruptError("the checkpoint was replaced while the job was running", step=saved, expected=step)
         return present(checkpoint, path, self._owner, self._script())
@@ -225,7 +225,7 @@ class Checkpoints:
 
     # ---- reading --------------------------------------------------------------------------------------
 
-    def _metadata(self, reader: Reader, found: Resumed, *, is_start: bool) -> SnapshotMetadata:
+    def _metadata(self, reader: Reader, found: Restorable, *, is_start: bool) -> SnapshotMetadata:
         """Return the metadata to load. The script can differ only from the checkpoint that its job starts from."""
         if found.is_foreign:
             return found.old.slots[0]
@@ -238,7 +238,7 @@ class Checkpoints:
             found.report.add(reconcile(meta, self._owner.metadata(), found.old, self._script()))
         return meta
 
-    def _tensors(self, reader: Reader, resumed: Resumed) -> dict[tuple[str, str], torch.Tensor]:
+    def _tensors(self, reader: Reader, resumed: Restorable) -> dict[tuple[str, str], torch.Tensor]:
         """Read every tensor of the owner's state, keyed by the owner's names."""
         own, checkpoint, old = self._owner.metadata(), reader.checkpoint, resumed.old
         tensors = dict(resumed.kept)

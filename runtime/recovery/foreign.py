@@ -62,7 +62,7 @@ class SavedProgress:
 
 
 @dataclass(slots=True)
-class Resumed:
+class Restorable:
     """A checkpoint under the owner's names, and what has to be added once its tensors have been read."""
 
     checkpoint: Checkpoint
@@ -75,11 +75,11 @@ class Resumed:
     """The script's own values of the frozen weights and buffers that the checkpoint lacks."""
 
 
-def present(checkpoint: Checkpoint, where: str, owner: StateOwner, script: ScriptSetup) -> Resumed:
+def present(checkpoint: Checkpoint, where: str, owner: StateOwner, script: ScriptSetup) -> Restorable:
     """Describe `checkpoint` as the state of `owner`. Raises a one-line ConfigError if it belongs to another model."""
     own, entries = owner.metadata(), [entry for entry in owner.entries() if entry.state in MODEL_STATES]
     found = match(checkpoint, where, entries, own, script.unset_buffers)
-    made = Resumed(found.checkpoint, Old(where, {}, {}, {}), is_foreign=True)
+    made = Restorable(found.checkpoint, Old(where, {}, {}, {}), is_foreign=True)
     states: dict[tuple[str, str], TensorState] = {}
     for entry in entries:
         if (value := found.value(entry.name)) is None:
@@ -118,7 +118,11 @@ def _own_value(entry: Entry, where: str, script: ScriptSetup) -> torch.Tensor:
 
 
 def _add_optimizer(
-    made: Resumed, states: dict[tuple[str, str], TensorState], found: Matched, owner: StateOwner, own: SnapshotMetadata
+    made: Restorable,
+    states: dict[tuple[str, str], TensorState],
+    found: Matched,
+    owner: StateOwner,
+    own: SnapshotMetadata,
 ) -> dict[str, int | float]:
     """Add the master weights and the optimizer state of the trained parameters to `states`. Returns their steps."""
     needed: dict[str, set[str]] = {}
