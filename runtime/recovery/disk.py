@@ -72,7 +72,8 @@ class Checkpoints:
         self._script = script
         self.report = ResumeReport()
         """How the script differs from the checkpoint that the job has started from, until that is logged."""
-        self._compared = bool(identity.incarnation)
+        self.compared = bool(identity.incarnation)
+        """Whether that report was already made, or is not wanted."""
         self._folder = folder_of(identity.checkpoints, session.trainer) if identity.checkpoints else None
         self._listed = KnownSteps(self._folder) if self._folder else dict
         self._bad: set[int] = set()
@@ -155,8 +156,8 @@ class Checkpoints:
         self._owner.load(step, tensors, meta)
         if step != self._start and found.report.notes and not self._session.identity.rank:
             log.warning("%s", "; ".join(found.report.notes))
-        if step == self._start and not self._compared:
-            self.report, self._compared = found.report, True
+        if step == self._start and not self.compared:
+            self.report, self.compared = found.report, True
         log.info("restored step %d from %s: %d bytes read", step, path, size)
         return [Fetched("disk", size, pieces)]
 

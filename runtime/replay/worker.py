@@ -112,6 +112,7 @@ class ReplayWorker(Worker):
             torch.set_num_threads(int(threads[1]))
         loss = self._search.around_loss(config.loss) if config.loss is not None else None
         super().__init__(replace(on_one_rank(config, request), loss=loss), replay.session)
+        self.checkpoints.compared = True  # A replay changes the layout on purpose.
         buffers = any(map(self.engine.state.buffers, self.engine.state.modules)) or bool(self.engine.state.extra())
         replay.comparison.doubts += layout_doubts(config, request.world_size, has_buffers=buffers)
 

@@ -24,6 +24,8 @@ from .owner import Entry
 
 SCHEDULER: Final = "the scheduler"
 """The name of a Trainer's scheduler among the script's objects."""
+_NOT_SETTINGS: Final = ("params", "names", "param_names", "base_lrs", "_last_lr", "lr_lambdas")
+"""A group has the base rate too, as "initial_lr"."""
 _VALUES_MAX: Final = 32
 """A longer list, or a state dict with more numbers, is data and not settings."""
 
@@ -45,8 +47,11 @@ def settings_in(state: Any) -> dict[str, Any]:
     for key, value in state.items() if isinstance(state, Mapping) else ():
         if key == "_schedulers":
             found |= {f"{at}.{name}": one for at, inner in enumerate(value) for name, one in settings_in(inner).items()}
-        elif key not in ("params", "names", "param_names", *PER_GROUP) and (kept := plain(value)) is not None:
-            found[str(key)] = kept
+        elif key not in _NOT_SETTINGS and (kept := plain(value)) is not None:
+            # How many groups there are depends on the layout.
+            found[str(key)] = (
+                ", ".join(sorted({*map(str, kept)})) if key in PER_GROUP and isinstance(kept, list) else kept
+            )
     return found
 
 
