@@ -98,7 +98,7 @@ def reconcile(meta: SnapshotMetadata, own: SnapshotMetadata, old: Old, setup: Sc
     stepped = {name: at for name, at in positions.items() if at is not None and not script.follows_metric(name)}
     if changed and stepped:
         reschedule(states, groups, script, stepped)
-    if (old.by_trainer and "scheduler" not in own) and any("scheduler" in slot for slot in old.slots.values()):
+    if "groups" in own and "scheduler" not in own and any("scheduler" in slot for slot in old.slots.values()):
         report.lost.append("the scheduler, because the script has none")
     report.lost += [f"the state of {name}" for name in sorted(old.user_names() - setup.objects.keys())]
     return report
