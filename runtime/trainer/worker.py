@@ -40,6 +40,7 @@ from .gather_weights import WeightGatherer
 from .guard.redo import Halted
 from .guard.state_check import StateCheck
 from .initial_weights import share_initial_weights
+from .layer_builder import setup_of
 from .recovery.candidates import Candidates
 from .recovery.migration import Live, Migration
 from .recovery.restore import choose_weights, restore_state
@@ -61,7 +62,7 @@ class Worker:
         """The last step that the script requested."""
         self.engine = engine = Engine(config, identity, session.lease, session.injector)
         session.use_device(engine.device.device)
-        self.checkpoints = Checkpoints(engine, session)
+        self.checkpoints = Checkpoints(engine, session, lambda: setup_of(engine.state, engine.model))
         exact = config.exact and is_repeatable(engine.device.device)
         self.snapshots = Snapshots(engine, session, engine.device, every=config.snapshot_every, exact=exact)
         self.snapshots.reserve()
@@ -291,6 +292,8 @@ class Worker:
         if self._migration is not None:
             self._migration.start()
         restored, inexact = choose_weights(engine, candidates, formed, restored)
+        if from_disk := any(source.rung == "disk" for source in formed.sources.values()):
+            self.checkpoints.log_report(group)
         if engine.step == 0:
             if engine.model is None:
                 sync_initial_weights(engine, group)
@@ -300,7 +303,7 @@ class Worker:
             if engine.lossy.mode == "neighbours+":
                 is_first = not (engine.begun or session.identity.incarnation or engine.rank)
                 check_swap(engine, session.lease, warns=is_first)
-        if engine.step == 0 or any(source.rung == "disk" for source in formed.sources.values()):
+        if engine.step == 0 or from_disk:
             self._state_check.starts(group, from_disk=formed.sources[engine.rank].rung == "disk")
         if self.gatherer is not None:
             self.gatherer.attach(group)
