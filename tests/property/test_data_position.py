@@ -82,6 +82,8 @@ def test_a_protected_loop_reads_each_sample_once_in_each_epoch(make):
                 row = [next(batches).tolist() for batches in job]
                 assert len({(one.epoch, one.taken) for one in job}) == 1, f"seed {seed}: the ranks stay in step"
                 assert max(map(len, row)) <= size
+                if job[0].epoch != epoch and drop_last:  # This layout may have found less than a batch left.
+                    allowed[epoch] = max(allowed[epoch][0], ranks * size - 1), allowed[epoch][1]
                 epoch = job[0].epoch
                 read[epoch].update(sample for batch in row for sample in batch)
                 allowed[epoch] = tolerance(make, length, ranks, size, drop_last, min(map(len, row)))
