@@ -46,7 +46,7 @@ class Undo:
         for weight, data in self._weights:
             weight.data = data
         for tensor, before in self._buffers:
-            tensor.copy_(before)
+            _put_back(tensor, before)
         for name, before in self._user.items():
             self._state.user[name].load_state_dict(copy.deepcopy(before))  # a step may be undone again
         self._state.load_extra(copy.deepcopy(self._extra))
@@ -58,12 +58,18 @@ class Undo:
         for kept, registered in self._places:
             for name, tensor in registered.items():
                 if id(tensor) in saved and _nonfinite(kept.get(name)) > _nonfinite(saved[id(tensor)]):
-                    kept[name] = tensor.copy_(saved[id(tensor)])
+                    kept[name] = _put_back(tensor, saved[id(tensor)])
         for name, before in self._user.items():
             if _nonfinite(self._state.user[name].state_dict()) > _nonfinite(before):
                 self._state.user[name].load_state_dict(before)
         extra = self._state.extra()
         self._state.load_extra({n: old for n, old in self._extra.items() if _nonfinite(extra[n]) > _nonfinite(old)})
+
+
+def _put_back(buffer: torch.Tensor, before: torch.Tensor) -> torch.Tensor:
+    if buffer.shape != before.shape:  # observers of quantization-aware training resize theirs
+        buffer.data = torch.empty_like(before)
+    return buffer.copy_(before)
 
 
 def _nonfinite(value: Any) -> int:

@@ -78,7 +78,9 @@ def digest_of_tensors(tensors: Iterable[torch.Tensor]) -> str:
     """Return a checksum of the tensors' bytes."""
     digest: Any = xxhash.xxh3_128()
     for tensor in tensors:
-        digest.update(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy())
+        # After numpy() a storage cannot be resized, which observers of quantization do with their placeholders.
+        values = tensor.detach().to("cpu", copy=tensor.numel() <= 1)
+        digest.update(values.contiguous().reshape(-1).view(torch.uint8).numpy())
     return str(digest.hexdigest())
 
 

@@ -11,6 +11,7 @@ from torch import nn
 from torch.optim.lr_scheduler import CosineAnnealingLR, ReduceLROnPlateau
 
 from holdfast.runtime.protect.state import ScriptState
+from holdfast.runtime.trainer.rollback import Undo
 
 from support.crew import Crew
 from support.keeping import Keeper, save
@@ -163,6 +164,22 @@ def test_a_checkpoint_of_an_earlier_release_resumes_at_its_sample(size, count):
     order = samples(Crew(1, "exact", **arguments()), range(1, 9))
     crew = Crew(1, "exact", resume=4, checkpoint=STORED, **arguments(microbatch_size=size, microbatches=count))
     assert samples(crew, (5, 6)) == order[16:][: 2 * size * count]
+
+
+class Resizing(Observed):
+    def forward(self, inputs):
+        self.peak.resize_(3).copy_(self.weight.detach().amax(1))
+        return nn.Linear.forward(self, inputs)
+
+
+def test_a_step_that_resizes_a_buffer_in_place_can_be_undone():
+    crew = Crew(2, "exact", **arguments(layers=[Resizing(), nn.Linear(3, 2)]))
+    state = crew.engines[0].state
+    before = Undo(state, torch.device("cpu"))
+    crew.train(1)
+    assert state.buffers(0)[0].shape == (3,)
+    before.restore()
+    assert state.buffers(0)[0].shape == (0,)
 
 
 def test_a_trainer_restores_a_resized_buffer(host, tmp_path):
