@@ -54,7 +54,7 @@ def check(expected: dict[str, Any], found: dict[str, Any]) -> None:
 
 
 @pytest.mark.usefixtures("deepspeed")
-@pytest.mark.parametrize("stage", [1, 2, 3])
+@pytest.mark.parametrize("stage", [pytest.param(1, marks=pytest.mark.long), 2, 3])
 @pytest.mark.slow("DeepSpeed starts for each run")
 def test_deepspeed_resumes_after_a_round_trip_through_our_format(lab: Any, stage: int) -> None:
     folder, report = saved(lab, stage)
@@ -97,7 +97,7 @@ def tensor_parallel(lab: Any, stage: int) -> tuple[Path, dict[str, Any]]:
 
 
 @pytest.mark.usefixtures("deepspeed")
-@pytest.mark.parametrize("stage", [1, 3])
+@pytest.mark.parametrize("stage", [pytest.param(1, marks=pytest.mark.long), 3])
 def test_parts_of_tensor_parallel_ranks_are_put_together_as_deepspeeds_own_converter_does(
     lab: Any, stage: int, tmp_path: Path
 ) -> None:
@@ -117,9 +117,9 @@ def test_parts_of_tensor_parallel_ranks_are_put_together_as_deepspeeds_own_conve
 @pytest.mark.parametrize(
     ("stage", "target", "options"),
     [
-        (1, "deepspeed:zero1,dp=1,tp=2", {}),
+        pytest.param(1, "deepspeed:zero1,dp=1,tp=2", {}, marks=pytest.mark.long),
         (3, "deepspeed:zero3,dp=1,tp=2", {}),
-        (1, "deepspeed-universal", {"universal": True}),
+        pytest.param(1, "deepspeed-universal", {"universal": True}, marks=pytest.mark.long),
     ],
 )
 def test_tensor_parallel_ranks_resume_after_a_round_trip_through_our_format(
