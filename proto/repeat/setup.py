@@ -26,7 +26,7 @@ from .patches import replace_everywhere
 NOTE_LIMIT: Final = 400
 
 
-class ScriptSetup:
+class SetupRun:
     """The setup of this process. `since` is None in a rank's first process; see FileGuard."""
 
     def __init__(self, folder: Path, since: float | None) -> None:
@@ -77,7 +77,7 @@ class ScriptSetup:
             after_import({"torch": patch})
 
 
-_current: ScriptSetup | None = None
+_current: SetupRun | None = None
 
 
 def begin() -> None:
@@ -85,7 +85,7 @@ def begin() -> None:
     global _current
     if folder := os.environ.get(env.SETUP_RECORDS):
         since = os.environ.get(env.TRAINING_SINCE)
-        _current = ScriptSetup(Path(folder), None if since is None else float(since))
+        _current = SetupRun(Path(folder), None if since is None else float(since))
 
 
 def joining() -> None:
