@@ -58,7 +58,7 @@ class FileGuard:
         self._undo = replace_everywhere({one: _Wrapper(one, handler, self) for one, handler in handlers.items()})
 
     def applies(self, caller: FrameType | None) -> bool:
-        """Whether a call from this frame is guarded. The standard library acts for whoever has called it."""
+        """Whether a call from this frame is guarded. The first caller outside the standard library decides."""
         if self._pid != os.getpid():
             return False
         while caller is not None:

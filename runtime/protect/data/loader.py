@@ -102,7 +102,7 @@ class Batches:
         self._rest: RestOfEpoch | None = None  # The batches of this epoch, if it began in another layout.
         self._start = self._first = 0  # The sample and the batch with which they begin.
         self.moved = False
-        """Whether load_state_dict() has chosen `epoch` and `taken` anew, so that a framework's counters must follow."""
+        """Whether load_state_dict() has recomputed `epoch` and `taken`. A framework must then update its counters."""
         self.report = ResumeReport()
         """How the loader differs from the one whose position was loaded."""
         self.place(0, 1)
