@@ -116,6 +116,14 @@ class Local:
                 slots[held.slot, held.step] = held.token, held.record.placement
         return Inventory(version, slots, parity)
 
+    def is_behind(self, step: int) -> bool:
+        """Whether the manager has a complete buffer of `step` that is still to appear in the inventory."""
+        listed = [info for info in self.client.list() if info.whole and info.step == step]
+        number = self.placement.number if self.placement is not None else -1
+        digested = [held for held in self.all() if held.record is not None or held.tried == number]
+        known = {(*held.key, held.memory, held.fill) for held in digested}
+        return any((info.slot, info.half, info.memory, info.fill) not in known for info in listed)
+
     def at(self, slot: int, index: int) -> LocalHalf | None:
         with self._lock:
             return self._held.get((slot, index))

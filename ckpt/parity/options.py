@@ -32,4 +32,4 @@ class ProtectorOptions:
     secondary_s: float = 2.0
     """How long a parity host waits for progress from the encoder before it fetches the data itself."""
     survey_s: float = 2.0
-    """How long a rebuild waits for a host's inventory."""
+    """How long a rebuild's first survey waits for a host's inventory. Later ones wait for io_s."""

@@ -1,6 +1,7 @@
 """Serves requests from the parity services of other hosts.
 
     inventory(since, wait_ms)   the sealed buffers here, as soon as their version differs from `since`
+    behind(step)                whether a complete buffer of that step is still to appear in the inventory
     record / mirrored           the seal record and tail of a local buffer / of a buffer whose parity is here
     placement(number)           the placement under which parity on this host was computed
     read(…) -> bytes, 1 byte    a range of an image, straight from the arena; the last byte is 1 if not overwritten
@@ -42,6 +43,7 @@ class PeerService:
         self.written_bytes = 0
         self.operations: Final[Operations] = {
             "inventory": (PEERS, self._inventory),
+            "behind": (PEERS, lambda call: {"behind": local.is_behind(call.integer("step"))}),
             "record": (PEERS, self._record),
             "mirrored": (PEERS, self._mirrored),
             "placement": (PEERS, self._placement),

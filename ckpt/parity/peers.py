@@ -160,8 +160,12 @@ class Peers:
         if not keep:
             channel.close()
 
-    def survey(self, host: int) -> Inventory:
-        channel = self.borrow(host, patience_s=self._options.survey_s)
+    def is_behind(self, host: int, step: int) -> bool:
+        with self.channel(host) as channel:
+            return channel.ask({"op": "behind", "step": step})[0].get("behind") is True
+
+    def survey(self, host: int, patience_s: float) -> Inventory:
+        channel = self.borrow(host, patience_s=patience_s)
         try:
             answer, _ = channel.ask({"op": "inventory", "since": 0, "wait_ms": 0})
             return parse_inventory(answer)

@@ -148,8 +148,7 @@ class SlotRebuild:
         held = self._held_here()
         if held is not None:
             return Rebuilt(held[0], held[1], "held", (), time.monotonic() - began)
-        found = survey(self.sources, self.step)
-        source = self._copy(found) or self._decode(found)
+        source = self._fetch()
         target = self._target
         assert target is not None
         self._seal(target)
@@ -175,6 +174,29 @@ class SlotRebuild:
         return None
 
     # ---- sources ----------------------------------------------------------------------------------------
+
+    def _fetch(self) -> str:
+        """Fill the target and return its source. Gives up only when the hosts have nothing new to offer.
+
+        A survey can miss what the ranks have reported, because a busy service digests and answers late. It also goes
+        stale: once another host has rebuilt this slot, the next placement's parity may overwrite what is being decoded.
+        """
+        found = survey(self.sources, self.step)
+        tried = []
+        while True:
+            if (found.slots, found.parity) not in tried:
+                tried.append((found.slots, found.parity))
+                if source := self._copy(found) or self._decode(found):
+                    return source
+            elif found.behind:
+                time.sleep(self.sources.options.retry_s / 10)
+            else:
+                failed = self._failed or ["no host holds it, and there is no parity of that step"]
+                raise SnapshotIncomplete(
+                    "that snapshot cannot be rebuilt", slot=self.slot, step=self.step, failed=failed, **counts(found)
+                )
+            self._check_deadline()
+            found = survey(self.sources, self.step, thorough=True)
 
     def _copy(self, found: Survey) -> str:
         """Copy from a host that holds the snapshot. Returns "copy", or "" if no host supplies all of it."""
@@ -213,7 +235,7 @@ class SlotRebuild:
         return _ImagePart(reader, blocks, named)
 
     def _decode(self, found: Survey) -> str:
-        """Decode from parity, trying the newest placement first."""
+        """Decode from parity, trying the newest placement first. Returns "parity", or "" if none suffices."""
         for number in sorted(found.parity, reverse=True):
             try:
                 layout = SurveyedStripes.of(self.sources, self.store, found, number)
@@ -228,13 +250,7 @@ class SlotRebuild:
                 self._check_deadline()
                 continue
             return "parity"
-        raise SnapshotIncomplete(
-            "that snapshot cannot be rebuilt",
-            slot=self.slot,
-            step=self.step,
-            failed=self._failed or ["no host holds it, and there is no parity of that step"],
-            **counts(found),
-        )
+        return ""
 
     def _decoded_part(self, layout: SurveyedStripes, chunk: Chunk, stripe: Stripe) -> _ImagePart:
         from . import erasure

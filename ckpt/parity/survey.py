@@ -45,17 +45,22 @@ class Survey:
     silent: dict[int, str] = field(default_factory=dict)
     avoid: set[int] = field(default_factory=set)
     """Hosts on which a request has failed since the survey. They are tried last."""
+    behind: bool = False
+    """Whether a host is about to offer more. Only a thorough survey finds that out."""
 
 
-def survey(sources: Sources, step: int) -> Survey:
-    """Query all hosts in parallel."""
+def survey(sources: Sources, step: int, *, thorough: bool = False) -> Survey:
+    """Query all hosts in parallel. A `thorough` survey waits longer, and first has them consult their managers."""
     me = sources.me()
+    patience_s = sources.options.io_s if thorough else sources.options.survey_s
+    result = Survey(step, me, behind=thorough and sources.local.is_behind(step))
     found: dict[int, Inventory] = {me: sources.local.inventory()}
-    result = Survey(step, me)
 
     def ask(host: int) -> None:
         try:
-            found[host] = sources.peers.survey(host)
+            if thorough and sources.peers.is_behind(host, step):
+                result.behind = True
+            found[host] = sources.peers.survey(host, patience_s)
         except LOST as error:
             result.silent[host] = str(error) or type(error).__name__
 
@@ -63,7 +68,7 @@ def survey(sources: Sources, step: int) -> Survey:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(3 * sources.options.survey_s)
+        thread.join(3 * patience_s)
     for host, inventory in sorted(dict(found).items(), key=lambda item: (item[0] != me, item[0])):
         for (slot, at), (token, _) in inventory.slots.items():
             if at == step:
