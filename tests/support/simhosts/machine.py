@@ -14,7 +14,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import HeldParity
 from holdfast.proto.recovery.durability import STEP_MAX
 
-from .network import MS, S
+from .network import MS, Actor, S
 
 if TYPE_CHECKING:
     from .services import Agent, Coordinator
@@ -40,11 +40,12 @@ class Parity:
         return self.layout.number
 
 
-class Machine:
+class Machine(Actor):
     """What outlives an agent: power, a number for tests, and the memory of snapshot manager and parity service."""
 
     def __init__(self, world: World, number: int) -> None:
-        self.world, self.number = world, number
+        super().__init__(world)
+        self.number = number
         self.boot = 0
         self.up = True
         self.agent: Agent | None = None
@@ -142,7 +143,11 @@ class Machine:
             number: machine
             for number, machine in (found | {self.me: self}).items()
             if machine is self
-            or (machine.agent is not None and machine.address == self.hosts[number] and self.world.reach(self, machine))
+            or (
+                machine.agent is not None
+                and machine.address == self.hosts[number]
+                and self.world.answers(self, machine)
+            )
         }
 
     def everywhere(self, number: int, step: int) -> bool:
@@ -165,7 +170,7 @@ class Machine:
         if step < 0 or self.has_parity(placement.number, step):
             return
         if self._spare(step, homes):
-            self.world.after(50 * MS, self.wake)
+            self.after(50 * MS, self.wake)
             return
         half = choose_half(self.whole(), self.keep, self.everywhere)
         self.parity[half], self.filling = None, True
@@ -185,7 +190,7 @@ class Machine:
                 self.parity[half] = Parity(half, placement, step, placement.parity_on(me), under)
             self.world.poke()
 
-        self.world.soon(whole, self.world.encode_ms * (1 + self.number * self.world.scenario.uneven))
+        self.soon(whole, self.world.encode_ms * (1 + self.number * self.world.scenario.uneven))
 
     @staticmethod
     def found(slot: int, step: int, there: Iterable[Machine]) -> int | None:
@@ -209,7 +214,7 @@ class Machine:
     def wake(self) -> None:
         if not self.pending:
             self.pending = True
-            self.world.soon(self.turn, 8.0)
+            self.soon(self.turn, 8.0)
 
     def can_rebuild(self, slot: int, step: int, under: int) -> bool:
         """Whether its parity service finds that slot, or enough shards of it, under the current host numbers."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from .machine import Machine
@@ -16,7 +16,40 @@ Call = Callable[[], None]
 CLIENT, SERVER = 0, 1
 
 
-class Party(Protocol):
+class Actor:
+    """A process that can be frozen, as by SIGSTOP. Its timers and incoming messages then wait until it thaws."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.frozen = False
+        self._waiting: dict[Pipe | None, list[Call]] = {}
+
+    def run(self, call: Call, source: Pipe | None = None) -> None:
+        """Run `call` now, or after thawing. Calls of one `source` keep their order."""
+        if self.frozen:
+            self._waiting.setdefault(source, []).append(call)
+        else:
+            call()
+
+    def after(self, delay_ns: int, call: Call) -> None:
+        self.world.after(delay_ns, lambda: self.run(call))
+
+    def soon(self, call: Call, most_ms: float = 3.0) -> None:
+        self.world.soon(lambda: self.run(call), most_ms)
+
+    def thaw(self) -> None:
+        """Continue with the old state. Overdue timers and the queued messages of each connection race."""
+        self.frozen = False
+        queues = list(self._waiting.values())
+        self._waiting = {}
+        while queues:
+            index = self.world.chance.randrange(len(queues))
+            queues[index].pop(0)()
+            if not queues[index]:
+                del queues[index]
+
+
+class Party(Actor):
     """One end of a connection."""
 
     machine: Machine
@@ -63,8 +96,12 @@ class Pipe:
         if self.held[side] or not self.world.reach(here, there):
             if here.up:
                 self.held[side].append(message)
-        elif not self.open[1 - side]:
-            self._end(side)
+        else:
+            self.parties[1 - side].run(lambda: self._read(side, message), self)
+
+    def _read(self, side: int, message: Any) -> None:
+        if not self.open[1 - side]:
+            self.parties[side].run(lambda: self._end(side), self)
         elif message is None:
             self._end(1 - side)
         else:
@@ -83,11 +120,12 @@ class Pipe:
                 self._carry(side, message)
 
 
-class Client:
+class Client(Party):
     """A process with one stream to a coordinator at a time, like the gRPC clients of ranks and agents."""
 
     def __init__(self, machine: Machine) -> None:
-        self.world, self.machine = machine.world, machine
+        super().__init__(machine.world)
+        self.machine = machine
         self.alive = True
         self.pipe: Pipe | None = None
         self.unsent: list[Any] = []

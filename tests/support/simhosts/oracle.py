@@ -45,6 +45,14 @@ class Oracle:
     def reach(self, a: Machine, b: Machine) -> bool:
         raise NotImplementedError
 
+    def answers(self, a: Machine, b: Machine) -> bool:
+        """Whether the machines reach each other, and neither is frozen."""
+        return self.reach(a, b) and not (a.frozen or b.frozen)
+
+    def takes_part(self, machine: Machine, other: Machine) -> bool:
+        """Whether `machine` reaches `other`, and its agent is not frozen."""
+        return self.answers(machine, other) and not (machine.agent is not None and machine.agent.frozen)
+
     def holds(self, slot: int, step: int, among: set[Machine], under: int | None = None) -> bool:
         raise NotImplementedError
 
@@ -108,7 +116,7 @@ class Oracle:
                 self.stepped_down += 1
             case "formed":
                 self.decided_ns[coordinator] = self.now_ns
-                self.cut_off[coordinator] = {m for m in self.machines if not self.reach(m, coordinator.machine)}
+                self.cut_off[coordinator] = {m for m in self.machines if not self.takes_part(m, coordinator.machine)}
             case "stop":
                 self.stop(coordinator, event["exit_code"], str(event["reason"]))
 
@@ -276,7 +284,7 @@ class Oracle:
 
     def stop(self, coordinator: Coordinator, exit_code: object, reason: str) -> None:
         """Check that the job had to stop."""
-        machines = {m for m in self.machines if m.agent is not None and self.reach(m, coordinator.machine)}
+        machines = {m for m in self.machines if m.agent is not None and self.takes_part(m, coordinator.machine)}
         assert coordinator.job is not None
         slots, known = coordinator.job.ranks, coordinator.job.book.live()
         number = {m: m.agent.protocol.me.index for m in machines if m.agent is not None}
@@ -307,7 +315,7 @@ class Oracle:
         asking = [
             AgentCaller(m, 0, one.me, (), one.cluster, one.promised)
             for m in self.machines
-            if m.agent is not None and self.reach(m, machine)
+            if m.agent is not None and self.takes_part(m, machine)
             for one in [m.agent.protocol]
         ]
         ports = {h.index: h.liveness_port for caller in asking for h in caller.cluster.hosts}
@@ -330,10 +338,14 @@ class Oracle:
                 continue
             if self.would_elect(machine):
                 return True
-            there = [m.agent.protocol.cluster for m in self.machines if m.agent is not None and self.reach(m, machine)]
+            there = [
+                m.agent.protocol.cluster for m in self.machines if m.agent is not None and self.takes_part(m, machine)
+            ]
             if newest(there).generation > self.forms[self.newest_commit][0].generation:
                 continue  # as far as they can determine, ranks act on a newer membership
-            heard = {agent: n for agent, n in numbers.items() if agent.alive and self.reach(agent.machine, machine)}
+            heard = {
+                agent: n for agent, n in numbers.items() if agent.alive and self.takes_part(agent.machine, machine)
+            }
             here = {number for agent, number in heard.items() if agent.protocol.me.index == agent.voted}
             dead = {n for agent, n in numbers.items() if not agent.alive and self.reach(agent.machine, machine)}
             if may_elect(voters, here, set(heard.values()) - here, dead):

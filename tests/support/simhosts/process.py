@@ -58,16 +58,16 @@ class Process(Client):
         self.tries = self.pauses = 0
         self.world.every[rank, incarnation] = self
         self.greeted = False  # it has connected to its agent
-        self.world.after(self.world.start_ns(), self.hello) if self.world.scenario.start_ns else self.hello()
+        self.after(self.world.start_ns(), self.hello) if self.world.scenario.start_ns else self.hello()
 
     def hello(self) -> None:
         """The script has reached its Trainer."""
         if self.alive:
             self.greeted, self.address = True, self.agent.protocol.address
-            self.agent.supervise()
-            self.world.soon(self.connect, 40.0)
+            self.agent.run(self.agent.supervise)
+            self.soon(self.connect, 40.0)
         if not self.ready:
-            self.world.soon(self.come, 400.0)
+            self.soon(self.come, 400.0)
 
     # ---- its stream
 
@@ -92,7 +92,7 @@ class Process(Client):
     def connect_after(self, delay_ns: int) -> None:
         self.dial += 1
         dial = self.dial
-        self.world.after(delay_ns, lambda: self.connect() if self.dial == dial else None)
+        self.after(delay_ns, lambda: self.connect() if self.dial == dial else None)
 
     def disconnected(self) -> None:
         self.connect_after(250 * MS)
@@ -105,9 +105,9 @@ class Process(Client):
         before = self.protocol.current
         match self.protocol.on_order(order):
             case Fence():
-                self.world.soon(self.join, 5.0)
+                self.soon(self.join, 5.0)
         if self.protocol.current > before:
-            self.world.soon(lambda: self.enter(order))
+            self.soon(lambda: self.enter(order))
 
     # ---- joining a generation
 
@@ -125,7 +125,7 @@ class Process(Client):
             return
         self.form = None
         if self.copying:
-            self.world.soon(self.join)
+            self.soon(self.join)
             return
         assert generation > self.joined, f"{self.world}: rank {self.rank} joins {generation} after {self.joined}"
         self.joined = generation
@@ -186,7 +186,7 @@ class Process(Client):
         if form.solo:
             self.restore()
         else:
-            self.world.soon(lambda: self.restore() if self.form is form else None, 10.0)
+            self.soon(lambda: self.restore() if self.form is form else None, 10.0)
 
     def in_group(self) -> bool:
         protocol = self.protocol
@@ -209,11 +209,11 @@ class Process(Client):
             assert self.live == form.resume_step, f"{self.world}: rank {self.rank} is at {self.live}, not {form}"
             self.restored(form)
         elif source.rung == "peer":
-            self.world.soon(lambda: self.from_peer(form, source.peer), 20.0)
+            self.soon(lambda: self.from_peer(form, source.peer), 20.0)
         elif source.rung == "snapshot":
-            self.world.soon(lambda: self.from_here(form), 10.0)
+            self.soon(lambda: self.from_here(form), 10.0)
         else:
-            self.world.soon(lambda: self.rebuild(form, list(self.keepers(form))), 30.0)
+            self.soon(lambda: self.rebuild(form, list(self.keepers(form))), 30.0)
 
     def keepers(self, form: Form) -> tuple[int, ...]:
         return self.world.layers.keepers(form.kept, form.partition, self.rank)
@@ -223,12 +223,12 @@ class Process(Client):
             return
         other = self.world.in_form(form, peer)
         there = other is not None and other.partition == form.partition and other.live == form.resume_step
-        if other is not None and there and self.world.reach(self.machine, other.machine):
+        if other is not None and there and self.world.answers(self.machine, other.machine):
             assert self.rank in self.world.layers.peers(form.partition, peer), f"{self.world}: {peer} is no peer"
             self.live = form.resume_step
             self.restored(form)
         else:  # it may not have received the Form yet
-            self.world.after(50 * MS, lambda: self.from_peer(form, peer))
+            self.after(50 * MS, lambda: self.from_peer(form, peer))
 
     def rebuild(self, form: Form, slots: list[int]) -> None:
         if not self.in_group() or self.form is not form:
@@ -258,7 +258,7 @@ class Process(Client):
             else:
                 self.fail(f"slot {slot} cannot be rebuilt")
 
-        self.world.soon(whole, 60.0)
+        self.soon(whole, 60.0)
 
     def from_here(self, form: Form) -> None:
         if not self.in_group() or self.form is not form:
@@ -305,13 +305,13 @@ class Process(Client):
 
     def step(self) -> None:
         form = self.form
-        self.world.after(self.world.step_ns(), lambda: self.arrive(form))
+        self.after(self.world.step_ns(), lambda: self.arrive(form))
 
     def arrive(self, form: Form | None) -> None:
         if not self.in_group() or self.form is not form:
             return
         if self.copying:
-            self.world.soon(lambda: self.arrive(form))
+            self.soon(lambda: self.arrive(form))
         elif self.live < UNTIL:
             self.world.barrier(self, f"step {self.live + 1}", self.commit)
         else:
@@ -355,7 +355,7 @@ class Process(Client):
                 self.halves[half], self.copying = step, False
                 self.world.copied(step)
 
-        self.world.soon(whole, self.world.copy_ms)
+        self.soon(whole, self.world.copy_ms)
 
     def spares(self) -> dict[int, int]:
         """The step in each spare buffer that its machine has memory for. Machines differ in their number of spares."""
@@ -384,7 +384,7 @@ class Process(Client):
                 self.machine.put(self.rank, spare, step, under)
                 self.copying = False
 
-        self.world.soon(whole, self.world.copy_ms)
+        self.soon(whole, self.world.copy_ms)
 
     def finish(self, kept: Durability) -> None:
         """Leave only once the last state is snapshotted on all ranks and has parity."""
@@ -397,7 +397,7 @@ class Process(Client):
         elif kept.placement and kept.protected < UNTIL and self.pauses < 60:
             self.pauses += 1
             form = self.form
-            self.world.after(50 * MS, lambda: self.arrive(form))
+            self.after(50 * MS, lambda: self.arrive(form))
         else:
             self.goodbye()
 
@@ -406,7 +406,7 @@ class Process(Client):
         self.say(Goodbye(self.protocol.current, self.live))
         self.world.goodbye(self)
         self.world.happens("goodbye", self.machine)
-        self.world.after(self.world.chance.randrange(20 * MS), lambda: self.end(finished=True))
+        self.after(self.world.chance.randrange(20 * MS), lambda: self.end(finished=True))
 
     # ---- exit
 
@@ -419,4 +419,4 @@ class Process(Client):
         if self.form is not None and power and not finished:
             self.world.reset_peers(self, self.form)
         if finished:
-            self.agent.finished_rank(self)
+            self.agent.run(lambda: self.agent.finished_rank(self))

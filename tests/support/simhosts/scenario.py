@@ -9,6 +9,9 @@ from dataclasses import dataclass
 class Fault:
     """A fault at simulated time `ns`, or `ns` after the nth occurrence of `on`. With `safe`, it waits until redundancy
     is complete again.
+
+    The kinds "freeze" (a whole host), "freeze agent" and "freeze coordinator" stop processes whose kernel still accepts
+    connections. They wake after `lasts_ns`. A running agent kills its frozen coordinator after a few seconds.
     """
 
     kind: str  # kill, power, cut, coordinator, frozen coordinator, rank; elastic jobs: gone, drain, back, notice
@@ -16,7 +19,7 @@ class Fault:
     on: str = ""
     nth: int = 1
     count: int = 1  # number of hosts
-    lasts_ns: int = 0  # duration of a cut, or until a killed host returns (0: never)
+    lasts_ns: int = 0  # duration of a cut or a freeze, or until a killed host returns (0: never)
     leader: bool = False  # the leader's host is one of the victims
     safe: bool = False
     hosts: tuple[int, ...] = ()  # specific machines instead of random ones

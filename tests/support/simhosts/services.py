@@ -31,7 +31,7 @@ from holdfast.proto.messages import (
     Retire,
 )
 
-from .network import MS, SERVER, Client, Pipe, S
+from .network import MS, SERVER, Client, Party, Pipe, S
 from .process import Process
 
 if TYPE_CHECKING:
@@ -68,16 +68,16 @@ class Agent(Client):
         self.drained = 0  # places that are needed elsewhere
         self.early: list[Adopt] | None = None  # orders that are deferred until it supervises its ranks
         self.attached = True
-        self.world.after(delay_ns, self.begin) if delay_ns else self.begin()
+        self.after(delay_ns, self.begin) if delay_ns else self.begin()
 
     def begin(self) -> None:
         self.steps = self.protocol.walk(self.world.now_ns)
         self.deadlines = StartupDeadlines(
             self.world.now_ns, hosts=self.world.scenario.hosts, wait_ns=WAIT_NS, lease_ns=LEASE_NS
         )
-        self.world.soon(self.go_on, 5.0)
-        self.world.after(self.world.chance.randrange(BEAT_NS), self.beat)
-        self.world.after(FENCE_NS, self.check_lease)
+        self.soon(self.go_on, 5.0)
+        self.after(self.world.chance.randrange(BEAT_NS), self.beat)
+        self.after(FENCE_NS, self.check_lease)
 
     # ---- its stream
 
@@ -87,19 +87,19 @@ class Agent(Client):
             return
         match self.steps.send(None if there is None else (self.world.now_ns, there)):  # type: ignore[arg-type]
             case Pause():
-                self.world.after(RETRY_NS, lambda: self.go_on(False))
+                self.after(RETRY_NS, lambda: self.go_on(False))
             case Knock(address) | Dial(address) as step:
                 machine, coordinator = self.world.machine_at(address), self.world.coordinator_at(address)
                 if not self.world.reach(self.machine, machine):
-                    self.world.after(CONNECT_NS, lambda: self.go_on(False))
+                    self.after(CONNECT_NS, lambda: self.go_on(False))
                 elif isinstance(step, Dial) and coordinator is not None:
                     self.open(coordinator, self.protocol.opened(self.world.now_ns, self.unsent))
                 else:
                     there = coordinator is not None or (machine.agent is not None and machine.liveness_port == address)
-                    self.world.soon(lambda: self.go_on(there))
+                    self.soon(lambda: self.go_on(there))
 
     def disconnected(self) -> None:
-        self.world.soon(lambda: self.go_on(False))
+        self.soon(lambda: self.go_on(False))
 
     def leave(self) -> None:
         if self.pipe is not None:
@@ -118,7 +118,7 @@ class Agent(Client):
                 self.give_up(reason)
         if self.alive:
             self.do(self.protocol.on_beat(self.world.now_ns))
-            self.world.after(BEAT_NS, self.beat)
+            self.after(BEAT_NS, self.beat)
 
     def on_order(self, order: Any) -> None:
         self.do(self.protocol.on_order(self.world.now_ns, order))
@@ -139,7 +139,7 @@ class Agent(Client):
                         self.do(self.protocol.on_answered())
                 case Led(address):
                     for process in self.running.values():
-                        self.world.soon(lambda p=process, a=address: p.moved(a))
+                        process.soon(lambda p=process, a=address: p.moved(a))
                 case AgentWelcome():
                     self.fence()
                 case Topology():
@@ -151,7 +151,7 @@ class Agent(Client):
                 case Adopt(_, rank, incarnation) if self.slots.get(rank, -1) < incarnation:
                     self.slots[rank] = incarnation - 1
                     self.world.happens("adopt", self.machine)
-                    self.world.soon(lambda r=rank, i=incarnation: self.start(r, i), 60.0)
+                    self.soon(lambda r=rank, i=incarnation: self.start(r, i), 60.0)
 
     # ---- its ranks
 
@@ -181,7 +181,7 @@ class Agent(Client):
         self.say(RankStarted(rank, incarnation, 1, "fresh"))
         if self.broken and len(self.running) > self.capacity - self.broken:
             self.broken -= 1  # this process gets the broken place, and will fail
-            self.world.soon(lambda: self.fails(process), 100.0)
+            self.soon(lambda: self.fails(process), 100.0)
 
     def fails(self, process: Process) -> None:
         """Fail a process that has no device."""
@@ -202,7 +202,7 @@ class Agent(Client):
                 AgentFailed("its device is gone", rank=process.rank, held=self.held(), device=self.blame(process))
             )
         else:
-            self.world.soon(lambda: self.start(process.rank, process.incarnation + 1), 60.0)
+            self.soon(lambda: self.start(process.rank, process.incarnation + 1), 60.0)
 
     def blame(self, process: Process) -> BadDevice | None:
         """The device of a failed process. It is the first of this host that is not known to be bad."""
@@ -245,7 +245,7 @@ class Agent(Client):
         if silence_ns > FENCE_NS and self.slots and self.early is None:
             self.world.self_fenced += 1
             self.fence()
-        self.world.after(max(0, FENCE_NS - silence_ns) + 20 * MS, self.check_lease)
+        self.after(max(0, FENCE_NS - silence_ns) + 20 * MS, self.check_lease)
 
     def die(self, *, power: bool) -> None:
         self.alive = False
@@ -254,11 +254,12 @@ class Agent(Client):
         self.hang_up(power=power)
 
 
-class Coordinator:
+class Coordinator(Party):
     """One host's coordinator."""
 
     def __init__(self, machine: Machine, job: Job | None = None) -> None:
-        self.world, self.machine = machine.world, machine
+        super().__init__(machine.world)
+        self.machine = machine
         self.alive = True
         self.protocol = CoordinatorProtocol(self.world.size, job, self.world.options)
         self.protocol.address = machine.address
@@ -296,7 +297,7 @@ class Coordinator:
         due_ns = max(self.protocol.next_tick_ns(), self.world.now_ns + MS)
         if due_ns < self.due_ns:
             self.due_ns = due_ns
-            self.world.at(int(due_ns), lambda: self.tick(due_ns))
+            self.after(int(due_ns) - self.world.now_ns, lambda: self.tick(due_ns))
 
     def tick(self, due_ns: float) -> None:
         if due_ns == self.due_ns and self.alive:
@@ -313,11 +314,11 @@ class Coordinator:
 
         other = self.world.machine_at(liveness_port)
         if self.world.reach(self.machine, other):
-            if self.job is not None and not refused and other.agent is not None:
-                other.agent.do(other.agent.protocol.on_probed(self.world.now_ns, self.machine.address))
-            self.world.soon(answered)
+            if self.job is not None and not refused and (agent := other.agent) is not None:
+                agent.run(lambda: agent.do(agent.protocol.on_probed(self.world.now_ns, self.protocol.address)))
+            self.soon(answered)
         else:
-            self.world.after(KNOCK_NS, answered)
+            self.after(KNOCK_NS, answered)
 
     def drain(self, target: str, *, undo: bool) -> tuple[str, str]:
         outputs, refused, told = self.protocol.on_drain(self.world.now_ns, target, undo=undo)
@@ -328,3 +329,4 @@ class Coordinator:
         self.alive = False
         for pipe in self.pipes:
             pipe.close(SERVER) if power else pipe.vanish(SERVER)
+        self.thaw()  # connections that it never accepted are reset too

@@ -18,7 +18,7 @@ from holdfast.proto.recovery.durability import Durability, Holdings
 
 from .layers import Layers
 from .machine import Machine
-from .network import MS, Call, Pipe, S
+from .network import MS, Actor, Call, Pipe, S
 from .oracle import Oracle
 from .process import Process
 from .scenario import Fault, Scenario
@@ -179,7 +179,7 @@ class World(Oracle):
         for rank in form.ranks:
             other = self.in_form(form, rank)
             if other is not None and self.reach(gone.machine, other.machine):
-                self.soon(lambda p=other: p.fail("connection reset") if p.form is form else None, 5.0)
+                other.soon(lambda p=other: p.fail("connection reset") if p.form is form else None, 5.0)
 
     def barrier(self, process: Process, tag: str, then: Callable[[Durability], None]) -> None:
         form = process.form
@@ -194,7 +194,7 @@ class World(Oracle):
         kept = Durability.of(rows, form.placement, process.kept if tag != "gate" else None)
         members = [entry[0].machine for entry in barrier.waiting.values()]
         for member, _, go_on in barrier.waiting.values():
-            self.soon(lambda p=member, then=go_on: self.pass_barrier(p, form, members, lambda: then(kept)))
+            member.soon(lambda p=member, then=go_on: self.pass_barrier(p, form, members, lambda: then(kept)))
 
     def pass_barrier(self, process: Process, form: Form, members: list[Machine], go_on: Call) -> None:
         """Continue once the other ranks' messages have arrived. Messages across a cut arrive when it heals."""
@@ -203,7 +203,7 @@ class World(Oracle):
         if all(self.reach(process.machine, m) for m in members if m.up):
             go_on()
         else:
-            self.after(50 * MS, lambda: self.pass_barrier(process, form, members, go_on))
+            process.after(50 * MS, lambda: self.pass_barrier(process, form, members, go_on))
 
     # ---- faults
 
@@ -215,6 +215,7 @@ class World(Oracle):
 
     def leader(self) -> Coordinator | None:
         led = [m.coordinator for m in self.machines if m.coordinator is not None and m.coordinator.job is not None]
+        led = [coordinator for coordinator in led if not coordinator.frozen]
         return max(led, key=lambda c: (len(c.protocol.agents), -c.machine.number), default=None)
 
     def tolerates(self) -> int:
@@ -229,7 +230,9 @@ class World(Oracle):
         ):
             return 0
         living = {
-            m.agent.protocol.me.index for m in self.machines if m.agent is not None and self.reach(m, leader.machine)
+            m.agent.protocol.me.index
+            for m in self.machines
+            if m.agent is not None and self.takes_part(m, leader.machine)
         }
         lost = {host.host for host in placement.hosts} - living
         return min(survivable(placement, lost).values(), default=0)
@@ -267,6 +270,8 @@ class World(Oracle):
                 machine.agent.protocol.leaving, machine.agent.drained = True, machine.agent.capacity
             elif kind in ("coordinator", "frozen coordinator"):
                 self.restart_coordinator(machine, 0 if kind == "coordinator" else 3 * S)
+            elif kind.startswith("freeze"):
+                self.freeze(machine, kind, fault.lasts_ns)
             elif kind in ("rank", "gone"):
                 self.kill_rank(machine, gone=kind == "gone")
 
@@ -285,6 +290,37 @@ class World(Oracle):
         self.cut_ns = self.now_ns
         if lasts_ns:
             self.after(lasts_ns, lambda: self.heal(cut))
+
+    def freeze(self, machine: Machine, kind: str, lasts_ns: int) -> None:
+        """Stop a host, its agent or its coordinator. The machine stands for its snapshot manager and parity service."""
+        agent = machine.agent
+        coordinator = machine.coordinator
+        if agent is None:
+            return
+        parts: dict[str, list[Actor | None]] = {
+            "freeze": [machine, agent, coordinator, *agent.running.values()],
+            "freeze agent": [agent],
+            "freeze coordinator": [coordinator],
+        }
+        actors = [actor for actor in parts[kind] if actor is not None and not actor.frozen]
+        for actor in actors:
+            actor.frozen = True
+        self.cut_ns = self.now_ns
+
+        def wake() -> None:
+            self.fired.append(f"woke {machine.number} at {self.now_ns / 1e9:.3f}")
+            for actor in self.chance.sample(actors, len(actors)):
+                actor.thaw()
+            self.poke()
+
+        def check_health() -> None:
+            if coordinator is not None and coordinator is machine.coordinator and coordinator.frozen:
+                self.restart_coordinator(machine)
+
+        if lasts_ns:
+            self.after(lasts_ns, wake)
+        if kind == "freeze coordinator":
+            agent.after(3 * S + self.chance.randrange(2 * S), check_health)
 
     def heal(self, cut: frozenset[int]) -> None:
         self.cuts.remove(cut)
@@ -308,6 +344,7 @@ class World(Oracle):
             agent.die(power=power)
         machine.boot += 1
         machine.clear()
+        machine.thaw()
         self.poke()
 
     def back(self, machine: Machine) -> None:
@@ -374,4 +411,4 @@ class World(Oracle):
         if running:
             process = self.chance.choice(running)
             process.end()
-            self.soon(lambda: process.agent.rank_died(process, gone=gone), 15.0)
+            process.agent.soon(lambda: process.agent.rank_died(process, gone=gone), 15.0)
