@@ -4,6 +4,8 @@
 * Two memberships never both apply a step and continue, and ranks act on only one Form per generation.
 * The hosts that form a generation are a majority of the newest formed membership, not counting dead hosts.
 * The job stops only if its state is really gone, and hangs only if no majority is left.
+* A job that continues commits a step, or ends, within RESUME_NS of the last fault or repair.
+* Only a step that is non-finite every time is skipped, or stops the job.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from holdfast.proto.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import PATIENCE, Durability
 
 from .process import UNTIL
+from .services import LEASE_NS
 
 if TYPE_CHECKING:
     from .layers import Layers
@@ -29,6 +32,9 @@ if TYPE_CHECKING:
     from .process import Process
     from .scenario import Scenario
     from .services import Agent, Coordinator, Job
+
+RESUME_NS = 4 * LEASE_NS
+"""Three leases for an election, and one for the new leader to give up the silent hosts."""
 
 
 class Oracle:
@@ -84,6 +90,19 @@ class Oracle:
         self.kept = Durability()  # the result of the newest barrier
         # machines whose ranks got that result -> (boot count, host number)
         self.keeping: dict[Machine, tuple[int, int]] = {}
+        self.quiet_ns = 0  # the time of the last commit, fault or repair
+        self.longest_ns = 0
+
+    def note_fault(self, what: str) -> None:
+        """Record a fault or a repair."""
+        self.fired.append(what)
+        self.quiet_ns = self.now_ns
+
+    def check_progress(self) -> None:
+        stalled_ns = self.now_ns - self.quiet_ns
+        self.longest_ns = max(self.longest_ns, stalled_ns)
+        assert stalled_ns <= RESUME_NS + 4 * self.scenario.start_ns, f"{self}: stalled for {stalled_ns / 1e9:.1f} s"
+        self.quiet_ns = self.now_ns
 
     def ordered(self, coordinator: Coordinator, order: object) -> None:
         """Observe an order that a coordinator sends."""
@@ -103,6 +122,7 @@ class Oracle:
                 there = there if self.scenario.min_ranks else {*range(self.size)}
                 assert there <= self.left, f"{self}: done, but only {self.left} left in good order"
                 assert len(self.left) >= self.scenario.min_ranks, f"{self}: done, by {self.left}"
+                self.check_progress()
                 self.done = True
 
     def recorded(self, coordinator: Coordinator, event: dict[str, object]) -> None:
@@ -132,6 +152,8 @@ class Oracle:
         self.partitions |= {one.number: one for one in (form.kept, form.partition)}
         self.layers.check(form, self.scenario.min_ranks)
         self.check_kept(form, coordinator, job)
+        repeating = {bad.step for bad in self.scenario.bad_steps if bad.repeats and self.scenario.skip_nonfinite}
+        assert {*form.skipped_steps} <= repeating, f"{self}: a good step is skipped: {form}"
         if form.resume_step < self.kept.sealed:  # the losses exceeded the redundancy
             self.kept = Durability(form.resume_step)
         members = {one.rank: self.member(one.rank, one.incarnation) for one in form.members}
@@ -159,6 +181,8 @@ class Oracle:
         # A late snapshot, and the job's last one, overwrite the buffer without parity (durability.needed).
         late = kept.placement and (self.newest_step - kept.sealed > PATIENCE or self.newest_step == UNTIL)
         step = kept.sealed if not lost and not late else kept.protected if lost + silent <= tolerated else NO_STEP
+        if self.scenario.protect and form.resume_step < step <= self.recoverable({*self.keeping}, []):
+            step = min(step, kept.reached())  # it may go back as far as run.safe_step, to verify the recovery
         assert form.resume_step >= step, f"{self}: step {step} is lost, of {kept}: {form}"
 
     def dead_letter(self, form: Form) -> bool:
@@ -270,6 +294,7 @@ class Oracle:
         if process.live == UNTIL:
             self.happens("last", process.machine)
         self.newest_step = process.live
+        self.check_progress()
         if process.kept.sealed > self.kept.sealed or (place > self.newest_commit and process.kept.sealed != NO_STEP):
             self.keep(process.kept)
         self.happens("commit", process.machine)
@@ -298,7 +323,10 @@ class Oracle:
         self.unasked = self.recoverable(machines, members) > self.recoverable(homes, members)
         step = self.recoverable(homes, members)
         there = {machine for machine in machines if number[machine] in known}
-        had_to = step < self.scenario.alike or (self.left and step != UNTIL) or self.too_few(there, reason)
+        had_to = step < self.scenario.alike or (self.left and step != UNTIL and not self.scenario.protect) or self.too_few(there, reason)
+        if "non-finite" in reason:
+            repeats = any(bad.repeats and reason.startswith(f"step {bad.step} ") for bad in self.scenario.bad_steps)
+            had_to = repeats and not self.scenario.skip_nonfinite
         assert exit_code == 2 or had_to, f"{self}: stopped although step {step} was available: {reason}"
         self.stopped = reason
 

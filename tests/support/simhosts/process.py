@@ -44,7 +44,8 @@ class Process(Client):
         self.address = agent.protocol.address
         self.dial = 0
         # The host number in its environment is the one that the agent started with.
-        self.protocol = RankProtocol(Hello(rank, incarnation, 1, agent.site, self.world.size, live_step=self.live))
+        hello = Hello(rank, incarnation, 1, agent.site, self.world.size, live_step=self.live)
+        self.protocol = RankProtocol(replace(hello, together=self.world.scenario.protect))
         self.joined = 0  # newest generation that it joined
         self.form: Form | None = None  # the Form of its current generation
         self.ready = not self.world.elastic  # it has finished its setup
@@ -103,11 +104,13 @@ class Process(Client):
 
     def on_order(self, order: Any) -> None:
         before = self.protocol.current
-        match self.protocol.on_order(order):
-            case Fence():
-                self.soon(self.join, 5.0)
+        self.act_on(self.protocol.on_order(order))
         if self.protocol.current > before:
             self.soon(lambda: self.enter(order))
+
+    def act_on(self, order: Any) -> None:
+        if isinstance(order, Fence):
+            self.soon(self.join, 5.0)
 
     # ---- joining a generation
 
@@ -340,7 +343,10 @@ class Process(Client):
         half = choose(self.steps(), self.live, kept, must=must)
         if half is None:
             self.overflow(kept)
-            return
+        else:
+            self.copy(half, kept)
+
+    def copy(self, half: int, kept: Durability) -> None:
         self.clear_spares(lambda step: step <= kept.sealed)
         half = 1 - half if half == self.former else half
         self.halves[half], self.under[half] = NO_STEP, self.partition.number
@@ -402,13 +408,20 @@ class Process(Client):
             self.goodbye()
 
     def goodbye(self) -> None:
-        self.leaving = True
         self.say(Goodbye(self.protocol.current, self.live))
+        self.leave()
+
+    def leave(self) -> None:
+        self.leaving = True
         self.world.goodbye(self)
         self.world.happens("goodbye", self.machine)
         self.after(self.world.chance.randrange(20 * MS), lambda: self.end(finished=True))
 
     # ---- exit
+
+    def reset_connections(self) -> None:
+        if self.form is not None:
+            self.world.reset_peers(self, self.form)
 
     def end(self, *, finished: bool = False, power: bool = True) -> None:
         """End the process. With `power`, its kernel notifies the other ends of its connections."""
@@ -416,7 +429,7 @@ class Process(Client):
             return
         self.alive = False
         self.hang_up(power=power)
-        if self.form is not None and power and not finished:
-            self.world.reset_peers(self, self.form)
+        if power and not finished:
+            self.reset_connections()
         if finished:
             self.agent.run(lambda: self.agent.finished_rank(self))

@@ -7,7 +7,8 @@ from dataclasses import replace
 
 from .network import MS, S
 from .play import when
-from .scenario import Fault, Scenario
+from .process import UNTIL
+from .scenario import BadStep, Fault, Scenario
 
 # ---- jobs of a fixed size
 
@@ -70,6 +71,40 @@ def promised(seed: int) -> Scenario:
         redundancy=code,
         faults=tuple(faults),
     )
+
+
+def freezing(seed: int) -> Scenario:
+    """Like `anything`, but hosts, agents and coordinators also freeze, and may wake up."""
+    chance = random.Random(13 * seed + 5)
+    scenario = anything(seed)
+    kind = chance.choice(("freeze", "freeze", "freeze agent", "freeze coordinator"))
+    lasts_ns = chance.choice((0, chance.randrange(3 * S), chance.randrange(20 * S)))
+    freeze = Fault(kind, *when(chance, PHASES), 1, lasts_ns, chance.random() < 0.5)
+    return replace(scenario, faults=(freeze, *scenario.faults[1:]))
+
+
+# ---- protect() scripts
+
+
+def as_script(scenario: Scenario, seed: int) -> Scenario:
+    """The same job under protect(). The seed selects --keep-ranks, warm standbys, and DDP or sharded state."""
+    replicas = scenario.size if seed // 4 % 2 else 1
+    return replace(scenario, protect=True, keep_ranks=bool(seed & 1), warm=bool(seed & 2), replicas=replicas)
+
+
+def restarting(seed: int) -> Scenario:
+    """A script whose ranks and coordinators fail and whose steps go bad, while no host loses its memory."""
+    chance = random.Random(17 * seed + 7)
+    hosts, per_host = chance.choice(((1, 2), (1, 4), (2, 2), (3, 1), (3, 2), (4, 1)))
+    faults = [Fault("rank", chance.randrange(30 * MS), "commit", chance.randrange(1, 30 * hosts * per_host))]
+    for _ in range(chance.choice((0, 1, 2, 3, 5))):
+        kind = chance.choice(("rank", "rank", "rank", "coordinator", "coordinator", "refuse", "stuck", "cut", "freeze"))
+        ns, on, nth = when(chance, (*PHASES, "nonfinite", "adopt", "fence"))
+        faults.append(Fault(kind, ns, on, nth, 1, chance.randrange(50 * MS, 2 * S), chance.random() < 0.6))
+    steps = chance.sample((1, 2, 7, 8, 9, 20, UNTIL - 1, UNTIL), chance.choice((0, 0, 1, 2)))
+    bad_steps = tuple(BadStep(step, chance.choice((None, 0, 1)), chance.random() < 0.5) for step in steps)
+    skips = chance.random() < 0.8
+    return as_script(Scenario(hosts, per_host, skip_nonfinite=skips, bad_steps=bad_steps, faults=tuple(faults)), seed)
 
 
 # ---- elastic jobs

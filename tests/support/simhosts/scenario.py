@@ -12,6 +12,8 @@ class Fault:
 
     The kinds "freeze" (a whole host), "freeze agent" and "freeze coordinator" stop processes whose kernel still accepts
     connections. They wake after `lasts_ns`. A running agent kills its frozen coordinator after a few seconds.
+
+    With kept ranks, "refuse" makes a rank report that it cannot stay, and "stuck" makes one fail to rejoin.
     """
 
     kind: str  # kill, power, cut, coordinator, frozen coordinator, rank; elastic jobs: gone, drain, back, notice
@@ -23,6 +25,15 @@ class Fault:
     leader: bool = False  # the leader's host is one of the victims
     safe: bool = False
     hosts: tuple[int, ...] = ()  # specific machines instead of random ones
+
+
+@dataclass(frozen=True, slots=True)
+class BadStep:
+    """A step that makes the state non-finite: on one rank or on all, and once or every time."""
+
+    step: int
+    rank: int | None = None
+    repeats: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +55,11 @@ class Scenario:
     uneven: bool = False  # each host encodes more slowly than the one before, so they skip different steps
     until_ns: int = 200_000_000_000  # a job that has not ended by then counts as hung
     blame: str = ""  # how agents report a lost device: "excluded", "suspected", or by default as an unusable place
+    protect: bool = False  # the script uses protect() instead of a Trainer; the next four fields need that
+    keep_ranks: bool = False
+    warm: bool = False
+    skip_nonfinite: bool = False
+    bad_steps: tuple[BadStep, ...] = ()
     faults: tuple[Fault, ...] = ()
 
     @property

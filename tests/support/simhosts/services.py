@@ -15,7 +15,7 @@ from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
 from holdfast.launcher.coordinator.actions import Probe, Record
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.protocol import CoordinatorProtocol, End, Output, Send
-from holdfast.launcher.messages import BEAT_NS, Host, Topology
+from holdfast.launcher.messages import BEAT_NS, AgentMessage, Host, Topology
 from holdfast.proto.bad_device import PLACE, BadDevice
 from holdfast.proto.messages import (
     Adopt,
@@ -106,7 +106,7 @@ class Agent(Client):
             self.hang_up()
             self.disconnected()
 
-    def say(self, message: RankStarted | RankExited) -> None:
+    def say(self, message: AgentMessage) -> None:
         self.protocol.say(message)
         self.send(message)
 
@@ -149,11 +149,14 @@ class Agent(Client):
                 case Adopt() if self.early is not None:
                     self.early.append(deed)
                 case Adopt(_, rank, incarnation) if self.slots.get(rank, -1) < incarnation:
-                    self.slots[rank] = incarnation - 1
-                    self.world.happens("adopt", self.machine)
-                    self.soon(lambda r=rank, i=incarnation: self.start(r, i), 60.0)
+                    self.adopt(deed)
 
     # ---- its ranks
+
+    def adopt(self, order: Adopt) -> None:
+        self.slots[order.rank] = order.incarnation - 1
+        self.world.happens("adopt", self.machine)
+        self.soon(lambda: self.start(order.rank, order.incarnation), 60.0)
 
     def attach(self, ranks: range) -> None:
         """torch starts the ranks that this host begins with."""
@@ -202,7 +205,10 @@ class Agent(Client):
                 AgentFailed("its device is gone", rank=process.rank, held=self.held(), device=self.blame(process))
             )
         else:
-            self.soon(lambda: self.start(process.rank, process.incarnation + 1), 60.0)
+            self.replace(process)
+
+    def replace(self, process: Process) -> None:
+        self.soon(lambda: self.start(process.rank, process.incarnation + 1), 60.0)
 
     def blame(self, process: Process) -> BadDevice | None:
         """The device of a failed process. It is the first of this host that is not known to be bad."""

@@ -22,6 +22,8 @@ from .network import MS, Actor, Call, Pipe, S
 from .oracle import Oracle
 from .process import Process
 from .scenario import Fault, Scenario
+from .script_agent import ScriptAgent
+from .stores import Stores
 from .services import LEASE_NS, WAIT_NS, Agent, Coordinator
 
 
@@ -65,6 +67,9 @@ class World(Oracle):
         }
         self.elastic = scenario.min_ranks > 0
         self.machines = [Machine(self, number) for number in range(scenario.hosts + scenario.spares)]
+        self.agent_class = ScriptAgent if scenario.protect else Agent
+        self.stores = Stores(self)
+        self.spoiled: dict[int, int] = {}  # bad step -> the generation that first computed it
         self._start()
 
     def __repr__(self) -> str:
@@ -80,7 +85,7 @@ class World(Oracle):
                 self.after(next(comes_ns, 200 * MS), lambda m=machine: self.back(m))
                 continue
             per_host, delay_ns = self.scenario.per_host, self.start_ns()
-            machine.agent = agent = Agent(machine, machine.number, first.address, per_host, delay_ns)
+            machine.agent = agent = self.agent_class(machine, machine.number, first.address, per_host, delay_ns)
             ranks = range(machine.number * per_host, (machine.number + 1) * per_host)
             self.voters |= dict.fromkeys(ranks, agent)
             if self.scenario.start_ns:
@@ -258,7 +263,7 @@ class World(Oracle):
             # wait until a silent host is declared lost
             self.after(100 * MS, lambda: None if self.left else self.strike(fault))
             return
-        self.fired.append(f"{kind} {[m.number for m in victims]} at {self.now_ns / 1e9:.3f}")
+        self.note_fault(f"{kind} {[m.number for m in victims]} at {self.now_ns / 1e9:.3f}")
         if kind == "cut":
             self.cut(victims, fault.lasts_ns)
         for machine in victims:
@@ -272,8 +277,26 @@ class World(Oracle):
                 self.restart_coordinator(machine, 0 if kind == "coordinator" else 3 * S)
             elif kind.startswith("freeze"):
                 self.freeze(machine, kind, fault.lasts_ns)
+            elif kind in ("refuse", "stuck"):
+                self.hinder(machine, kind)
             elif kind in ("rank", "gone"):
                 self.kill_rank(machine, gone=kind == "gone")
+
+    def hinder(self, machine: Machine, kind: str) -> None:
+        for process in [one for one in self.processes() if one.machine is machine and one.in_group()][:1]:
+            if kind == "stuck":
+                process.stuck = True
+            else:
+                process.run(lambda p=process: p.refuse("has created a process group"))
+
+    def spoils(self, process: Process, step: int) -> bool:
+        """Whether this step makes that rank's state non-finite."""
+        for bad in self.scenario.bad_steps:
+            if bad.step == step and bad.rank in (None, process.rank):
+                if self.spoiled.setdefault(step, process.joined) == process.joined or bad.repeats:
+                    self.happens("nonfinite", process.machine)
+                    return True
+        return False
 
     def keeps_quorum(self, victims: list[Machine], *, proven: bool = False) -> bool:
         """Whether the other hosts are a majority without these. With `proven`, their death will be certain."""
@@ -308,7 +331,7 @@ class World(Oracle):
         self.cut_ns = self.now_ns
 
         def wake() -> None:
-            self.fired.append(f"woke {machine.number} at {self.now_ns / 1e9:.3f}")
+            self.note_fault(f"woke {machine.number} at {self.now_ns / 1e9:.3f}")
             for actor in self.chance.sample(actors, len(actors)):
                 actor.thaw()
             self.poke()
@@ -324,7 +347,7 @@ class World(Oracle):
 
     def heal(self, cut: frozenset[int]) -> None:
         self.cuts.remove(cut)
-        self.fired.append(f"healed {sorted(cut)} at {self.now_ns / 1e9:.3f}")
+        self.note_fault(f"healed {sorted(cut)} at {self.now_ns / 1e9:.3f}")
         self.flush()
 
     def flush(self) -> None:
@@ -356,9 +379,9 @@ class World(Oracle):
         if leader is None or not self.reach(machine, leader.machine):
             self.after(1 * S, lambda: self.back(machine))
             return
-        self.fired.append(f"back {machine.number} at {self.now_ns / 1e9:.3f}")
+        self.note_fault(f"back {machine.number} at {self.now_ns / 1e9:.3f}")
         machine.coordinator = machine.coordinator or Coordinator(machine)
-        machine.agent = Agent(machine, -1, leader.machine.address, self.scenario.per_host)
+        machine.agent = self.agent_class(machine, -1, leader.machine.address, self.scenario.per_host)
         self.flush()
 
     def order(self, what: str, hosts: list[Machine]) -> None:
@@ -379,7 +402,7 @@ class World(Oracle):
             for other in self.machines if what == "back" else ():
                 if other.agent is not None and other.agent.protocol.me.name in told:
                     other.agent.drained = 0
-            self.fired.append(f"{what} {target!r} at {self.now_ns / 1e9:.3f}: {refused or told}")
+            self.note_fault(f"{what} {target!r} at {self.now_ns / 1e9:.3f}: {refused or told}")
 
     def restart_coordinator(self, machine: Machine, frozen_ns: int = 0) -> None:
         """Restart a coordinator. It is first silent for `frozen_ns`, until its agent kills it."""

@@ -1,0 +1,226 @@
+"""A simulated rank of a `protect()` script, after runtime/protect/{loop,snapshots,keeper,guard}.py.
+
+    setup ─▶ meet in a store ─▶ join ─▶ restore ─▶ steps: all-reduce, wait for the copy, commit ─▶ last snapshot ─▶ exit
+
+Unlike a Trainer's rank, it ignores a fence once it trains, unless the job keeps its ranks. It has no timeouts in stores
+and collectives, so a job that would need one of torch's counts as hung.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from holdfast.proto.fingerprint import WEIGHTS, Fingerprint
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.keep_ranks import CannotStay, CanStay
+from holdfast.proto.messages import Committed, Fence, Form, Holds, Join, Keep, Restored
+from holdfast.proto.nonfinite import NonFinite
+from holdfast.proto.recovery.durability import Durability
+from holdfast.runtime.protect import keeper
+from holdfast.runtime.protect.snapshots import FINISH_S, PAUSE_S, SOON_S, free_half, worth_waiting
+from holdfast.runtime.rank import session
+
+from .network import MS, Call, S
+from .process import UNTIL, Process
+
+if TYPE_CHECKING:
+    from .script_agent import ScriptAgent
+
+REJOIN_S = 8.0
+
+
+class ScriptProcess(Process):
+    """One incarnation of a rank."""
+
+    def __init__(self, agent: ScriptAgent, rank: int, incarnation: int) -> None:
+        self.order = agent.order  # determines its store, and whether it runs its setup alone
+        self.group: list[ScriptProcess] = []  # the processes that its process group connects
+        self.stays = agent.world.scenario.keep_ranks
+        self.aborted = False
+        self.training = False
+        self.stuck = False  # it will not get out of an aborted step
+        self.keep = Keep()
+        self.waiting = False  # the snapshot of the live state has no buffer yet
+        self.spared = False
+        self.late = False
+        self.superseded: list[int] = []
+        self.on_keep: Call | None = None
+        super().__init__(agent, rank, incarnation)
+
+    def later(self, delay_ns: int, call: Call) -> None:
+        """Continue the main thread, unless it has left this generation by then."""
+        form = self.form
+        self.after(delay_ns, lambda: call() if self.in_group() and self.form is form else None)
+
+    def in_group(self) -> bool:
+        return self.alive and self.form is not None and not self.broken
+
+    # ---- setup
+
+    def hello(self) -> None:
+        reach_protect = super().hello
+        setup_ms = 5.0 if self.order.warm else 150.0
+        if self.order.alone:
+            self.soon(reach_protect, setup_ms)
+        else:
+            self.soon(lambda: self.world.stores.meet(self, self.order.store, 0, reach_protect), setup_ms)
+
+    def peer_exited(self) -> None:
+        """A collective raises. The error ends the process, unless a fence lets it rejoin."""
+        group = self.group
+
+        def exit_with_error() -> None:
+            if self.alive and self.group is group and not self.aborted:
+                self.end()
+                self.agent.soon(lambda: self.agent.rank_died(self), 15.0)
+
+        self.after(int((keeper.FENCE_S if self.stays else session.FENCE_S) * S), exit_with_error)
+
+    # ---- joining a generation
+
+    def act_on(self, order: Any) -> None:
+        match order:
+            case Fence():
+                if self.stays and self.protocol.current:
+                    self.aborted = True
+                rebuilds = self.form and not self.training and self.form.sources[self.rank].rung == "parity"
+                self.broken = bool(self.broken or self.aborted or rebuilds)
+                self.soon(self.join, 5.0)
+            case Keep():
+                self.keep = order
+                self.kept = Durability(order.sealed, order.protected, order.placement)
+                self.start_if_free()
+                if self.on_keep is not None:
+                    self.later(int(PAUSE_S * S) if self.waiting else 0, self.on_keep)
+                    self.on_keep = None
+
+    def join(self) -> None:
+        if not self.in_group() and not (self.stuck and self.aborted):
+            self.waiting = False
+            self.training = False
+            self.on_keep = None
+            super().join()
+
+    def report(self, generation: int) -> Join:
+        if self.world.scenario.keep_ranks:
+            alone = self.order.alone and not self.group
+            self.say(CanStay(generation, REJOIN_S, self.order.store if alone else ""))
+        if self.aborted or self.incarnation:
+            self.live = NO_STEP
+        return replace(super().report(generation), until=0, snapshot_every=1)
+
+    def refuse(self, reason: str) -> None:
+        if self.stays and not self.aborted:
+            self.stays = False
+            self.say(CannotStay(self.joined, reason))
+
+    def restore(self) -> None:
+        form = self.form
+        if form is None or not self.in_group():
+            return
+        if form.store:
+            self.world.stores.meet(self, form.store, form.generation, lambda: self.load(form))
+        elif self.aborted or not self.group:
+            self.leaving = True
+            self.say(CannotStay(self.joined, "was not told where the other ranks meet", waits=True))
+        else:
+            self.load(form)
+
+    def load(self, form: Form) -> None:
+        if self.form is form and self.in_group():
+            self.aborted = False
+            if form.fresh:
+                self.live = 0
+            super().restore()
+
+    def restored(self, form: Form) -> None:
+        self.training = True
+        self.superseded = [half for half, step in enumerate(self.halves) if step > self.live]
+        self.halves = [step if step <= self.live else NO_STEP for step in self.halves]
+        self.clear_spares(lambda step: step > self.live)
+        self.keep = Keep(decided=self.live, steps=frozenset({self.live}))
+        self.kept = Durability()
+        self.late = False
+        self.say(Restored(form.generation, self.live, restored_ns=self.world.now_ns))
+        self.world.stores.all_reduce(self, "buckets", self.step)
+
+    # ---- steps
+
+    def step(self) -> None:
+        if self.live == UNTIL:
+            self.later(int(FINISH_S * S), self.goodbye)
+            self.complete()
+            return
+
+        def reduced() -> None:
+            self.update(self.world.now_ns + int(SOON_S * S))
+
+        self.later(self.world.step_ns(), lambda: self.world.stores.all_reduce(self, "gradients", reduced))
+
+    def update(self, until_ns: int) -> None:
+        """Wait for the previous state's copy (ScriptSnapshots.fence), then apply the step and commit it."""
+        assert self.form is not None
+        while self.superseded:
+            self.machine.put(self.rank, self.superseded.pop(), NO_STEP)
+        waits = self.waiting and not self.late and worth_waiting(self.live, self.keep, self.keeps())
+        if waits or self.copying:
+            self.late |= waits and self.world.now_ns > until_ns
+            self.later(8 * MS, lambda: self.update(until_ns))
+            return
+        self.waiting = False
+        generation = self.form.generation
+        step = self.live + 1
+        finite = step in self.form.skipped_steps or not self.world.spoils(self, step)
+        report = NonFinite(generation, step, "weight", step, may_skip=self.world.scenario.skip_nonfinite)
+        if finite or step > max([self.form.suspect_step, *self.form.skipped_steps]):  # a redo checks before it commits
+            self.live = step
+            self.world.committed(self, self.form)
+            if self.first or (self.rank == 0 and step % 8 == 0):
+                protected = self.kept.protected_under(), self.kept.protected
+                self.say(Committed(generation, step, 1.0, self.first, *protected, "", self.world.now_ns))
+            self.first = False
+            self.say(replace(self.holds(step - 1), fingerprint=Fingerprint(generation, step, {WEIGHTS: step})))
+        if not finite:
+            self.say(report)
+            return
+        self.waiting = True
+        self.spared = False
+        self.start_if_free()
+        self.step()
+
+    def holds(self, step: int, *, last: bool = False) -> Holds:
+        now = self.keeps()
+        steps = frozenset(now[:2]) - {NO_STEP}
+        return Holds(self.joined, step, steps, now.placement, now.parity, now.due, now.protected, last)
+
+    def start_if_free(self) -> None:
+        if not self.waiting or not self.alive:
+            return
+        half = free_half(dict(enumerate(self.halves)), self.keep)
+        if self.copying:
+            self.soon(self.start_if_free)
+        elif half is not None:
+            self.waiting = False
+            self.late = False
+            self.copy(half, self.kept)
+        elif not self.spared and self.keep.decided >= self.live - 1:
+            self.spared = True
+            self.overflow(self.kept)
+
+    def complete(self) -> None:
+        """Repeat the last report until the last step is decided (ScriptSnapshots.complete)."""
+        if self.copying:
+            self.later(8 * MS, self.complete)
+        elif self.keep.decided >= UNTIL:
+            self.goodbye()
+        else:
+            self.on_keep = self.complete
+            self.say(self.holds(UNTIL - self.waiting, last=True))
+
+    def goodbye(self) -> None:
+        self.refuse("has finished its loop")
+        self.leave()
+
+    def reset_connections(self) -> None:
+        self.world.stores.exited(self)
