@@ -107,6 +107,20 @@ def restarting(seed: int) -> Scenario:
     return as_script(Scenario(hosts, per_host, skip_nonfinite=skips, bad_steps=bad_steps, faults=tuple(faults)), seed)
 
 
+def interrupted(seed: int) -> Scenario:
+    """A rank is lost, sometimes at the very end. A host or a coordinator fails in the middle of that recovery."""
+    chance = random.Random(19 * seed + 11)
+    hosts, per_host = chance.choice(((3, 1), (3, 1), (3, 2), (4, 1)))
+    size = hosts * per_host
+    on, nth = chance.choice((("commit", 20 * size), ("commit", 30 * size), ("last", 1), ("goodbye", 1)))
+    faults = [Fault(chance.choice(("rank", "rank", "rank", "kill")), chance.randrange(15 * MS), on, nth)]
+    for kinds in (("kill", "power", "freeze", "cut", "coordinator"), ("coordinator", "rank"))[: chance.randint(1, 2)]:
+        on, nth = chance.choice((("fence", size + 1), ("adopt", 1), ("adopt", 2), ("form", 2), ("join", size + 1)))
+        ns = chance.randrange(chance.choice((2 * MS, 60 * MS, 300 * MS)))
+        faults.append(Fault(chance.choice(kinds), ns, on, nth, 1, chance.randrange(12 * S), chance.random() < 0.6))
+    return Scenario(hosts, per_host, chance.choice((0, 1)), redundancy="xor", faults=tuple(faults))
+
+
 # ---- elastic jobs
 
 ELASTIC_PHASES = (
