@@ -48,6 +48,8 @@ LEASE_NS: Final = 6_000_000_000
 
 FIRST: Final = Term()
 """The term of the first coordinator."""
+FOLLOWER: Final = -1
+"""A follower's answer to a ping. A leader answers with the number of its term."""
 
 Notice = Literal["", "heard", "draining", "released", "refused"]
 """The progress of a host's stop notice. "released" means that the job no longer needs the host. "refused" means that
@@ -70,6 +72,7 @@ class Host:
     connected: bool = local(False, compare=False)
     heard_ns: int = local(0, compare=False)
     asked_ns: int = local(0, compare=False)
+    missed_ns: int = local(0, compare=False)  # when the outage began, if this leader has never heard the host
     drained: int = 0  # number of places that were drained, or in which no further process may start
     lost: str = ""  # why it was declared lost; empty if it was not
     proven: bool = False  # its agent is proven dead
@@ -162,6 +165,11 @@ def _differing(old: Mapping[int, int], new: Mapping[int, int]) -> dict[int, int]
     return found | dict.fromkeys(old.keys() - new.keys(), GONE)
 
 
+def ping_timeout_ns(lease_ns: int) -> int:
+    """How long a coordinator may take to answer a ping. An election after that still ends within the hosts' leases."""
+    return lease_ns // 4
+
+
 def newest(clusters: Iterable[ClusterState]) -> ClusterState:
     """The most recent state of the latest term."""
     return max(clusters, key=lambda cluster: (cluster.term, cluster.generation, cluster.number), default=ClusterState())
@@ -176,6 +184,7 @@ class AgentHello:
     world_size: int
     cluster: ClusterState = field(default_factory=ClusterState)
     promised: Term = FIRST
+    outage_ns: int = 0  # time since the job last had a leader and no outage; a duration, because clocks differ
 
 
 @dataclass(frozen=True, slots=True)

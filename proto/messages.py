@@ -457,6 +457,7 @@ class Beat:
     """Rank -> the last step that its stalled GPU finished. From a leader: those furthest behind, if all are blocked."""
     device: str = ""
     """From an agent: `Host.device`."""
+    outage_ns: int = 0  # from the leader: how long a host has been silent, or a recovery has lasted
 
 
 @dataclass(frozen=True, slots=True)

@@ -249,7 +249,8 @@ class HostServices:
             on_leader=lambda address: parts.loop.post(lambda: self._on_new_leader(address)),
             on_fenced=lambda: self.supervisor.fence("the other hosts declared this host lost"),
         )
-        return CoordinatorSession(me=me, token=self.token, world_size=site.world_size, hooks=hooks)
+        lease_ns = int(self.run.options.host_lease_s * 1e9)
+        return CoordinatorSession(me=me, token=self.token, world_size=site.world_size, hooks=hooks, lease_ns=lease_ns)
 
     def _connect(self, supervisor: Supervisor) -> None:
         """Register the callbacks between the supervisor and the daemons."""

@@ -146,7 +146,9 @@ class HostEvents:
             return []
         actions = self._evict_gone(now_ns)
         for host in self._book.expired(now_ns):
-            actions += self._evict(now_ns, host, f"silent for {(now_ns - host.heard_ns) / 1e9:.1f} s")
+            actions += self._evict(
+                now_ns, host, f"silent for {(now_ns - (host.missed_ns or host.heard_ns)) / 1e9:.1f} s"
+            )
         return [*actions, *self._probe(now_ns)]
 
     def next_tick_ns(self) -> int | None:
@@ -192,7 +194,7 @@ class HostEvents:
         records, reason = self._membership.ranks, f"host {host.name} lost: {host.lost}"
         ranks = [rank for rank, record in records.items() if record.host == host.index and not record.ended]
         cause: dict[str, object] = {"rank": ranks[0] if ranks else None, "host": host.index, "ranks": ranks}
-        cause |= {"reason": reason, "detected_ns": now_ns, "last_progress_ns": host.heard_ns}
+        cause |= {"reason": reason, "detected_ns": now_ns, "last_progress_ns": host.missed_ns or host.heard_ns}
         actions: list[Action] = [Record({"event": "host_lost", **cause})]
         unfinished = any(not records[rank].finished for rank in ranks)
         for rank in ranks:

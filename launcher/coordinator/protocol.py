@@ -1,7 +1,7 @@
 """The coordinator's protocol: tracks streams, runs elections, and routes events to `Job` and orders back. No I/O.
 
     follower ── enough agents connect and promise ──▶ leader ── quorum lost, or a later promise ──▶ follower
-       └─ not within ELECT_NS: their streams end, and they try another host's coordinator
+       └─ not within ELECT_NS: their streams end, and they look for a leader again
 
 Every host has a coordinator, and the first host's is the initial leader. Agents that lose the leader try the hosts in
 the order of the cluster state, so that they meet at the same follower. That follower takes over once enough members of
@@ -9,6 +9,7 @@ the last generation have sent it the cluster state and promised not to follow an
 
 * A follower sends nothing that could be mistaken for a leader's message, not even a heartbeat.
 * Messages that arrive before this coordinator is elected are processed afterwards, in order.
+* A coordinator that wakes from a freeze acts on nothing that was queued meanwhile.
 * Orders go to the newest stream of a rank or host.
 """
 
@@ -63,6 +64,8 @@ from holdfast.proto.nonfinite import NonFinite
 from ..messages import (
     BEAT_NS,
     FIRST,
+    FOLLOWER,
+    SILENT_NS,
     AgentHello,
     AgentMessage,
     AgentOrder,
@@ -71,6 +74,7 @@ from ..messages import (
     Host,
     Topology,
     WarmRanks,
+    ping_timeout_ns,
 )
 from .actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
 from .hosts import PROBE_NS, furthest_behind
@@ -131,6 +135,7 @@ class AgentCaller(Caller):
     cluster: ClusterState = field(default_factory=ClusterState)
     promised: Term = FIRST
     asked: Term = FIRST
+    missed_ns: int = 0  # when the outage that it reports began, on this host's clock
     knows: ClusterState | None = None  # the last cluster state sent on this stream
     placed: Topology | None = None
 
@@ -152,6 +157,7 @@ class CoordinatorProtocol:
         self._election = Election()
         self._probed: dict[int, float] = {}  # host -> time of the next probe; inf while one is running
         self._beat_ns = self._inform_ns = 0
+        self._ran_ns = 0  # time of the last event; a leader has one at least every BEAT_NS
         self._topology = Topology(-1, {})
         self._unsent: Tell | None = None
         self._out: list[Output] = []
@@ -160,6 +166,7 @@ class CoordinatorProtocol:
 
     def on_message(self, now_ns: int, stream: Any, message: RankMessage | AgentMessage) -> list[Output]:
         """A message has arrived on a stream. The first one must be a hello."""
+        self._notice_freeze(now_ns)
         caller = self._callers.get(stream)
         if caller is None:
             self._on_hello(now_ns, stream, message)
@@ -174,6 +181,7 @@ class CoordinatorProtocol:
 
     def on_end(self, now_ns: int, stream: Any) -> list[Output]:
         """The caller has ended a stream, or its connection has broken."""
+        self._notice_freeze(now_ns)
         caller = self._callers.pop(stream, None)
         if caller in self._asking:
             self._asking.remove(caller)
@@ -188,6 +196,7 @@ class CoordinatorProtocol:
 
     def on_probe(self, now_ns: int, host: int, *, refused: bool) -> list[Output]:
         """A probe of a host's liveness port has returned. Only a refused connection proves anything."""
+        self._notice_freeze(now_ns)
         self._probed[host] = now_ns + PROBE_NS  # otherwise each result would trigger new probes of all other hosts
         if self.job is not None:
             self._do(self.job.on_probe(now_ns, host, refused=refused))
@@ -195,6 +204,11 @@ class CoordinatorProtocol:
             self._election.dead.add(host)
             self._elect(now_ns)
         return self._take_outputs()
+
+    def on_ping(self, now_ns: int) -> tuple[list[Output], int]:
+        """An agent is looking for the leader. Returns the outputs, and the number of this leader's term or FOLLOWER."""
+        self._notice_freeze(now_ns)
+        return self._take_outputs(), FOLLOWER if self.job is None else self.job.term.number
 
     def on_inject(self, rank: int, kind: str, fault: str) -> list[Output]:
         """Forward a fault order to the agent of the rank's host. Returns nothing if that agent is not connected."""
@@ -207,17 +221,16 @@ class CoordinatorProtocol:
 
     def on_drain(self, now_ns: int, target: str, *, undo: bool) -> tuple[list[Output], str, str]:
         """Drain a rank or host, or undo that. Returns the outputs, a refusal (empty if none) and a description."""
+        self._notice_freeze(now_ns)
         if self.job is None:
-            return [], "this coordinator is not the leader", ""
+            return self._take_outputs(), "this coordinator is not the leader", ""
         actions, refused, description = self.job.on_drain(now_ns, target, undo=undo)
         self._do(actions)
         return self._take_outputs(), refused, description
 
     def on_tick(self, now_ns: int) -> list[Output]:
         """Act on every deadline that has passed."""
-        for caller in [caller for caller in self._asking if caller.until_ns <= now_ns]:
-            self._asking.remove(caller)
-            self._end(caller.stream)
+        self._notice_freeze(now_ns)
         self._probed = {host: again_ns for host, again_ns in self._probed.items() if again_ns > now_ns}
         self._elect(now_ns)
         if self._beat_ns <= now_ns:
@@ -228,7 +241,7 @@ class CoordinatorProtocol:
             if self.job is not None:
                 job, stalls = self.job, furthest_behind(self.job.book.live().values())
                 beat = Beat(job.is_alone(now_ns), job.managed, job.membership.together, stalls=stalls)
-                self._send_to_hosts(self.agents, beat)
+                self._send_to_hosts(self.agents, replace(beat, outage_ns=_outage_ns(job, now_ns)))
         if self.job is not None:
             self._do(self.job.on_tick(now_ns))
         return self._take_outputs()
@@ -250,6 +263,7 @@ class CoordinatorProtocol:
         if isinstance(hello, AgentHello):
             host = replace(hello.host)  # a copy, because the job modifies it
             caller = AgentCaller(stream, now_ns + ELECT_NS, host, hello.ranks, hello.cluster, hello.promised)
+            caller.missed_ns = now_ns - hello.outage_ns
             if self.job is not None and hello.promised > self.job.term:
                 # Other hosts may already have another leader. A new election determines the current state.
                 reason = f"host {host.name} promised to follow {hello.promised.leader}"
@@ -290,6 +304,12 @@ class CoordinatorProtocol:
             self.agents[index] = caller
             newest = {one.store for one in caller.ranks if one.incarnation == job.ranks[one.rank].incarnation} - {""}
             actions += [action for store in newest for action in job.on_store(store)]
+            if len(actions) == 2 and isinstance(tell := actions[1], Tell) and tell.cluster.members:
+                # A member has only reconnected, as all do after a takeover. The others hear of it with a heartbeat.
+                self._do(actions[:1])
+                self._unsent = tell
+                self._tell(tell, [caller])
+                actions = []
         else:
             hello = caller.hello
             if hello.incarnation < job.ranks[hello.rank].incarnation:
@@ -310,21 +330,42 @@ class CoordinatorProtocol:
         job = self.job
         if job is None or not self._is_newest(caller):
             return
-        if isinstance(caller, AgentCaller):
-            self._do(dispatch_agent(job, caller.host.index, message, now_ns, foreign=self._is_foreign(caller)))
+        if isinstance(caller, AgentCaller) and job.book.all[caller.host.index].lost:  # it has woken from a freeze
+            del self.agents[caller.host.index]
+            self._send(AgentWelcome(caller.host.index, True, job.term), [caller])
+        elif isinstance(caller, AgentCaller):
+            self._do(dispatch_agent(job, caller.host.index, message, now_ns, foreign=self._is_foreign(caller.host)))
         else:
             rank, incarnation = caller.hello.rank, caller.hello.incarnation
-            foreign = self._is_foreign(self.agents.get(job.ranks[rank].host))
+            foreign = self._is_foreign(job.book.all.get(job.ranks[rank].host))
             self._do(dispatch_rank(job, rank, incarnation, message, now_ns, foreign=foreign))
 
-    def _is_foreign(self, agent: AgentCaller | None) -> bool:
-        """Whether that agent runs on another host, whose monotonic clock is not comparable with this one."""
-        return agent is not None and agent.host.coordinator not in ("", self.address)
+    def _is_foreign(self, host: Host | None) -> bool:
+        """Whether that is another host, whose monotonic clock is not comparable with this one."""
+        return host is not None and host.coordinator not in ("", self.address)
 
     # ---- leadership ---------------------------------------------------------------------------------
 
+    def _notice_freeze(self, now_ns: int) -> None:
+        """Resign if this process has not run for so long that the agents may have elected another leader.
+
+        Queued heartbeats would otherwise look like a quorum, and the hosts whose heartbeats are read last like lost.
+        """
+        job = self.job
+        paused_ns = now_ns - self._ran_ns if self._ran_ns else 0
+        self._ran_ns = now_ns
+        if job is None or paused_ns <= SILENT_NS - BEAT_NS + ping_timeout_ns(job.book.lease_ns):
+            return
+        if job.quorum.newest and len(job.book.live()) > 1:
+            self._resign({"event": "coordinator_resigned", "reason": f"it did not run for {paused_ns / 1e9:.1f} s"})
+        else:  # no other coordinator can be elected
+            for index in job.book.live():
+                job.book.beat(now_ns, index)
+
     def _elect(self, now_ns: int) -> None:
         """Advance the election, and take over if enough agents have called and promised."""
+        while self._asking and self._asking[0].until_ns <= now_ns:
+            self._end(self._asking.pop(0).stream)
         agents = [caller for caller in self._asking if isinstance(caller, AgentCaller)]
         if self.job is not None or not agents:
             return
@@ -347,6 +388,9 @@ class CoordinatorProtocol:
         callers, self._asking = self._asking, []
         agents = [caller for caller in callers if isinstance(caller, AgentCaller)]
         agents.sort(key=lambda caller: caller.host.index)
+        missed_ns = max(caller.missed_ns for caller in agents)
+        for host in self.job.book.all.values():
+            host.missed_ns = missed_ns
         event = {"event": "coordinator_took_over", "generation": cluster.generation, "term": term.number}
         self._out.append(Record({**event, "hosts": [caller.host.index for caller in agents]}))
         for caller in agents:
@@ -403,12 +447,15 @@ class CoordinatorProtocol:
                     return self._step_down(reason)
 
     def _inform(self) -> None:
-        """Send the pending cluster state. An agent that has an earlier one from this stream gets only the changes."""
+        """Send the pending cluster state to the agents that lack it."""
         tell, self._unsent = self._unsent, None
-        if tell is None:
-            return
+        if tell is not None:
+            self._tell(tell, [caller for caller in self.agents.values() if caller.knows is not tell.cluster])
+
+    def _tell(self, tell: Tell, agents: list[AgentCaller]) -> None:
+        """Send a cluster state. An agent that has an earlier one from this stream gets only the changes."""
         groups: dict[int, list[AgentCaller]] = {}
-        for caller in self.agents.values():
+        for caller in agents:
             groups.setdefault(caller.knows.number if caller.knows is not None else -1, []).append(caller)
         for callers in groups.values():
             known = callers[0].knows
@@ -417,8 +464,7 @@ class CoordinatorProtocol:
                 caller.knows = tell.cluster
         if replace(tell.topology, number=self._topology.number) != self._topology:
             self._topology = tell.topology
-        late = [self.agents[host] for host in tell.hosts if host in self.agents]
-        late = [caller for caller in late if caller.placed is not self._topology]
+        late = [caller for caller in agents if caller.placed is not self._topology and caller.host.index in tell.hosts]
         self._send(self._topology, late)
         for caller in late:
             caller.placed = self._topology
@@ -434,6 +480,12 @@ class CoordinatorProtocol:
     def _end(self, stream: Any, refusal: str = "") -> None:
         self._callers.pop(stream, None)
         self._out.append(End(stream, refusal))
+
+
+def _outage_ns(job: Job, now_ns: int) -> int:
+    """How long the current outage has lasted, or 0. Agents pass it on, in case this leader does not see its end."""
+    starts = [host.missed_ns or host.heard_ns for host in job.book.live().values() if not host.answers]
+    return now_ns - min([job.recoveries.began_ns or now_ns, *starts])
 
 
 def dispatch_rank(

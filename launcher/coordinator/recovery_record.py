@@ -2,8 +2,8 @@
 
     last sign of life ─detect─▶ first signal ─reform─▶ Form sent ─restore─▶ all restored ─resume─▶ step committed
 
-A failure during a recovery adds a cause; the spans then run from the first signal to the last generation's commit. All
-times are monotonic nanoseconds on one host.
+A failure during a recovery adds a cause; the spans then run from the earliest of them to the last generation's commit.
+Detection includes any election. All times are monotonic nanoseconds on the leader's host.
 """
 
 from __future__ import annotations
@@ -83,15 +83,22 @@ class Recovery:
         """Whether this is a planned change, in which nothing was lost."""
         return bool(self.causes) and all(cause.get("planned") for cause in self.causes)
 
+    @property
+    def began_ns(self) -> int:
+        """The last sign of life of what failed, or the detection if that is unknown."""
+        return min(self.last_progress_ns or self.detected_ns, self.detected_ns)
+
     def begin_again(self, now_ns: int, cause: dict[str, object] | None) -> None:
         """Begin a generation of this recovery: its first, or one that supersedes another."""
         self.formed_ns, self.restored_ns, self.sources = 0, 0, {}
         if cause is not None:
             self.causes.append(cause)
-            if not self.detected_ns:
-                detected, progress = cause.get("detected_ns"), cause.get("last_progress_ns")
-                self.detected_ns = detected if isinstance(detected, int) and detected else now_ns
-                self.last_progress_ns = progress if isinstance(progress, int) else 0
+            detected = cause.get("detected_ns")
+            if not self.detected_ns and isinstance(detected, int):
+                self.detected_ns = detected
+            progress = cause.get("last_progress_ns")
+            if isinstance(progress, int) and progress:
+                self.last_progress_ns = min(progress, self.last_progress_ns or progress)
         self.detected_ns = self.detected_ns or now_ns
 
     def formed(self, now_ns: int, step: int, formation: Formation, ranks: str = "") -> None:
@@ -141,7 +148,7 @@ class Recovery:
             "restore_ms": span_ms(self.formed_ns, self.restored_ns),
             "resume_ms": span_ms(self.restored_ns, committed_ns),
         }
-        total_ms = span_ms(self.detected_ns, committed_ns)
+        outage_ms = span_ms(self.began_ns, committed_ns)
         event: dict[str, object] = {
             "event": "recovery",
             "generation": generation,
@@ -155,7 +162,8 @@ class Recovery:
                 rung: {"ranks": ranks, "bytes": size, "pieces": pieces}
                 for rung, (ranks, size, pieces) in sorted(self.sources.items())
             },
-            "total_ms": total_ms,
+            "total_ms": span_ms(self.detected_ns, committed_ns),
+            "outage_ms": outage_ms,
             **spans,
         }
         if self.inexact.told:
@@ -173,7 +181,7 @@ class Recovery:
         event["event"] = "repartition" if self.planned else "recovery"
         steps = ", ".join(f"{name[:-3]} {value:.0f}" for name, value in spans.items())
         line = (
-            f"{'reconfigured' if self.planned else 'recovered'} in {total_ms:.0f} ms ({steps} ms): {lost}; "
+            f"{'reconfigured' if self.planned else 'recovered'} in {outage_ms:.0f} ms ({steps} ms): {lost}; "
             f"{f'{self.ranks}; ' if self.ranks else ''}resumed from step {self.resume_step}"
             f"{' (a checkpoint on disk)' if 'disk' in self.sources else ''}, "
             f"{f'step {step} committed' if step is not None else 'which was the last'}; "

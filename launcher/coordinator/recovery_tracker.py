@@ -47,6 +47,11 @@ class RecoveryTracker:
         """Whether a recovery or a planned change has begun and has not committed a step yet."""
         return self._recovery is not None
 
+    @property
+    def began_ns(self) -> int:
+        """When the outage of the recovery in progress began, or 0."""
+        return self._recovery.began_ns if self._recovery is not None else 0
+
     def on_loss(self, now_ns: int, cause: dict[str, object] | None) -> None:
         """Begin a recovery, or extend the one in progress. Nothing is lost before a generation has been formed."""
         if self._membership.members and self._recovery is None:

@@ -102,6 +102,12 @@ class Control(control_pb2_grpc.ControlServicer):
     def _hear(self, kinds: Any, stream: Any, message: Any) -> None:
         self._carry(self.protocol.on_message(time.monotonic_ns(), stream, body_of(kinds, message)))
 
+    async def Ping(self, request: Any, context: Any) -> Any:
+        """Answer an agent that is looking for the leader."""
+        outputs, term = self.protocol.on_ping(time.monotonic_ns())
+        self._carry(outputs)
+        return pb.PingReply(term=term)
+
     def end_sessions(self) -> None:
         """End every stream in an orderly way."""
         for queue in self._queues:

@@ -660,18 +660,20 @@ class AgentMessage(_message.Message):
     def __init__(self, hello: _Optional[_Union[AgentHello, _Mapping]] = ..., started: _Optional[_Union[RankStarted, _Mapping]] = ..., exited: _Optional[_Union[RankExited, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., failed: _Optional[_Union[AgentFailed, _Mapping]] = ..., promised: _Optional[_Union[Promised, _Mapping]] = ..., learnt: _Optional[_Union[Learnt, _Mapping]] = ..., leaving: _Optional[_Union[Leaving, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., warm: _Optional[_Union[WarmRanks, _Mapping]] = ...) -> None: ...
 
 class AgentHello(_message.Message):
-    __slots__ = ("host", "ranks", "world_size", "cluster", "promised")
+    __slots__ = ("host", "ranks", "world_size", "cluster", "promised", "outage_ns")
     HOST_FIELD_NUMBER: _ClassVar[int]
     RANKS_FIELD_NUMBER: _ClassVar[int]
     WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     PROMISED_FIELD_NUMBER: _ClassVar[int]
+    OUTAGE_NS_FIELD_NUMBER: _ClassVar[int]
     host: Host
     ranks: _containers.RepeatedCompositeFieldContainer[RankStarted]
     world_size: int
     cluster: ClusterState
     promised: Term
-    def __init__(self, host: _Optional[_Union[Host, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankStarted, _Mapping]]] = ..., world_size: _Optional[int] = ..., cluster: _Optional[_Union[ClusterState, _Mapping]] = ..., promised: _Optional[_Union[Term, _Mapping]] = ...) -> None: ...
+    outage_ns: int
+    def __init__(self, host: _Optional[_Union[Host, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankStarted, _Mapping]]] = ..., world_size: _Optional[int] = ..., cluster: _Optional[_Union[ClusterState, _Mapping]] = ..., promised: _Optional[_Union[Term, _Mapping]] = ..., outage_ns: _Optional[int] = ...) -> None: ...
 
 class Host(_message.Message):
     __slots__ = ("index", "name", "address", "liveness_port", "coordinator", "protector", "capacity", "domain", "lost", "proven", "drained", "held", "notice", "drained_ranks", "gpus", "device", "bad_devices")
@@ -772,7 +774,7 @@ class Retired(_message.Message):
     def __init__(self, held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ...) -> None: ...
 
 class Beat(_message.Message):
-    __slots__ = ("alone", "managed", "together", "blocked", "stalls", "device")
+    __slots__ = ("alone", "managed", "together", "blocked", "stalls", "device", "outage_ns")
     class StallsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -786,13 +788,15 @@ class Beat(_message.Message):
     BLOCKED_FIELD_NUMBER: _ClassVar[int]
     STALLS_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
+    OUTAGE_NS_FIELD_NUMBER: _ClassVar[int]
     alone: bool
     managed: bool
     together: bool
     blocked: bool
     stalls: _containers.ScalarMap[int, int]
     device: str
-    def __init__(self, alone: _Optional[bool] = ..., managed: _Optional[bool] = ..., together: _Optional[bool] = ..., blocked: _Optional[bool] = ..., stalls: _Optional[_Mapping[int, int]] = ..., device: _Optional[str] = ...) -> None: ...
+    outage_ns: int
+    def __init__(self, alone: _Optional[bool] = ..., managed: _Optional[bool] = ..., together: _Optional[bool] = ..., blocked: _Optional[bool] = ..., stalls: _Optional[_Mapping[int, int]] = ..., device: _Optional[str] = ..., outage_ns: _Optional[int] = ...) -> None: ...
 
 class AgentFailed(_message.Message):
     __slots__ = ("reason", "waits", "rank", "held", "device")
@@ -1094,6 +1098,16 @@ class Retire(_message.Message):
 class JobDone(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class PingRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class PingReply(_message.Message):
+    __slots__ = ("term",)
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    term: int
+    def __init__(self, term: _Optional[int] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
     __slots__ = ()

@@ -49,6 +49,11 @@ class ControlStub:
                 request_serializer=holdfast_dot_proto_dot_gen_dot_control__pb2.AgentMessage.SerializeToString,
                 response_deserializer=holdfast_dot_proto_dot_gen_dot_control__pb2.AgentOrder.FromString,
                 _registered_method=True)
+        self.Ping = channel.unary_unary(
+                '/holdfast.v1.Control/Ping',
+                request_serializer=holdfast_dot_proto_dot_gen_dot_control__pb2.PingRequest.SerializeToString,
+                response_deserializer=holdfast_dot_proto_dot_gen_dot_control__pb2.PingReply.FromString,
+                _registered_method=True)
         self.Status = channel.unary_unary(
                 '/holdfast.v1.Control/Status',
                 request_serializer=holdfast_dot_proto_dot_gen_dot_control__pb2.StatusRequest.SerializeToString,
@@ -82,6 +87,12 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AgentSession(self, request_iterator, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Ping(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -122,6 +133,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.AgentSession,
                     request_deserializer=holdfast_dot_proto_dot_gen_dot_control__pb2.AgentMessage.FromString,
                     response_serializer=holdfast_dot_proto_dot_gen_dot_control__pb2.AgentOrder.SerializeToString,
+            ),
+            'Ping': grpc.unary_unary_rpc_method_handler(
+                    servicer.Ping,
+                    request_deserializer=holdfast_dot_proto_dot_gen_dot_control__pb2.PingRequest.FromString,
+                    response_serializer=holdfast_dot_proto_dot_gen_dot_control__pb2.PingReply.SerializeToString,
             ),
             'Status': grpc.unary_unary_rpc_method_handler(
                     servicer.Status,
@@ -220,6 +236,33 @@ class Control:
             '/holdfast.v1.Control/AgentSession',
             holdfast_dot_proto_dot_gen_dot_control__pb2.AgentMessage.SerializeToString,
             holdfast_dot_proto_dot_gen_dot_control__pb2.AgentOrder.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Ping(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.v1.Control/Ping',
+            holdfast_dot_proto_dot_gen_dot_control__pb2.PingRequest.SerializeToString,
+            holdfast_dot_proto_dot_gen_dot_control__pb2.PingReply.FromString,
             options,
             channel_credentials,
             insecure,

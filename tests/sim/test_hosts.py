@@ -243,7 +243,7 @@ def test_a_host_that_alone_holds_a_state_is_waited_for_beyond_its_lease_but_not_
     assert ("is lost" in (world.stopped or ""), world.now_ns < 25 * S) == (True, True), f"{world}"
 
 
-@pytest.mark.parametrize("rule", ["on_probed", "fenced", "may_return"])
+@pytest.mark.parametrize("rule", ["fenced", "may_return"])
 def test_such_a_state_is_lost_without_any_one_of_these_rules(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     fenced = AgentProtocol.fenced
     broken = (lambda protocol, held: fenced(protocol)) if rule == "fenced" else lambda *_: []

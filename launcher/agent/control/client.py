@@ -28,8 +28,8 @@ from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.messages import AgentWelcome, Beat, HeldBefore, JobDone, Learnt, Leaving, Promised
 from holdfast.proto.tls.channels import call_metadata, open_channel
 
-from ...messages import BEAT_NS, AgentMessage, AgentOrder, ClusterState, Host
-from .protocol import RETRY_NS, AgentProtocol, Deed, Dial, HangUp, Knock, Led, Pause
+from ...messages import BEAT_NS, LEASE_NS, AgentMessage, AgentOrder, ClusterState, Host
+from .protocol import RETRY_NS, AgentProtocol, Deed, Dial, HangUp, Knock, Led, Pause, Ping, Survey
 from .startup_deadlines import StartupDeadlines
 
 CONNECT_S: Final = 0.4
@@ -49,6 +49,17 @@ def answers(address: str, timeout_s: float = CONNECT_S) -> bool:
         return False
 
 
+def ping(address: str, token: str, timeout_s: float) -> int | None:
+    """The term in which the coordinator at `address` leads, or FOLLOWER. None if it does not answer in time."""
+    try:
+        # A shared connection would fail at once while it backs off from an earlier failure.
+        with open_channel(address, token, [("grpc.use_local_subchannel_pool", 1)]) as channel:
+            stub = control_pb2_grpc.ControlStub(channel)
+            return int(stub.Ping(pb.PingRequest(), timeout=timeout_s, metadata=call_metadata(token)).term)
+    except grpc.RpcError:
+        return None
+
+
 @dataclass(frozen=True, slots=True)
 class Hooks:
     """Callbacks that the session calls from its own thread."""
@@ -61,11 +72,11 @@ class Hooks:
 class CoordinatorSession:
     """The connection to the leader, which reconnects by itself. Every method may be called from any thread."""
 
-    def __init__(self, *, me: Host, token: str, world_size: int, hooks: Hooks) -> None:
+    def __init__(self, *, me: Host, token: str, world_size: int, hooks: Hooks, lease_ns: int = LEASE_NS) -> None:
         self._token = token
         self._hooks = hooks
         self._changed = threading.Condition()
-        self._protocol = AgentProtocol(me, world_size, random.random)
+        self._protocol = AgentProtocol(me, world_size, random.random, lease_ns)
         self._outbox = Outbox()
         self._call: Any = None
         self._closed = False
@@ -147,7 +158,7 @@ class CoordinatorSession:
     def probed(self, leader: str) -> None:
         """Handle a probe of the liveness port, which claims that the leader listens at `leader`."""
         with self._changed:
-            self._do(self._protocol.on_probed(time.monotonic_ns(), leader))
+            self._do(self._protocol.on_probed(leader))
 
     def moved(self, address: str) -> None:
         """Record the new address of this host's own coordinator."""
@@ -240,9 +251,21 @@ class CoordinatorSession:
             with self._changed:
                 if isinstance(step, Pause):
                     self._changed.wait_for(partial(self._is_over, step.address), RETRY_NS / 1e9)
+                if isinstance(step, Survey) and not self._closed:
+                    self._do(step.pings)
+                    self._changed.wait_for(lambda: self._closed or self._protocol.has_surveyed())
                 if self._closed:
                     return
                 step = walk.send((time.monotonic_ns(), there))
+
+    def _ping(self, address: str) -> None:
+        term = None
+        try:
+            term = ping(address, self._token, self._protocol.ping_timeout_ns / 1e9)
+        finally:  # the survey waits for every ping
+            with self._changed:
+                self._do(self._protocol.on_answer(address, term))
+                self._changed.notify_all()
 
     def _is_over(self, address: str) -> bool:
         return self._closed or self._protocol.address != address
@@ -276,10 +299,8 @@ class CoordinatorSession:
                     self._outbox.put(deed)
                 case HangUp():
                     self._hang_up()
-                case Knock(address):
-                    if answers(address, BEAT_NS / 2e9):
-                        with self._changed:
-                            self._do(self._protocol.on_answered())
+                case Ping(address):
+                    threading.Thread(target=self._ping, args=(address,), name="holdfast-ping", daemon=True).start()
                 case Led(address):
                     self._hooks.on_leader(address)
                 case AgentWelcome():

@@ -1,11 +1,14 @@
 """Decides which coordinator an agent follows and what it sends there. No I/O: client.py has the threads and stream.
 
-    walk():  Knock at a coordinator ─▶ Dial it ─▶ opened(), on_order(), ... ─▶ stream ends ─▶ retry, or try the next
+    walk():  Survey coordinators ─▶ Dial the best that answers ─▶ opened(), on_order(), ... ─▶ stream ends ─▶ again
 
 A coordinator that was restarted or has taken over from a lost one has no record of this host. So a new stream starts
 with a hello that lists every rank that is not lost and carries the newest cluster state, followed by the messages that
-could not be sent and by the finished ranks. If the leader is silent, the agent tries the hosts in the order of the
-cluster state. That order is the same for all agents, so they reach the same coordinator. Invariants:
+could not be sent and by the finished ranks.
+
+An agent without a leader pings several coordinators at once. An accepted connection proves nothing, because the kernel
+of a frozen host accepts them too. The agent calls the newest leader that answers, or else the first follower in an
+order that all agents share, and leaves that follower only for a better one. So all agents gather at one. Invariants:
 
 * A rank's exit is always reported: the rank is missing from the hello, or its exit is among the messages after it.
 * A host's lease counts from the last heartbeat of a coordinator that had just heard a quorum. Any other coordinator
@@ -17,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from typing import Final
 
 from holdfast.proto.messages import (
@@ -33,7 +37,10 @@ from holdfast.proto.messages import (
 )
 
 from ...messages import (
+    BEAT_NS,
     FIRST,
+    FOLLOWER,
+    LEASE_NS,
     SILENT_NS,
     AgentHello,
     AgentMessage,
@@ -44,6 +51,7 @@ from ...messages import (
     Notice,
     Topology,
     WarmRanks,
+    ping_timeout_ns,
 )
 from .startup_deadlines import StartupDeadlines
 
@@ -52,9 +60,10 @@ LEADER_RETRY_NS: Final = 2_000_000_000
 """A live agent restarts its coordinator in less time. After this, the other coordinators are tried."""
 STANDBY_NS: Final = 4_000_000_000
 """A follower accepts or rejects an agent in less time."""
-RESTART_WALK_PROBABILITY: Final = 0.75
-"""The probability of asking the first reachable coordinator again instead of the next, so that all agents gather there.
-"""
+FIRST_PINGS: Final = 8
+"""How many coordinators an agent pings at once when it has lost the leader."""
+MORE_PINGS: Final = 64
+"""How many more it pings at once if none of those answers, or none is elected."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +78,20 @@ class Knock:
     """Check whether something accepts connections at `address`."""
 
     address: str
+
+
+@dataclass(frozen=True, slots=True)
+class Ping:
+    """Ask the coordinator at `address` for its term, and call `on_answer` within `ping_timeout_ns`. Do not wait."""
+
+    address: str
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """Send these pings, and return once `has_surveyed` is true."""
+
+    pings: tuple[Ping, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,10 +113,10 @@ class HangUp:
     """Close the stream, because that coordinator must not be followed."""
 
 
-Deed = Promised | Learnt | Leaving | AgentOrder | Led | HangUp | Knock
+Deed = Promised | Learnt | Leaving | AgentOrder | Led | HangUp | Ping
 """A message to send or an action to take on this host. Most are the coordinator's orders."""
 
-Walk = Generator[Pause | Knock | Dial, tuple[int, bool], None]
+Walk = Generator[Pause | Knock | Survey | Dial, tuple[int, bool], None]
 """Each step is answered with the current time and, for a Knock, whether the connection was accepted."""
 
 
@@ -103,10 +126,16 @@ def candidates(leader: str, cluster: ClusterState) -> list[str]:
     return list(dict.fromkeys([leader, *(address for address in others if address)]))
 
 
+def all_coordinators(cluster: ClusterState) -> list[str]:
+    """An order on which agents agree even if they differ on the last leader, or on which hosts are lost."""
+    hosts = sorted(cluster.hosts, key=lambda host: host.index)
+    return list(dict.fromkeys(host.coordinator for host in hosts if host.coordinator))
+
+
 class AgentProtocol:
     """The agent's side of the control protocol. Not thread-safe."""
 
-    def __init__(self, me: Host, world_size: int, chance: Callable[[], float]) -> None:
+    def __init__(self, me: Host, world_size: int, chance: Callable[[], float], lease_ns: int = LEASE_NS) -> None:
         """`chance` returns random numbers between 0 and 1."""
         self.me = me
         self.address = ""
@@ -119,6 +148,7 @@ class AgentProtocol:
         """The newest heartbeat from a leader."""
         self.own_beat = Beat()
         """The heartbeat that this agent sends."""
+        self.ping_timeout_ns = ping_timeout_ns(lease_ns)
         self._world_size = world_size
         self._chance = chance
         self._warm = WarmRanks()
@@ -126,8 +156,10 @@ class AgentProtocol:
         self._finished: dict[int, RankExited] = {}
         self._asked = ""
         self._welcomed = False
-        self._missed = self._back = False  # the leader refused a connection; it accepts them again
-        self._probed_by = ""  # a leader that is looking for this host while the agent waits at a follower
+        self._order: list[str] = []  # the coordinators of the current search, with the preferred ones first
+        self._answers: dict[str, int | None] = {}  # the latest of each in this search; see on_answer()
+        self._outage_ns = 0  # as of the heartbeat that last renewed the lease
+        self._pinged: set[str] = set()  # those whose answer is outstanding
         self._heard_ns = self._called_ns = self._leased_ns = 0
 
     def silence_ns(self, now_ns: int) -> int:
@@ -155,33 +187,74 @@ class AgentProtocol:
 
     def walk(self, now_ns: int) -> Walk:
         """Yield the steps that find and follow the leader, forever."""
-        self._heard_ns = self._leased_ns = failing_ns = now_ns
-        asked, turn = "", 0
+        self._heard_ns = now_ns
+        self._leased_ns = now_ns
         while True:
-            choices = candidates(self.address, self.cluster)
-            if asked == choices[turn % len(choices)]:
-                yield Pause(self.address)
-                choices = candidates(self.address, self.cluster)
-            self._asked = asked = choices[turn % len(choices)]
-            reached = len(choices) == 1
-            if not reached:
-                now_ns, reached = yield Knock(asked)
-            self._missed = not reached if asked == self.address else self._missed
-            self._welcomed, self._back, self._probed_by = False, False, ""
-            if reached:
-                now_ns, _ = yield Dial(asked)
-            if self._welcomed or self._back:
-                asked, turn, failing_ns = "", 0, now_ns
-                continue
-            if self._probed_by in (choices := candidates(self.address, self.cluster)):
-                asked, turn = "", choices.index(self._probed_by)
-                continue
-            if asked == self.address and now_ns - failing_ns <= LEADER_RETRY_NS:
-                ports = [host.liveness_port for host in self.cluster.hosts if host.coordinator == asked]
-                if not ports or (yield Knock(ports[0]))[1]:
-                    continue  # its agent is alive and will restart it
-            turn = 0 if reached and self._chance() < RESTART_WALK_PROBABILITY else turn + 1
-            asked = "" if turn % len(choices) else choices[0]  # pause before each pass over the list
+            self._welcomed = False
+            self._answers.clear()
+            now_ns = yield from self._search(now_ns)
+
+    def _search(self, now_ns: int) -> Generator[Pause | Knock | Survey | Dial, tuple[int, bool], int]:
+        """Call coordinators until one welcomes this agent. Returns the time at which its stream ended."""
+        lost_ns = now_ns
+        start = int(self._chance() * len(self.cluster.hosts))  # spreads the agents' pings over a large job
+        calls = 0
+        while not self._welcomed:
+            began_ns = now_ns
+            self._asked = ""
+            self._order = candidates(self.address, self.cluster)
+            if calls:
+                self._order = list(dict.fromkeys([*all_coordinators(self.cluster), self.address]))
+            if len(self._order) > 1:
+                now_ns = yield from self._survey(start + calls * MORE_PINGS if calls else None)
+            refused = self._answers.get(self.address, FOLLOWER) is None and now_ns - began_ns < self.ping_timeout_ns
+            if refused and not self._leaders() and now_ns - lost_ns <= LEADER_RETRY_NS:
+                ports = [host.liveness_port for host in self.cluster.hosts if host.coordinator == self.address]
+                if not ports or (yield Knock(ports[0]))[1]:  # its agent is alive and will restart it
+                    now_ns, _ = yield Pause(self.address)
+                    self._answers.pop(self.address, None)
+                    continue
+            # On an overloaded host every ping may time out. A stream gets more time, so the agent calls each in turn.
+            self._asked = self._best() or self._order[calls % len(self._order)]
+            now_ns, _ = yield Dial(self._asked)
+            calls += 1
+            if not self._welcomed and now_ns - began_ns < RETRY_NS:
+                now_ns, _ = yield Pause(self.address)
+            self._answers.pop(self._asked, None)
+        return now_ns
+
+    def _survey(self, start: int | None) -> Generator[Survey, tuple[int, bool], int]:
+        """Ping coordinators in order until one answers, and those from position `start` in case one of them leads."""
+        order = self._order
+        others = [] if start is None else [order[(start + i) % len(order)] for i in range(MORE_PINGS)]
+        now_ns, _ = yield Survey(self._ping([*order[:FIRST_PINGS], *others]))
+        for first in range(FIRST_PINGS, len(order), MORE_PINGS):
+            if self._leaders() or self._best() in order[:first]:
+                break
+            now_ns, _ = yield Survey(self._ping(order[first : first + MORE_PINGS]))
+        return now_ns
+
+    def _ping(self, addresses: Iterable[str]) -> tuple[Ping, ...]:
+        due = [address for address in dict.fromkeys(addresses) if address not in self._pinged]
+        self._pinged.update(due)
+        return tuple(map(Ping, due))
+
+    def _leaders(self) -> list[tuple[int, str]]:
+        return [(term, address) for address, term in self._answers.items() if term is not None and term != FOLLOWER]
+
+    def _best(self) -> str:
+        """The newest leader that has answered, or else the first follower. Empty if no coordinator has."""
+        if leaders := self._leaders():
+            return max(leaders)[1]
+        return next((address for address in self._order if self._answers.get(address) is not None), "")
+
+    def _ahead(self) -> Iterable[str]:
+        """The coordinators that come before the first one that has answered."""
+        return takewhile(lambda address: self._answers.get(address) is None, self._order)
+
+    def has_surveyed(self) -> bool:
+        """Whether no ping is worth waiting for. A coordinator that has missed one is not waited for again."""
+        return bool(self._leaders()) or all(one in self._answers or one not in self._pinged for one in self._ahead())
 
     def moved(self, address: str) -> None:
         """Record the new address of this host's own coordinator, which is the leader in a single-host job."""
@@ -222,7 +295,9 @@ class AgentProtocol:
         ranks = tuple(started for rank, started in sorted(self._live.items()) if rank not in news)
         finished = [exited for exited in self._finished.values() if exited not in late]
         warm = [self._warm] if self._warm.ranks else []
-        return [AgentHello(self.me, ranks, self._world_size, self.cluster, self.promised), *late, *finished, *warm]
+        outage_ns = now_ns - self._leased_ns + self._outage_ns
+        hello = AgentHello(self.me, ranks, self._world_size, self.cluster, self.promised, outage_ns)
+        return [hello, *late, *finished, *warm]
 
     # ---- incoming orders----------------------------------------------------------------------------
 
@@ -235,7 +310,10 @@ class AgentProtocol:
             case AgentWelcome(term=term) if term < self.promised:
                 self._welcomed = False
                 return [HangUp()]
-        self._heard_ns = now_ns
+        # After such a gap this agent was frozen, and the order may be of any age. The next on_beat() hangs up.
+        stale = self._several() and self._is_silent(now_ns - BEAT_NS)
+        if not stale:
+            self._heard_ns = now_ns
         match order:
             case AgentWelcome(index, fenced, term):  # sent once, and again if the sender steps down
                 moved, self.address = self._asked != self.address, self._asked
@@ -264,8 +342,9 @@ class AgentProtocol:
                 return [replace(order, me=self.me.index)]
             case Beat(alone):
                 self.last_beat = order
-                if not alone:
+                if not alone and not stale:
                     self._leased_ns = now_ns
+                    self._outage_ns = order.outage_ns
                 return []
         return [order]
 
@@ -279,33 +358,29 @@ class AgentProtocol:
     def on_beat(self, now_ns: int) -> list[Deed]:
         """Called every BEAT_NS. Send a heartbeat, and leave a coordinator that has become silent."""
         messages: list[Deed] = [self.own_beat, Leaving()] if self.leaving else [self.own_beat]
-        if self._several() and self._is_silent(now_ns):
+        if self._several() and (self._is_silent(now_ns) or self._knows_better()):
             return [*messages, HangUp()]
-        return [*messages, Knock(self.address)] if self._misses_leader() else messages
+        if self._welcomed or not self._asked or len(self._order) < 2:
+            return messages
+        return [*messages, *self._ping(list(self._ahead())[:FIRST_PINGS])]
 
-    def on_answered(self) -> list[Deed]:
-        """The leader accepted a Knock from `on_beat`: leave the follower and return to the leader.
+    def on_answer(self, address: str, term: int | None) -> list[Deed]:
+        """A ping has returned the number of the term in which that coordinator leads, FOLLOWER, or None if it failed.
 
-        After a network partition of a second or two, the follower would otherwise keep this agent waiting for an
-        election for longer than its lease.
+        The agent leaves a follower for a better coordinator. After a short network partition, it would otherwise wait
+        there for an election for longer than its lease.
         """
-        self._back = self._misses_leader()
-        return [HangUp()] if self._back else []
+        self._pinged.discard(address)
+        self._answers[address] = term
+        return [HangUp()] if self._knows_better() else []
 
-    def on_probed(self, now_ns: int, leader: str) -> list[Deed]:
-        """The leader at `leader` is looking for this host: stop waiting at a follower.
+    def _knows_better(self) -> bool:
+        return bool(self._asked) and not self._welcomed and self._best() not in ("", self._asked)
 
-        An agent that missed an election would otherwise try the followers in turn for longer than its lease. Only a
-        coordinator in the cluster state is ever contacted.
-        """
-        waits = not self._welcomed and now_ns - self._called_ns > SILENT_NS
-        if not waits or leader == self._asked or leader not in candidates(self.address, self.cluster):
-            return []
-        self._probed_by = leader
-        return [HangUp()]
-
-    def _misses_leader(self) -> bool:
-        return self._missed and not self._welcomed and self._asked != self.address
+    def on_probed(self, leader: str) -> list[Deed]:
+        """The leader at `leader` is looking for this host. Only a coordinator in the cluster state is contacted."""
+        wanted = not self._welcomed and leader != self._asked and leader in all_coordinators(self.cluster)
+        return [Ping(leader)] if wanted else []
 
     def _is_silent(self, now_ns: int) -> bool:
         """Whether the connected coordinator is unreachable. A follower gets more time, since it may be taking over."""

@@ -10,7 +10,17 @@ from collections.abc import Iterable
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from holdfast.launcher.agent.control.protocol import RETRY_NS, AgentProtocol, Dial, HangUp, Knock, Led, Pause
+from holdfast.launcher.agent.control.protocol import (
+    RETRY_NS,
+    AgentProtocol,
+    Dial,
+    HangUp,
+    Knock,
+    Led,
+    Pause,
+    Ping,
+    Survey,
+)
 from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
 from holdfast.launcher.coordinator.actions import Probe, Record
 from holdfast.launcher.coordinator.job import Job
@@ -68,6 +78,7 @@ class Agent(Client):
         self.drained = 0  # places that are needed elsewhere
         self.early: list[Adopt] | None = None  # orders that are deferred until it supervises its ranks
         self.attached = True
+        self.surveying = False
         self.after(delay_ns, self.begin) if delay_ns else self.begin()
 
     def begin(self) -> None:
@@ -88,6 +99,10 @@ class Agent(Client):
         match self.steps.send(None if there is None else (self.world.now_ns, there)):  # type: ignore[arg-type]
             case Pause():
                 self.after(RETRY_NS, lambda: self.go_on(False))
+            case Survey(pings):
+                self.surveying = True
+                self.do(pings)
+                self.end_survey()
             case Knock(address) | Dial(address) as step:
                 machine, coordinator = self.world.machine_at(address), self.world.coordinator_at(address)
                 if not self.world.reach(self.machine, machine):
@@ -97,6 +112,34 @@ class Agent(Client):
                 else:
                     there = coordinator is not None or (machine.agent is not None and machine.liveness_port == address)
                     self.soon(lambda: self.go_on(there))
+
+    def end_survey(self) -> None:
+        if self.surveying and self.protocol.has_surveyed():
+            self.surveying = False
+            self.soon(lambda: self.go_on(False))
+
+    def ping(self, address: str) -> None:
+        """A running coordinator answers, and the kernel refuses for a dead one. Otherwise the ping times out."""
+        pending = True
+
+        def answered(term: int | None) -> None:
+            nonlocal pending
+            if pending and self.alive:
+                pending = False
+                self.do(self.protocol.on_answer(address, term))
+                self.end_survey()
+
+        def serve() -> None:
+            term = None
+            if coordinator is not None and coordinator.alive:
+                outputs, term = coordinator.protocol.on_ping(self.world.now_ns)
+                coordinator.carry(outputs)
+            self.soon(lambda: answered(term))
+
+        coordinator = self.world.coordinator_at(address)
+        self.after(self.protocol.ping_timeout_ns, lambda: answered(None))
+        if self.world.reach(self.machine, self.world.machine_at(address)):
+            (coordinator or self).soon(serve)
 
     def disconnected(self) -> None:
         self.soon(lambda: self.go_on(False))
@@ -133,10 +176,8 @@ class Agent(Client):
                     self.send(deed)
                 case HangUp():
                     self.leave()
-                case Knock(address):
-                    reached = self.world.reach(self.machine, self.world.machine_at(address))
-                    if reached and self.world.coordinator_at(address) is not None:
-                        self.do(self.protocol.on_answered())
+                case Ping(address):
+                    self.ping(address)
                 case Led(address):
                     for process in self.running.values():
                         process.soon(lambda p=process, a=address: p.moved(a))
@@ -265,6 +306,7 @@ class Coordinator(Party):
         self.protocol.address = machine.address
         self.pipes: dict[Pipe, None] = {}  # ordered, so that a seed always gives the same history
         self.due_ns = inf
+        self.retimes = False
 
     @property
     def job(self) -> Job | None:
@@ -294,6 +336,14 @@ class Coordinator(Party):
                     self.knock(host, liveness_port)
                 case Record(event):
                     self.world.recorded(self, event)
+        if not self.world.timer_lag_ns:
+            self.set_timer()
+        elif not self.retimes:
+            self.retimes = True
+            self.after(self.world.timer_lag_ns, self.set_timer)
+
+    def set_timer(self) -> None:
+        self.retimes = False
         due_ns = max(self.protocol.next_tick_ns(), self.world.now_ns + MS)
         if due_ns < self.due_ns:
             self.due_ns = due_ns
@@ -315,7 +365,7 @@ class Coordinator(Party):
         other = self.world.machine_at(liveness_port)
         if self.world.reach(self.machine, other):
             if self.job is not None and not refused and (agent := other.agent) is not None:
-                agent.run(lambda: agent.do(agent.protocol.on_probed(self.world.now_ns, self.protocol.address)))
+                agent.run(lambda: agent.do(agent.protocol.on_probed(self.protocol.address)))
             self.soon(answered)
         else:
             self.after(KNOCK_NS, answered)

@@ -35,6 +35,8 @@ class Barrier:
 class World(Oracle):
     """Clock, network and machines, checked by the oracle."""
 
+    timer_lag_ns = 0  # if set, a coordinator sets its timer once per burst of events, as the real server does
+
     def __init__(self, seed: int, scenario: Scenario, *, spares: bool = True) -> None:
         super().__init__()
         self.has_spare_buffers = spares

@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.ckpt.ipc.sockets import has_ended, listen
 from holdfast.launcher.agent.control.liveness_port import LivenessPort
-from holdfast.launcher.agent.control.protocol import AgentProtocol, HangUp
+from holdfast.launcher.agent.control.protocol import AgentProtocol, Ping
 from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
 from holdfast.launcher.agent.event_loop import Loop
 from holdfast.launcher.agent.forkserver.import_env import protects_state
@@ -112,5 +112,5 @@ def test_the_liveness_port_passes_on_the_address_that_a_probe_leaves():
 def test_an_agent_follows_a_probe_only_to_a_coordinator_of_its_job():
     protocol = AgentProtocol(Host(0), 2, lambda: 0.0)
     protocol.cluster = ClusterState(hosts=(Host(0, coordinator="own:1"), Host(1, coordinator="other:1")))
-    assert protocol.on_probed(2 * S, "stranger:1") == []
-    assert protocol.on_probed(2 * S, "other:1") == [HangUp()]
+    assert protocol.on_probed("stranger:1") == []
+    assert protocol.on_probed("other:1") == [Ping("other:1")]

@@ -16,10 +16,12 @@ from holdfast.launcher.agent.control.protocol import (
     Knock,
     Led,
     Pause,
+    Ping,
+    Survey,
     candidates,
 )
 from holdfast.launcher.coordinator.protocol import ELECT_NS
-from holdfast.launcher.messages import SILENT_NS, ClusterState, Host
+from holdfast.launcher.messages import FOLLOWER, SILENT_NS, ClusterState, Host
 from holdfast.proto.messages import (
     AgentWelcome,
     Beat,
@@ -66,10 +68,10 @@ def test_the_last_leader_is_tried_even_without_a_cluster_state() -> None:
 
 
 class Agent(AgentProtocol):
-    """Host 0, led by "a" so far. `there` accept connections. With `settles` it stays with the first that answers."""
+    """Host 0, led by "a" so far. The addresses in `there` answer as followers, and the others refuse."""
 
-    def __init__(self, *there: str, settles: bool = False) -> None:
-        super().__init__(Host(0, coordinator="a"), 1, lambda: 0.0 if settles else 1.0)
+    def __init__(self, *there: str) -> None:
+        super().__init__(Host(0, coordinator="a"), 1, lambda: 0.0)
         self.address, self.there, self.now_ns = "a", there, S
         self.steps = self.walk(self.now_ns)
         assert next(self.steps) == Dial("a")
@@ -84,6 +86,8 @@ class Agent(AgentProtocol):
         step = self.steps.send((self.now_ns, False))
         while not isinstance(step, Dial):
             self.now_ns += RETRY_NS if isinstance(step, Pause) else 0
+            for ping in step.pings if isinstance(step, Survey) else ():
+                self.on_answer(ping.address, FOLLOWER if ping.address in self.there else None)
             step = self.steps.send((self.now_ns, isinstance(step, Knock) and step.address in self.there))
         self.opened(self.now_ns, ())
         return step.address
@@ -99,9 +103,9 @@ class Agent(AgentProtocol):
 def test_after_a_short_partition_an_agent_returns_to_its_leader_without_an_election() -> None:
     agent = Agent("b")
     assert agent.next_call() == "b"
-    assert Knock("a") in agent.on_beat(agent.now_ns)
+    assert Ping("a") in agent.on_beat(agent.now_ns)
     agent.there = ("a", "b", "c")
-    assert agent.on_answered() == [HangUp()]
+    assert agent.on_answer("a", 0) == [HangUp()]
     assert agent.next_call() == "a"
     assert agent.on_beat(agent.now_ns) == [Beat()]
 
@@ -110,7 +114,7 @@ def test_an_old_leader_that_answers_late_does_not_take_an_agent_from_the_new_one
     agent = Agent("b")
     assert agent.next_call() == "b"
     agent.hear(AgentWelcome(0, term=Term(1)))
-    assert agent.on_answered() == []
+    assert agent.on_answer("a", 0) == []
 
 
 def test_an_agent_whose_leader_falls_silent_asks_the_next_coordinator_and_is_led_by_it() -> None:
@@ -136,12 +140,37 @@ def test_an_agent_gives_a_follower_time_to_take_over() -> None:
     assert agent.patience_ns() > STANDBY_NS > ELECT_NS
 
 
-@pytest.mark.parametrize("settles", [True, False])
-def test_an_agent_that_no_coordinator_accepts_does_not_spin(settles: bool) -> None:
-    agent = Agent("b", "c", settles=settles)
+def test_an_agent_waits_for_the_first_coordinator_in_order_but_not_for_later_ones() -> None:
+    agent = Agent()
+    assert agent.steps.send((agent.now_ns, False)) == Survey((Ping("a"), Ping("b"), Ping("c")))
+    agent.on_answer("b", FOLLOWER)
+    assert not agent.has_surveyed()
+    agent.on_answer("a", None)
+    assert agent.has_surveyed()
+    assert agent.steps.send((agent.now_ns + agent.ping_timeout_ns, False)) == Dial("b")
+
+
+def test_an_agent_that_missed_an_election_leaves_its_follower_for_the_leader_that_probes_it() -> None:
+    agent = Agent("b")
+    assert agent.next_call() == "b"
+    assert agent.on_probed("c") == [Ping("c")]
+    assert agent.on_answer("c", 1) == [HangUp()]
+
+
+def test_heartbeats_that_were_queued_while_an_agent_was_frozen_renew_no_lease() -> None:
+    agent = Agent()
+    agent.now_ns += 10 * S
+    agent.hear(Beat(), Beat())
+    assert agent.silence_ns(agent.now_ns) == 10 * S
+    assert HangUp() in agent.on_beat(agent.now_ns)
+
+
+@pytest.mark.parametrize(("there", "called"), [("bc", "b"), ("", "abc")])
+def test_an_agent_that_no_coordinator_accepts_does_not_spin(there: str, called: str) -> None:
+    agent = Agent(*there)
     began_ns = agent.now_ns
     calls = [agent.next_call() for _ in range(12)]
-    assert set(calls) == ({"b"} if settles else {"b", "c"})
+    assert set(calls) == set(called)
     assert agent.now_ns - began_ns >= 5 * RETRY_NS
 
 
@@ -151,8 +180,8 @@ def test_a_leader_that_steps_down_ends_the_ranks_of_its_hosts_at_once() -> None:
 
 
 def test_a_coordinator_without_a_quorum_keeps_its_agents_but_renews_no_lease() -> None:
-    agent = Agent()
     for alone, silence_ns in ((True, S), (False, 0)):
+        agent = Agent()
         agent.now_ns += S
         agent.hear(Beat(alone))
         assert agent.silence_ns(agent.now_ns) == silence_ns
