@@ -41,7 +41,9 @@ class HostEvents:
 
     # ---- a host connects ----------------------------------------------------------------------------
 
-    def on_connected(self, now_ns: int, host: Host, running: Mapping[int, int]) -> list[Action]:
+    def on_connected(
+        self, now_ns: int, host: Host, running: Mapping[int, int], published: Mapping[int, int]
+    ) -> list[Action]:
         """Bring a host that has (re)connected up to date. `running` maps the ranks that it runs to incarnations."""
         assignment = self._assignment
         # Before the first generation, the hosts of the ranks are known only if one host has all and has started them.
@@ -49,7 +51,8 @@ class HostEvents:
         has_all = assignment.min_ranks and running and (host.index, host.capacity) == (0, first_size)
         actions = self._assign_founders(now_ns)
         if self._publisher.quorum.newest or has_all:
-            actions += self._start_missing(now_ns, host, running)
+            actions += self._start_missing(now_ns, host, running, published)
+        self._restart.greet(host.index)
         actions += [*self._evict_gone(now_ns), *self._starter.place_waiting(now_ns), self._publisher.publish()]
         return [*actions, *self._former.form_if_waiting(now_ns), *assignment.done_if_over()]
 
@@ -64,7 +67,9 @@ class HostEvents:
                 record.host = index
         return self._restart.restart_all(now_ns) if self._restart.is_due() else []
 
-    def _start_missing(self, now_ns: int, host: Host, running: Mapping[int, int]) -> list[Action]:
+    def _start_missing(
+        self, now_ns: int, host: Host, running: Mapping[int, int], published: Mapping[int, int]
+    ) -> list[Action]:
         """Start the ranks that a host should run but does not. The order, or the report of an exit, may be lost."""
         assignment, together = self._assignment, self._membership.together
         here = {
@@ -76,7 +81,9 @@ class HostEvents:
         for rank in sorted(missing, reverse=True)[: max(0, excess)]:  # another rank has taken its place meanwhile
             missing.remove(rank)
             assignment.unassign(now_ns, rank)
-        return self._restart.start_orders(missing) if together else assignment.start_orders(missing)
+        if together:
+            return self._restart.on_connected(host.index, missing, published)
+        return assignment.start_orders(missing)
 
     def on_beat(self, now_ns: int, index: int, beat: Beat) -> list[Action]:
         """Record what a heartbeat says about the host's devices. Ranks that waited for a GPU may not need one."""
@@ -84,6 +91,9 @@ class HostEvents:
         if host is None:
             return []
         host.blocked, host.stalls = beat.blocked, tuple(beat.stalls.items())
+        if index in self._restart.out_of_step:  # not at its hello: the exits that follow it give a better reason
+            reason = f"contact with host {host.name} was interrupted while its ranks exited or restarted"
+            return self._starter.begin(now_ns, reason, {"rank": None, "reason": reason, "detected_ns": now_ns})
         if beat.device in ("", host.device):
             return []
         host.device = beat.device

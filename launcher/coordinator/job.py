@@ -169,8 +169,17 @@ class Job:
 
     # ---- events from agents -------------------------------------------------------------------------
 
-    def on_agent_hello(self, now_ns: int, reported: Host, ranks: Iterable[tuple[int, int, int]]) -> list[Action]:
-        """An agent has (re)connected. `ranks` holds (rank, incarnation, pid) for each process that it runs."""
+    def on_agent_hello(
+        self,
+        now_ns: int,
+        reported: Host,
+        ranks: Iterable[tuple[int, int, int]],
+        published: Mapping[int, int] | None = None,
+    ) -> list[Action]:
+        """An agent has (re)connected. `ranks` holds (rank, incarnation, pid) for each process that it runs.
+
+        `published` has the incarnations in its cluster state.
+        """
         index = reported.index
         host = self.book.hello(now_ns, reported)
         if host is None:
@@ -182,7 +191,7 @@ class Job:
         for rank, incarnation, pid in ranks:
             running[rank] = incarnation
             actions += self.on_rank_started(now_ns, rank, incarnation, pid, host.index, "")
-        return [*actions, *self._hosts.on_connected(now_ns, host, running)]
+        return [*actions, *self._hosts.on_connected(now_ns, host, running, published or {})]
 
     def on_rank_started(
         self, now_ns: int, rank: int, incarnation: int, pid: int, host: int, source: str
@@ -290,16 +299,16 @@ class Job:
     def on_rank_hello(self, now_ns: int, hello: Hello) -> list[Action]:
         """A rank has opened its session, for the first time or after a change of coordinator."""
         membership = self.membership
-        # A host may have been lost before it was known that all ranks of this script must restart together.
-        must_restart = (
-            hello.together and not membership.together and not self.quorum.newest and self.book.lost_founder()
-        )
+        # A host or a rank may have been lost before it was known that all ranks of this script must restart together.
+        is_news = hello.together and not membership.together and not self.quorum.newest
+        lost_host = is_news and self.book.lost_founder()
+        lost_rank = is_news and any(one.pid and not (one.alive or one.ended) for one in self.ranks.values())
         self.managed = True
         self.recoveries.exactness.heard(hello.inexact_since)
         membership.together |= hello.together
         actions = self._admit(now_ns, hello)
-        if must_restart:
-            reason = "a host was lost during startup"
+        if lost_host or lost_rank:
+            reason = f"a {'host' if lost_host else 'rank'} was lost during startup"
             actions += self._starter.begin(now_ns, reason, {"rank": None, "reason": reason})
         return actions
 

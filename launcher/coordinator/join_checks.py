@@ -37,8 +37,13 @@ def choose(joins: Mapping[int, Join], reachable: Reachable, *, solo: bool) -> Re
 
 def lacks_first_snapshot(decision: Resume | Impossible, joins: Mapping[int, Join]) -> bool:
     """Whether a script has lost a rank when only some ranks had their first snapshot, so that it must start again."""
+    return isinstance(decision, Impossible) and 0 < decision.newest <= _unprotected_steps(joins)
+
+
+def _unprotected_steps(joins: Mapping[int, Join]) -> int:
+    """How far a script's ranks can get while one still copies its first snapshot, which overlaps the next step."""
     every = max(joined.snapshot_every for joined in joins.values())
-    return isinstance(decision, Impossible) and 0 < decision.newest <= every
+    return every + 1 if every else 0
 
 
 def why_not(
@@ -49,9 +54,8 @@ def why_not(
     `finished` lists the ranks that have left, and `reached` is the job's newest step. `together` means that all ranks
     have restarted, so a job that had not passed its first snapshot may start from step 0.
     """
-    unprotected = max(joined.snapshot_every for joined in joins.values())
     replaced = not together and any(joined.incarnation for joined in joins.values())
-    if decision.fresh and (reached > unprotected or replaced):
+    if decision.fresh and (reached > _unprotected_steps(joins) or replaced):
         return f"nothing to resume from: the job had reached step {max(reached, 0)}, but no rank has any state left"
     until = max(joined.until for joined in joins.values())
     if finished and decision.step != until:

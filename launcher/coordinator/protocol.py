@@ -297,13 +297,14 @@ class CoordinatorProtocol:
         if isinstance(caller, AgentCaller):
             ranks = [(started.rank, started.incarnation, started.pid) for started in caller.ranks]
             job.recall(now_ns, caller.cluster)
-            actions = job.on_agent_hello(now_ns, caller.host, ranks)
+            actions = job.on_agent_hello(now_ns, caller.host, ranks, caller.cluster.incarnations)
             index = caller.host.index
             if WelcomeAgent(index, fenced=True) in actions:  # its number may belong to another host
                 return self._send(AgentWelcome(index, True, job.term), [caller])
             self.agents[index] = caller
-            newest = {one.store for one in caller.ranks if one.incarnation == job.ranks[one.rank].incarnation} - {""}
-            actions += [action for store in newest for action in job.on_store(store)]
+            for one in caller.ranks:
+                if one.store and one.incarnation == job.ranks[one.rank].incarnation:
+                    actions += job.on_store(one.store, warm=one.source == "warm")
             if len(actions) == 2 and isinstance(tell := actions[1], Tell) and tell.cluster.members:
                 # A member has only reconnected, as all do after a takeover. The others hear of it with a heartbeat.
                 self._do(actions[:1])

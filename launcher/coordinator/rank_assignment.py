@@ -169,6 +169,12 @@ class RankAssignment:
         self.leaving.discard(rank)
         self._partitioner.stragglers.forget(rank)
 
+    def unassign_stranded(self, now_ns: int) -> None:
+        """Take the ranks off lost hosts that were left there because they had exited successfully."""
+        lost = self._book.all.keys() - self._book.live().keys()
+        for rank in [rank for rank, record in self._ranks.items() if record.host in lost]:
+            self.unassign(now_ns, rank)
+
     def retire(self, now_ns: int, ranks: Collection[int]) -> list[Action]:
         """Terminate the processes of `ranks`. They are replaced only on another host, or when there is room again."""
         actions: list[Action] = []

@@ -1,12 +1,17 @@
 """Restarts the ranks of a `protect()` script: all of them, or only the lost one if kept_ranks.py allows it. No I/O.
 
 every rank has a host ─▶ rank 0 starts, and its agent opens a store ─▶ the other ranks start with that store
+
+An agent ignores an order for an incarnation that it has started before, so a restart needs an unused one. Invariants:
+
+* An incarnation is published before it is ordered, so an agent's hello shows which ones it may have started.
+* A coordinator never continues another's restart. It begins its own.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from holdfast.proto.messages import Adopt
@@ -15,7 +20,7 @@ from ..messages import WarmRanks
 from .actions import Action
 from .cluster_publisher import ClusterPublisher
 from .kept_ranks import KeptRanks
-from .membership import Membership
+from .membership import Membership, State
 from .rank_assignment import RankAssignment
 
 IDLE_RESTARTS: Final = 32
@@ -35,6 +40,31 @@ class ScriptRestart:
         """The warm standbys that are ready on each host."""
         self._warm = False  # whether rank 0 has started with a setup of its own, so that all others must
         self._best, self._idle = (0, 0), 0  # the newest (trainer, step), and the restarts since then
+        self._incarnation = 0  # of this coordinator's newest restart
+        self._greeted: set[int] = set()  # the hosts that have connected to this coordinator
+        self.out_of_step: set[int] = set()
+        """The hosts whose processes may not be the expected ones, so that all ranks must restart."""
+
+    def on_connected(self, host: int, missing: Collection[int], published: Mapping[int, int]) -> list[Action]:
+        """Compare a host with the records. It does not run `missing`, and has last heard of these incarnations."""
+        ranks = self._membership.ranks
+        orders = self.start_orders(missing) if self._incarnation else []
+        if host in self._greeted:
+            differs = bool(orders or (missing and not self._incarnation))  # they may have started and exited unreported
+        elif self._incarnation:
+            differs = max(published.values(), default=0) >= self._incarnation
+        else:
+            is_ahead = any(published.get(rank, 0) > one.incarnation for rank, one in ranks.items() if one.host >= 0)
+            differs = bool(missing) or is_ahead or (bool(published) and self._membership.state is State.FORMING)
+        if differs and any(one.host == host for one in ranks.values()):
+            self.out_of_step.add(host)
+            for rank, record in ranks.items():
+                record.advance_to(published.get(rank, 0))
+        return orders
+
+    def greet(self, host: int) -> None:
+        """From now on, that host's orders come from this coordinator."""
+        self._greeted.add(host)
 
     def is_exhausted(self) -> bool:
         """Count a restart that no agent counts, and return whether it exceeds the limit."""
@@ -55,32 +85,35 @@ class ScriptRestart:
     def restart_alone(self, now_ns: int, rank: int) -> list[Action]:
         """Start a new process for `rank` while the others keep running. Its agent opens their next store."""
         ranks, self._store = self._membership.ranks, ""
-        ranks[rank].advance_to(1 + max(record.incarnation for record in ranks.values()))
+        ranks[rank].advance_to(self._next_incarnation())
         self.kept.begin(now_ns, rank)
-        return self.start_orders([rank])
+        return [self._publisher.publish(), *self.start_orders([rank])]
 
     def restart_all(self, now_ns: int) -> list[Action]:
         """Start rank 0 of a new incarnation of all ranks, or leave the restart pending if hosts are missing."""
         ranks, assignment = self._membership.ranks, self._assignment
         self._store, self._membership.joins = "", {}
         self.kept.forget()
+        self.out_of_step.clear()
+        assignment.unassign_stranded(now_ns)
         actions = [*assignment.retire(now_ns, assignment.leaving), *assignment.assign_waiting(now_ns)]
         self.pending = not self._has_hosts()
         assignment.coming.clear()
         if self.pending:
             return actions
         actions += assignment.close_gaps(now_ns)
-        incarnation = 1 + max(record.incarnation for record in ranks.values())
+        incarnation = self._next_incarnation()
         for record in ranks.values():
             record.advance_to(incarnation)
             record.alive = record.connected = False
-        return [*actions, *([self._publisher.publish()] if assignment.min_ranks else []), *self.start_orders([0])]
+        return [*actions, self._publisher.publish(), *self.start_orders([0])]
 
     def on_store(self, store: str, *, warm: bool = False) -> list[Action]:
         """Start the remaining ranks, because the first one has started and its store is open."""
-        if store == self._store:
-            return []  # they have been started with this store already
-        self._membership.together, self._store, self._warm = True, store, warm
+        self._membership.together = True
+        if self._store or self.pending or self.out_of_step or self.kept.replaced is not None:
+            return []
+        self._store, self._warm = store, warm
         absent, ranks = self._assignment.absent(), self._membership.ranks
         return self.start_orders([rank for rank, record in ranks.items() if not record.alive and rank not in absent])
 
@@ -99,6 +132,10 @@ class ScriptRestart:
             Adopt(one.host, rank, one.incarnation, True, self._store, on_hosts[one.host], size, one.fired, alone, warm)
             for rank, one in records.items()
         ]
+
+    def _next_incarnation(self) -> int:
+        self._incarnation = 1 + max(record.incarnation for record in self._membership.ranks.values())
+        return self._incarnation
 
     def _all_have_standbys(self, absent: Collection[int], size: int) -> bool:
         ready = {(host, rank) for host, one in self.standbys.items() if one.world_size == size for rank in one.ranks}
