@@ -323,7 +323,11 @@ class Oracle:
         self.unasked = self.recoverable(machines, members) > self.recoverable(homes, members)
         step = self.recoverable(homes, members)
         there = {machine for machine in machines if number[machine] in known}
-        had_to = step < self.scenario.alike or (self.left and step != UNTIL and not self.scenario.protect) or self.too_few(there, reason)
+        had_to = (
+            step < self.scenario.alike
+            or (self.left and step != UNTIL and not self.scenario.protect)
+            or self.too_few(there, reason)
+        )
         if "non-finite" in reason:
             repeats = any(bad.repeats and reason.startswith(f"step {bad.step} ") for bad in self.scenario.bad_steps)
             had_to = repeats and not self.scenario.skip_nonfinite

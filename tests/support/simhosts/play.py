@@ -26,6 +26,6 @@ def simulate(seed: int, make_scenario: Callable[[int], Scenario], *, spares: boo
     if not world.done and world.stopped is None:
         leader = world.leader()
         status = leader.job.status() if leader is not None and leader.job is not None else "there is no leader"
-        may_decide = world.scenario.hosts == 1 or world.quorum_is_left()
+        may_decide = (world.scenario.hosts == 1 and not world.exits) or world.quorum_is_left()
         assert not may_decide, f"{world}: hangs; {status}"
     return world

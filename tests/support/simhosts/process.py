@@ -411,11 +411,11 @@ class Process(Client):
         self.say(Goodbye(self.protocol.current, self.live))
         self.leave()
 
-    def leave(self) -> None:
+    def leave(self, most_ns: int = 20 * MS) -> None:
         self.leaving = True
         self.world.goodbye(self)
         self.world.happens("goodbye", self.machine)
-        self.after(self.world.chance.randrange(20 * MS), lambda: self.end(finished=True))
+        self.after(self.world.chance.randrange(most_ns), lambda: self.end(finished=True))
 
     # ---- exit
 

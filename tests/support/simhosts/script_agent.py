@@ -19,6 +19,10 @@ class ScriptAgent(Agent):
     standbys = WarmRanks()
     newest = 0  # starts of older incarnations are cancelled
 
+    def attach(self, ranks: range) -> None:
+        self.early = self.early or []  # until a rank reaches protect(), a failure is torchrun's to handle
+        super().attach(ranks)
+
     def adopt(self, order: Adopt) -> None:
         if order.together:
             store = order.store or self.world.stores.open(self)

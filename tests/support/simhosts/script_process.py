@@ -220,7 +220,7 @@ class ScriptProcess(Process):
 
     def goodbye(self) -> None:
         self.refuse("has finished its loop")
-        self.leave()
+        self.leave(self.world.chance.choice((5 * MS, 500 * MS)))  # some ranks save the model
 
     def reset_connections(self) -> None:
         self.world.stores.exited(self)
