@@ -73,6 +73,7 @@ class Supervisor:
         self._deferred: list[AgentOrder] = []  # orders that arrived before the ranks were started
         self._relay = ""
         self._fence_s = 0.0
+        self._led_ns = 0
         self.attached = False
         """Whether every rank that torch has started has a slot."""
         self.on_topology: Callable[[Topology], None] = lambda topology: None
@@ -368,7 +369,11 @@ class Supervisor:
         silence_s = self._session.silence_s if self._status.decided_by_coordinator else 0.0
         if silence_s > self._fence_s and self.watcher.slots:
             self._fence(f"no coordinator has answered for {silence_s:.1f} s")
-        if silence_s > NO_LEADER_S and not self._status.done:
+        if silence_s <= self._fence_s:
+            self._led_ns = self.watcher.clock_ns
+        # The watcher's clock stands still while this agent is frozen, so one that wakes has time to find the leader.
+        awake_s = (self.watcher.clock_ns - self._led_ns) / 1e9
+        if min(silence_s, self._fence_s + awake_s) > NO_LEADER_S and not self._status.done:
             self._status.fail(
                 JobInterrupted(
                     f"no coordinator has answered for {silence_s:.0f} s: the job has ended or is unreachable"

@@ -454,12 +454,14 @@ class Watcher:
 
 def exit_of(slot: Slot, verdict: Verdict, detected_ns: int) -> RankExited:
     """The coordinator's report of a lost rank. For a hung process that is still alive, it includes the stack."""
+    # A rank that dies in a long evaluation was working until its last heartbeat.
+    signs = (Word.PROGRESS_NS,) if verdict.health is Health.HUNG else (Word.PROGRESS_NS, Word.BEAT_NS)
     return RankExited(
         rank=slot.rank,
         incarnation=slot.incarnation,
         reason=verdict.reason,
         detected_ns=detected_ns,
-        last_progress_ns=slot.page.lease.get(Word.PROGRESS_NS),
+        last_progress_ns=max(map(slot.page.lease.get, signs)),
         finished=verdict.health is Health.FINISHED,
         phase=slot.phase.name.lower(),
         proof=verdict.proof,
