@@ -90,6 +90,12 @@ def is_running(stat: bytes) -> bool:
     return bool(fields) and fields[0] != b"T" and not int(fields[6]) & _PF_EXITING
 
 
+def is_stopped(pid: int) -> bool:
+    """Whether a signal has stopped the process. One that a debugger holds does not count."""
+    stat = read_stat(pid)
+    return stat is not None and stat.state == "T"
+
+
 def read_stat(pid: int) -> ProcStat | None:
     """State of a process, or None if there is none."""
     try:

@@ -360,7 +360,8 @@ class Saver:
         """Update "latest" and prune old checkpoints. A failure here costs disk space, not a checkpoint."""
         options = self._options
         try:
-            write_latest(options.folder, name_of(step), self._disk)
+            # Other hosts may have committed later steps while this one was frozen.
+            write_latest(options.folder, name_of(max([step, *self._committed()])), self._disk)
             names = plan_prune(self._candidates(), keep_last=options.keep, keep_best=options.keep_best)
             prune(options.folder, names, self._disk)
             if isinstance(options.folder, Location):

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from holdfast.proto.channel import verified
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
+from holdfast.proto.messages import JobDone
 from holdfast.proto.tls.credentials import check_tls, tls_options
 
 from .. import job_registry
@@ -199,9 +200,12 @@ class HostServices:
             return None if status.get("standby") else status
         return None
 
-    def end(self, error: HoldfastError) -> None:
-        """Make this host exit with `error`."""
-        self.supervisor.end(error)
+    def end(self, error: HoldfastError | None) -> None:
+        """Make this host exit with `error`, or with None because the job has finished."""
+        if error is None:
+            self.supervisor.on_order(JobDone())
+        else:
+            self.supervisor.end(error)
 
     # ---- start-up -------------------------------------------------------------------------------------
 

@@ -52,8 +52,8 @@ class RunningHost(Protocol):
     def status(self) -> dict[str, Any] | None:
         """The job's status, if this host's coordinator leads."""
 
-    def end(self, error: HoldfastError) -> None:
-        """Make the host exit with `error`."""
+    def end(self, error: HoldfastError | None) -> None:
+        """Make the host exit with `error`, or with None because the job has finished."""
 
 
 @dataclass(slots=True, kw_only=True)

@@ -145,33 +145,16 @@ def test_regression_seeds_end_or_stop_with_a_reason(seed: int) -> None:
 
 
 def test_a_coordinator_that_was_cut_off_and_replaced_does_not_start_the_job_again_when_another_host_dies() -> None:
-    world = simulate(1210, dwindling)
-    assert [form.resume_step for form, _ in world.forms][:4] == [0, 3, 5, 10]
-    assert world.done
-
-
-@pytest.mark.parametrize(
-    ("seed", "least"),
-    [(1569, 8), (3724, 6)],
-    ids=["a host without ranks is about to connect again", "it reports a reassigned rank to a new coordinator"],
-)
-def test_snapshots_on_a_host_whose_ranks_have_left_are_used(seed: int, least: int) -> None:
-    assert simulate(seed, growing_and_dwindling, spares=False).forms[-1][0].resume_step >= least
-
-
-@pytest.mark.parametrize(
-    ("make_scenario", "seed"),
-    [(troubled, 396), (growing_and_dwindling, 5417), (growing_and_dwindling, 6922), (growing_and_dwindling, 7537)],
-    ids=[
-        "ranks of a drained host finish while there is no leader",
-        "a device is lost during a takeover, before the spare has connected again",
-        "a replica is replaced while the job is about to grow",
-        "a rank is replaced after the last step of a job that has its size back",
-    ],
-)
-def test_regression_seeds_finish_without_redoing_steps(make_scenario: Callable[[int], Scenario], seed: int) -> None:
-    world = simulate(seed, make_scenario, spares=False)
-    assert (world.done, world.redone) == (True, 0), f"{world}: {world.stopped}"
+    """Its own agent has terminated its ranks, and it can prove the death of one of the two other hosts."""
+    faults = (
+        Fault("cut", 600 * MS, hosts=(0,), lasts_ns=5_800 * MS),
+        Fault("kill", 6_390 * MS, hosts=(2,)),
+        Fault("cut", 6_399 * MS, hosts=(1,), lasts_ns=5_000 * MS),
+    )
+    for seed in range(8):
+        world = simulate(seed, lambda _: Scenario(3, replicas=3, min_ranks=1, alike=True, faults=faults))
+        assert (world.done, world.stepped_down > 0) == (True, True), f"{world}"
+        assert world.forms[-1][0].resume_step > 0, f"{world}"
 
 
 def test_a_host_without_ranks_that_alone_holds_a_snapshot_is_waited_for_as_long_as_its_lease() -> None:

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
+import signal
 import socket
 import subprocess
 import sys
@@ -25,7 +27,7 @@ from typing import Final
 from holdfast.ckpt.ipc.daemon import stop_signals_blocked
 from holdfast.proto.linux import memory_file
 
-from ...processes import AdoptedProcess, RankHandler, append_logs, kill_group, tell
+from ...processes import AdoptedProcess, RankHandler, append_logs, is_stopped, kill_group, tell
 from ..event_loop import Loop
 from .import_env import Setting, settings_of_program
 from .learnt_imports import Imported
@@ -34,6 +36,7 @@ from .server import FORK, LEARN
 
 ZYGOTE_STARTS: Final = 3  # this many consecutive starts without a standby are logged
 ZYGOTE_RETRY_MOST_S: Final = 60.0
+STOPPED_S: Final = 2.0  # a process that is stopped at two checks this far apart is killed
 ASSIGN_TIMEOUT_S: Final = 2.0
 SET_BY_TORCHRUN: Final = {"TORCHELASTIC_SIGNALS_TO_HANDLE"}  # in the agent's process, after parsing the arguments
 FLAGS: Final = frozenset(  # options without a value; a test compares them with the parser's
@@ -310,6 +313,7 @@ class StandbyPool:
         self._starts += 1
         self._control = self._zygote.control
         self._loop.watch(self._control.fileno(), self._zygote_ended)
+        self._loop.later(STOPPED_S, partial(self._kill_stopped, self._control, set()))
         self.refill()
 
     def refill(self, at_least: int = 0) -> None:
@@ -408,6 +412,17 @@ class StandbyPool:
                 self.refill(at_least=self._claim.count)
         self._serve_claim()
         self._on_change()
+
+    def _kill_stopped(self, control: socket.socket, before: set[int]) -> None:
+        """Kill a stopped fork server or standby, so that it is replaced before a recovery waits for it."""
+        if control is not self._control:
+            return
+        stopped = set(filter(is_stopped, self.pids))
+        for pid in stopped & before:
+            tell(f"the fork server or one of its standbys is stopped (process {pid}); killing it")
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        self._loop.later(STOPPED_S, partial(self._kill_stopped, control, stopped))
 
     def _end_zygote(self) -> None:
         assert self._control is not None

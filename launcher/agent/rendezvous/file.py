@@ -29,7 +29,7 @@ from typing import Any, Final
 
 from holdfast.ckpt.ipc.sockets import listen, readable
 from holdfast.proto.address import join, split
-from holdfast.proto.errors import ConfigError, PeerLost, TryAgain
+from holdfast.proto.errors import ConfigError, JobFailed, PeerLost, TryAgain
 
 from ...coordinator_client import ControlClient
 from ...options import JobOptions
@@ -223,6 +223,10 @@ class FileRendezvous:
             current, host = self._round, self._host()
             if host is not None and host.is_cut_off() and self._file.is_replaced(current):
                 host.end(TryAgain("no coordinator answers, and other hosts are restarting the job from disk"))
+            if host is not None and host.is_cut_off() and (code := self._exit_code(current)) is not None:
+                self._round = None  # the job has ended without this host, which must not rewrite its result
+                host.end(JobFailed(f"the job ended with exit code {code} without this host") if code else None)
+                return
             leading = host.leading() if host is not None else None
             if leading is not None:
                 current = replace(current, lobby="", bootstrap=leading[0].encoded(self._admission), doors=leading[1])
@@ -230,6 +234,14 @@ class FileRendezvous:
             if self._is_writer and (current != self._round or time.monotonic() - written_at > BEAT_S):
                 self._round, written_at = replace(current, beat=current.beat + 1), time.monotonic()
                 writable = self._write(self._round, quiet=not writable)
+
+    def _exit_code(self, current: Round) -> int | None:
+        """The exit code of that round, if the file shows that it has ended."""
+        with contextlib.suppress(OSError, ConfigError):
+            found = self._read()
+            if found is not None and found.name == current.name:
+                return found.exit_code
+        return None
 
     def _write(self, current: Round, *, quiet: bool = False) -> bool:
         try:

@@ -282,6 +282,7 @@ class SaverProcess(Service):
 
     title = "saver"
     command = module_command(SAVER)
+    patience_s = 10.0  # only if it is stopped: slow storage may keep it busy for any time
 
     def __init__(
         self,

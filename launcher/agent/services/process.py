@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import subprocess
 import threading
 import time
@@ -26,7 +27,7 @@ from holdfast.proto import exit_codes
 from holdfast.proto.errors import ConfigError, JobFailed, TryAgain
 from holdfast.proto.linux import ProcessHandle
 
-from ...processes import has_descriptors, tell
+from ...processes import has_descriptors, is_stopped, tell
 from ..event_loop import Loop
 from ..ranks.failure_detector import describe_exit
 
@@ -35,6 +36,7 @@ BACKOFF_FIRST_S: Final = 0.1
 BACKOFF_MOST_S: Final = 5.0
 STABLE_S: Final = 5.0  # a process that lived this long resets the backoff
 ASK_S: Final = 1.0
+CHECK_MOST_S: Final = 2.5  # the pause before a health check, and its timeout
 GOODBYE_S: Final = 3.0
 
 
@@ -82,8 +84,8 @@ class Service:
         return False
 
     def answers(self) -> bool:
-        """Run a health check. Called from a dedicated thread."""
-        return True
+        """Run a health check: by default, that the process is not stopped. Called from a dedicated thread."""
+        return not is_stopped(self.child.pid)
 
     def close(self) -> None:
         """Stop the daemon at the end of the job (any thread, after the loop has stopped)."""
@@ -186,8 +188,11 @@ class Child:
         assert process.stdin is not None
         process.stdin.close()
         try:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(grace_s)
+            deadline = time.monotonic() + grace_s
+            while process.poll() is None and (left_s := deadline - time.monotonic()) > 0:
+                process.send_signal(signal.SIGCONT)  # a stopped saver would never write the last checkpoint
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    process.wait(min(left_s, ASK_S))
             in_time = process.poll() is not None
         finally:
             process.kill()  # no effect if it has exited; a signal may have interrupted the wait
@@ -284,8 +289,12 @@ class Child:
         costs training nothing, so a false alarm does little harm.
         """
         answered_s, watched = time.monotonic(), self.pid
+        asked_s = answered_s
         while not self._ending.wait(ASK_S):
-            asked_s, patience_s = time.monotonic(), self._service.patience_s if self._is_up else START_DEADLINE_S
+            # The time in which the whole host was frozen does not count against the daemon.
+            answered_s = min(time.monotonic(), answered_s + max(0.0, time.monotonic() - asked_s - CHECK_MOST_S))
+            asked_s = time.monotonic()
+            patience_s = self._service.patience_s if self._is_up or is_stopped(watched) else START_DEADLINE_S
             # Without a free descriptor the check cannot run, so its failure would mean nothing.
             if not has_descriptors() or self._service.answers() or self.pid != watched:
                 answered_s, watched = time.monotonic(), self.pid

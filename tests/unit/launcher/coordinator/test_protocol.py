@@ -122,9 +122,9 @@ def test_a_leader_reports_at_once_that_it_has_lost_its_quorum() -> None:
     streams = [stage.call(1), stage.call(2)]
     stage.run(1, *streams)
     beats = stage.heard(streams[0], Beat)
-    assert set(beats) == {Beat(alone=False)}
+    assert {beat.alone for beat in beats} == {False}
     stage.run(1, streams[0])
-    assert stage.heard(streams[0], Beat)[-1] == Beat(alone=True)
+    assert stage.heard(streams[0], Beat)[-1].alone
 
 
 def test_an_agents_messages_from_before_the_election_are_processed_afterwards() -> None:

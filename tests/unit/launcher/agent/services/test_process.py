@@ -39,7 +39,7 @@ class Helper(Service):
         return self.meant
 
     def answers(self) -> bool:
-        return not self.silent
+        return not self.silent and super().answers()
 
     def up(self) -> int:
         """Return the PID of the next process that reports that it is ready."""
@@ -85,6 +85,18 @@ def test_an_unresponsive_daemon_is_replaced(tmp_path: Path, monkeypatch: pytest.
         helper.silent = True
         assert helper.up() != first
     helper.child.end(0.0)
+
+
+def test_a_stopped_daemon_is_replaced_or_woken_for_its_last_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(process, "ASK_S", 0.01)
+    helper = Helper(tmp_path, f"{UP}; cat; kill -STOP $$; exit 7")
+    helper.patience_s = 0.05
+    with kept(helper) as first:
+        os.kill(first, signal.SIGSTOP)
+        assert helper.up() != first
+    assert helper.child.end(DEADLINE_S) == 7
 
 
 @pytest.mark.parametrize(("code", "error"), [(2, ConfigError), (3, JobFailed)])
