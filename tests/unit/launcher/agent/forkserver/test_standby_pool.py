@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -87,6 +88,7 @@ class FakeZygote(Zygote):
         self.environment, self.preload, self.settings = {"A": "b"}, (), ()
         self.control, self.theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.theirs.settimeout(10.0)
+        self.process: Any = SimpleNamespace(pid=0)
         self.asked: list[socket.socket] = []
 
     def fork(self) -> None:
