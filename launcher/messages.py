@@ -38,6 +38,7 @@ from holdfast.proto.messages import (
     local,
 )
 from holdfast.proto.plan import Partition
+from holdfast.proto.stalls import KillRank, Stalls
 
 BEAT_NS = 250_000_000
 """Interval of the heartbeats between agent and coordinator."""
@@ -79,8 +80,6 @@ class Host:
     gpus: int = 0  # 0 if it has none, or they cannot be counted
     device: str = ""  # what its ranks train on: "cpu" or "gpu"; empty until one has chosen
     bad_devices: tuple[BadDevice, ...] = ()
-    blocked: bool = local(False, compare=False)  # these two are from its last heartbeat
-    stalls: tuple[tuple[int, int], ...] = local((), compare=False)
 
     @property
     def all_places(self) -> int:
@@ -198,7 +197,17 @@ class WarmRanks:
 
 
 AgentMessage = (
-    AgentHello | RankStarted | RankExited | Beat | AgentFailed | Promised | Learnt | Leaving | Retired | WarmRanks
+    AgentHello
+    | RankStarted
+    | RankExited
+    | Beat
+    | AgentFailed
+    | Promised
+    | Learnt
+    | Leaving
+    | Retired
+    | WarmRanks
+    | Stalls
 )
 AgentOrder = (
     AgentWelcome
@@ -209,6 +218,7 @@ AgentOrder = (
     | Topology
     | Adopt
     | Retire
+    | KillRank
     | Announce
     | InjectOrder
     | StopJob

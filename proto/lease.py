@@ -8,9 +8,9 @@ with one writer, so a reader sees the old or the new value, never a mix.
     agent           ── polls both, and writes              ──▶ FAULT_ORDER (failure injection), HOLD (shutdown)
 
 The words are followed by rings of the newest commits and results, from which the agent writes the step record, by the
-Trainer's numerics identity, and by room for the stack that `holdfast top` requests. Each is written first and then
-published by one word. The memory after the page receives the stack that a rank dumps when the agent is about to kill
-it.
+Trainer's numerics identity, by room for the stack that `holdfast top` requests, and by the whereabouts of a training
+thread that makes no progress. Each is written first and then published by one word. The memory after the page receives
+the stack that a rank dumps when the agent is about to kill it.
 
 The training thread renews the lease itself, because a helper thread would hide a hang of that thread.
 """
@@ -18,6 +18,7 @@ The training thread renews the lease itself, because a helper thread would hide 
 from __future__ import annotations
 
 import struct
+import zlib
 from enum import IntEnum, unique
 from typing import Final, NamedTuple
 
@@ -55,7 +56,8 @@ _RING_AT: Final = 1024
 _VALUES_AT: Final = _RING_AT + RING * COMMIT.size
 _NUMERICS_AT: Final = _VALUES_AT + RING * VALUES.size
 _STACK_AT: Final = _NUMERICS_AT + 512
-PAGE_BYTES: Final = 7 * 4096
+_WHEREABOUTS_AT: Final = 7 * 4096
+PAGE_BYTES: Final = _WHEREABOUTS_AT + (128 << 10)
 
 
 class Phase(IntEnum):
@@ -130,6 +132,7 @@ class Word(IntEnum):
     DEVICE_STEP = 28  # like STEP, for the newest step that the GPU has finished; written by the monitor thread
     DEVICE_BROKEN = 40  # 1: the fault `device` was injected; the agent sets it again for later processes in the place
     UNPROTECTED = 41  # 1: the rank has warned about state that is in no snapshot
+    WHEREABOUTS = 45  # length << 32 | checksum of the action and the encoded Whereabouts
     VALUES = 50  # number of StepValues written to their ring
     NUMERICS = 51  # number of the trainer whose numerics identity the page holds; 0: none
 
@@ -214,8 +217,8 @@ class LeasePage:
 
     def give_stack(self, request: int, text: str) -> None:
         """Answer a request for the stack. The text is truncated to the available room."""
-        room = PAGE_BYTES - _STACK_AT
-        self._bytes[_STACK_AT:] = text.encode(errors="replace")[:room].ljust(room, b"\0")
+        room = _WHEREABOUTS_AT - _STACK_AT
+        self._bytes[_STACK_AT:_WHEREABOUTS_AT] = text.encode(errors="replace")[:room].ljust(room, b"\0")
         self._words[Word.STACK_GIVEN] = request
 
     @property
@@ -223,7 +226,19 @@ class LeasePage:
         """The answer to the newest request for the stack; empty while there is none."""
         if self._words[Word.STACK_GIVEN] != self._words[Word.STACK_ASKED]:
             return ""
-        return bytes(self._bytes[_STACK_AT:]).rstrip(b"\0").decode(errors="replace")
+        return bytes(self._bytes[_STACK_AT:_WHEREABOUTS_AT]).rstrip(b"\0").decode(errors="replace")
+
+    def give_whereabouts(self, action: int, encoded: bytes) -> None:
+        """Publish where the training thread is during `action`."""
+        self._bytes[_WHEREABOUTS_AT : _WHEREABOUTS_AT + len(encoded)] = encoded
+        self._words[Word.WHEREABOUTS] = len(encoded) << 32 | zlib.crc32(encoded, action)
+
+    @property
+    def whereabouts(self) -> bytes:
+        """The encoded whereabouts. Empty if they belong to an earlier action, or are being written."""
+        length, checksum = divmod(self._words[Word.WHEREABOUTS], 1 << 32)
+        encoded = bytes(self._bytes[_WHEREABOUTS_AT : _WHEREABOUTS_AT + length])
+        return encoded if zlib.crc32(encoded, self._words[Word.ACTION]) == checksum else b""
 
     def find(self, finding: Finding, action: int) -> None:
         """Record the monitor thread's finding about the training thread during `action`."""

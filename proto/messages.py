@@ -451,10 +451,8 @@ class Beat:
     """Some rank of the job has connected, so every agent supervises its ranks, even those that have not connected."""
     together: bool = False
     """These ranks restart together (holdfast.protect)."""
-    blocked: bool = False
-    """From an agent: none of its ranks has made progress for --lease-device."""
-    stalls: Mapping[int, int] = field(default_factory=dict, hash=False)
-    """Rank -> the last step that its stalled GPU finished. From a leader: those furthest behind, if all are blocked."""
+    stalled: bool = False
+    """From a leader: no rank makes progress."""
     device: str = ""
     """From an agent: `Host.device`."""
 

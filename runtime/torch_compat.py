@@ -4,6 +4,7 @@
     an interrupted step       resetting DDP's reducer, FSDP2's iteration state and a GradScaler
     DataLoader                choosing the workers' base seed; replacing its iterator; the dataset that a worker reports
     process groups            creating a group of ours in place of torch's, and torch's own inside it
+    the flight recorder       reading it
     tensors and modules       the stack of torch function modes; version counters; a module's parameter table
 
 Each patch has a test in tests/unit/runtime/test_torch_compat.py that fails if torch changes what the patch relies on.
@@ -14,6 +15,7 @@ when to apply a patch; importing this module changes nothing.
 from __future__ import annotations
 
 import inspect
+import json
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -490,3 +492,15 @@ def completed_work(result: list[torch.Tensor]) -> Any:
     future: Any = torch.futures.Future()
     future.set_result(result)
     return torch._C._distributed_c10d._create_work_from_future(future)  # type: ignore[attr-defined]
+
+
+# ---- the flight recorder ------------------------------------------------------------------------------------
+
+
+def flight_records(*, entries: bool) -> list[dict[str, Any]]:
+    """The dump of each of torch's flight recorders. Without `entries`, only the process groups' counters."""
+    c10d: Any = torch._C._distributed_c10d
+    dumps = [c10d._dump_fr_trace_json(entries, False)]
+    if hasattr(c10d, "_dump_nccl_trace_json"):  # only in builds with NCCL
+        dumps.append(c10d._dump_nccl_trace_json(entries, False))
+    return [json.loads(dump) for dump in dumps]

@@ -176,6 +176,11 @@ class HostServices:
         """Whether the agent is still monitoring its ranks, or is shutting down."""
         return self.ending or time.monotonic() - self._parts.loop.turned_at < STUCK_S
 
+    def is_stalled(self) -> bool:
+        """Whether the leader reports that no rank makes progress, or is silent itself."""
+        session = self._parts.session
+        return session is not None and (session.last_beat.stalled or session.silence_s > self.run.options.host_lease_s)
+
     def is_cut_off(self) -> bool:
         """Whether no leader with a quorum has been heard for a host lease. The answer is fixed once the host closes."""
         if not self.shutdown.closed and self._parts.session is not None:

@@ -43,6 +43,9 @@ class RunningHost(Protocol):
     def is_alive(self) -> bool:
         """Whether the agent is still monitoring its ranks."""
 
+    def is_stalled(self) -> bool:
+        """Whether the leader reports that no rank makes progress, or is silent itself."""
+
     def is_cut_off(self) -> bool:
         """Whether no leader has been heard for a host lease."""
 

@@ -385,7 +385,12 @@ def _metrics(arguments: argparse.Namespace, run: LocalRun) -> contextlib.Abstrac
 
     if run.local and bind.isdecimal() and not arguments.rdzv_file:  # a cluster's probes come from another address
         bind = f"{LOOPBACK}:{bind}"
-    return serving(bind, lambda: not run.host or run.host.is_alive(), lambda: run.host.status() if run.host else None)
+    return serving(
+        bind,
+        lambda: not run.host or run.host.is_alive(),
+        lambda: run.host.status() if run.host else None,
+        lambda: bool(run.host and run.host.is_stalled()),
+    )
 
 
 def _check_history(saving: Saving) -> None:

@@ -50,8 +50,12 @@ def describe(job: str, events: str, state: dict[str, Any]) -> list[str]:
     step = "no step yet" if state["step"] < 0 else f"step {state['step']}"
     step = f"trainer {state['trainer']}, {step}" if state.get("trainer", 1) > 1 else step
     loss = f", loss {state['loss']:.4f}" if math.isfinite(state["loss"]) else ""
+    stall = state.get("stall")
+    doing = "stalled" if stall else state["state"]
+    stalled = {rank: group["activity"] for group in (stall["groups"] if stall else ()) for rank in group["ranks"]}
     lines = [
-        f"{job}: {state['state']}, {step}{loss}; generation {state['generation']}, {state['recoveries']} recoveries",
+        f"{job}: {doing}, {step}{loss}; generation {state['generation']}, {state['recoveries']} recoveries",
+        *(["no progress for {seconds:.0f} s: {diagnosis}".format(**stall)] if stall else []),
         f"events: {events or 'none'}",
         *_describe_exactness(state.get("exactness", {})),
         *_describe_hosts(state),
@@ -75,6 +79,8 @@ def describe(job: str, events: str, state: dict[str, Any]) -> list[str]:
             if not row["connected"]
             else "joined, waiting for other ranks"
             if row["joined"]
+            else stalled.get(row["rank"], "stalled")
+            if stall
             else "training"
             if state["state"] == "running"
             else "joining"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from holdfast.proto.messages import Addresses, Adopt, Announce, Fence, Form, JobDone, Keep, Retire, StopJob
+from holdfast.proto.stalls import KillRank
 
 from ..messages import ClusterState, Topology
 
@@ -61,6 +62,7 @@ Action = (
     | Probe
     | Adopt
     | Retire
+    | KillRank
     | Tell
     | StepDown
 )

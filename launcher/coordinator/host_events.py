@@ -83,7 +83,6 @@ class HostEvents:
         host = self._book.all.get(index)
         if host is None:
             return []
-        host.blocked, host.stalls = beat.blocked, tuple(beat.stalls.items())
         if beat.device in ("", host.device):
             return []
         host.device = beat.device

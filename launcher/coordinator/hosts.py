@@ -40,18 +40,6 @@ def has_quorum(voters: Mapping[int, int], heard: Collection[int], dead: Collecti
     return 2 * len(heard_ranks) > len(counted)
 
 
-def furthest_behind(hosts: Collection[Host]) -> dict[int, int]:
-    """Rank -> step, for the stalled GPUs that have finished the fewest steps. Empty while any rank makes progress.
-
-    A GPU that is stalled in a collective may only be waiting for a slow rank.
-    """
-    if not all(host.blocked and host.answers for host in hosts):
-        return {}
-    stalls = {rank: step for host in hosts for rank, step in host.stalls}
-    first = min(stalls.values(), default=0)
-    return {rank: step for rank, step in stalls.items() if step == first}
-
-
 def _may_overload(host: Host, load: int, device: str) -> bool:
     """Whether a host with `load` ranks may take one beyond its capacity. A rank that had its own GPU needs a free one.
 

@@ -21,6 +21,7 @@ Each component calls only components that are listed above it.
     Drains              holdfast drain and stop notices                         drain.py
     HostEvents          hosts that connect or are lost                          host_events.py
     BadDevices          devices that are excluded or suspected                  bad_devices.py
+    HangDetector        a job in which no rank makes progress                   hangs.py
 """
 
 from __future__ import annotations
@@ -61,6 +62,7 @@ from .drain import Drains
 from .elastic import ElasticPolicy
 from .generation_forming import GenerationFormer
 from .generation_start import GenerationStarter
+from .hangs import HangDetector
 from .host_events import HostEvents
 from .host_wait import HostWait
 from .hosts import HostBook
@@ -128,6 +130,7 @@ class Job:
         self._drains = Drains(membership, book, assignment, planned, publisher, starter)
         self._hosts = HostEvents(membership, book, assignment, recoveries, publisher, restart, starter, former)
         self._devices = BadDevices(membership, book, assignment, publisher, self._hosts)
+        self.hangs = HangDetector(membership, book, assignment, starter)
         self.ranks = membership.ranks
         self.quorum = publisher.quorum
         self._stopped = False
@@ -516,6 +519,7 @@ class Job:
         return {
             "generation": membership.generation,
             "state": membership.state.value,
+            "stall": self.hangs.stall,
             "world_size": partitioner.world_size,
             "max_ranks": membership.world_size,
             "trainer": membership.trainer,

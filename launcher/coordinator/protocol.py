@@ -59,6 +59,7 @@ from holdfast.proto.messages import (
     WhereAre,
 )
 from holdfast.proto.nonfinite import NonFinite
+from holdfast.proto.stalls import KillRank, Stalls
 
 from ..messages import (
     BEAT_NS,
@@ -73,7 +74,7 @@ from ..messages import (
     WarmRanks,
 )
 from .actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
-from .hosts import PROBE_NS, furthest_behind
+from .hosts import PROBE_NS
 from .job import Job
 from .quorum import Ask, Elected, Election, Try
 
@@ -226,8 +227,8 @@ class CoordinatorProtocol:
                 self._inform_ns = now_ns + len(self.agents) * INFORM_NS
                 self._inform()
             if self.job is not None:
-                job, stalls = self.job, furthest_behind(self.job.book.live().values())
-                beat = Beat(job.is_alone(now_ns), job.managed, job.membership.together, stalls=stalls)
+                job = self.job
+                beat = Beat(job.is_alone(now_ns), job.managed, job.membership.together, stalled=bool(job.hangs.stall))
                 self._send_to_hosts(self.agents, beat)
         if self.job is not None:
             self._do(self.job.on_tick(now_ns))
@@ -384,7 +385,7 @@ class CoordinatorProtocol:
                     self._send_to_hosts(self.agents.keys() - {but}, action)
                 case Announce() | JobDone():
                     self._send_to_hosts(self.agents, action)
-                case Adopt(host) | Retire(host):
+                case Adopt(host) | Retire(host) | KillRank(host):
                     self._send_to_hosts((host,), action)
                 case WelcomeAgent(host, fenced):
                     assert self.job is not None
@@ -504,6 +505,8 @@ def dispatch_agent(job: Job, host: int, message: AgentMessage, now_ns: int, *, f
             job.book.all[host].held = held
         case Beat():
             return job.on_beat(now_ns, host, message)
+        case Stalls():
+            return job.hangs.on_stalls(now_ns, host, message)
         case Leaving():
             return job.on_leaving(now_ns, host)
         case Learnt(term, number):

@@ -256,6 +256,8 @@ class RunModel:
         self.outcomes: set[str] = set()
         """Outcomes of all recoveries, and of a start from a checkpoint."""
         self.stop_reason = ""
+        self.stall = ""
+        """The diagnosis of the stall in progress."""
         self.from_start = False
         """Whether the event record has the job's beginning."""
         self.damaged = 0
@@ -278,7 +280,7 @@ class RunModel:
         """Add the next event. An event that lacks a required field is counted as damaged."""
         try:
             time = float(event["time"])
-            for part in (self._membership, self._training, self._protection, self._hardware):
+            for part in (self._membership, self._training, self._stalls, self._protection, self._hardware):
                 part(event["event"], time, event)
             self._saw(time)
         except (KeyError, TypeError, ValueError, AttributeError):
@@ -337,6 +339,15 @@ class RunModel:
             case "stop":
                 self.stop_reason = str(event["reason"])
                 self.log.append(LogLine(time, "stop", self.stop_reason))
+
+    def _stalls(self, kind: str, time: float, event: Fields) -> None:
+        if kind in ("stall", "hang"):
+            self.stall = str(event["diagnosis"])
+            self.log.append(LogLine(time, kind, f"no progress for {event['seconds']:.0f} s: {self.stall}"))
+        elif kind in ("stall_ended", "fence", "coordinator_restarted", "coordinator_took_over"):
+            self.stall = ""  # a new coordinator reports it again
+        if kind == "stall_ended":
+            self.log.append(LogLine(time, "stall ended", f"after {event['seconds']:.0f} s"))
 
     def _formed(self, time: float, trainer: int, event: Fields) -> None:
         self.generation, step = int(event["generation"]), int(event["resume_step"])
@@ -472,7 +483,7 @@ class RunModel:
         return max(0.0, self.end - self.start)
 
     def outcome(self, now: float) -> str:
-        """Return starting, running, recovering, finished, stopped, failed, or "cut off" if the records just end."""
+        """One of starting, running, stalled, recovering, finished, stopped, failed, or "cut off" without an end."""
         states = self._remaining()
         reported, lanes = {state.outcome for state in states}, {lane.state for lane in self.ranks.values()}
         if "finished" in reported or lanes - {"retired"} == {"finished"}:
@@ -486,6 +497,8 @@ class RunModel:
         if self.stop_reason:
             return "failed"
         if newest.is_current(now) if newest is not None else now - self.end < 60 or not self.wall_s:
+            if self.stall:
+                return "stalled"
             committed = max((one[-1].generation for one in (self.steps.segments, self.outages) if one), default=0)
             return "starting" if not committed else "recovering" if self._fenced > committed else "running"
         return "cut off"

@@ -44,6 +44,8 @@ SHORT: Final = {"forward": "fwd", "backward": "bwd", "optimizer": "opt", "finish
 UNKNOWN: Final = ("?", GREY)
 FLASH_S: Final = 3.0
 """How long a failure stays highlighted. Most recoveries finish before the next frame."""
+SILENT_S: Final = 5.0
+"""The throughput is not shown once the last step is older than this, and than three usual steps."""
 BLOCKS: Final = " ▁▂▃▄▅▆▇█"
 Row = tuple[int, RankState]
 """A host number and the state of a rank on that host."""
@@ -135,6 +137,8 @@ def heading(model: RunModel, summary: RunSummary, width: int) -> list[Text]:
     name = (f" {summary.job}  ", "bold")
     first = [line(name, *facts)] if len(line(name, *facts)) <= width else [line(name), line(" ", *facts)]
     notes = [model.stop_reason] if model.stop_reason else summary.gaps[:1]
+    if summary.outcome == "stalled":
+        notes = model.stall.split("; ")[:2]
     if bad := _bad_steps_and_devices(model, summary):
         notes.append(bad)
     return [*first, progress(summary, width), *(line((f" {note}", AMBER)) for note in notes)]
@@ -168,6 +172,9 @@ def _charts(model: RunModel, summary: RunSummary, width: int, height: int) -> Ta
     rates = np.maximum(1, recent["tokens"][1:]) / between
     rate = float(np.median(rates[-9:])) if len(rates) else None
     speed = f"{number(rate, ',.0f')} tokens/s" if summary.tokens_per_s else f"{number(rate, ',.2f')} steps/s"
+    silent_s = model.end - float(recent["time"][-1]) if len(rates) and summary.outcome in LIVE else 0.0
+    if silent_s > SILENT_S and (silent_s > 3 * np.median(between) or summary.outcome == "stalled"):
+        speed = f"no step for {duration(silent_s)}"
     known = losses[np.isfinite(losses)]
     span = f"entire run, from {known[0]:.3f}" if len(known) else "not reported, or NaN" if len(losses) else ""
     charts = (

@@ -14,7 +14,7 @@ import numpy as np
 from .goodput import USEFUL, time_spent
 from .model import SPANS, Outage, RunModel
 
-LIVE: Final = ("starting", "running", "recovering")
+LIVE: Final = ("starting", "running", "stalled", "recovering")
 NONE: Final = "\N{EN DASH}"
 
 

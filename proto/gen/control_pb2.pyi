@@ -636,7 +636,7 @@ class Keep(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., decided: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., sealed: _Optional[int] = ..., protected: _Optional[int] = ..., placement: _Optional[int] = ..., due: _Optional[int] = ..., inexact_since: _Optional[int] = ..., replicas_differ: _Optional[bool] = ...) -> None: ...
 
 class AgentMessage(_message.Message):
-    __slots__ = ("hello", "started", "exited", "beat", "failed", "promised", "learnt", "leaving", "retired", "warm")
+    __slots__ = ("hello", "started", "exited", "beat", "failed", "promised", "learnt", "leaving", "retired", "warm", "stalls")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     STARTED_FIELD_NUMBER: _ClassVar[int]
     EXITED_FIELD_NUMBER: _ClassVar[int]
@@ -647,6 +647,7 @@ class AgentMessage(_message.Message):
     LEAVING_FIELD_NUMBER: _ClassVar[int]
     RETIRED_FIELD_NUMBER: _ClassVar[int]
     WARM_FIELD_NUMBER: _ClassVar[int]
+    STALLS_FIELD_NUMBER: _ClassVar[int]
     hello: AgentHello
     started: RankStarted
     exited: RankExited
@@ -657,7 +658,8 @@ class AgentMessage(_message.Message):
     leaving: Leaving
     retired: Retired
     warm: WarmRanks
-    def __init__(self, hello: _Optional[_Union[AgentHello, _Mapping]] = ..., started: _Optional[_Union[RankStarted, _Mapping]] = ..., exited: _Optional[_Union[RankExited, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., failed: _Optional[_Union[AgentFailed, _Mapping]] = ..., promised: _Optional[_Union[Promised, _Mapping]] = ..., learnt: _Optional[_Union[Learnt, _Mapping]] = ..., leaving: _Optional[_Union[Leaving, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., warm: _Optional[_Union[WarmRanks, _Mapping]] = ...) -> None: ...
+    stalls: Stalls
+    def __init__(self, hello: _Optional[_Union[AgentHello, _Mapping]] = ..., started: _Optional[_Union[RankStarted, _Mapping]] = ..., exited: _Optional[_Union[RankExited, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., failed: _Optional[_Union[AgentFailed, _Mapping]] = ..., promised: _Optional[_Union[Promised, _Mapping]] = ..., learnt: _Optional[_Union[Learnt, _Mapping]] = ..., leaving: _Optional[_Union[Leaving, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., warm: _Optional[_Union[WarmRanks, _Mapping]] = ..., stalls: _Optional[_Union[Stalls, _Mapping]] = ...) -> None: ...
 
 class AgentHello(_message.Message):
     __slots__ = ("host", "ranks", "world_size", "cluster", "promised")
@@ -772,27 +774,18 @@ class Retired(_message.Message):
     def __init__(self, held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ...) -> None: ...
 
 class Beat(_message.Message):
-    __slots__ = ("alone", "managed", "together", "blocked", "stalls", "device")
-    class StallsEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: int
-        value: int
-        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    __slots__ = ("alone", "managed", "together", "stalled", "device")
     ALONE_FIELD_NUMBER: _ClassVar[int]
     MANAGED_FIELD_NUMBER: _ClassVar[int]
     TOGETHER_FIELD_NUMBER: _ClassVar[int]
-    BLOCKED_FIELD_NUMBER: _ClassVar[int]
-    STALLS_FIELD_NUMBER: _ClassVar[int]
+    STALLED_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     alone: bool
     managed: bool
     together: bool
-    blocked: bool
-    stalls: _containers.ScalarMap[int, int]
+    stalled: bool
     device: str
-    def __init__(self, alone: _Optional[bool] = ..., managed: _Optional[bool] = ..., together: _Optional[bool] = ..., blocked: _Optional[bool] = ..., stalls: _Optional[_Mapping[int, int]] = ..., device: _Optional[str] = ...) -> None: ...
+    def __init__(self, alone: _Optional[bool] = ..., managed: _Optional[bool] = ..., together: _Optional[bool] = ..., stalled: _Optional[bool] = ..., device: _Optional[str] = ...) -> None: ...
 
 class AgentFailed(_message.Message):
     __slots__ = ("reason", "waits", "rank", "held", "device")
@@ -850,8 +843,108 @@ class RankExited(_message.Message):
     in_loop: bool
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., detected_ns: _Optional[int] = ..., last_progress_ns: _Optional[int] = ..., finished: _Optional[bool] = ..., phase: _Optional[str] = ..., proof: _Optional[str] = ..., stack: _Optional[str] = ..., fired: _Optional[int] = ..., step: _Optional[int] = ..., in_loop: _Optional[bool] = ...) -> None: ...
 
+class RecordedCollective(_message.Message):
+    __slots__ = ("group", "number", "name", "sizes", "done")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SIZES_FIELD_NUMBER: _ClassVar[int]
+    DONE_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    number: int
+    name: str
+    sizes: str
+    done: bool
+    def __init__(self, group: _Optional[str] = ..., number: _Optional[int] = ..., name: _Optional[str] = ..., sizes: _Optional[str] = ..., done: _Optional[bool] = ...) -> None: ...
+
+class Whereabouts(_message.Message):
+    __slots__ = ("stack", "line", "call", "waiting_s", "quiet_s", "interruptible", "collectives", "sent", "received", "connections", "backlogged")
+    class SentEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    class ReceivedEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    STACK_FIELD_NUMBER: _ClassVar[int]
+    LINE_FIELD_NUMBER: _ClassVar[int]
+    CALL_FIELD_NUMBER: _ClassVar[int]
+    WAITING_S_FIELD_NUMBER: _ClassVar[int]
+    QUIET_S_FIELD_NUMBER: _ClassVar[int]
+    INTERRUPTIBLE_FIELD_NUMBER: _ClassVar[int]
+    COLLECTIVES_FIELD_NUMBER: _ClassVar[int]
+    SENT_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_FIELD_NUMBER: _ClassVar[int]
+    CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
+    BACKLOGGED_FIELD_NUMBER: _ClassVar[int]
+    stack: _containers.RepeatedScalarFieldContainer[str]
+    line: str
+    call: str
+    waiting_s: int
+    quiet_s: int
+    interruptible: bool
+    collectives: _containers.RepeatedCompositeFieldContainer[RecordedCollective]
+    sent: _containers.ScalarMap[int, int]
+    received: _containers.ScalarMap[int, int]
+    connections: _containers.RepeatedScalarFieldContainer[int]
+    backlogged: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, stack: _Optional[_Iterable[str]] = ..., line: _Optional[str] = ..., call: _Optional[str] = ..., waiting_s: _Optional[int] = ..., quiet_s: _Optional[int] = ..., interruptible: _Optional[bool] = ..., collectives: _Optional[_Iterable[_Union[RecordedCollective, _Mapping]]] = ..., sent: _Optional[_Mapping[int, int]] = ..., received: _Optional[_Mapping[int, int]] = ..., connections: _Optional[_Iterable[int]] = ..., backlogged: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class RankStall(_message.Message):
+    __slots__ = ("rank", "incarnation", "step", "activity", "silent_ns", "notable", "blocked", "overdue", "gpu_stalled", "whereabouts")
+    RANK_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    ACTIVITY_FIELD_NUMBER: _ClassVar[int]
+    SILENT_NS_FIELD_NUMBER: _ClassVar[int]
+    NOTABLE_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_FIELD_NUMBER: _ClassVar[int]
+    OVERDUE_FIELD_NUMBER: _ClassVar[int]
+    GPU_STALLED_FIELD_NUMBER: _ClassVar[int]
+    WHEREABOUTS_FIELD_NUMBER: _ClassVar[int]
+    rank: int
+    incarnation: int
+    step: int
+    activity: str
+    silent_ns: int
+    notable: bool
+    blocked: bool
+    overdue: bool
+    gpu_stalled: bool
+    whereabouts: Whereabouts
+    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., step: _Optional[int] = ..., activity: _Optional[str] = ..., silent_ns: _Optional[int] = ..., notable: _Optional[bool] = ..., blocked: _Optional[bool] = ..., overdue: _Optional[bool] = ..., gpu_stalled: _Optional[bool] = ..., whereabouts: _Optional[_Union[Whereabouts, _Mapping]] = ...) -> None: ...
+
+class Stalls(_message.Message):
+    __slots__ = ("ranks",)
+    RANKS_FIELD_NUMBER: _ClassVar[int]
+    ranks: _containers.RepeatedCompositeFieldContainer[RankStall]
+    def __init__(self, ranks: _Optional[_Iterable[_Union[RankStall, _Mapping]]] = ...) -> None: ...
+
+class KillRank(_message.Message):
+    __slots__ = ("host", "rank", "incarnation", "reason", "proof", "option")
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    RANK_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    PROOF_FIELD_NUMBER: _ClassVar[int]
+    OPTION_FIELD_NUMBER: _ClassVar[int]
+    host: int
+    rank: int
+    incarnation: int
+    reason: str
+    proof: str
+    option: str
+    def __init__(self, host: _Optional[int] = ..., rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., proof: _Optional[str] = ..., option: _Optional[str] = ...) -> None: ...
+
 class AgentOrder(_message.Message):
-    __slots__ = ("welcome", "promise", "beat", "cluster", "topology", "adopt", "announce", "inject", "stop", "done", "retire", "change")
+    __slots__ = ("welcome", "promise", "beat", "cluster", "topology", "adopt", "announce", "inject", "stop", "done", "retire", "kill", "change")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     PROMISE_FIELD_NUMBER: _ClassVar[int]
     BEAT_FIELD_NUMBER: _ClassVar[int]
@@ -863,6 +956,7 @@ class AgentOrder(_message.Message):
     STOP_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     RETIRE_FIELD_NUMBER: _ClassVar[int]
+    KILL_FIELD_NUMBER: _ClassVar[int]
     CHANGE_FIELD_NUMBER: _ClassVar[int]
     welcome: AgentWelcome
     promise: Promise
@@ -875,8 +969,9 @@ class AgentOrder(_message.Message):
     stop: StopJob
     done: JobDone
     retire: Retire
+    kill: KillRank
     change: ClusterChange
-    def __init__(self, welcome: _Optional[_Union[AgentWelcome, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., cluster: _Optional[_Union[ClusterState, _Mapping]] = ..., topology: _Optional[_Union[Topology, _Mapping]] = ..., adopt: _Optional[_Union[Adopt, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., inject: _Optional[_Union[InjectOrder, _Mapping]] = ..., stop: _Optional[_Union[StopJob, _Mapping]] = ..., done: _Optional[_Union[JobDone, _Mapping]] = ..., retire: _Optional[_Union[Retire, _Mapping]] = ..., change: _Optional[_Union[ClusterChange, _Mapping]] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[AgentWelcome, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., cluster: _Optional[_Union[ClusterState, _Mapping]] = ..., topology: _Optional[_Union[Topology, _Mapping]] = ..., adopt: _Optional[_Union[Adopt, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., inject: _Optional[_Union[InjectOrder, _Mapping]] = ..., stop: _Optional[_Union[StopJob, _Mapping]] = ..., done: _Optional[_Union[JobDone, _Mapping]] = ..., retire: _Optional[_Union[Retire, _Mapping]] = ..., kill: _Optional[_Union[KillRank, _Mapping]] = ..., change: _Optional[_Union[ClusterChange, _Mapping]] = ...) -> None: ...
 
 class AgentWelcome(_message.Message):
     __slots__ = ("index", "fenced", "term")
@@ -1100,7 +1195,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("job", "standby", "generation", "state", "world_size", "max_ranks", "trainer", "step", "loss", "recoveries", "exactness", "ranks", "hosts", "waiting", "redundancy", "stages", "stragglers", "bad_devices", "tls_options")
+    __slots__ = ("job", "standby", "generation", "state", "world_size", "max_ranks", "trainer", "step", "loss", "recoveries", "exactness", "ranks", "hosts", "waiting", "redundancy", "stages", "stragglers", "bad_devices", "tls_options", "stall")
     JOB_FIELD_NUMBER: _ClassVar[int]
     STANDBY_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
@@ -1120,6 +1215,7 @@ class StatusReply(_message.Message):
     STRAGGLERS_FIELD_NUMBER: _ClassVar[int]
     BAD_DEVICES_FIELD_NUMBER: _ClassVar[int]
     TLS_OPTIONS_FIELD_NUMBER: _ClassVar[int]
+    STALL_FIELD_NUMBER: _ClassVar[int]
     job: str
     standby: bool
     generation: int
@@ -1139,7 +1235,42 @@ class StatusReply(_message.Message):
     stragglers: _containers.RepeatedCompositeFieldContainer[StragglerRow]
     bad_devices: _containers.RepeatedCompositeFieldContainer[DeviceRow]
     tls_options: str
-    def __init__(self, job: _Optional[str] = ..., standby: _Optional[bool] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., max_ranks: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ..., stragglers: _Optional[_Iterable[_Union[StragglerRow, _Mapping]]] = ..., bad_devices: _Optional[_Iterable[_Union[DeviceRow, _Mapping]]] = ..., tls_options: _Optional[str] = ...) -> None: ...
+    stall: StallRow
+    def __init__(self, job: _Optional[str] = ..., standby: _Optional[bool] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., max_ranks: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ..., stragglers: _Optional[_Iterable[_Union[StragglerRow, _Mapping]]] = ..., bad_devices: _Optional[_Iterable[_Union[DeviceRow, _Mapping]]] = ..., tls_options: _Optional[str] = ..., stall: _Optional[_Union[StallRow, _Mapping]] = ...) -> None: ...
+
+class StallRow(_message.Message):
+    __slots__ = ("step", "seconds", "diagnosis", "suspects", "links", "groups")
+    class Link(_message.Message):
+        __slots__ = ("sender", "receiver")
+        SENDER_FIELD_NUMBER: _ClassVar[int]
+        RECEIVER_FIELD_NUMBER: _ClassVar[int]
+        sender: int
+        receiver: int
+        def __init__(self, sender: _Optional[int] = ..., receiver: _Optional[int] = ...) -> None: ...
+    class Group(_message.Message):
+        __slots__ = ("ranks", "activity", "stack", "collectives")
+        RANKS_FIELD_NUMBER: _ClassVar[int]
+        ACTIVITY_FIELD_NUMBER: _ClassVar[int]
+        STACK_FIELD_NUMBER: _ClassVar[int]
+        COLLECTIVES_FIELD_NUMBER: _ClassVar[int]
+        ranks: _containers.RepeatedScalarFieldContainer[int]
+        activity: str
+        stack: _containers.RepeatedScalarFieldContainer[str]
+        collectives: _containers.RepeatedCompositeFieldContainer[RecordedCollective]
+        def __init__(self, ranks: _Optional[_Iterable[int]] = ..., activity: _Optional[str] = ..., stack: _Optional[_Iterable[str]] = ..., collectives: _Optional[_Iterable[_Union[RecordedCollective, _Mapping]]] = ...) -> None: ...
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    DIAGNOSIS_FIELD_NUMBER: _ClassVar[int]
+    SUSPECTS_FIELD_NUMBER: _ClassVar[int]
+    LINKS_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    step: int
+    seconds: float
+    diagnosis: str
+    suspects: _containers.RepeatedScalarFieldContainer[int]
+    links: _containers.RepeatedCompositeFieldContainer[StallRow.Link]
+    groups: _containers.RepeatedCompositeFieldContainer[StallRow.Group]
+    def __init__(self, step: _Optional[int] = ..., seconds: _Optional[float] = ..., diagnosis: _Optional[str] = ..., suspects: _Optional[_Iterable[int]] = ..., links: _Optional[_Iterable[_Union[StallRow.Link, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[StallRow.Group, _Mapping]]] = ...) -> None: ...
 
 class DeviceRow(_message.Message):
     __slots__ = ("host", "name", "device", "state", "rank", "reason", "places_left")

@@ -160,6 +160,7 @@ class Endpoint:
                     raise PeerLost(f"cannot connect to rank {peer}: {error}") from None
                 self.connects += 1
             connection = self._outgoing[peer]
+            mailbox.sent[peer] += 1
         connection.send(mailbox, _HEADER.pack(mailbox.generation, tag, len(message.data)), message)
 
     def _dial(self, mailbox: Mailbox, peer: int) -> tuple[socket.socket, bytes]:
@@ -252,9 +253,12 @@ class Endpoint:
         mailbox = self._mailbox if self._mailbox.generation == generation else None
         receive = mailbox.claim(source, tag, nbytes) if mailbox is not None else None
         data = _receive(sock, receive.data if receive is not None else np.empty(nbytes, np.uint8))
-        if mailbox is not None and receive is not None:
+        if mailbox is None:
+            return
+        mailbox.received[source] += 1
+        if receive is not None:
             mailbox.finish(receive)
-        elif mailbox is not None:
+        else:
             mailbox.deliver(source, tag, data)
 
 

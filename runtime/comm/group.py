@@ -61,6 +61,11 @@ class Group:
         endpoint.begin(self._mailbox, links, ask)
 
     @property
+    def mailbox(self) -> Mailbox:
+        """The generation's pending messages."""
+        return self._mailbox
+
+    @property
     def links(self) -> tuple[int, ...]:
         """The ranks that this rank communicates with. Until the first reduce(), it includes the previous group's."""
         return tuple(sorted(self._before | self._talked))

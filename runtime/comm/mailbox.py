@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from queue import Empty, SimpleQueue
@@ -36,6 +36,8 @@ class Message:
     """The sending rank, for a receive."""
     done: bool = False
     error: str = ""
+    optional: bool = False
+    """It may never be sent."""
 
     @staticmethod
     def signal(source: int = -1) -> Message:
@@ -70,6 +72,9 @@ class Mailbox:
 
     def __init__(self, generation: int) -> None:
         self.generation = generation
+        self.sent: defaultdict[int, int] = defaultdict(int)
+        """Peer -> the number of messages. A difference from the peer's `received` shows which transfer is stuck."""
+        self.received: defaultdict[int, int] = defaultdict(int)
         self._lock = threading.Lock()
         self._posted: dict[tuple[int, int], deque[Message]] = {}
         self._arrived: dict[tuple[int, int], deque[Bytes]] = {}
@@ -99,6 +104,7 @@ class Mailbox:
         waker: SimpleQueue[None] | None = None
         with self._lock:
             if not (message.done or self.over or message.source in self._ended):
+                message.optional = forever
                 waker = self._waiting[message] = SimpleQueue()
         if waker is not None:
             with contextlib.suppress(Empty):
@@ -109,6 +115,12 @@ class Mailbox:
             raise PeerLost(f"communication failed: {why}", generation=self.generation)
         if message.error:
             raise ProtocolViolation(message.error, generation=self.generation)
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a thread waits for an operation that a peer must complete."""
+        with self._lock:
+            return any(not message.optional for message in self._waiting)
 
     @property
     def over(self) -> bool:

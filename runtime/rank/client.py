@@ -44,7 +44,6 @@ from holdfast.proto.messages import (
     RankOrder,
     Ready,
     Restored,
-    Suspect,
 )
 from holdfast.proto.tls.channels import call_metadata, open_channel, refusal_in
 
@@ -90,7 +89,7 @@ class AgentLink:
         except ConnectionError:
             os._exit(1)  # as listen() would a moment later
 
-    def listen(self, lease: Lease, on_coordinator: Any, on_stall: Callable[[], None]) -> None:
+    def listen(self, lease: Lease, on_coordinator: Any) -> None:
         """Send heartbeats, follow the coordinator's address, and exit the process when the agent is gone."""
         self._socket.settimeout(BEAT_S)
         while True:
@@ -109,8 +108,6 @@ class AgentLink:
                 message = json.loads(line)
                 if "coordinator" in message:
                     on_coordinator(message["coordinator"])
-                if "stalled" in message:
-                    on_stall()
 
 
 class Member:
@@ -129,7 +126,7 @@ class Member:
         self._call: Any = None
         self.interrupt: Callable[[], None] = lambda: None
         self.on_keep: Callable[[Keep], None] = lambda keep: None
-        for target in (lambda: link.listen(lease, self._moved, self._stalled), self._session):
+        for target in (lambda: link.listen(lease, self._moved), self._session):
             threading.Thread(target=target, name="holdfast-member", daemon=True).start()
 
     # ---- main thread --------------------------------------------------------------------------------
@@ -243,10 +240,6 @@ class Member:
             self._lock.notify_all()
         if call is not None:
             call.cancel()  # the previous leader may be unreachable, and its stream would stay silent forever
-
-    def _stalled(self) -> None:
-        """Request a new generation after a lost message, so that everything is sent again."""
-        self.say(Suspect(self._protocol.current, "all ranks wait for each other"))
 
     def _session(self) -> None:
         """Maintain a stream to the current coordinator."""

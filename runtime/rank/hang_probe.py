@@ -18,14 +18,20 @@ import logging
 import signal
 import sys
 import threading
+import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Final
 
+from holdfast.proto.codec import to_proto
 from holdfast.proto.lease import Finding, LeasePage, Word
 
+from .whereabouts import Locator
+
 log = logging.getLogger(__name__)
+
+LOCATE_NS: Final = 1_000_000_000
 
 DEBUGGERS: Final = frozenset({"bdb", "pydevd", "_pydevd_bundle", "debugpy", "code", "IPython"})
 """Packages whose presence on the stack indicates a prompt: pdb and its derivatives, IDEs and interactive shells."""
@@ -55,12 +61,17 @@ class Witness:
         self._page = page
         self._thread = threading.get_ident()
         self._action = -1
+        self._locate_ns = 0
+        self.locator = Locator()
         page.set(Word.THREAD, threading.get_native_id())
 
     def look(self) -> None:
-        """Publish a finding about the training thread if it has made no progress since the last call."""
+        """Publish a finding and the whereabouts of the training thread if it has made no progress."""
         action = self._page.get(Word.ACTION)
-        if action == self._action:
+        now_ns = time.monotonic_ns()
+        if action != self._action:
+            self._locate_ns = now_ns + LOCATE_NS
+        else:
             frames = sys._current_frames()
             frames.pop(threading.get_ident(), None)
             try:
@@ -68,6 +79,10 @@ class Witness:
                 if finding is Finding.ABANDONED and self._has_unknown_threads():
                     finding = Finding.NOTHING
                 self._page.find(finding, action)
+                if now_ns >= self._locate_ns and self._thread in frames:
+                    self._locate_ns = now_ns + LOCATE_NS
+                    found = self.locator.locate(frames[self._thread], action, self._page.phase)
+                    self._page.give_whereabouts(action, to_proto(found).SerializeToString())
             except Exception as error:  # an unsupported interpreter: fall back to timeouts
                 log.warning(
                     "hang diagnosis failed, so only timeouts detect hangs of this rank: %s: %s",

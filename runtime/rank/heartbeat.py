@@ -34,6 +34,7 @@ class Lease:
         self._longest_ns = 0
         self._phase = Phase.STARTING
         self._witness = Witness(page)
+        self.locator = self._witness.locator
         self._device: DeviceProgress | None = None
         self.own_end: Callable[[], int] = lambda: 0
         self.on_hold: Callable[[], None] = lambda: None
@@ -81,6 +82,7 @@ class Lease:
     def joined(self, generation: int, step: int) -> None:
         """Record that a new generation has formed."""
         self._step_began_ns = time.monotonic_ns()
+        self.locator.since_ns = time.time_ns()
         self.page.set(Word.GENERATION, generation)
         self.page.set(Word.STEP, step + 1 if step != NO_STEP else 0)
 

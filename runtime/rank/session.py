@@ -49,6 +49,7 @@ from holdfast.proto.nonfinite import NonFinite
 from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.fallback import MODES, Mode
 from holdfast.proto.repeat import setup
+from holdfast.proto.stalls import JOB_HUNG
 
 from ..comm.backends import SOCKETS, backends_of, choose_transport
 from ..comm.communicator import Communicators
@@ -485,6 +486,8 @@ class Session:
         self._asks = False
         # Whatever the outcome of this attempt, only a newer generation can follow it.
         self.generation, self.reason = generation, member.reason
+        if self.reason.startswith(JOB_HUNG):
+            self._links = ()
         group, end = self._open(member, generation), self._endpoint
         join = replace(rank.report(), generation=generation, incarnation=member.identity.incarnation, links=self._links)
         formed = member.join(
@@ -524,4 +527,5 @@ class Session:
             communicators=self._communicators,
         )
         member.attach(self._group)
+        self.lease.locator.mailbox = self._group.mailbox
         return self._group

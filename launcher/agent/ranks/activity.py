@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -27,10 +27,18 @@ BUSY: Final = 0.05
 _TICK_NS: Final = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 _SLEEPS: Final = {"x86_64": {35, 230}, "aarch64": {101, 115}}.get(os.uname().machine, set())
 """nanosleep, clock_nanosleep."""
+_CHILD_WAITS: Final = {"x86_64": {0, 7, 61, 247}, "aarch64": {63, 73, 260, 95}}.get(os.uname().machine, set())
+"""read, poll, wait4 and waitid, in which a process waits for a child or for its output."""
 _HALTS: Final = {"x86_64": {34, 130}, "aarch64": {133}}.get(os.uname().machine, set())
 """pause and rt_sigsuspend, which only a signal ends."""
 _PPOLL: Final = {"x86_64": 271, "aarch64": 73}.get(os.uname().machine, -1)
 """With no descriptors and no timeout, ppoll implements pause on architectures that lack that call."""
+_TIMEOUT_POINTERS: Final = {"x86_64": {202: 4, 23: 5, 270: 5, 271: 3}, "aarch64": {98: 4, 72: 5, 73: 3}}.get(
+    os.uname().machine, {}
+)
+"""futex, select, pselect6 and ppoll -> the argument that points to the timeout."""
+_TIMEOUTS_MS: Final = {"x86_64": {7: 3, 232: 4, 281: 4}, "aarch64": {22: 4}}.get(os.uname().machine, {})
+"""poll, epoll_wait and epoll_pwait -> the argument that is the timeout, or negative for none."""
 
 
 def system_call(pid: int, thread: int) -> tuple[int, ...]:
@@ -48,6 +56,23 @@ def halted(pid: int, thread: int) -> bool:
     return bool(call) and (call[0] in _HALTS or (call[0] == _PPOLL and call[2] == call[3] == 0))
 
 
+def has_timer(call: tuple[int, ...]) -> bool:
+    """Whether a system call, as `system_call` returns it, ends by itself."""
+    if call and call[0] in _TIMEOUT_POINTERS:
+        return call[_TIMEOUT_POINTERS[call[0]]] != 0
+    if call and call[0] in _TIMEOUTS_MS:
+        return not call[_TIMEOUTS_MS[call[0]]] >> 31 & 1
+    return _sleeps(call)
+
+
+def _sleeps(call: tuple[int, ...]) -> bool:
+    return bool(call) and call[0] in _SLEEPS
+
+
+def _awaits_child(call: tuple[int, ...]) -> bool:
+    return bool(call) and call[0] in _CHILD_WAITS
+
+
 @dataclass(slots=True)
 class Signs:
     """Signs of life of one process during one silence. Times are on the watcher's clock."""
@@ -59,16 +84,23 @@ class Signs:
     logged: bool = False  # the silence has been reported to the user
     _looked_ns: int = 0
     _active_ns: int = 0
+    _worked_ns: int = 0
     _ticks: int = 0
     _woke: str = ""
+    _runnable: set[int] = field(default_factory=set)
 
     def __post_init__(self) -> None:
-        self._looked_ns = self._active_ns = self.since_ns
+        self._looked_ns = self._active_ns = self._worked_ns = self.since_ns
 
     @property
     def rest_ns(self) -> int:
         """How long the process and its descendants had been idle at the last check."""
         return self._looked_ns - self._active_ns
+
+    @property
+    def unworked_ns(self) -> int:
+        """How long they had at most slept or polled."""
+        return self._looked_ns - self._worked_ns
 
     def summary(self, finding: Finding) -> str:
         """What the process is doing, as the predicate of a sentence."""
@@ -82,15 +114,23 @@ class Signs:
         if passed_ns < LOOK_NS:
             return
         family = _family(self.pid)
-        ticks = sum(stat.ticks for stat in family)
+        ticks = sum(stat.ticks for stat in family.values())
         status = _status(self.pid, thread)
         woke = status.get("voluntary_ctxt_switches", "")
+        call = system_call(self.pid, thread)
+        # A process may be starved of CPU, or its disk may hang. One that only polls is seldom found like that twice.
+        runnable = {pid for pid, stat in family.items() if stat.state in "RD"}
+        works = abs(ticks - self._ticks) * _TICK_NS > BUSY * passed_ns or bool(runnable & self._runnable)
         active = (
-            abs(ticks - self._ticks) * _TICK_NS > BUSY * passed_ns
-            or any(stat.state in "RD" for stat in family)  # even if starved of CPU, or if the disk hangs
-            or (woke != self._woke and not gil_is_held)  # otherwise it woke only to ask for the GIL
-            or system_call(self.pid, thread)[:1] in {(number,) for number in _SLEEPS}
+            works
+            or self.pid in runnable
+            or ((woke != self._woke or has_timer(call)) and not gil_is_held)  # otherwise it only asks for the GIL
+            or _sleeps(call)
+            or (_awaits_child(call) and any(_sleeps(system_call(pid, pid)) for pid in family))
         )
+        self._runnable = runnable
+        if works:
+            self._worked_ns = clock_ns
         self.debugged = status.get("TracerPid", "0") != "0"
         self.halted = not active and gil_is_held and any(halted(self.pid, other) for other in _threads(self.pid))
         self._looked_ns, self._ticks, self._woke = clock_ns, ticks, woke
@@ -100,17 +140,18 @@ class Signs:
 
 def processor_ns(pid: int) -> int:
     """CPU time that the process and its descendants have used."""
-    return sum(stat.ticks for stat in _family(pid)) * _TICK_NS
+    return sum(stat.ticks for stat in _family(pid).values()) * _TICK_NS
 
 
-def _family(pid: int) -> list[ProcStat]:
+def _family(pid: int) -> dict[int, ProcStat]:
     """The process and its descendants."""
-    found, waiting = [], [pid]
+    found = {}
+    waiting = [pid]
     while waiting:
         member = waiting.pop()
         stat = read_stat(member)
         if stat is not None:
-            found.append(stat)
+            found[member] = stat
             waiting += children(member)
     return found
 

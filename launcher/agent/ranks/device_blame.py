@@ -17,9 +17,10 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from holdfast.proto.bad_device import BadDevice
+from holdfast.proto.stalls import GPU_HUNG
 
 from ...messages import Host
-from .failure_detector import FROM_OUTSIDE, GPU_HUNG, Death, Refuse, decide_replacement
+from .failure_detector import FROM_OUTSIDE, Death, Refuse, decide_replacement
 
 
 class Remedy(Enum):

@@ -2,7 +2,7 @@
 
     /proc/PID/stat ──┐
     pidfd            ├──▶ Sample ──▶ judge(sample, limits) ──▶ Verdict(health, reason, proof)
-    lease page       │
+    lease page       │           └─▶ assess(sample, limits) ─▶ RankStall, for coordinator/hangs.py
     activity.py    ──┘
     deaths so far  ─────▶ decide_replacement(...)          ──▶ Replace | Refuse(reason)
 
@@ -23,7 +23,8 @@ Ages in a Sample count only time during which the watcher was running, so a susp
 not make a rank look hung. Invariants:
 
 * A rank that has not sent a hello is judged only by its kernel state, until its start lease expires.
-* A rank that is blocked on a peer (WAITING) is never declared hung for lack of progress. Its peer is.
+* A rank that is blocked on a peer, or may be because it runs its own loop, is not judged hung for lack of progress.
+  The coordinator decides that, from the assessments of all ranks.
 * Exit status 0 means finished, not dead, unless a replacement exits before it has caught up (`ends_early`).
 """
 
@@ -36,6 +37,7 @@ from enum import Enum, IntEnum
 from typing import Final
 
 from holdfast.proto.lease import COMPUTE_PHASES, Finding, LeasePage, Phase, Word
+from holdfast.proto.stalls import GPU_HUNG, Activity, RankStall, Whereabouts
 
 from ...options import Limits
 
@@ -51,7 +53,14 @@ SAME_STEP_KILLS: Final = 10
 FROM_OUTSIDE: Final = frozenset({"SIGKILL", "SIGTERM", "SIGINT", "SIGHUP"})
 """Signals that a process seldom sends to itself."""
 
-GPU_HUNG: Final = "GPU hung"
+STALL_NS: Final = 30_000_000_000
+"""A rank that has done no work for this long is reported. A busy one gets twice this time, or its longest phase."""
+
+DEADLOCK_PART: Final = 20
+"""Ranks that all wait for each other, and transfer nothing, are deadlocked after this part of the idle timeout."""
+
+DEADLOCK_MIN_NS: Final = 3_000_000_000
+SECOND_NS: Final = 1_000_000_000
 
 
 class Health(Enum):
@@ -77,6 +86,9 @@ class Verdict:
     option: str = ""
 
 
+NOWHERE: Final = Whereabouts()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sample:
     """One observation of one rank. `status` is the kernel's wait status once that is certain, and None before."""
@@ -88,6 +100,7 @@ class Sample:
     idle_ns: int = 0  # observed time since the training thread last made progress
     beat_idle_ns: int = 0  # observed time since the monitor thread's last heartbeat
     rest_ns: int = 0  # observed time since the process or a descendant was last active
+    unworked_ns: int = 0  # the same, not counting timers and polling
     finding: Finding = Finding.NOTHING
     halted: bool = False  # a thread is in a wait that only a signal ends, and no other thread is active
     debugged: bool = False  # another process is tracing it
@@ -96,12 +109,15 @@ class Sample:
     device_stall_ns: int = 0  # how long its GPU has had work and finished none
     user_queued: bool = False  # the user's code queued that work, although the host may have left that code since
     together: bool = False  # the script has its own loop, whose collectives run on the training stream
-    furthest_behind: tuple[int, ...] = ()  # if no rank makes progress and this one is to be killed: the suspects
+    waited_ns: int = 0  # the part of `idle_ns` until it was last seen blocked on another rank
+    on_gpu: bool = False
+    whereabouts: Whereabouts = NOWHERE
 
     @property
     def silence_ns(self) -> int:
         """Time since the last sign of life. For a rank that waits for a peer, that is the heartbeat, not progress."""
-        return self.beat_idle_ns if self.phase in (Phase.WAITING, Phase.SCRIPT) else self.idle_ns
+        may_wait = self.phase in (Phase.WAITING, Phase.SCRIPT) or self.whereabouts.waiting_s
+        return self.beat_idle_ns if may_wait else self.idle_ns - self.waited_ns
 
 
 PHASES_BEFORE: Final = 10
@@ -143,7 +159,7 @@ def judge(sample: Sample, limits: Limits) -> Verdict:
     if evidence := _device_hang(sample, limits):
         return Verdict(Health.HUNG, f"{GPU_HUNG} for {_seconds(sample.device_stall_ns)}", evidence, "--lease-device")
     starts = not sample.hello or sample.phase is Phase.STARTING
-    patience_ns = max(limits.start_ns if starts else limits.user_ns, PHASES_BEFORE * sample.longest_ns, sample.cost_ns)
+    patience_ns = _patience_ns(sample, limits.start_ns if starts else limits.user_ns)
     silence_ns = sample.silence_ns
     if silence_ns > WORKING * patience_ns:
         guess = f"no proof: it is busy, but has made no progress for {WORKING} times the timeout"
@@ -152,6 +168,10 @@ def judge(sample: Sample, limits: Limits) -> Verdict:
     else:
         return ALIVE
     return Verdict(Health.HUNG, _hung(sample, silence_ns), guess, "--lease-start" if starts else "--lease-user")
+
+
+def _patience_ns(sample: Sample, lease_ns: int) -> int:
+    return max(lease_ns, PHASES_BEFORE * sample.longest_ns, sample.cost_ns)
 
 
 def _proof(sample: Sample, limits: Limits) -> str:
@@ -175,19 +195,50 @@ def _device_hang(sample: Sample, limits: Limits) -> str:
         return ""
     if not sample.together and sample.phase is not Phase.USER and not sample.user_queued:
         return "its GPU finishes no work, and is not waiting for another rank"
-    if len(sample.furthest_behind) > 1:
-        ranks = ", ".join(map(str, sample.furthest_behind[:8])) + (", ..." if sample.furthest_behind[8:] else "")
-        return f"no rank makes progress, and the GPUs of ranks {ranks} stalled in the same step; any may be the cause"
-    return "no rank makes progress, and its GPU is furthest behind" if sample.furthest_behind else ""
+    return ""
 
 
-def all_blocked(samples: Collection[Sample], limits: Limits) -> bool:
-    """Whether none of these ranks makes progress: each has a stalled GPU, or has been waiting for a peer as long."""
-    return all(
-        max(sample.device_stall_ns, sample.idle_ns if sample.phase is Phase.WAITING else 0) > limits.device_ns
-        and not (sample.debugged or sample.finding is Finding.DEBUGGED)
-        for sample in samples
+def assess(sample: Sample, limits: Limits) -> RankStall:
+    """Describe a rank without progress: what it does, and whether it is hung if no other rank is working either."""
+    activity, still_ns = _activity(sample)
+    gpu_stalled = activity == "waiting" and sample.device_stall_ns > SECOND_NS
+    deadlock_ns = max(DEADLOCK_MIN_NS, limits.user_ns // DEADLOCK_PART)
+    lease_ns = _patience_ns(sample, limits.user_ns)
+    if activity == "waiting" and sample.on_gpu:
+        overdue = still_ns > limits.device_ns  # the kernel does not see transfers between GPUs
+    elif activity == "waiting":
+        # Another thread that computes may yet communicate, and without counters a transfer may only be slow.
+        is_sure = sample.whereabouts.connections and sample.unworked_ns > SECOND_NS
+        overdue = still_ns > (deadlock_ns if is_sure else lease_ns)
+    elif sample.phase is Phase.SCRIPT and activity in ("idle", "sleeping"):
+        overdue = min(still_ns, sample.rest_ns) > lease_ns or still_ns > WORKING * lease_ns
+    else:
+        overdue = False  # judge() applies the leases of the other phases
+    notable = still_ns > STALL_NS or sample.idle_ns > 2 * max(STALL_NS, sample.longest_ns)
+    return RankStall(
+        activity=activity,
+        silent_ns=max(sample.idle_ns, sample.device_stall_ns),
+        notable=notable and sample.phase is not Phase.DONE,
+        blocked=activity == "waiting" and still_ns > deadlock_ns,
+        overdue=overdue,
+        gpu_stalled=gpu_stalled,
+        whereabouts=sample.whereabouts,
     )
+
+
+def _activity(sample: Sample) -> tuple[Activity, int]:
+    """What a rank is doing, and for how long it has done no work."""
+    where = sample.whereabouts
+    if sample.debugged or sample.finding is Finding.DEBUGGED:
+        return "debugged", sample.idle_ns
+    if sample.device_stall_ns > SECOND_NS:
+        return "waiting", sample.device_stall_ns
+    if where.waiting_s:
+        return "waiting", where.waiting_s * SECOND_NS
+    still_ns = min(sample.unworked_ns, where.quiet_s * SECOND_NS) if where.stack else sample.unworked_ns
+    if still_ns < SECOND_NS:
+        return "busy", 0
+    return "idle" if sample.rest_ns >= min(still_ns, STALL_NS // 2) else "sleeping", still_ns
 
 
 def _hung(sample: Sample, silence_ns: int) -> str:

@@ -3,7 +3,7 @@
     torch's main thread ── attach, view, freeze, close ─┐                ┌─▶ Replacer      replaces, adopts, retires
     coordinator session ── orders ──────────────────────┼─▶ Supervisor ──┼─▶ ProcessTable  starts, kills, reaps
     agent socket, watcher tick ─────────────────────────┘                ├─▶ JobStatus     whether and how the job ended
-                                                                         └─▶ StallMonitor  slow ranks and deadlocks
+                                                                         └─▶ Watcher       dead and stalled ranks
 
 Everything except the main thread's calls runs in the loop thread. Both threads take the lock for the slots and for
 torch's handler and worker tables. A job is *managed* once one of its ranks has sent a hello to an agent. Invariants:
@@ -26,6 +26,7 @@ from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.lease import LET_GO, Word
 from holdfast.proto.messages import Adopt, AgentFailed, Announce, HeldBefore, InjectOrder, JobDone, Retire, StopJob
+from holdfast.proto.stalls import KillRank, Stalls
 
 from ...messages import AgentOrder, Topology
 from ...options import JobOptions
@@ -39,7 +40,6 @@ from .process_table import ProcessTable
 from .rank_socket import AgentSocket, Welcome
 from .replacer import Replacer
 from .spawner import Program, Starter
-from .stall_monitor import StallMonitor
 from .watcher import TICK_S, Slot, SlotState, Watcher
 
 HOUSEKEEPING_S: Final = 1.0
@@ -84,7 +84,7 @@ class Supervisor:
         self.starter = Starter()
         self._link = AgentSocket(loop, on_hello=self._on_hello, on_message=self._on_message)
         self._status = JobStatus(self.watcher)
-        self._stalls = StallMonitor(self.watcher, host, lambda: self._link.push({"stalled": True}))
+        self._stalls = Stalls()  # as last reported
         self._processes = ProcessTable(
             self.watcher, self.starter, self._link, session, lambda slot, program: self.on_process(slot, program)
         )
@@ -303,6 +303,8 @@ class Supervisor:
                 self._replacer.adopt(order)
             case Retire():
                 self._replacer.retire(order)
+            case KillRank():
+                self.watcher.condemn(order)
             case Topology():
                 self.on_topology(order)
             case JobDone():
@@ -353,8 +355,7 @@ class Supervisor:
         with self._lock:
             if self._frozen or not self._managed:
                 return
-            behind = self._session.last_beat.stalls
-            lost = dict(self.watcher.verdicts(together=self._replacer.together, behind=behind))
+            lost = dict(self.watcher.verdicts(together=self._replacer.together))
             for slot, verdict in (self._replacer.misplaced() | lost).items():
                 self._link.drain(slot.local_rank)  # the rank's last message may say why it exited
                 if self._status.error is None:
@@ -382,7 +383,18 @@ class Supervisor:
             self.starter.refill()
             self._follow_other_hosts()
         self._status.fail_if_unkillable()
-        self._stalls.poll(managed=self._managed, several_hosts=self._status.decided_by_coordinator)
+        self._report_stalls()
+
+    def _report_stalls(self) -> None:
+        for line in self.watcher.slow():
+            tell(line)
+        with self._lock:
+            if self._frozen:
+                return
+            stalls = self.watcher.stalls()
+        if stalls.ranks or self._stalls.ranks:
+            self._session.say(stalls)
+        self._stalls = stalls
 
     def _follow_other_hosts(self) -> None:
         """Start watching once remote ranks have sent a hello: local ranks may hang or die before they send one."""

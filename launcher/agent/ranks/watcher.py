@@ -17,22 +17,26 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from pathlib import Path
 from typing import Final
 
+from holdfast.proto.codec import of_proto
 from holdfast.proto.faults import FaultKind
+from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.lease import HELD, LET_GO, ON_CPU, ON_GPU, PAGE_BYTES, LeasePage, Phase, Word
 from holdfast.proto.linux import ProcessHandle, memory_file
 from holdfast.proto.messages import Beat, RankExited
+from holdfast.proto.stalls import KillRank, RankStall, Stalls, Whereabouts
 
 from ...options import Limits
 from ...processes import AdoptedProcess, is_running, kill_group, parse_stat
 from .activity import LOOK_NS, Signs, halted
 from .failure_detector import (
     LOST,
+    NOWHERE,
     Death,
     Health,
     Milestone,
@@ -40,7 +44,7 @@ from .failure_detector import (
     ScriptPosition,
     Standing,
     Verdict,
-    all_blocked,
+    assess,
     judge,
     settled,
 )
@@ -62,7 +66,10 @@ OWN_CODE: Final = str(Path(__file__).parents[3]) + os.sep
 """The common prefix of the paths of Holdfast's modules."""
 
 SLOW_NS: Final = 60_000_000_000
-"""A silence of this length is logged."""
+"""A silence of this length is logged if the rank has not joined yet. Later ones are the coordinator's concern."""
+
+REPORT_NS: Final = 2_000_000_000
+"""A rank that has made no progress for this long is reported to the coordinator."""
 
 SETTLE_POLL_S: Final = 0.002
 _PHASES: Final = {int(phase): phase for phase in Phase}
@@ -123,6 +130,9 @@ class Marks:
     opened_at_ns: int = 0
     committed_at_ns: int = -1  # when it committed its first step
     signs: Signs | None = None  # set while it is silent
+    whereabouts: Whereabouts = NOWHERE
+    waited_at_ns: int = 0  # when it was last seen blocked on another rank
+    verdict: Verdict | None = None  # the coordinator's
 
 
 @dataclass(slots=True, eq=False)
@@ -244,6 +254,7 @@ class Slot:
         progress = (lease.get(Word.PROGRESS_NS), lease.get(Word.ACTION))
         if progress != marks.progress:
             marks.progress, marks.progress_at_ns = progress, clock_ns
+            marks.whereabouts = NOWHERE
         beat = lease.get(Word.BEAT_NS)
         if beat != marks.beat:
             marks.beat, marks.beat_at_ns = beat, clock_ns
@@ -266,6 +277,7 @@ class Slot:
             cost_ns=max(0, marks.committed_at_ns - marks.opened_at_ns),
             device_stall_ns=(stall := lease.get(Word.DEVICE_STALL_NS)),
             user_queued=bool(stall & 1),
+            on_gpu=self.gpu is not None,
         )
         return sample if status is not None else self._with_signs(sample, clock_ns)
 
@@ -274,14 +286,23 @@ class Slot:
         marks, pid = self.marks, self.proc.pid
         held = self.hello and sample.beat_idle_ns > HELD_NS
         thread = self.page.lease.get(Word.THREAD) or pid
-        if sample.silence_ns < LOOK_NS:
+        silence_ns = max(sample.silence_ns, sample.idle_ns)
+        if silence_ns < LOOK_NS:
             marks.signs = None
             return replace(sample, halted=True) if held and halted(pid, thread) else sample
-        signs = marks.signs = marks.signs or Signs(pid, clock_ns - sample.silence_ns)
+        signs = marks.signs = marks.signs or Signs(pid, clock_ns - silence_ns)
         signs.look(clock_ns, thread, gil_is_held=held)
+        if encoded := self.page.lease.whereabouts:
+            marks.whereabouts = of_proto(Whereabouts, pb.Whereabouts.FromString(encoded))
+        is_current = sample.beat_idle_ns < REPORT_NS  # the monitor thread cannot run while another holds the GIL
+        if is_current and marks.whereabouts.waiting_s:
+            marks.waited_at_ns = clock_ns
         return replace(
             sample,
             rest_ns=signs.rest_ns,
+            unworked_ns=signs.unworked_ns,
+            whereabouts=marks.whereabouts if is_current else NOWHERE,
+            waited_ns=max(0, marks.waited_at_ns - marks.progress_at_ns),
             debugged=signs.debugged,
             halted=held and (signs.halted or halted(pid, thread)),
         )
@@ -357,6 +378,7 @@ class Watcher:
         self.limits = limits
         self.clock_ns = 0
         self._last_ns = self._due_ns = 0
+        self._samples: dict[Slot, tuple[Marks, Sample]] = {}  # a slot gets new marks with each process
         self.beat = Beat()
         """What the leader needs to know about this host's devices, as of the last full sample."""
 
@@ -370,37 +392,47 @@ class Watcher:
         """The slots that hold a process."""
         return [slot for slot in self.slots.values() if slot.state is SlotState.RUNNING]
 
-    def verdicts(self, *, together: bool = False, behind: Collection[int] = ()) -> Iterator[tuple[Slot, Verdict]]:
-        """Judge every running slot, and yield those that are not alive.
-
-        `behind` lists the ranks whose GPUs are furthest behind, if the leader has found that no rank makes progress.
-        """
+    def verdicts(self, *, together: bool = False) -> Iterator[tuple[Slot, Verdict]]:
+        """Judge every running slot, and yield those that are not alive."""
         if due := self.clock_ns >= self._due_ns:
             self._due_ns = self.clock_ns + JUDGE_NS
         samples = {slot: slot.sample(self.clock_ns) for slot in self.running() if due or not slot.runs()}
         if due:
-            self.beat = self._describe_devices(samples)
+            device = max((slot.page.lease.get(Word.DEVICE) for slot in samples), default=0)
+            self.beat = Beat(device="gpu" if device >= ON_GPU else "cpu" if device == ON_CPU else "")
+            self._samples = {slot: (slot.marks, sample) for slot, sample in samples.items()}
         for slot, sample in samples.items():
-            suspects = tuple(sorted(behind)) if slot.rank == min(behind, default=-1) else ()
-            verdict = judge(replace(sample, together=together, furthest_behind=suspects), self.limits)
+            verdict = judge(replace(sample, together=together), self.limits)
             if verdict.health is not Health.ALIVE:
                 yield slot, verdict
+            elif slot.marks.verdict is not None:
+                yield slot, slot.marks.verdict
 
-    def _describe_devices(self, samples: dict[Slot, Sample]) -> Beat:
-        recovering = any(slot.state in (SlotState.REPLACING, SlotState.LOST) for slot in self.slots.values())
-        stalled = [slot for slot, sample in samples.items() if sample.device_stall_ns > self.limits.device_ns]
-        device = max((slot.page.lease.get(Word.DEVICE) for slot in samples), default=0)
-        return Beat(
-            blocked=not recovering and all_blocked(samples.values(), self.limits),
-            stalls={slot.rank: slot.page.lease.get(Word.DEVICE_STEP) - 1 for slot in stalled},
-            device="gpu" if device >= ON_GPU else "cpu" if device == ON_CPU else "",
-        )
+    def condemn(self, order: KillRank) -> None:
+        """Make the next verdict on a process the coordinator's."""
+        for slot in self.running():
+            if (slot.rank, slot.incarnation) == (order.rank, order.incarnation):
+                slot.marks.verdict = Verdict(Health.HUNG, order.reason, order.proof, order.option)
+
+    def stalls(self) -> Stalls:
+        """The ranks that were making no progress at the last full sample."""
+        found: list[RankStall] = []
+        for slot in self.running():
+            marks, sample = self._samples.get(slot, (None, Sample()))
+            is_silent = max(sample.idle_ns, sample.device_stall_ns) > REPORT_NS
+            if marks is slot.marks and is_silent and sample.phase is not Phase.STARTING:
+                stall = assess(sample, self.limits)
+                step = slot.page.lease.get(Word.DEVICE_STEP if stall.gpu_stalled else Word.STEP) - 1
+                found.append(replace(stall, rank=slot.rank, incarnation=slot.incarnation, step=step))
+        return Stalls(tuple(found))
 
     def slow(self) -> Iterator[str]:
-        """Yield a log line for each rank that has newly been silent for a long time. No action is taken."""
+        """Yield a log line for each starting rank that has newly been silent for a long time. No action is taken."""
         for slot in self.slots.values():
             signs, lease = slot.marks.signs, slot.page.lease
             if signs is None or signs.logged or slot.done or slot.state is not SlotState.RUNNING:
+                continue
+            if slot.live_step >= 0 or slot.phase is Phase.WAITING:
                 continue
             silent_ns, before_ns = self.clock_ns - signs.since_ns, lease.get(Word.LONGEST_NS)
             if silent_ns > max(SLOW_NS, 2 * before_ns):
@@ -410,13 +442,6 @@ class Watcher:
                     f"{silent_ns // 10**9} s and {signs.summary(lease.finding)}; no earlier phase took more than "
                     f"{before_ns / 1e9:.1f} s"
                 )
-
-    def all_waiting_ns(self) -> int:
-        """How long all running local ranks have been blocked on peers, or 0 if any is not blocked."""
-        running = self.running()
-        if not running or not all(slot.hello and slot.phase is Phase.WAITING and not slot.done for slot in running):
-            return 0
-        return self.clock_ns - max(slot.marks.progress_at_ns for slot in running)
 
     def settle(self, patience_s: float, number: signal.Signals, *, others: bool = False) -> None:
         """On a stop, let the ranks snapshot their last reported step, then kill those that do not handle the signal.

@@ -1,11 +1,11 @@
 """--metrics [HOST:]PORT: the liveness and Prometheus metrics of one agent, over HTTP.
 
-    /healthz   200, or 503 when the agent has stopped monitoring its ranks
+    /healthz   200 with "ok" or "stalled", or 503 when the agent has stopped monitoring its ranks
     /metrics   text format 0.0.4 (prometheus.io/docs/instrumenting/exposition_formats)
 
-A job that is recovering or waiting for hosts counts as alive, because restarting its pod would destroy snapshots that
-it needs. Only the leader's host reports the job's figures, so they appear once and a scrape of all hosts queries the
-coordinator once.
+A job that is stalled, recovering or waiting for hosts counts as alive, because restarting its pod would destroy
+snapshots that it needs. Only the leader's host reports the job's figures, so they appear once and a scrape of all hosts
+queries the coordinator once.
 """
 
 from __future__ import annotations
@@ -26,7 +26,14 @@ Status = Mapping[str, Any]
 """The coordinator's answer to a status request (coordinator_client.py)."""
 
 METRICS: Final[Mapping[str, tuple[str, Callable[[Status], float]]]] = {
-    "training": ("1 while the job trains, 0 while it starts or recovers", lambda s: s["state"] == "running"),
+    "training": (
+        "1 while the job trains, 0 while it starts, recovers or is stalled",
+        lambda s: s["state"] == "running" and not s.get("stall"),
+    ),
+    "stall_seconds": (
+        "How long a stalled job has made no progress, 0 otherwise",
+        lambda s: (s.get("stall") or {}).get("seconds", 0),
+    ),
     "step": ("Last committed step, -1 before the first", lambda s: s["step"]),
     "loss": ("Loss of the last committed step", lambda s: s["loss"]),
     "generation": ("Number of the current membership", lambda s: s["generation"]),
@@ -63,7 +70,9 @@ def exposition(status: Status | None) -> str:
 
 
 @contextlib.contextmanager
-def serving(bind: str, alive: Callable[[], bool], status: Callable[[], Status | None]) -> Iterator[int]:
+def serving(
+    bind: str, alive: Callable[[], bool], status: Callable[[], Status | None], stalled: Callable[[], bool] = bool
+) -> Iterator[int]:
     """Serve on `bind`, which is PORT (all addresses) or HOST:PORT, and yield the port. Raises ConfigError."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -73,8 +82,10 @@ def serving(bind: str, alive: Callable[[], bool], status: Callable[[], Status | 
             match self.path.partition("?")[0]:
                 case "/metrics":
                     code, text = HTTPStatus.OK, exposition(status())
+                case "/healthz" if alive():
+                    code, text = HTTPStatus.OK, "stalled\n" if stalled() else "ok\n"
                 case "/healthz":
-                    code, text = (HTTPStatus.OK, "ok\n") if alive() else (HTTPStatus.SERVICE_UNAVAILABLE, "stuck\n")
+                    code, text = HTTPStatus.SERVICE_UNAVAILABLE, "stuck\n"
                 case _:
                     code, text = HTTPStatus.NOT_FOUND, "see /metrics and /healthz\n"
             self.send_response(code)

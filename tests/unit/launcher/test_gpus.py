@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from holdfast.launcher.agent.gpus import nvml_name, place_variables
-from holdfast.launcher.agent.ranks.failure_detector import Health, Sample, all_blocked, judge
+from holdfast.launcher.agent.ranks.failure_detector import Health, Sample, judge
 from holdfast.launcher.agent.ranks.gpu_reclaim import GpuMemory, GpuReclaim
-from holdfast.launcher.coordinator.hosts import assign, furthest_behind
+from holdfast.launcher.coordinator.hosts import assign
 from holdfast.launcher.messages import Host
 from holdfast.launcher.options import Limits
 from holdfast.proto.lease import Phase
@@ -29,25 +29,8 @@ def test_a_trainers_stalled_gpu_is_hung_after_the_limit(phase):
 
 
 @pytest.mark.parametrize("sample", [STALLED, replace(STALLED, phase=Phase.USER, together=False)])
-def test_a_gpu_in_the_users_code_is_hung_only_if_it_is_furthest_behind(sample):
+def test_a_gpu_in_the_users_code_is_left_to_the_coordinator(sample):
     assert judge(sample, LIMITS).health is Health.ALIVE
-    assert "furthest behind" in judge(replace(sample, furthest_behind=(3,)), LIMITS).proof
-    assert "ranks 3, 5 stalled in the same step" in judge(replace(sample, furthest_behind=(3, 5)), LIMITS).proof
-    assert judge(replace(sample, furthest_behind=(3,), device_stall_ns=0), LIMITS).health is Health.ALIVE
-
-
-def test_a_host_is_blocked_only_if_each_rank_is_stalled_or_waits_for_a_peer():
-    silent = Sample(hello=True, phase=Phase.SCRIPT, idle_ns=LONG_NS)
-    assert all_blocked([STALLED, replace(silent, phase=Phase.WAITING)], LIMITS)
-    assert not all_blocked([STALLED, silent], LIMITS)
-
-
-def test_the_gpu_furthest_behind_is_named_only_if_every_host_is_blocked():
-    first = Host(0, connected=True, blocked=True, stalls=((0, 8), (1, 8)))
-    second = Host(1, connected=True, blocked=True, stalls=((2, 7), (3, 8)))
-    assert furthest_behind([first, second]) == {2: 7}
-    assert furthest_behind([first, replace(second, blocked=False)]) == {}
-    assert furthest_behind([first, replace(second, connected=False)]) == {}
 
 
 @pytest.mark.parametrize(

@@ -71,23 +71,6 @@ def test_a_refusing_host_exits_on_the_stop_order_with_its_own_reason() -> None:
     assert type(alone.view().stop) is ConfigError, "no leader answered in time"
 
 
-@pytest.mark.parametrize(
-    ("waiting_s", "several", "told"), [(91, False, [{"stalled": True}]), (89, False, []), (91, True, [])]
-)
-def test_ranks_that_all_wait_for_each_other_are_notified_of_the_stall(
-    waiting_s: int, several: bool, told: list[dict[str, bool]]
-) -> None:
-    supervisor, _, _ = starting()
-    pushed: list[dict[str, bool]] = []
-    supervisor.watcher.all_waiting_ns = lambda: waiting_s * 10**9  # type: ignore[method-assign]
-    supervisor._managed = True
-    if several:
-        supervisor.several_hosts(5.0)
-    supervisor._link = SimpleNamespace(push=pushed.append)  # type: ignore[assignment]
-    supervisor._housekeep()
-    assert pushed == told
-
-
 def test_a_stopped_script_whose_handler_only_sets_a_flag_runs_on_to_its_own_exit() -> None:
     supervisor, _, _ = starting()
     pages = [LeasePage(memoryview(bytearray(PAGE_BYTES))) for _ in range(2)]
