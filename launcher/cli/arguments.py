@@ -154,7 +154,8 @@ def _add_hang_detection(add: Callable[..., object]) -> None:
         add,
         "--lease-user",
         defaults.user_ns / 1e9,
-        "kill a rank that makes no progress after this time if it is idle, and after 10 times as long if it is busy",
+        "kill a rank that makes no progress after this time if it is idle, and after 10 times as long if it is busy; "
+        "recover ranks that all wait for each other after a twentieth of it",
     )
     _add_seconds(
         add, "--lease-device", defaults.device_ns / 1e9, "kill a rank whose GPU has work and finishes none this long"

@@ -142,13 +142,13 @@ class HangDetector:
             return [record, self._kill(behind[0], GPU_HUNG, _gpu_evidence(behind), "--lease-device")]
         if stop := self._count(diagnosis, min(one.step for one in stalls)):
             return [record, stop]
-        if culprits := self._culprits(diagnosis, stalls):
-            kills = [self._kill(one, f"hung at {one.whereabouts.line}", diagnosis.text) for one in culprits]
-            return [record, *kills]
+        line = f"the job has hung for {fields['seconds']:.0f} s: "
+        if culprits := self._culprits(diagnosis, stalls):  # Their agents print their stacks.
+            kills = [self._kill(one, f"hung at {one.whereabouts.line}", "no rank is working") for one in culprits]
+            return [record, Announce(line + diagnosis.text), *kills]
         reason = JOB_HUNG + diagnosis.text
         progress_ns = now_ns - min(one.silent_ns for one in stalls)
         cause = {"rank": None, "reason": reason, "detected_ns": now_ns, "last_progress_ns": progress_ns}
-        line = f"all ranks wait for each other, with no progress for {fields['seconds']:.0f} s: "
         return [record, Announce(line + diagnosis.with_stack()), *self._starter.begin(now_ns, reason, {**cause})]
 
     def _count(self, diagnosis: HangDiagnosis, step: int) -> StopJob | None:

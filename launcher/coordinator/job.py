@@ -519,7 +519,6 @@ class Job:
         return {
             "generation": membership.generation,
             "state": membership.state.value,
-            "stall": self.hangs.stall,
             "world_size": partitioner.world_size,
             "max_ranks": membership.world_size,
             "trainer": membership.trainer,
@@ -534,4 +533,5 @@ class Job:
             "stages": stage_rows(stages, partitioner.loads()),
             "stragglers": [self._elastic.straggler_row(rank) for rank in sorted(partitioner.stragglers.slow)],
             "bad_devices": device_rows(self.book.live().values()),
+            "stall": self.hangs.stall,
         }

@@ -487,7 +487,7 @@ class Session:
         # Whatever the outcome of this attempt, only a newer generation can follow it.
         self.generation, self.reason = generation, member.reason
         if self.reason.startswith(JOB_HUNG):
-            self._links = ()
+            self._disconnect()
         group, end = self._open(member, generation), self._endpoint
         join = replace(rank.report(), generation=generation, incarnation=member.identity.incarnation, links=self._links)
         formed = member.join(
@@ -506,6 +506,12 @@ class Session:
         member.restored(rank.enter(formed, group))
         if not (formed.solo and formed.overtaken):  # Otherwise the code up to the next trainer is repeated too.
             setup.resumed()
+
+    def _disconnect(self) -> None:
+        """Reuse no connection in the next generation: an idle one may be as stuck as the one that hung the job."""
+        self._links = ()
+        if self._communicators is not None:
+            self._communicators.keep_only(())
 
     def _drop_group(self) -> None:
         if self._group is not None:

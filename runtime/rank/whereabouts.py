@@ -134,8 +134,8 @@ def waits_in_torch(frame: FrameType, found: Whereabouts) -> bool:
         return module.partition(".")[0] not in sys.stdlib_module_names
     if ".wait(" in source:  # The flight recorder has no entries for gloo's sends and receives.
         return any(issubclass(type(value), dist.Work) for value in list(frame.f_locals.values()))
-    in_ddp = module.startswith(("torch.autograd", "torch.nn.parallel")) and dist.is_initialized()
-    return in_ddp and not found.collectives  # The flight recorder is off.
+    is_unrecorded = dist.is_initialized() and not found.collectives
+    return is_unrecorded and bool(_MAY_WAIT.match(module))
 
 
 def last_collectives(since_ns: int) -> tuple[RecordedCollective, ...]:

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from holdfast.launcher.observe.records import open_run
+from holdfast.launcher.observe.report import write_report
 
 from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob
@@ -54,11 +55,13 @@ def test_a_mismatched_collective_and_a_stuck_transfer_are_named_and_recovered(ap
     assert (mismatch["suspects"], mismatch["links"]) == ([1], [])
     assert f"is in {'steps' if api == 'trainer' else 'barrier'}() at hangjob.py:" in mismatch["diagnosis"]
     assert {frozenset(link.values()) for link in stuck["links"]} == {frozenset({1, 2})}
-    report = (tmp_path / "host0" / "report.html").read_text()
+    model = open_run(str(tmp_path)).model
+    write_report([model], tmp_path / "report.html", model.end)
+    report = (tmp_path / "report.html").read_text()
     for hang in (mismatch, stuck):
-        assert hang["diagnosis"] in job.output()
+        assert hang["diagnosis"] in job.output(0)
         assert hang["diagnosis"] in report
-    assert [one.kind for one in open_run(str(tmp_path)).model.outages] == ["hung", "hung"]
+    assert [one.kind for one in model.outages] == ["hung", "hung"]
 
 
 @pytest.mark.long

@@ -69,6 +69,8 @@ def sleep():
 
 
 def misbehave(step):
+    if step % 5 == 3:
+        (arguments.out / f"pid{RANK}").write_text(str(os.getpid()))
     fault = {5 * number: globals()[name] for number, name in enumerate(arguments.faults, 1)}.get(step)
     fired = arguments.out / f"fired{step}"
     if fault in (compute, write, sleep):
@@ -127,7 +129,6 @@ def train_with_protect():
 
 
 arguments.out.mkdir(parents=True, exist_ok=True)
-(arguments.out / f"pid{RANK}").write_text(str(os.getpid()))
 state = train_with_trainer() if arguments.api == "trainer" else train_with_protect()
 torch.save(state, arguments.out / f"state{RANK}.pt")
 if dist.is_initialized():

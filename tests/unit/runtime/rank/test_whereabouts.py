@@ -49,12 +49,15 @@ def groups():
 
 @pytest.fixture
 def connection():
-    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as near:
-        with server.accept()[0] as far:
-            far.sendall(b"?")
-            near.sendall(near.recv(1))
-            far.recv(1)
-            yield near, far
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as near,
+        server.accept()[0] as far,
+    ):
+        far.sendall(b"?")
+        near.sendall(near.recv(1))
+        far.recv(1)
+        yield near, far
 
 
 def test_a_wait_for_a_collective_is_found_in_the_flight_recorder(groups):

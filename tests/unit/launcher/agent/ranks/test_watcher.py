@@ -67,6 +67,7 @@ class Between:
         return self._page.get(word)
 
     finding: Any = LeasePage.finding
+    whereabouts = b""
 
 
 def watched(page: Page) -> Slot:
