@@ -90,7 +90,6 @@ class HostEvents:
         host = self._book.all.get(index)
         if host is None:
             return []
-        host.blocked, host.stalls = beat.blocked, tuple(beat.stalls.items())
         if index in self._restart.out_of_step:  # not at its hello: the exits that follow it give a better reason
             reason = f"contact with host {host.name} was interrupted while its ranks exited or restarted"
             return self._starter.begin(now_ns, reason, {"rank": None, "reason": reason, "detected_ns": now_ns})

@@ -49,6 +49,7 @@ from holdfast.proto.nonfinite import NonFinite
 from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.fallback import MODES, Mode
 from holdfast.proto.repeat import setup
+from holdfast.proto.stalls import JOB_HUNG
 
 from ..comm.backends import SOCKETS, backends_of, choose_transport
 from ..comm.communicator import Communicators
@@ -485,6 +486,8 @@ class Session:
         self._asks = False
         # Whatever the outcome of this attempt, only a newer generation can follow it.
         self.generation, self.reason = generation, member.reason
+        if self.reason.startswith(JOB_HUNG):
+            self._disconnect()
         group, end = self._open(member, generation), self._endpoint
         join = replace(rank.report(), generation=generation, incarnation=member.identity.incarnation, links=self._links)
         formed = member.join(
@@ -503,6 +506,12 @@ class Session:
         member.restored(rank.enter(formed, group))
         if not (formed.solo and formed.overtaken):  # Otherwise the code up to the next trainer is repeated too.
             setup.resumed()
+
+    def _disconnect(self) -> None:
+        """Reuse no connection in the next generation: an idle one may be as stuck as the one that hung the job."""
+        self._links = ()
+        if self._communicators is not None:
+            self._communicators.keep_only(())
 
     def _drop_group(self) -> None:
         if self._group is not None:
@@ -524,4 +533,5 @@ class Session:
             communicators=self._communicators,
         )
         member.attach(self._group)
+        self.lease.locator.mailbox = self._group.mailbox
         return self._group
