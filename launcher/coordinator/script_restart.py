@@ -111,6 +111,10 @@ class ScriptRestart:
     def on_store(self, store: str, *, warm: bool = False) -> list[Action]:
         """Start the remaining ranks, because the first one has started and its store is open."""
         self._membership.together = True
+        if not self._incarnation:  # another coordinator's restart
+            if self._membership.state is State.FORMING:
+                self.out_of_step |= self._greeted
+            return []
         if self._store or self.pending or self.out_of_step or self.kept.replaced is not None:
             return []
         self._store, self._warm = store, warm

@@ -5,11 +5,10 @@ The simulator and its invariants are in support/simhosts; this file has the scen
 
 from __future__ import annotations
 
-import os
 import random
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
@@ -25,11 +24,11 @@ from holdfast.proto.recovery.durability import Durability, newest_common
 from support.simhosts import machine as machine_module
 from support.simhosts import process as process_module
 from support.simhosts.network import MS, S
-from support.simhosts.play import simulate
-from support.simhosts.random_scenarios import anything, promised
+from support.simhosts.play import seeds, simulate
+from support.simhosts.random_scenarios import anything, as_script, deadlocking, freezing, interrupted, promised
 from support.simhosts.scenario import Fault, Scenario
 from support.simhosts.world import World
-from support.variants import long_except, sample_size
+from support.variants import LONG, long_except, sample_size
 
 
 def promised_uneven(seed: int) -> Scenario:
@@ -37,14 +36,33 @@ def promised_uneven(seed: int) -> Scenario:
     return replace(promised(seed), uneven=True)
 
 
-SEEDS = [int(os.environ["SIM_SEED"])] if "SIM_SEED" in os.environ else range(sample_size(100, 500))
+SEEDS = seeds(100, 500)
+
+
+@dataclass(frozen=True)
+class Api:
+    """Runs scenarios with a Trainer or with protect()."""
+
+    protect: bool
+
+    def simulate(self, seed: int, make_scenario: Callable[[int], Scenario]) -> World:
+        scenario = make_scenario(seed)
+        return simulate(seed, lambda _: as_script(scenario, seed) if self.protect else scenario)
+
+    def play(self, *faults: Fault, seed: int = 0, **scenario: Any) -> World:
+        return self.simulate(seed, lambda _: Scenario(faults=faults, **scenario))
+
+
+@pytest.fixture(params=["Trainer", "protect"])
+def api(request: pytest.FixtureRequest) -> Api:
+    return Api(protect=request.param == "protect")
 
 
 @pytest.mark.slow("hundreds of simulated histories")
-def test_seeds_reach_the_last_step_or_stop_with_one_justified_line() -> None:
+def test_seeds_reach_the_last_step_or_stop_with_one_justified_line(api: Api) -> None:
     ends: Counter[str] = Counter()
     for seed in SEEDS:
-        world = simulate(seed, anything)
+        world = api.simulate(seed, anything)
         ends["done" if world.done else "stopped" if world.stopped else "no majority is left"] += 1
         ends["takeovers"] += world.takeovers
         ends["stepped down"] += world.stepped_down
@@ -61,45 +79,60 @@ def test_seeds_reach_the_last_step_or_stop_with_one_justified_line() -> None:
 
 
 @pytest.mark.slow("hundreds of histories")
-def test_losses_within_what_status_promises_are_always_survived() -> None:
+def test_losses_within_what_status_promises_are_always_survived(api: Api) -> None:
     rebuilt = 0
-    for seed in SEEDS if len(SEEDS) == 1 else range(len(SEEDS) // 2):
-        world = simulate(seed, promised if seed % 4 else promised_uneven)
+    for seed in (chosen := seeds(20, 250)):
+        world = api.simulate(seed, promised if seed % 4 else promised_uneven)
         assert world.stopped is None, f"{world}: {world.stopped}"
         assert world.done, f"{world}: no end"
         rebuilt += world.rebuilt
-    assert len(SEEDS) == 1 or rebuilt > min(100, 0.4 * len(SEEDS))
+    assert len(SEEDS) == 1 or rebuilt > min(100, 0.8 * len(chosen))
+
+
+def test_freezes_among_other_faults_break_no_invariant(api: Api) -> None:
+    done = [api.simulate(seed, freezing).done for seed in seeds(6, 300)]
+    assert len(done) == 1 or sum(done) > len(done) // 2
+
+
+def test_one_host_may_fail_in_the_middle_of_a_ranks_recovery(api: Api) -> None:
+    for seed in seeds(8, 400):
+        world = api.simulate(seed, interrupted)
+        hosts = sum(fault.kind not in ("rank", "coordinator") for fault in world.faults)
+        assert world.done or hosts > 1, f"{world}: {world.stopped}"
+
+
+def test_a_deadlock_of_all_ranks_is_recovered_even_if_the_leader_fails_meanwhile(api: Api) -> None:
+    for seed in seeds(6, 200):
+        world = api.simulate(seed, deadlocking)
+        assert world.done, f"{world}: {world.stopped}"
+        assert len(world.faults) > 1 or sum('"event": "hang"' in line for line in world.log) == 1, f"{world}"
 
 
 # ---- single histories ---------------------------------------------------------------------------------------------
 
 
-def play(*faults: Fault, seed: int = 0, **scenario: Any) -> World:
-    return simulate(seed, lambda _: Scenario(faults=faults, **scenario))
-
-
-def test_a_minority_that_is_cut_off_steps_down_and_returns_as_a_spare() -> None:
-    for seed in range(10):
+def test_a_minority_that_is_cut_off_steps_down_and_returns_as_a_spare(api: Api) -> None:
+    for seed in range(sample_size(4, 10)):
         cut = Fault("cut", 600 * MS, hosts=(0,), lasts_ns=9 * S)
-        world = play(cut, seed=seed, hosts=3, redundancy="xor")
+        world = api.play(cut, seed=seed, hosts=3, redundancy="xor")
         assert world.done, f"{world}"
         assert world.takeovers == 1
         assert all(coordinator.machine.number != 0 for _, coordinator in world.forms[1:])
 
 
-def test_a_leaders_host_and_its_successors_host_may_be_lost_one_after_the_other() -> None:
-    for seed in range(10):
+def test_a_leaders_host_and_its_successors_host_may_be_lost_one_after_the_other(api: Api) -> None:
+    for seed in range(sample_size(4, 10)):
         first = Fault("kill", 600 * MS, count=1, leader=True, safe=True)
         second = Fault("kill", 0, on="takeover", leader=True)
-        world = play(first, second, seed=seed, hosts=5, redundancy="rs:3+2")
+        world = api.play(first, second, seed=seed, hosts=5, redundancy="rs:3+2")
         assert world.done, f"{world}"
         assert world.takeovers == 2
 
 
-def test_coordinators_that_die_while_a_generation_is_formed_leave_no_rank_waiting() -> None:
-    for seed in range(20):
+def test_coordinators_that_die_while_a_generation_is_formed_leave_no_rank_waiting(api: Api) -> None:
+    for seed in range(sample_size(8, 20)):
         again = [Fault("coordinator", 0, on="join", nth=nth, count=3) for nth in (4, 5, 7)]
-        world = play(Fault("rank", 500 * MS), Fault("rank", 520 * MS), *again, seed=seed, hosts=3, redundancy="xor")
+        world = api.play(Fault("rank", 500 * MS), Fault("rank", 520 * MS), *again, seed=seed, hosts=3, redundancy="xor")
         assert world.done, f"{world}"
 
 
@@ -110,32 +143,32 @@ def headless(seed: int) -> Scenario:
     return Scenario(hosts=4, redundancy="rs:2+2", faults=dead)
 
 
-def test_the_next_coordinator_learns_of_a_generation_from_its_ranks() -> None:
-    for seed in range(24):
-        world = simulate(seed, headless)
+def test_the_next_coordinator_learns_of_a_generation_from_its_ranks(api: Api) -> None:
+    for seed in range(0, 24, 1 if LONG else 3):
+        world = api.simulate(seed, headless)
         assert world.done, f"{world}"
 
 
-def test_a_host_lost_while_parity_is_rebuilt_is_recovered_from_the_old_parity() -> None:
+def test_a_host_lost_while_parity_is_rebuilt_is_recovered_from_the_old_parity(api: Api) -> None:
     struck = 0
     for seed in range(24):
         first = Fault("kill", 900 * MS, count=1, safe=True)
         second = Fault("kill", seed % 4 * 10 * MS, on="re-encode", nth=1 + seed // 4 % 3)
-        world = play(first, second, seed=seed, hosts=4 + seed % 2, redundancy="rs:2+2")
+        world = api.play(first, second, seed=seed, hosts=4 + seed % 2, redundancy="rs:2+2")
         assert world.done, f"{world}: {world.stopped}"
         struck += len(world.fired) == 2
     assert struck > 12
 
 
-def test_all_but_one_host_may_die_at_once_if_their_death_is_certain() -> None:
-    for seed in range(10):
-        world = play(Fault("kill", 900 * MS, hosts=(0, 1, 2), safe=True), seed=seed, hosts=4, redundancy="rs:1+3")
+def test_all_but_one_host_may_die_at_once_if_their_death_is_certain(api: Api) -> None:
+    for seed in range(sample_size(4, 10)):
+        world = api.play(Fault("kill", 900 * MS, hosts=(0, 1, 2), safe=True), seed=seed, hosts=4, redundancy="rs:1+3")
         assert world.done, f"{world}"
 
 
-def test_the_last_host_to_lose_its_rank_after_training_finds_its_state_on_those_that_have_left() -> None:
-    for seed in range(10):
-        world = play(Fault("kill", 0, on="goodbye", nth=2), seed=seed, hosts=3, redundancy="xor")
+def test_the_last_host_to_lose_its_rank_after_training_finds_its_state_on_those_that_have_left(api: Api) -> None:
+    for seed in range(sample_size(4, 10)):
+        world = api.play(Fault("kill", 0, on="goodbye", nth=2), seed=seed, hosts=3, redundancy="xor")
         assert world.done, f"{world}"
 
 
@@ -145,9 +178,9 @@ def silent(seed: int) -> Scenario:
     return Scenario(hosts=3, redundancy="xor", faults=cuts)
 
 
-def test_a_network_that_is_gone_for_longer_than_a_lease_ends_no_job() -> None:
-    for seed in range(10):
-        world = simulate(seed, silent)
+def test_a_network_that_is_gone_for_longer_than_a_lease_ends_no_job(api: Api) -> None:
+    for seed in range(sample_size(4, 10)):
+        world = api.simulate(seed, silent)
         assert world.done, f"{world}: all hosts and snapshots exist, but there is no leader"
         assert world.self_fenced == 3
 
@@ -158,8 +191,8 @@ def silent_and_dead(seed: int) -> Scenario:
     return replace(scenario, faults=(*scenario.faults, Fault("kill", 10 * S, hosts=(2,))))
 
 
-def test_hosts_that_ended_their_ranks_rebuild_one_that_died_meanwhile() -> None:
-    assert sum(simulate(seed, silent_and_dead).rebuilt > 0 for seed in range(6)) > 2
+def test_hosts_that_ended_their_ranks_rebuild_one_that_died_meanwhile(api: Api) -> None:
+    assert sum(api.simulate(seed, silent_and_dead).rebuilt > 0 for seed in range(6)) > 2
 
 
 MOMENTS = [(ns * MS // 3, "propose", 2) for ns in range(8)] + [(0, "form", 2)] * 8 + [(0, "propose", 3)] * 4
@@ -173,9 +206,9 @@ def apart(seed: int) -> Scenario:
     return Scenario(hosts=6, spares=2, redundancy="rs:1+5", until_ns=40 * S, faults=(dead, cut))
 
 
-def test_two_sides_that_are_cut_apart_while_a_generation_is_formed_never_both_train() -> None:
+def test_two_sides_that_are_cut_apart_while_a_generation_is_formed_never_both_train(api: Api) -> None:
     for seed in range(len(MOMENTS)):
-        simulate(seed, apart)
+        api.simulate(seed, apart)
 
 
 def orphan(seed: int) -> Scenario:
@@ -185,21 +218,21 @@ def orphan(seed: int) -> Scenario:
     return Scenario(hosts=3, spares=1, redundancy="rs:1+2", faults=(cut, dead))
 
 
-def test_a_host_that_was_cut_off_does_not_resume_when_the_hosts_that_continued_without_it_die() -> None:
+def test_a_host_that_was_cut_off_does_not_resume_when_the_hosts_that_continued_without_it_die(api: Api) -> None:
     """It has proof that all other hosts in its cluster state are dead, and it is alone."""
-    for seed in range(24):
-        world = simulate(seed, orphan)
+    for seed in range(0, 24, 1 if LONG else 3):
+        world = api.simulate(seed, orphan)
         assert all(
             coordinator.machine.number != 2 or len(coordinator.protocol.agents) > 1 for _, coordinator in world.forms
         )
 
 
-def test_a_coordinator_that_steps_down_leaves_no_rank_alive_that_its_successor_has_replaced() -> None:
+def test_a_coordinator_that_steps_down_leaves_no_rank_alive_that_its_successor_has_replaced(api: Api) -> None:
     """Cut off with a host that has promised to follow the successor, it learns of that before its own lease ends."""
-    for seed in range(10):
+    for seed in range(sample_size(4, 10)):
         alone = Fault("cut", 600 * MS, hosts=(0,), lasts_ns=3_500 * MS)
         together = Fault("cut", 4 * MS, on="takeover", hosts=(0, 3), lasts_ns=(6_200 + 50 * seed) * MS)
-        world = play(alone, together, seed=seed, hosts=3, spares=2, redundancy="xor")
+        world = api.play(alone, together, seed=seed, hosts=3, spares=2, redundancy="xor")
         assert world.done, f"{world}"
 
 
@@ -216,10 +249,10 @@ def shifting(seed: int) -> Scenario:
 
 
 @pytest.mark.slow("a hundred simulated histories")
-def test_hosts_that_one_coordinator_leads_are_not_given_up_by_the_one_before() -> None:
+def test_hosts_that_one_coordinator_leads_are_not_given_up_by_the_one_before(api: Api) -> None:
     """The old leader's leases on them expire earlier, and a host may return to it after promising the new leader."""
-    for seed in SEEDS if len(SEEDS) == 1 else range(sample_size(25, 100)):
-        world = simulate(seed, shifting)
+    for seed in seeds(8, 100):
+        world = api.simulate(seed, shifting)
         assert world.done, f"{world}: {world.stopped}"
 
 
@@ -235,11 +268,11 @@ def unprotected(seed: int) -> Scenario:
     return Scenario(hosts=4, spares=1, redundancy="none", faults=(cut,))
 
 
-def test_a_host_that_alone_holds_a_state_is_waited_for_beyond_its_lease_but_not_for_ever() -> None:
-    for seed in range(10):
-        world = simulate(seed, unprotected)
+def test_a_host_that_alone_holds_a_state_is_waited_for_beyond_its_lease_but_not_for_ever(api: Api) -> None:
+    for seed in range(sample_size(4, 10)):
+        world = api.simulate(seed, unprotected)
         assert (world.done, world.forms[-1][0].resume_step > 0) == (True, True), f"{world}: {world.stopped}"
-    world = simulate(60, unprotected)
+    world = api.simulate(60, unprotected)
     assert ("is lost" in (world.stopped or ""), world.now_ns < 25 * S) == (True, True), f"{world}"
 
 
@@ -254,8 +287,8 @@ def test_such_a_state_is_lost_without_any_one_of_these_rules(rule: str, monkeypa
 # ---- the simulation detects planted bugs --------------------------------------------------------------------------
 
 
-def found(make_scenario: Callable[[int], Scenario], seeds: range) -> bool:
-    for seed in seeds:
+def found(make_scenario: Callable[[int], Scenario], chosen: range) -> bool:
+    for seed in chosen:
         try:
             world = simulate(seed, make_scenario)
         except (AssertionError, KeyError):

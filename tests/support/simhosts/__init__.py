@@ -8,6 +8,8 @@
     Process ── RankProtocol ──────┐ Pipe (ordered, delayed; silent across a network partition)
     Agent ──── AgentProtocol ─────┴──────────▶ Coordinator ── CoordinatorProtocol ── Job
 
+A job uses a Trainer (process), or protect() (script_process, script_agent, stores). Only a Trainer's may be elastic.
+
 The oracle checks the invariants at every event. A *cut* is a network partition. The simulation does not model tensor
 contents, corruption, one-way cuts, the loss of only a snapshot manager or parity service, clock skew, parity without
 the network, or checkpoints on disk.

@@ -47,6 +47,7 @@ class Machine(Actor):
         super().__init__(world)
         self.number = number
         self.boot = 0
+        self.copy_delay_ns = 0  # if set, how long each snapshot takes
         self.up = True
         self.agent: Agent | None = None
         self.coordinator: Coordinator | None = None

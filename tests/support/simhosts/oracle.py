@@ -294,6 +294,7 @@ class Oracle:
         if process.live == UNTIL:
             self.happens("last", process.machine)
         self.newest_step = process.live
+        process.progress_ns = self.now_ns
         self.check_progress()
         if process.kept.sealed > self.kept.sealed or (place > self.newest_commit and process.kept.sealed != NO_STEP):
             self.keep(process.kept)

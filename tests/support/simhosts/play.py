@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Callable, Sequence
 
+from ..variants import sample_size
 from .network import MS, S
 from .scenario import Scenario
 from .world import World
+
+
+def seeds(short: int, long: int) -> Sequence[int]:
+    """The seeds of a search (see `sample_size`), or only SIM_SEED if that is set."""
+    return [int(os.environ["SIM_SEED"])] if "SIM_SEED" in os.environ else range(sample_size(short, long))
 
 
 def when(chance: random.Random, phases: Sequence[str]) -> tuple[int, str, int]:

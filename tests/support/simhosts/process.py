@@ -55,6 +55,7 @@ class Process(Client):
         self.broken = self.copying = self.leaving = False
         self.kept = Durability()
         self.first = True
+        self.progress_ns = self.world.now_ns
         self.began = 0  # first step of this generation
         self.tries = self.pauses = 0
         self.world.every[rank, incarnation] = self
@@ -65,6 +66,7 @@ class Process(Client):
         """The script has reached its Trainer."""
         if self.alive:
             self.greeted, self.address = True, self.agent.protocol.address
+            self.world.happens("hello", self.machine)
             self.agent.run(self.agent.supervise)
             self.soon(self.connect, 40.0)
         if not self.ready:
@@ -185,6 +187,7 @@ class Process(Client):
         if not entered:
             return
         self.form = form
+        self.progress_ns = self.world.now_ns
         self.broken, self.first, self.tries, self.pauses = False, True, 0, 0
         if form.solo:
             self.restore()
@@ -361,7 +364,8 @@ class Process(Client):
                 self.halves[half], self.copying = step, False
                 self.world.copied(step)
 
-        self.soon(whole, self.world.copy_ms)
+        delay_ns = self.machine.copy_delay_ns
+        self.after(delay_ns, whole) if delay_ns else self.soon(whole, self.world.copy_ms)
 
     def spares(self) -> dict[int, int]:
         """The step in each spare buffer that its machine has memory for. Machines differ in their number of spares."""

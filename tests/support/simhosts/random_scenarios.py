@@ -83,6 +83,16 @@ def freezing(seed: int) -> Scenario:
     return replace(scenario, faults=(freeze, *scenario.faults[1:]))
 
 
+def deadlocking(seed: int) -> Scenario:
+    """All ranks wait for each other. Something else may fail before, while or after that is detected."""
+    chance = random.Random(23 * seed + 13)
+    hosts, per_host = chance.choice(((1, 2), (3, 1), (3, 2), (4, 1)))
+    deadlock = Fault("deadlock", 0, "commit", chance.randrange(20, 35) * hosts * per_host)
+    kind = chance.choice(("coordinator", "rank", *(("kill", "freeze", "cut") if hosts > 1 else ())))
+    other = replace(deadlock, kind=kind, ns=chance.randrange(8 * S), lasts_ns=chance.randrange(9 * S), leader=True)
+    return Scenario(hosts, per_host, faults=(deadlock, other) if seed % 3 else (deadlock,))
+
+
 # ---- protect() scripts
 
 

@@ -13,6 +13,8 @@ class Fault:
     The kinds "freeze" (a whole host), "freeze agent" and "freeze coordinator" stop processes whose kernel still accepts
     connections. They wake after `lasts_ns`. A running agent kills its frozen coordinator after a few seconds.
 
+    After a "deadlock", no collective of the current generation completes.
+
     With kept ranks, "refuse" makes a rank report that it cannot stay, and "stuck" makes one fail to rejoin.
     """
 

@@ -40,6 +40,7 @@ from holdfast.proto.messages import (
     RankStarted,
     Retire,
 )
+from holdfast.proto.stalls import RankStall, Stalls, Whereabouts
 
 from .network import MS, SERVER, Client, Party, Pipe, S
 from .process import Process
@@ -52,6 +53,7 @@ WAIT_NS = 30 * S
 FENCE_NS = 4_800 * MS
 CONNECT_NS = 400 * MS
 KNOCK_NS = 1 * S
+OVERDUE_NS = 5 * S
 
 
 class Agent(Client):
@@ -162,6 +164,26 @@ class Agent(Client):
         if self.alive:
             self.do(self.protocol.on_beat(self.world.now_ns))
             self.after(BEAT_NS, self.beat)
+            self.report_stalls()
+
+    def report_stalls(self) -> None:
+        """Only a deadlocked generation is reported, so that the hang detector cannot hide a bug of the protocols."""
+        if self.world.deadlocked is None:
+            return
+        ranks = [one for one in self.running.values() if one.alive and one.form is self.world.deadlocked]
+        self.send(Stalls(tuple(map(self.assess, ranks))))
+
+    def assess(self, process: Process) -> RankStall:
+        silent_ns = self.world.now_ns - process.progress_ns
+        return RankStall(
+            rank=process.rank,
+            incarnation=process.incarnation,
+            step=process.live,
+            activity="waiting",
+            silent_ns=silent_ns,
+            overdue=silent_ns > OVERDUE_NS,
+            whereabouts=Whereabouts(line="train.py:1", interruptible=not self.world.scenario.protect),
+        )
 
     def on_order(self, order: Any) -> None:
         self.do(self.protocol.on_order(self.world.now_ns, order))

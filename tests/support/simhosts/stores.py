@@ -55,7 +55,7 @@ class Stores:
         arrived = self.arrived.setdefault(key, {})
         arrived[process.rank] = process, lambda: then() if process.in_group() and process.form is form else None
         self.reducing[process] = tag, process.live, process.joined
-        if len(arrived) < len(group):
+        if len(arrived) < len(group) or form is self.world.deadlocked:
             if any(not other.alive and self.world.reach(other.machine, process.machine) for other in group):
                 process.peer_exited()
             return

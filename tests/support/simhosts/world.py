@@ -23,8 +23,8 @@ from .oracle import Oracle
 from .process import Process
 from .scenario import Fault, Scenario
 from .script_agent import ScriptAgent
-from .stores import Stores
 from .services import LEASE_NS, WAIT_NS, Agent, Coordinator
+from .stores import Stores
 
 
 @dataclass(eq=False)
@@ -70,6 +70,7 @@ class World(Oracle):
         self.elastic = scenario.min_ranks > 0
         self.machines = [Machine(self, number) for number in range(scenario.hosts + scenario.spares)]
         self.agent_class = ScriptAgent if scenario.protect else Agent
+        self.deadlocked: Form | None = None
         self.stores = Stores(self)
         self.spoiled: dict[int, int] = {}  # bad step -> the generation that first computed it
         self._start()
@@ -194,7 +195,7 @@ class World(Oracle):
         key = (self.orders[id(form)], tag)
         barrier = self.barriers.setdefault(key, Barrier())
         barrier.waiting[process.rank] = (process, process.keeps(), then)
-        if len(barrier.waiting) < len(form.ranks):
+        if len(barrier.waiting) < len(form.ranks) or form is self.deadlocked:
             return
         del self.barriers[key]
         rows = [barrier.waiting[rank][1] for rank in sorted(barrier.waiting)]
@@ -266,6 +267,8 @@ class World(Oracle):
             self.after(100 * MS, lambda: None if self.left else self.strike(fault))
             return
         self.note_fault(f"{kind} {[m.number for m in victims]} at {self.now_ns / 1e9:.3f}")
+        if kind == "deadlock" and self.forms:
+            self.deadlocked = self.forms[-1][0]
         if kind == "cut":
             self.cut(victims, fault.lasts_ns)
         for machine in victims:
@@ -294,10 +297,10 @@ class World(Oracle):
     def spoils(self, process: Process, step: int) -> bool:
         """Whether this step makes that rank's state non-finite."""
         for bad in self.scenario.bad_steps:
-            if bad.step == step and bad.rank in (None, process.rank):
-                if self.spoiled.setdefault(step, process.joined) == process.joined or bad.repeats:
-                    self.happens("nonfinite", process.machine)
-                    return True
+            applies = bad.step == step and bad.rank in (None, process.rank)
+            if applies and (bad.repeats or self.spoiled.setdefault(step, process.joined) == process.joined):
+                self.happens("nonfinite", process.machine)
+                return True
         return False
 
     def keeps_quorum(self, victims: list[Machine], *, proven: bool = False) -> bool:
