@@ -240,15 +240,9 @@ class CoordinatorProtocol:
                 self._inform_ns = now_ns + len(self.agents) * INFORM_NS
                 self._inform()
             if self.job is not None:
-<<<<<<< HEAD
-                job, stalls = self.job, furthest_behind(self.job.book.live().values())
-                beat = Beat(job.is_alone(now_ns), job.managed, job.membership.together, stalls=stalls)
-                self._send_to_hosts(self.agents, replace(beat, outage_ns=_outage_ns(job, now_ns)))
-=======
                 job = self.job
                 beat = Beat(job.is_alone(now_ns), job.managed, job.membership.together, stalled=bool(job.hangs.stall))
-                self._send_to_hosts(self.agents, beat)
->>>>>>> main
+                self._send_to_hosts(self.agents, replace(beat, outage_ns=_outage_ns(job, now_ns)))
         if self.job is not None:
             self._do(self.job.on_tick(now_ns))
         return self._take_outputs()
