@@ -92,7 +92,7 @@ def test_a_rank_that_dies_during_its_first_snapshot_restarts_the_script_from_ste
 
 
 def test_a_rank_that_dies_just_before_the_others_reach_protect_restarts_them() -> None:
-    worlds = [finish(seed, Fault("rank", 0, on="hello"), hosts=1, per_host=2) for seed in range(6)]
+    worlds = [finish(seed, Fault("rank", 0, on="hello"), hosts=1, per_host=3) for seed in range(6)]
     assert "a rank was lost during startup" in [one["reason"] for world in worlds for one in events(world, "fence")]
 
 
