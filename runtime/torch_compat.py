@@ -501,6 +501,8 @@ def flight_records(*, entries: bool) -> list[dict[str, Any]]:
     """The dump of each of torch's flight recorders. Without `entries`, only the process groups' counters."""
     c10d: Any = torch._C._distributed_c10d
     dumps = [c10d._dump_fr_trace_json(entries, False)]
+    if TORCH.at_least("2.16"):  # The newer NCCL backends have a recorder each.
+        dumps += [c10d._dump_fr_trace_json(entries, False, name) for name in ("nccl", "nccl2", "nccl-lazy")]
     if hasattr(c10d, "_dump_nccl_trace_json"):  # only in builds with NCCL
         dumps.append(c10d._dump_nccl_trace_json(entries, False))
     return [json.loads(dump) for dump in dumps]

@@ -132,6 +132,8 @@ class HangDetector:
         if stall is None:
             return []
         event = {"event": "stall_ended", "step": stall["step"], "seconds": stall["seconds"]}
+        if self._generation in self._places:  # It did not end by itself, and the recovery has its own line.
+            return [Record(event)]
         return [Record(event), Announce(f"the job makes progress again after {stall['seconds']:.0f} s")]
 
     def _on_hang(self, now_ns: int, stalls: list[RankStall]) -> list[Action]:

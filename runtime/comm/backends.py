@@ -100,7 +100,8 @@ class GlooBackends:
 
     def __init__(self, address: str) -> None:
         TORCH.require(features.GLOO)
-        self._device = dist.ProcessGroupGloo.create_device(hostname=address)  # one I/O thread for all backends
+        # One I/O thread serves all backends. A replacement's environment asks for lazy connections, but all must agree.
+        self._device = dist.ProcessGroupGloo.create_device(hostname=address, lazy_init=False)
 
     def create(self, store: Store, rank: int, size: int) -> Any:
         """See Backends."""

@@ -73,6 +73,10 @@ FENCE_S = 1.0
 """After a communication error, the longest wait for the coordinator to confirm that a peer is lost."""
 REPORT_S = 5.0
 """Rank 0 reports every eighth step, and any step that comes this long after its last report."""
+OWN_GROUP = (
+    "this replacement is not connected to the script's own process group, so a collective on that group will fail or "
+    "hang: Trainer does not need init_process_group()"
+)
 MIXED = (
     "one script cannot use both holdfast.Trainer and protect(), because they recover in different ways: run the two "
     "trainings as separate jobs"
@@ -242,6 +246,8 @@ class Session:
     def use_device(self, device: torch.device) -> None:
         """Choose the transport for a Trainer's tensors, before its first generation. Raises ConfigError."""
         identity = self.identity
+        if identity.incarnation and torch.distributed.is_initialized() and identity.places > 1:
+            log.warning(OWN_GROUP)
         shared = device.type != "cpu" and identity.local_ranks > device_count()
         name = choose_transport(identity.transport, device, shared_device=shared)
         if name != SOCKETS and identity.places > 1:

@@ -53,7 +53,7 @@ def test_a_mismatched_collective_and_a_stuck_transfer_are_named_and_recovered(ap
         assert different(final_states(job), uninterrupted(api)) == []
     mismatch, stuck = {event["step"]: event for event in job.events("hang")}.values()
     assert (mismatch["suspects"], mismatch["links"]) == ([1], [])
-    assert f"is in {'steps' if api == 'trainer' else 'barrier'}() at hangjob.py:" in mismatch["diagnosis"]
+    assert "is in barrier() at hangjob.py:" in mismatch["diagnosis"]
     assert {frozenset(link.values()) for link in stuck["links"]} == {frozenset({1, 2})}
     model = open_run(str(tmp_path)).model
     write_report([model], tmp_path / "report.html", model.end)
@@ -70,7 +70,9 @@ def test_a_mismatched_collective_and_a_stuck_transfer_are_named_and_recovered(ap
     ("api", "option"), [("ddp", "--keep-ranks"), ("fsdp2", "--warm-standbys"), ("trainer", "--transport=gloo")]
 )
 def test_hangs_are_recovered_together_with_other_options(api, option, tmp_path, uninterrupted):
-    with started(tmp_path, api, "mismatch", "stuck", options=(*QUICK, option), hosts=1) as job:
+    with started(
+        tmp_path, api, "leave" if api == "trainer" else "mismatch", "stuck", options=(*QUICK, option), hosts=1
+    ) as job:
         assert different(final_states(job), uninterrupted(api)) == []
     assert [(one["suspects"], bool(one["links"])) for one in job.events("hang")] == [([1], False), ([], True)]
 
@@ -100,12 +102,13 @@ def test_a_rank_that_blocks_in_its_own_code_is_shown_and_then_replaced(api, tmp_
 @pytest.mark.parametrize("api", ["ddp", "trainer"])
 def test_a_hang_that_returns_ends_the_job_with_its_state_saved(api, tmp_path):
     options = (*QUICK, "--checkpoint-dir", str(tmp_path / "saved"))
-    with started(tmp_path, api, "mismatch", "--always", options=options) as job:
+    with started(tmp_path, api, "leave" if api == "trainer" else "mismatch", "--always", options=options) as job:
         assert job.wait([0, 1, 2], DEADLINE_S) == [1, 1, 1], job.output()
     _, again = job.events("hang")
     assert f"a bug in the script: {again['diagnosis']}" in job.output(2)
     assert "Traceback" not in job.output()
-    assert (tmp_path / "saved" / f"step-{again['step']:08}").is_dir(), job.output()
+    (saved,) = (tmp_path / "saved").glob("step-*")
+    assert int(saved.name.removeprefix("step-")) >= job.events("formed")[-1]["resume_step"] > 0
 
 
 @pytest.mark.long

@@ -134,6 +134,9 @@ class Starter:
     def _environment(self, slot: Slot) -> dict[str, str]:
         changed = {env.COORDINATOR: self.coordinator, env.INCARNATION: str(slot.incarnation + 1)}
         changed |= {env.SETUP_ALONE: self.alone} if self.alone else {}
+        if not self.store and self.warm is None:
+            # A Trainer's rank starts alone, so the script's own init_process_group() must not wait for the others.
+            changed["TORCH_GLOO_LAZY_INIT"] = "1"
         # A spare does not know when the job began to train, so it assumes that any file may be the job's.
         changed[env.TRAINING_SINCE] = repr(self.training_since or (0.0 if slot.adopted else math.inf))
         return {**self.programs[slot.local_rank].environment, **changed, **self._rendezvous(slot.incarnation + 1)}

@@ -29,10 +29,12 @@ SO_ATTACH_FILTER = 26
 
 
 def mismatch():
-    """Start a collective that the other ranks do not. A Trainer's rank does so by ending its loop early."""
-    if arguments.api == "trainer":
-        next(iter(make_trainer().steps(until=1)))
     dist.barrier()
+
+
+def leave():
+    """Enter the collectives with which a Trainer ends its loop."""
+    next(iter(make_trainer().steps(until=1)))
 
 
 def stuck():
@@ -76,8 +78,7 @@ def misbehave(step):
     if fault in (compute, write, sleep):
         if RANK == 0:
             fault()
-        if dist.is_initialized():
-            dist.barrier()
+        dist.barrier()
     elif fault and RANK == 1 and (arguments.always or not fired.exists()):
         fired.touch()
         fault()
@@ -105,7 +106,6 @@ def train_with_trainer():
 
 
 def train_with_protect():
-    dist.init_process_group("gloo")
     torch.manual_seed(0)
     model = nn.Sequential(layer(), layer())
     if arguments.api == "ddp":
@@ -129,7 +129,7 @@ def train_with_protect():
 
 
 arguments.out.mkdir(parents=True, exist_ok=True)
+dist.init_process_group("gloo")
 state = train_with_trainer() if arguments.api == "trainer" else train_with_protect()
 torch.save(state, arguments.out / f"state{RANK}.pt")
-if dist.is_initialized():
-    dist.destroy_process_group()
+dist.destroy_process_group()
