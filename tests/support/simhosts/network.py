@@ -69,16 +69,19 @@ class Pipe:
         self.open = [True, True]
         self.free_ns = [0, 0]
         self.held: list[list[Any]] = [[], []]  # None marks the end of the stream
+        self.unread: list[list[Any]] = [[], []]  # a message in flight must not overtake those that flush() resends
         world.pipes.append(self)
 
     def send(self, side: int, message: Any) -> None:
         if self.open[side]:
+            self.unread[side].append(message)
             self._carry(side, message)
 
     def close(self, side: int) -> None:
         """Close one side, as its process does, or its kernel after the process has died."""
         if self.open[side]:
             self.open[side] = False
+            self.unread[side].append(None)
             self._carry(side, None)
 
     def vanish(self, side: int) -> None:
@@ -97,7 +100,7 @@ class Pipe:
             if here.up:
                 self.held[side].append(message)
         else:
-            self.parties[1 - side].run(lambda: self._read(side, message), self)
+            self.parties[1 - side].run(lambda: self._read(side, self.unread[side].pop(0)), self)
 
     def _read(self, side: int, message: Any) -> None:
         if not self.open[1 - side]:
