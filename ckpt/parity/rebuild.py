@@ -189,7 +189,8 @@ class SlotRebuild:
                 if source := self._copy(found) or self._decode(found):
                     return source
             elif found.behind:
-                time.sleep(self.sources.options.retry_s / 10)
+                changes = self.sources.local.changes
+                changes.wait(changes.count, self.sources.options.retry_s / 10)  # other hosts must be polled
             else:
                 failed = self._failed or ["no host holds it, and there is no parity of that step"]
                 raise SnapshotIncomplete(

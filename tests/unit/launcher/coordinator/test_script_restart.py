@@ -8,7 +8,19 @@ from holdfast.launcher.coordinator.actions import Action
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.protocol import dispatch_agent
 from holdfast.launcher.messages import WarmRanks
-from holdfast.proto.messages import Adopt, Fence, Form, Hello, Holds, Join, RankExited, RankStarted, Retire, StopJob
+from holdfast.proto.messages import (
+    Adopt,
+    Beat,
+    Fence,
+    Form,
+    Hello,
+    Holds,
+    Join,
+    RankExited,
+    RankStarted,
+    Retire,
+    StopJob,
+)
 
 from support.coordinator import (
     S,
@@ -149,6 +161,9 @@ def test_a_coordinator_that_takes_over_learns_from_the_agents_that_ranks_restart
     job = Job(3, lease_ns=6 * S, generation=2)
     told = replace(host(0), index=0)
     job.on_agent_hello(3 * S, told, [(0, 1, 9)])
+    assert orders(job.on_store(STORE)) == [], "it does not continue its predecessor's restart"
+    assert orders(job.on_beat(3 * S, 0, Beat())) == [(0, 2, "")]
+    job.on_rank_started(3 * S, 0, 2, 10, 0, "fresh")
     assert {rank for rank, _, _ in orders(job.on_store(STORE))} == {1, 2}
     assert of(StopJob, job.on_tick(3 * S)) == []
 
