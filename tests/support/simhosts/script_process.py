@@ -60,7 +60,7 @@ class ScriptProcess(Process):
 
     def hello(self) -> None:
         reach_protect = super().hello
-        setup_ms = 5.0 if self.order.warm else 150.0
+        setup_ms = 150.0 if self.incarnation and not self.order.warm else 5.0  # both APIs begin to train at once
         if self.order.alone:
             self.soon(reach_protect, setup_ms)
         else:
