@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -44,6 +44,11 @@ def free_half(steps: Mapping[int, int], keep: Keep) -> int | None:
     """Return the buffer to overwrite next, given each buffer's step, or None if all may still be needed."""
     free = [half for half, step in steps.items() if step <= keep.decided and step not in keep.steps]
     return min(free, key=lambda half: steps[half], default=None)
+
+
+def first_keep(step: int, held: Iterable[int], placement: int) -> Keep:
+    """What to retain after resuming from `step`, until a decision arrives. Only an older step may have parity."""
+    return Keep(decided=step, steps=frozenset({step, *(held if placement else ())}) - {NO_STEP})
 
 
 def worth_waiting(step: int, keep: Keep, now: Holdings) -> bool:
@@ -189,7 +194,7 @@ class ScriptSnapshots(Snapshots):
                 self._discard_step(job.step)
 
     def resume_from_step(self, step: int, before: int) -> None:
-        """Prepare to resume after `step`. Newer snapshots will be recomputed, and older ones are not needed.
+        """Prepare to resume after `step`. Newer snapshots will be recomputed.
 
         If the step was snapshotted under another partition, `before`, it is retained until all ranks hold a step under
         the current partition.
@@ -201,7 +206,7 @@ class ScriptSnapshots(Snapshots):
         self._prepare(step)
         with self._gate:
             self._superseded = self._forget_after(step)
-            self._keep = Keep(decided=step, steps=frozenset({step}))
+            self._keep = first_keep(step, self.steps(), self.redundancy.placement)
 
     def drop(self, slot: int, step: int | None = None) -> None:
         """Drop this host's snapshot of rank `slot` after `step`, or all of them if None, so that none is resumed."""

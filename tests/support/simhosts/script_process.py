@@ -18,7 +18,7 @@ from holdfast.proto.messages import Committed, Fence, Form, Holds, Join, Keep, R
 from holdfast.proto.nonfinite import NonFinite
 from holdfast.proto.recovery.durability import Durability
 from holdfast.runtime.protect import keeper
-from holdfast.runtime.protect.snapshots import FINISH_S, PAUSE_S, SOON_S, free_half, worth_waiting
+from holdfast.runtime.protect.snapshots import FINISH_S, PAUSE_S, SOON_S, first_keep, free_half, worth_waiting
 from holdfast.runtime.rank import session
 
 from .network import MS, Call, S
@@ -139,7 +139,7 @@ class ScriptProcess(Process):
         self.superseded = [half for half, step in enumerate(self.halves) if step > self.live]
         self.halves = [step if step <= self.live else NO_STEP for step in self.halves]
         self.clear_spares(lambda step: step > self.live)
-        self.keep = Keep(decided=self.live, steps=frozenset({self.live}))
+        self.keep = first_keep(self.live, self.halves, form.placement)
         self.kept = Durability()
         self.late = False
         self.say(Restored(form.generation, self.live, restored_ns=self.world.now_ns))
