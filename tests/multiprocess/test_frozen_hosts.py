@@ -21,6 +21,7 @@ from support.protect_jobs import SCRIPTS, STEPS, different, left_in, run
 
 HOSTS = 3
 TRAINER_STEPS = 60
+LOOPS = {"protect": "ddpjob.py", "keep-ranks": "guarded.py"}
 
 pytestmark = [
     pytest.mark.long,
@@ -50,7 +51,7 @@ class Running:
         self.saved = hosts.folder / "saved"
         self.hurry = hosts.folder / "hurry"
         self.steps = TRAINER_STEPS if api == "Trainer" else STEPS
-        script = SCRIPT.with_name("heldjob.py") if api == "Trainer" else SCRIPTS / "ddpjob.py"
+        script = SCRIPT.with_name("heldjob.py") if api == "Trainer" else SCRIPTS / LOOPS[api]
         pace = ["--step-seconds", "0.2", "--hurry"] if api == "Trainer" else ["--until"]
         options = [*options_of("2+1", "spread", 10.0), "--rdzv-file", str(hosts.folder / "rendezvous")]
         options += ["--checkpoint-dir", str(self.saved), "--checkpoint-every", "5"]
@@ -76,11 +77,12 @@ class Running:
         assert read_latest(self.saved).name == f"step-{self.steps:08}"
 
 
-@pytest.fixture(scope="module", params=["Trainer", "protect", "keep-ranks"])
+@pytest.fixture(scope="module", params=["Trainer", *LOOPS])
 def api(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Any]:
     folder = tmp_path_factory.mktemp("unbroken")
-    trainer = request.param == "Trainer"
-    return request.param, reference(folder, SCRIPT, "--steps", str(TRAINER_STEPS)) if trainer else run(folder)
+    if request.param in LOOPS:
+        return request.param, run(folder, script=LOOPS[request.param])
+    return request.param, reference(folder, SCRIPT, "--steps", str(TRAINER_STEPS))
 
 
 @pytest.fixture

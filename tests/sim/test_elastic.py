@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 from collections import Counter
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -23,6 +22,7 @@ from holdfast.proto.plan import Partition, Stage
 from holdfast.proto.recovery.resume_step import Resume
 
 from support.simhosts.network import S
+from support.simhosts.network import MS
 from support.simhosts.play import simulate
 from support.simhosts.random_scenarios import dwindling, growing, growing_and_dwindling, noticed, troubled
 from support.simhosts.scenario import Fault, Scenario

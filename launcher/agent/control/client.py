@@ -29,7 +29,7 @@ from holdfast.proto.messages import AgentWelcome, Beat, HeldBefore, JobDone, Lea
 from holdfast.proto.tls.channels import call_metadata, open_channel
 
 from ...messages import BEAT_NS, LEASE_NS, AgentMessage, AgentOrder, ClusterState, Host
-from .protocol import RETRY_NS, AgentProtocol, Deed, Dial, HangUp, Knock, Led, Pause, Ping, Survey
+from .protocol import RETRY_NS, AgentProtocol, Deed, Dial, HangUp, Knock, Led, Pause, Ping, PingAll
 from .startup_deadlines import StartupDeadlines
 
 CONNECT_S: Final = 0.4
@@ -251,7 +251,7 @@ class CoordinatorSession:
             with self._changed:
                 if isinstance(step, Pause):
                     self._changed.wait_for(partial(self._is_over, step.address), RETRY_NS / 1e9)
-                if isinstance(step, Survey) and not self._closed:
+                if isinstance(step, PingAll) and not self._closed:
                     self._do(step.pings)
                     self._changed.wait_for(lambda: self._closed or self._protocol.has_surveyed())
                 if self._closed:

@@ -1,6 +1,6 @@
 """Decides which coordinator an agent follows and what it sends there. No I/O: client.py has the threads and stream.
 
-    walk():  Survey coordinators ─▶ Dial the best that answers ─▶ opened(), on_order(), ... ─▶ stream ends ─▶ again
+    walk():  PingAll ─▶ Dial the best that answers ─▶ opened(), on_order(), ... ─▶ stream ends ─▶ again
 
 A coordinator that was restarted or has taken over from a lost one has no record of this host. So a new stream starts
 with a hello that lists every rank that is not lost and carries the newest cluster state, followed by the messages that
@@ -88,7 +88,7 @@ class Ping:
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
+class PingAll:
     """Send these pings, and return once `has_surveyed` is true."""
 
     pings: tuple[Ping, ...]
@@ -116,7 +116,7 @@ class HangUp:
 Deed = Promised | Learnt | Leaving | AgentOrder | Led | HangUp | Ping
 """A message to send or an action to take on this host. Most are the coordinator's orders."""
 
-Walk = Generator[Pause | Knock | Survey | Dial, tuple[int, bool], None]
+Walk = Generator[Pause | Knock | PingAll | Dial, tuple[int, bool], None]
 """Each step is answered with the current time and, for a Knock, whether the connection was accepted."""
 
 
@@ -194,7 +194,7 @@ class AgentProtocol:
             self._answers.clear()
             now_ns = yield from self._search(now_ns)
 
-    def _search(self, now_ns: int) -> Generator[Pause | Knock | Survey | Dial, tuple[int, bool], int]:
+    def _search(self, now_ns: int) -> Generator[Pause | Knock | PingAll | Dial, tuple[int, bool], int]:
         """Call coordinators until one welcomes this agent. Returns the time at which its stream ended."""
         lost_ns = now_ns
         start = int(self._chance() * len(self.cluster.hosts))  # spreads the agents' pings over a large job
@@ -223,15 +223,15 @@ class AgentProtocol:
             self._answers.pop(self._asked, None)
         return now_ns
 
-    def _survey(self, start: int | None) -> Generator[Survey, tuple[int, bool], int]:
+    def _survey(self, start: int | None) -> Generator[PingAll, tuple[int, bool], int]:
         """Ping coordinators in order until one answers, and those from position `start` in case one of them leads."""
         order = self._order
         others = [] if start is None else [order[(start + i) % len(order)] for i in range(MORE_PINGS)]
-        now_ns, _ = yield Survey(self._ping([*order[:FIRST_PINGS], *others]))
+        now_ns, _ = yield PingAll(self._ping([*order[:FIRST_PINGS], *others]))
         for first in range(FIRST_PINGS, len(order), MORE_PINGS):
             if self._leaders() or self._best() in order[:first]:
                 break
-            now_ns, _ = yield Survey(self._ping(order[first : first + MORE_PINGS]))
+            now_ns, _ = yield PingAll(self._ping(order[first : first + MORE_PINGS]))
         return now_ns
 
     def _ping(self, addresses: Iterable[str]) -> tuple[Ping, ...]:

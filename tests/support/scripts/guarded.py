@@ -31,6 +31,7 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int)
     parser.add_argument("--out", type=Path, required=True)
+    parser.add_argument("--until", type=Path, help="steps take 0.3 s until that file is there")
     parser.add_argument("--sharded", action="store_true", help="FSDP2")
     parser.add_argument("--device", default="cpu")
     parser.add_argument("--backend", default="gloo")
@@ -130,6 +131,8 @@ def main() -> None:
                     dist.barrier()  # A rank that is still inside protect() cannot stay.
                 if step == 2 and arguments.await_standbys:
                     await_standbys(arguments.out.parent / "events.jsonl")
+                if arguments.until is not None and not arguments.until.exists():
+                    time.sleep(0.3)
                 points.step_begins()
                 x = x.to(device) * (next(calls) if flaw == "unprotected" else 1)
                 loss = (model(x) - x.sin()).square().mean()

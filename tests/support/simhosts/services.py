@@ -19,7 +19,7 @@ from holdfast.launcher.agent.control.protocol import (
     Led,
     Pause,
     Ping,
-    Survey,
+    PingAll,
 )
 from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
 from holdfast.launcher.coordinator.actions import Probe, Record
@@ -99,7 +99,7 @@ class Agent(Client):
         match self.steps.send(None if there is None else (self.world.now_ns, there)):  # type: ignore[arg-type]
             case Pause():
                 self.after(RETRY_NS, lambda: self.go_on(False))
-            case Survey(pings):
+            case PingAll(pings):
                 self.surveying = True
                 self.do(pings)
                 self.end_survey()

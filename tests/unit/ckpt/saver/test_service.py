@@ -118,6 +118,16 @@ def test_a_snapshot_that_mismatches_its_digest_or_is_marked_corrupt_is_not_copie
 # ---- the service --------------------------------------------------------------------------------------------
 
 
+def test_a_saver_that_wakes_late_does_not_move_latest_back(shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:
+    run = Run(shelf, page, tmp_path / "runs")
+    (tmp_path / "runs" / name_of(30)).mkdir()
+    (tmp_path / "runs" / name_of(30) / "COMMIT").write_text("by other hosts")
+    fill(shelf, 0, 10)
+    run.await_(lambda: run.news)
+    assert run.end() == ["checkpoint_written 10"]
+    assert (tmp_path / "runs/latest").read_text() == "step-00000030\n"
+
+
 def test_a_due_step_is_written_completely_and_the_next_multiple_is_due(
     shelf: Shelf, page: SaverPage, tmp_path: Path
 ) -> None:

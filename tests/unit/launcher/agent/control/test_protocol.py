@@ -17,7 +17,7 @@ from holdfast.launcher.agent.control.protocol import (
     Led,
     Pause,
     Ping,
-    Survey,
+    PingAll,
     candidates,
 )
 from holdfast.launcher.coordinator.protocol import ELECT_NS
@@ -86,7 +86,7 @@ class Agent(AgentProtocol):
         step = self.steps.send((self.now_ns, False))
         while not isinstance(step, Dial):
             self.now_ns += RETRY_NS if isinstance(step, Pause) else 0
-            for ping in step.pings if isinstance(step, Survey) else ():
+            for ping in step.pings if isinstance(step, PingAll) else ():
                 self.on_answer(ping.address, FOLLOWER if ping.address in self.there else None)
             step = self.steps.send((self.now_ns, isinstance(step, Knock) and step.address in self.there))
         self.opened(self.now_ns, ())
@@ -142,7 +142,7 @@ def test_an_agent_gives_a_follower_time_to_take_over() -> None:
 
 def test_an_agent_waits_for_the_first_coordinator_in_order_but_not_for_later_ones() -> None:
     agent = Agent()
-    assert agent.steps.send((agent.now_ns, False)) == Survey((Ping("a"), Ping("b"), Ping("c")))
+    assert agent.steps.send((agent.now_ns, False)) == PingAll((Ping("a"), Ping("b"), Ping("c")))
     agent.on_answer("b", FOLLOWER)
     assert not agent.has_surveyed()
     agent.on_answer("a", None)
