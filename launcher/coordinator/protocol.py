@@ -391,8 +391,8 @@ class CoordinatorProtocol:
         agents = [caller for caller in callers if isinstance(caller, AgentCaller)]
         agents.sort(key=lambda caller: caller.host.index)
         missed_ns = max(caller.missed_ns for caller in agents)
-        for host in self.job.book.all.values():
-            host.missed_ns = missed_ns
+        for known in self.job.book.all.values():
+            known.missed_ns = missed_ns
         event = {"event": "coordinator_took_over", "generation": cluster.generation, "term": term.number}
         self._out.append(Record({**event, "hosts": [caller.host.index for caller in agents]}))
         for caller in agents:

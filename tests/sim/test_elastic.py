@@ -21,8 +21,7 @@ from holdfast.proto.messages import Join, Source
 from holdfast.proto.plan import Partition, Stage
 from holdfast.proto.recovery.resume_step import Resume
 
-from support.simhosts.network import S
-from support.simhosts.network import MS
+from support.simhosts.network import MS, S
 from support.simhosts.play import simulate
 from support.simhosts.random_scenarios import dwindling, growing, growing_and_dwindling, noticed, troubled
 from support.simhosts.scenario import Fault, Scenario
