@@ -78,6 +78,15 @@ _DEVICE_MESSAGE: Final = re.compile(
 )
 
 
+def with_causes(error: BaseException | None) -> list[BaseException]:
+    """An exception and those that led to it. Scripts and libraries wrap errors in their own."""
+    chain: list[BaseException] = []
+    while error is not None and not any(error is one for one in chain):
+        chain.append(error)
+        error = error.__cause__ or error.__context__
+    return chain
+
+
 def is_device_error(error: BaseException) -> bool:
     """Whether the device may have caused `error`: DeviceFault, torch.AcceleratorError or its RuntimeError forms."""
     if isinstance(error, DeviceFault) or any(kind.__name__ == "AcceleratorError" for kind in type(error).__mro__):

@@ -4,8 +4,8 @@
     its check passed ──▶ suspected; the rank runs elsewhere ─┬─ training passes the step ──▶ excluded
                                                              └─ the error follows: the job ends ────────────▶ usable
 
-The lists are part of each `Host`, so the next leader has them. Invariant: at most one device is suspected at a time,
-and one error excludes at most one device that passed its check, so a bug in a script cannot use up a cluster.
+The lists are part of each `Host`, so the next leader has them. Invariant: of the errors that a script can cause, one
+is under suspicion at a time, and each excludes at most one device that passed its check in EXPIRY_STEPS steps.
 """
 
 from __future__ import annotations
@@ -73,10 +73,10 @@ class BadDevices:
             return []
         host.held = failed.held  # even if the rank was already reassigned after a takeover
         known = any(one.place == bad.place for one in host.bad_devices)
+        bad = replace(bad, step=max(bad.step, self._membership.step))
         if bad.suspected and not known and (stop := self._stop_if_it_followed(bad)):
             return stop
         if not known:
-            bad = replace(bad, step=max(bad.step, self._membership.step))
             host.bad_devices += (bad,)
         if self._membership.ranks[bad.rank].host != index:
             return [*([] if known else _announce(host, bad)), self._publisher.publish()]
@@ -95,11 +95,8 @@ class BadDevices:
         return actions
 
     def on_progress(self, step: int) -> list[Action]:
-        """Exclude a suspected device once training has passed the step in which its rank failed.
-
-        Under protect(), other ranks may commit that step although the rank fails in it, so the next one is awaited.
-        """
-        return self._confirm(lambda bad: step > bad.step + 1)
+        """Exclude a suspected device once training has passed the step in which its rank failed."""
+        return self._confirm(lambda bad: bad.is_passed(step))
 
     def on_finished(self, rank: int) -> list[Action]:
         """Exclude a suspected device whose rank has run to the end of the script elsewhere."""
@@ -112,7 +109,7 @@ class BadDevices:
 
     def _stop_if_it_followed(self, bad: BadDevice) -> list[Action]:
         hosts = self._book.live().values()
-        earlier = contradicted_by(bad.error, (one for host in hosts for one in host.bad_devices))
+        earlier = contradicted_by(bad.error, bad.step, (one for host in hosts for one in host.bad_devices))
         if not earlier:
             return []
         self._script_is_blamed = True
@@ -121,11 +118,12 @@ class BadDevices:
         return [*cleared, self._publisher.publish(), StopJob(1, reason)]
 
     def _confirm(self, is_settled: Callable[[BadDevice], bool]) -> list[Action]:
+        actions: list[Action] = []
         for host in self._book.all.values():
             for bad in host.bad_devices:
                 if bad.suspected and not host.lost and is_settled(bad):
                     reason = f"{bad.reason}, and the error did not recur elsewhere"
                     excluded = replace(bad, suspected=False, reason=reason)
                     host.bad_devices = tuple(excluded if one is bad else one for one in host.bad_devices)
-                    return [*_announce(host, excluded), self._publisher.publish()]
-        return []
+                    actions += _announce(host, excluded)
+        return [*actions, self._publisher.publish()] if actions else []

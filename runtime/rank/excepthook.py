@@ -17,7 +17,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final
 
-from holdfast.proto.errors import is_device_error
+from holdfast.proto.bad_device import error_kind
+from holdfast.proto.errors import DeviceFault, is_device_error, with_causes
 
 OURS: Final = str(Path(os.path.abspath(__file__)).parents[2]) + os.sep
 LINE_LIMIT: Final = 300
@@ -30,7 +31,8 @@ TRACE_LIMIT: Final = 10_000
 def told(error: BaseException) -> dict[str, str]:
     """Describe an exception for the agent: a one-line "what", "where" in the user's code, and the "trace".
 
-    An error that the device may have caused also has the key "device".
+    "where" identifies the failure. An error that the device may have caused also has the key "device", and its "where"
+    includes the kind of error, because all of them surface on the line that synchronizes.
     """
     exception = traceback.TracebackException.from_exception(error)
     frames = list(exception.stack)
@@ -41,12 +43,14 @@ def told(error: BaseException) -> dict[str, str]:
     place = "".join(f" at {os.path.basename(frame.filename)}:{frame.lineno}" for frame in (users or frames)[-1:])
     what = f"{name}: {lines[0]}" if lines else name
     found = {"what": what[:LINE_LIMIT], "where": name + place, "trace": "".join(exception.format())[-TRACE_LIMIT:]}
-    return found | ({"device": "yes"} if _involves_device(error) else {})
+    if (cause := _device_error(error)) is not None:
+        found["device"] = "yes"
+        found["where"] += "" if isinstance(cause, DeviceFault) else f" ({error_kind(str(cause))})"
+    return found
 
 
-def _involves_device(error: BaseException) -> bool:
-    """A script or library may have wrapped the device's error in one of its own."""
-    return any(one is not None and is_device_error(one) for one in (error, error.__cause__, error.__context__))
+def _device_error(error: BaseException) -> BaseException | None:
+    return next(filter(is_device_error, with_causes(error)), None)
 
 
 def _shorten(one: traceback.TracebackException) -> None:

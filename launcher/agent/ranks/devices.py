@@ -19,6 +19,7 @@ from urllib.parse import quote
 
 from holdfast.proto import env
 from holdfast.proto.bad_device import PLACE, BadDevice
+from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Word
 
 from ...options import JobOptions
@@ -58,10 +59,11 @@ class HostDevices:
                 try:
                     saved = json.loads(path.read_text())
                     reason, error = str(saved["reason"]), str(saved["error"])
-                except (OSError, ValueError, KeyError, TypeError) as problem:
+                    step = int(saved.get("step", NO_STEP))
+                except (OSError, ValueError, KeyError, TypeError, OverflowError) as problem:
                     tell(f"warning: ignoring {path}, which cannot be read: {problem!r}")
                     continue
-                found[place] = self._recorded[device] = BadDevice(device, place, reason=reason, error=error)
+                found[place] = self._recorded[device] = BadDevice(device, place, reason=reason, error=error, step=step)
                 tell(f"device {device} was excluded by an earlier run: {reason}; delete {path} to use it again")
         return tuple(found.values())
 
@@ -78,7 +80,8 @@ class HostDevices:
         if bad.suspected or bad.device in self._recorded:
             return
         self._recorded[bad.device] = bad
-        text = json.dumps({"host": self.host, "device": bad.device, "reason": bad.reason, "error": bad.error})
+        failure = {"reason": bad.reason, "error": bad.error, "step": bad.step}
+        text = json.dumps({"host": self.host, "device": bad.device, **failure})
 
         def write(path: Path) -> None:
             path.parent.mkdir(parents=True, exist_ok=True)

@@ -26,14 +26,17 @@ class Raised:
     """The exceptions that this host's ranks have reported."""
 
     def __init__(self) -> None:
-        self._shown: set[tuple[str | int, str]] = set()  # (log file or rank, location of the exception)
+        self._shown: set[tuple[object, str]] = set()  # (log file, or rank and step; the exception's identity)
         self._last: dict[int, str] = {}
         self._of_device: set[str] = set()
 
-    def record(self, rank: int, message: Mapping[str, Any], log: str, *, shown_elsewhere: bool = False) -> None:
+    def record(
+        self, rank: int, message: Mapping[str, Any], log: str, *, step: int = 0, shown_elsewhere: bool = False
+    ) -> None:
         """Log the exception with which a rank is about to exit. `log` is its stderr file, or empty.
 
         With `shown_elsewhere`, the traceback is left out of stderr, because the rank's previous host has printed it.
+        An error that returns after another `step` gets its line again, but no second traceback.
         """
         where, trace = str(message["where"]), str(message["trace"])
         self._last[rank] = where
@@ -46,7 +49,7 @@ class Raised:
                 Path(log).open("a") if log else contextlib.nullcontext(sys.stderr) as file,
             ):
                 file.write(trace)
-        if self._is_new(rank, where):
+        if self._is_new((rank, step), where):
             tell(f"rank {rank}: {message['what']}")
 
     def take(self, rank: int) -> str:
@@ -57,7 +60,7 @@ class Raised:
         """Whether the device may have caused the exception that `take` has returned."""
         return where in self._of_device
 
-    def _is_new(self, target: str | int, where: str) -> bool:
+    def _is_new(self, target: object, where: str) -> bool:
         new = (target, where) not in self._shown
         self._shown.add((target, where))
         return new

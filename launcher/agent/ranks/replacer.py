@@ -85,7 +85,8 @@ class Replacer:
     def on_exception(self, slot: Slot, message: Mapping[str, Any]) -> None:
         """Record the exception with which a rank is about to exit."""
         log = self._starter.programs[slot.local_rank].stderr
-        self._raised.record(slot.rank, message, log, shown_elsewhere=self._is_being_tried(str(message["where"])))
+        tried = self._is_being_tried(str(message["where"]))
+        self._raised.record(slot.rank, message, log, step=slot.live_step, shown_elsewhere=tried)
 
     def on_rejoining(self, slot: Slot, rejoining: bool) -> None:
         """Record whether a process is rejoining under --keep-ranks. Its exit is then a consequence of another loss."""
@@ -258,7 +259,7 @@ class Replacer:
     def _may_move(self, bad: BadDevice, error: str) -> bool:
         """Whether the leader has a place for the rank, or would end the job because the error has followed it."""
         cluster = self._session.cluster
-        followed = contradicted_by(error, self._bad_devices())
+        followed = contradicted_by(error, bad.step, self._bad_devices())
         return (
             self._may_shrink
             or bool(followed)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from holdfast.launcher.cli.status import describe
 from holdfast.launcher.coordinator.actions import Action
 from holdfast.launcher.coordinator_client import state_of
@@ -13,11 +15,16 @@ from holdfast.proto.messages import Adopt, AgentFailed, RankExited, StopJob
 
 from support.coordinator import Cluster, event, host, of
 
+ECC, NVLINK, ASSERT, ACCESS = (
+    f"RuntimeError at train.py:7 ({kind})"
+    for kind in ("uncorrectable ECC error", "uncorrectable NVLink error", "device-side assert", "illegal memory access")
+)
 
-def fail(cluster: Cluster, rank: int, error: str = "", device: str = "place:0") -> list[Action]:
+
+def fail(cluster: Cluster, rank: int, error: str = "", device: str = "place:0", step: int = 5) -> list[Action]:
     """Report a rank's device: as suspected with an `error`, and otherwise as unhealthy."""
     record = cluster.job.ranks[rank]
-    bad = BadDevice(device, 0, rank, "it failed", error, suspected=bool(error), step=5)
+    bad = BadDevice(device, 0, rank, "it failed", error, suspected=bool(error), step=step)
     cluster.job.on_rank_exited(cluster.now_ns, RankExited(rank, record.incarnation, "exit 1"))
     return cluster.job.on_device_failed(cluster.now_ns, record.host, AgentFailed(bad.reason, rank=rank, device=bad))
 
@@ -95,3 +102,29 @@ def test_two_devices_may_both_compute_wrong_values() -> None:
         assert not of(StopJob, fail(cluster, rank, "DeviceFault at train.py:7"))
         commit(cluster, 50 * rank)
     assert states(cluster) == [(1, "excluded"), (2, "excluded")]
+
+
+@pytest.mark.parametrize("reported", [True, False], ids=["progress reported", "not yet reported"])
+@pytest.mark.parametrize(
+    ("first", "second", "step", "unrelated"),
+    [
+        (ECC, NVLINK, 5, True),
+        (ECC, NVLINK, 25, True),
+        (ECC, ECC, 6, False),
+        (ECC, ECC, 7, True),
+        (ASSERT, ACCESS, 5, False),
+        (ASSERT, ACCESS, 25, True),
+        (ACCESS, ACCESS, 105, False),
+        (ACCESS, ACCESS, 106, True),
+    ],
+)
+def test_a_second_device_is_excluded_too_if_its_failure_is_unrelated(
+    first: str, second: str, step: int, unrelated: bool, reported: bool
+) -> None:
+    cluster = with_spares(2)
+    fail(cluster, 1, first)
+    if reported:
+        commit(cluster, step)
+    assert bool(of(StopJob, fail(cluster, 2, second, step=step))) != unrelated
+    commit(cluster, step + 2)
+    assert states(cluster) == [(1, "excluded"), (2, "excluded")] * unrelated

@@ -56,6 +56,23 @@ def test_an_error_without_a_message_or_traceback_still_has_a_name() -> None:
     assert told(KeyError()) == {"what": "KeyError", "where": "KeyError", "trace": "KeyError\n"}
 
 
+def test_device_errors_on_one_line_differ_by_their_messages_but_not_by_addresses_or_numbers() -> None:
+    def where(message: str) -> str:
+        wrapper = ValueError("the step failed")
+        wrapper.__cause__ = RuntimeError(message)
+        return told(wrapper)["where"]
+
+    kinds = [
+        "CUDA error: illegal access at {} on device {} ({}, {})",
+        "CUDA error: launch failure\n{}",
+        "NCCL error, unhandled cuda error\nCuda failure {1} 'uncorrectable ECC error encountered'",
+        "NCCL error, unhandled cuda error\nCuda failure {1} 'uncorrectable NVLink error detected'",
+    ]
+    first = [where(kind.format("0x7f3a00", 0, "GPU-5f2c-aa", "0000:3b:00.0")) for kind in kinds]
+    assert first == [where(kind.format("0xDEAD", 12, "GPU-bc01-7e", "0000:af:00.0")) for kind in kinds]
+    assert len(set(first)) == len(kinds)
+
+
 def test_one_error_of_many_ranks_is_one_traceback_and_a_line_for_each(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
@@ -74,6 +91,8 @@ def test_one_error_of_many_ranks_is_one_traceback_and_a_line_for_each(
     raised.record(1, message, str(log))
     assert log.read_text() == "before\nTraceback of it\n"
     assert capsys.readouterr().err == "[holdfast] rank 1: ValueError: no\n"
+    raised.record(2, message, "", step=900)
+    assert capsys.readouterr().err == "[holdfast] rank 2: ValueError: no\n"
 
 
 def test_a_repeated_error_ends_the_job_unless_a_step_was_committed() -> None:
