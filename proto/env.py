@@ -31,6 +31,7 @@ KEEP_RANKS: Final = "HOLDFAST_KEEP_RANKS"  # "1": --keep-ranks
 SETUP_RECORDS: Final = "HOLDFAST_SETUP_RECORDS"  # private folder of the host for the records of its ranks' setups
 TRAINING_SINCE: Final = "HOLDFAST_TRAINING_SINCE"  # in a repeated setup: files changed since this time are the job's
 OWNER: Final = "HOLDFAST_OWNER"  # PID[:SCRIPT]: only a child of PID, or a process that runs SCRIPT, can be the rank
+HOST_LEASE: Final = "HOLDFAST_HOST_LEASE"  # --host-lease, in seconds
 REJOIN_TIMEOUT: Final = "HOLDFAST_REJOIN_TIMEOUT"  # seconds that a rank may take to rejoin under --keep-ranks
 SETUP_ALONE: Final = "HOLDFAST_SETUP_ALONE"  # "1": this process runs the script's setup from its rank's record
 ALL_ALONE: Final = "restart"  # a value of SETUP_ALONE: all ranks do, and then meet at MASTER_ADDR:MASTER_PORT
@@ -51,7 +52,21 @@ TLS_NAME: Final = "HOLDFAST_TLS_NAME"  # name that all those certificates hold; 
 ENCRYPT_TRANSFERS: Final = "HOLDFAST_ENCRYPT_TRANSFERS"  # "1": state that travels between hosts also uses TLS
 
 OF_RANK: Final = (
-    *(JOB, TOKEN, AGENT, SMP, COORDINATOR, INCARNATION, FAULTS, PRELOADED, RUN_DIR, ADDRESS, HOST, MIN_RANKS),
+    *(
+        JOB,
+        TOKEN,
+        AGENT,
+        SMP,
+        COORDINATOR,
+        INCARNATION,
+        FAULTS,
+        PRELOADED,
+        RUN_DIR,
+        ADDRESS,
+        HOST,
+        HOST_LEASE,
+        MIN_RANKS,
+    ),
     *(MAX_RANKS, SAVER, CHECKPOINTS, RESUME, PROTECTOR, TRANSPORT, ZERO, RECOVERY, SNAPSHOT_EVERY, SNAPSHOTS, MEMORY),
     *(PROTECT, HANDOVER, WARM_STANDBYS, KEEP_RANKS, SETUP_RECORDS, SETUP_ALONE, TRAINING_SINCE, OWNER, TRACE),
 )

@@ -44,6 +44,7 @@ class RankEnvironment:
             **options.startup_variables(),
             env.ADDRESS: site.address,
             env.HOST: str(site.index),
+            env.HOST_LEASE: str(options.host_lease_s),
         }
         # By default Gloo resolves the host's own name, which may be 127.0.1.1 or, in a one-host job, a public address.
         if (site.several or self.run.local) and GLOO not in os.environ and (interface := interface_of(site.address)):

@@ -11,12 +11,14 @@ from __future__ import annotations
 import contextlib
 import os
 import sysconfig
+import time
 import traceback
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 from .. import env
+from ..lost_peer import news_patience_s
 from . import atomic_save, frameworks
 from .file_guard import FileGuard
 from .import_hooks import after_import
@@ -56,6 +58,8 @@ class SetupRun:
     def ended_by(self, error: BaseException) -> None:
         """See ended_by()."""
         if self._repeats and self._guard is not None and os.getpid() == self._pid:
+            if not self._joined and not isinstance(error, KeyboardInterrupt):
+                time.sleep(news_patience_s(error))  # If another rank is lost, the agent ends this process meanwhile.
             with contextlib.suppress(OSError, ValueError):
                 (self._folder / f"failed-{self._pid}").write_text(describe(error))
 

@@ -24,10 +24,12 @@ from holdfast.proto import env
 from holdfast.proto.children import sitecustomize as children
 from holdfast.proto.compat.library import Library
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.lost_peer import news_patience_s
 from holdfast.proto.repeat.import_hooks import after_import
 
 from ..device import rng
-from ..rank.session import FENCE_S, Session
+from ..rank.excepthook import FENCE_S
+from ..rank.session import Session
 from ..requirements import require
 from .lightning_files import continue_csv_logs
 
@@ -51,6 +53,7 @@ class AutomaticProtection:
     def __init__(self) -> None:
         self._inside = False  # Whether a wrapped call is running.
         self._interrupted: Session | None = None  # Of a wrapped call that has raised.
+        self._patience_s = FENCE_S
         self._warned = False
         self._pid = os.getpid()
 
@@ -96,7 +99,7 @@ class AutomaticProtection:
         @functools.wraps(method)
         def protected(trainer: Any, *given: Any, **named: Any) -> Any:
             # If a lost rank caused the exception, this process is about to be replaced.
-            if self._interrupted is not None and not self._interrupted.fenced_soon(FENCE_S):
+            if self._interrupted is not None and not self._interrupted.fenced_soon(self._patience_s):
                 refuse(AFTER_EXCEPTION)
             if self._inside or _is_protected():
                 return method(trainer, *given, **named)
@@ -107,6 +110,7 @@ class AutomaticProtection:
                 return run(method, trainer, *given, **named)
             finally:
                 self._inside, self._interrupted = False, Session.latest if _is_protected() else None
+                self._patience_s = news_patience_s(sys.exception()) or FENCE_S
 
         return protected
 

@@ -35,7 +35,7 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Form
 
 from .. import torch_compat
-from ..rank.excepthook import may_be_communication
+from ..rank.excepthook import follows_loss
 from ..rank.session import Session
 from ..snapshot.buffer import CopyJob
 from .groups.registry import GroupAborted, ProcessGroups
@@ -47,8 +47,6 @@ from .state import ScriptState
 log = logging.getLogger(__name__)
 
 REJOIN_S: Final = 60.0
-FENCE_S: Final = 5.0
-"""After an error that looks like one of communication, the longest wait for the news that a rank is lost."""
 END_S: Final = 600.0
 POLL_S: Final = 0.05
 
@@ -74,7 +72,6 @@ class RankKeeper:
         self._stepping = False  # Whether the loop's body is running.
         self._guards = 0  # The open guards in that body.
         self._guarded = self._looping = False
-        self._awaited_fence = False  # Whether an error of this step has turned out to be the script's own.
         self._searched = False  # Whether a process of this job has looked for wrappers that are not protected.
         self._initial: InitialState | None = None
         self._operations = 0  # The groups' count when protect() returned.
@@ -177,7 +174,7 @@ class RankKeeper:
     @contextmanager
     def step(self) -> Iterator[None]:
         """The context of the loop's body, in which guard() has an effect."""
-        self._stepping, self._awaited_fence = True, False
+        self._stepping = True
         try:
             yield
         finally:
@@ -239,8 +236,8 @@ class RankKeeper:
         return "" if searched else overlooked_wrapper(self._objects)
 
     def _is_consequence(self, error: BaseException) -> bool:
-        if self.active and not self.lost and may_be_communication(error) and not self._awaited_fence:
-            self._awaited_fence = not self._session.fenced_soon(FENCE_S)
+        if self.active and not self.lost:
+            follows_loss(error, self._session.fenced_soon)
         return self.lost
 
     def _on_uncaught(self, error: BaseException) -> None:

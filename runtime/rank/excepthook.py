@@ -19,9 +19,12 @@ from typing import Any, Final
 
 from holdfast.proto.bad_device import error_kind
 from holdfast.proto.errors import DeviceFault, is_device_error, with_causes
+from holdfast.proto.lost_peer import news_patience_s
 
 OURS: Final = str(Path(os.path.abspath(__file__)).parents[2]) + os.sep
 LINE_LIMIT: Final = 300
+FENCE_S: Final = 1.0
+"""The wait for the news of a loss, after an error in torch that does not mention a connection."""
 END_S: Final = 30.0
 """How long a rank that failed because of another rank waits for the agent to terminate it."""
 TRACE_LIMIT: Final = 10_000
@@ -67,7 +70,17 @@ def _is_users(frame: traceback.FrameSummary) -> bool:
     return not frame.filename.startswith((OURS, torch, "<frozen"))
 
 
-def may_be_communication(error: BaseException) -> bool:
+def follows_loss(error: BaseException, fenced_soon: Callable[[float], bool]) -> bool:
+    """Whether another rank's loss has caused `error`. Only the first call for an error waits for that news."""
+    patience_s = news_patience_s(error) or FENCE_S * _may_be_communication(error)
+    if not patience_s:
+        return False
+    awaited = vars(error).get("_holdfast_awaited")
+    vars(error)["_holdfast_awaited"] = True
+    return fenced_soon(0.0 if awaited else patience_s)
+
+
+def _may_be_communication(error: BaseException) -> bool:
     """Whether the error may be caused by a lost peer. gloo raises plain RuntimeErrors from inside torch."""
     import torch.distributed as dist
 
@@ -84,24 +97,32 @@ def excuse_setup(kind: type[BaseException], error: BaseException, trace: Traceba
 def install(
     send: Callable[[dict[str, Any]], None], is_consequence: Callable[[BaseException], bool] = lambda error: False
 ) -> None:
-    """Report uncaught exceptions through `send`, unless the script has installed its own hook.
+    """Report uncaught exceptions through `send`, or through the hook that the script has installed.
 
     `is_consequence` returns whether the error follows from the loss of another rank. The agent terminates this process
     anyway in that case, so nothing is reported.
     """
+    previous = sys.excepthook
+    # The hook that a torch process group installs only prefixes each line with the rank, so it can be replaced.
+    replaces = previous in (sys.__excepthook__, excuse_setup) or getattr(previous, "__module__", "").startswith(
+        "torch."
+    )
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        if issubclass(kind, KeyboardInterrupt):
-            return  # the normal way for Ctrl-C to end a script
-        if not is_device_error(error) and is_consequence(error):
+        interrupted = issubclass(kind, KeyboardInterrupt)  # the normal way for Ctrl-C to end a script
+        if not interrupted and _device_error(error) is None and is_consequence(error):
+            send({"rejoining": True})  # the restart may wait for a host or a check, and this exit must not count
             threading.Event().wait(END_S)
-            return
+        elif not replaces:
+            previous(kind, error, trace)
+        elif not interrupted:
+            report(kind, error, trace)
+
+    def report(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         try:
             send({"raised": told(error)})
         except Exception as failure:  # describing or sending it failed: show both errors
             sys.__excepthook__(type(failure), failure, failure.__traceback__)
             sys.__excepthook__(kind, error, trace)
 
-    # The hook that a torch process group installs only prefixes each line with the rank, so it can be replaced.
-    if sys.excepthook in (sys.__excepthook__, excuse_setup) or sys.excepthook.__module__.startswith("torch."):
-        sys.excepthook = hook
+    sys.excepthook = hook

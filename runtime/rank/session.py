@@ -68,8 +68,6 @@ from .shutdown import Stopping
 T = TypeVar("T")
 log = logging.getLogger(__name__)
 
-FENCE_S = 1.0
-"""After a communication error, the longest wait for the coordinator to confirm that a peer is lost."""
 REPORT_S = 5.0
 """Rank 0 reports every eighth step, and any step that comes this long after its last report."""
 MIXED = (
@@ -169,12 +167,9 @@ class Seat:
         self.training: Session | None = None
 
     def _is_consequence(self, error: BaseException) -> bool:
-        """Whether a rank of a protected script raised only because another rank was lost.
-
-        Communication fails a few milliseconds before the coordinator's fence arrives.
-        """
+        """Whether a rank of a protected script raised only because another rank was lost."""
         self.on_uncaught(error)
-        return excepthook.may_be_communication(error) and self.member.fenced_soon(FENCE_S)
+        return excepthook.follows_loss(error, self.member.fenced_soon)
 
 
 class Session:

@@ -40,6 +40,7 @@ def end(job: HostJob, lost: int) -> Ended:
     (job.hosts.folder / "hurry").touch()
     ended = job.wait(DEADLINE_S, only=set(range(RANKS)) - {lost})
     assert ended.code == 0, ended.err
+    assert "Traceback" not in ended.err
     return left_in(job.folder / "out", RANKS, ended.err, ended.events)
 
 

@@ -1,0 +1,27 @@
+"""Recognizes the errors that another rank's loss causes in torch.distributed.
+
+A connection breaks at once, but the news of the loss may have to wait for a host's lease, an election, or the failed
+rank's own cleanup. A rank that reported its error in the meantime would be blamed for the failure.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Final
+
+from . import env
+from .errors import with_causes
+
+NEWS_LEASES: Final = 3
+"""Within this many host leases, a loss is announced or the agent has killed its ranks for lack of a leader."""
+_CONNECTION: Final = re.compile(
+    r"gloo/transport/|Gloo connectFullMesh failed|Connection (closed|reset) by peer|Connection was likely closed"
+    r"|Broken pipe|ncclRemoteError|ncclSystemError|NCCL communicator was aborted"
+)
+
+
+def news_patience_s(error: BaseException | None) -> float:
+    """How long to wait for the news of a loss before reporting `error`. It is 0 unless a connection has failed."""
+    broken = any(isinstance(one, RuntimeError) and _CONNECTION.search(str(one)) for one in with_causes(error))
+    return NEWS_LEASES * float(os.environ.get(env.HOST_LEASE, "0")) if broken else 0.0
