@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -119,3 +122,16 @@ def test_shards_of_columns_survive_a_host_and_resume_from_a_checkpoint(hosts: Ho
     (tmp_path / "resumed").mkdir()
     resumed = run(tmp_path / "resumed", "--resume", str(min(saved.glob("step-*"))), arguments=arguments)
     assert different(resumed.states, ended.states) == []
+
+
+@pytest.mark.long
+def test_more_lost_hosts_than_parity_tolerates_end_the_job_with_one_line(hosts: Hosts) -> None:
+    job = begin(hosts, "--sharded")
+    for pid in [*hosts[1].pids(), *hosts[2].pids()]:  # neither may take part in the recovery from the other
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGSTOP)
+    hosts[1].kill()
+    hosts[2].kill()
+    ended = job.wait(DEADLINE_S, only={0})
+    assert (ended.code, ["is lost" in line for line in ended.errors]) == (1, [True]), ended.err
+    assert "Traceback" not in ended.err

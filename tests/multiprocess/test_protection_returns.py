@@ -13,6 +13,7 @@ from holdfast.launcher.coordinator_client import ControlClient
 from support import jobs
 from support.hosts import wait_for
 from support.loopback import LoopbackJob
+from support.variants import LONG
 
 DEADLINE_S = 120.0
 TOKEN = "0123456789abcdef" * 2  # a secret of this form is the job's token
@@ -82,7 +83,9 @@ def test_a_host_may_be_lost_after_managers_and_protectors_were(kind: str, tmp_pa
     with LoopbackJob(tmp_path, 2) as job:
         start(job, kind)
         strike(job, 0, "manager", signal.SIGKILL)
-        strike(job, 1, "protector", signal.SIGSTOP if kind == "trainer" else signal.SIGKILL)
+        strike(job, 1, "protector", signal.SIGSTOP)
+        if LONG:
+            strike(job, 0, "protector", signal.SIGKILL)
         strike(job, 1, "manager", signal.SIGKILL)
         strike(job, 0, "manager", signal.SIGKILL)
         protected = steps(job)[1]

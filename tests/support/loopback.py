@@ -23,6 +23,7 @@ MODULES = {
     "coordinator": "holdfast.launcher.coordinator",
     "manager": "holdfast.ckpt.memory.manager",
     "protector": "holdfast.ckpt.parity",
+    "saver": "holdfast.ckpt.saver",
     "zygote": "zygote",
 }
 

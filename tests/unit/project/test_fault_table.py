@@ -1,4 +1,4 @@
-"""Every row of the fault table in docs/design/fault-model.md names test functions that exist, and CI runs one."""
+"""Every row of the fault tables in docs/design/fault-model.md names tests for both APIs, and CI runs one."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
+HEADER = ["fault", "detected by", "within", "response", "`Trainer`", "`protect()`"]
+TEST = r"`((?:[\w/]+/)?test_\w+\.py)::(test_\w+)`"
+CELL = rf"{TEST}(, {TEST})*|Does not apply: \S+( \S+){{2,}}\."
 
 
 @cache
@@ -23,14 +26,24 @@ def functions_of(file: str) -> dict[str, bool]:
     }
 
 
+def rows() -> list[list[str]]:
+    section = (ROOT / "docs/design/fault-model.md").read_text().split("\n## ")[1]
+    lines = [line[2:-2].split(" | ") for line in section.splitlines() if line.startswith("| ")]
+    assert lines[0] == HEADER
+    found = [cells for cells in lines if cells != HEADER]
+    assert len(found) > 50
+    return found
+
+
+def test_every_fault_names_a_test_for_each_api_or_says_why_it_does_not_apply():
+    for fault, _, _, _, trainer, protect in rows():
+        for cell in (trainer, trainer if protect == "same test" else protect):
+            assert re.fullmatch(CELL, cell), f"neither tests nor a reason in {cell!r}: {fault}"
+            for file, function in re.findall(TEST, cell):
+                assert function in functions_of(file), f"no function {function!r} in {file}: {fault}"
+
+
 def test_every_fault_has_a_test_that_ci_runs():
-    table = (ROOT / "docs/design/fault-model.md").read_text().partition("\n## ")[0]
-    rows = [line.split(" | ") for line in table.splitlines() if line.startswith("| ")][1:]
-    assert len(rows) > 50
-    for fault, *_, named in rows:
-        if named == "same |":
-            continue
-        tests = re.findall(r"`((?:[\w/]+/)?test_\w+\.py)(?:::(\w+))?`", named)
-        for file, function in tests:
-            assert function in functions_of(file), f"no function {function!r} in {file}: {fault}"
-        assert not all(functions_of(file)[function] for file, function in tests), f"no test in CI: {fault}"
+    for fault, *_, trainer, protect in rows():
+        tests = [(file, name) for file, name in re.findall(TEST, trainer + protect) if not file.startswith("interop/")]
+        assert not all(functions_of(file)[name] for file, name in tests), f"no test in CI: {fault}"

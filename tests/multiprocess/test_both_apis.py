@@ -1,0 +1,239 @@
+"""The same faults in jobs with a Trainer and with protect(). A job that recovers ends with the unbroken run's bits."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import os
+import re
+import signal
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+from long.host_losses import count, is_protected, options_of
+from support import jobs
+from support.hosts import Hosts, start_job
+
+from support.jobs import DEADLINE_S
+from support.loopback import LoopbackJob
+from support.protect_jobs import SCRIPTS
+from support.waiting import wait_for
+
+SCRIPT = SCRIPTS / "steered.py"
+APIS = ("trainer", "ddp")
+VARIANTS = (*APIS, "fsdp", "ddp --keep-ranks")
+SAVING = ("--checkpoint-dir", "saved", "--checkpoint-every", "5")
+TRACEBACK = re.compile(r"(?<!:\n\n)Traceback|frame #0")
+"""The start of a Python traceback that is not part of a chain, or of a C++ one."""
+
+pytestmark = [pytest.mark.long, pytest.mark.slow("faults one after the other, and an unbroken run")]
+
+
+def digests(folder: Path, ranks: int) -> list[str]:
+    return [(folder / f"digest-{rank}").read_text() for rank in range(ranks)]
+
+
+@functools.cache
+def unbroken(api: str, ranks: int, *flags: str) -> list[str]:
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "hurry").touch()
+        ended = jobs.job(Path(folder), ranks, SCRIPT, api, folder, *flags)
+        assert ended.code == 0, ended.err
+        return digests(Path(folder), ranks)
+
+
+class Steered(LoopbackJob):
+    """Two ranks of steered.py."""
+
+    def begin(self, variant: str, *options: str, flags: tuple[str, ...] = ()) -> None:
+        api, *own = variant.split()
+        self.expected = functools.partial(unbroken, api, 2, *flags)
+        self.program = (*own, *options, str(SCRIPT), api, str(self.folder), *flags)
+        for host in range(self.hosts):
+            self.start(host, "--nproc-per-node", str(2 // self.hosts), *self.program)
+        self.train()
+
+    def until(self, ready: Callable[[], object]) -> None:
+        wait_for(ready, DEADLINE_S, self.output, process=self.agents[0])
+
+    def step(self) -> int:
+        return max((int(path.name.rpartition("-")[2]) for path in self.folder.glob("reached-0-*")), default=0)
+
+    def train(self) -> None:
+        goal = self.step() + 5
+        self.until(lambda: self.step() >= goal)
+
+    def order(self, fault: str, place: str = "step", rank: int = 1) -> None:
+        (self.folder / "order").write_text(fault)
+        (self.folder / "order").rename(self.folder / f"{place}-{rank}")
+
+    @contextlib.contextmanager
+    def recovering(self) -> Iterator[None]:
+        before = len(self.events("recovery"))
+        yield
+        self.until(lambda: self.events("recovery")[before:])
+        self.train()
+
+    def survive(self, fault: str) -> None:
+        with self.recovering():
+            self.order(fault)
+
+    def await_checkpoint(self) -> None:
+        step = self.step()
+        self.until(lambda: any(one["step"] > step for one in self.events("checkpoint_written")))
+
+    def finish(self, tracebacks: int = 0) -> None:
+        (self.folder / "hurry").touch()
+        assert self.wait([0], DEADLINE_S) == [0], self.output()
+        assert digests(self.folder, 2) == self.expected(), self.output()
+        assert len(TRACEBACK.findall(self.output())) == tracebacks, self.output()
+
+
+@pytest.fixture
+def job(tmp_path: Path) -> Iterator[Steered]:
+    with Steered(tmp_path, 1) as job:
+        yield job
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_a_rank_may_exit_crash_hang_or_lose_its_data_worker(job: Steered, api: str) -> None:
+    job.begin(api, flags=("workers",))
+    reasons = {"exit": "exit 13", "segv": "SIGSEGV", "hang": "hung", "loop": "hung", "kill-worker": "exit 1"}
+    for fault in reasons:
+        job.survive(fault)
+    lost = [(one["rank"], one["reason"].partition(" in ")[0]) for one in job.events("rank_lost")]
+    assert lost == [(1, reason) for reason in reasons.values()], job.output()
+    assert "rank 1: RuntimeError: DataLoader worker" in job.output()
+    assert "rank 0: " not in job.output()
+    job.finish(tracebacks=1)
+
+
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_only_the_failed_rank_is_blamed_when_the_news_is_late(job: Steered, variant: str) -> None:
+    job.begin(variant)
+    job.survive("raise-after-cleanup")
+    job.send(job.processes(0, "coordinator"), signal.SIGSTOP)
+    job.survive("kill")
+    job.order("kill", place="setup")
+    job.survive("kill")
+    job.finish(tracebacks=1)
+    assert re.findall(r"\] (rank \d: .*)", job.output()) == ["rank 1: ValueError: its own error"]
+    assert {one["rank"] for one in job.events("rank_lost")} == {1}, job.output()
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_a_broken_connection_is_survived(job: Steered, api: str) -> None:
+    job.begin(api)
+    job.survive("disconnect")
+    assert bool(job.events("rank_lost")) == (api != "trainer")
+    job.finish(tracebacks=int(api != "trainer"))
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_each_service_is_replaced_and_a_rank_may_die_afterwards(job: Steered, api: str) -> None:
+    job.begin(api, *SAVING)
+    killed = [(what, signal.SIGKILL) for what in ("coordinator", "manager", "saver", "zygote")]
+    faults = [*killed, ("coordinator", signal.SIGSTOP), ("manager", signal.SIGSTOP)]
+    for what, number in faults:
+        job.await_checkpoint()
+        (old,) = job.processes(0, what)
+        job.send([old], number)
+        job.until(lambda what=what, old=old: job.processes(0, what) not in ([], [old]))
+        job.await_checkpoint()
+        job.survive("kill")
+    assert ["disk" in one["sources"] for one in job.events("recovery")] == [False] * len(faults), job.output()
+    job.finish()
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_state_that_is_lost_with_the_snapshot_manager_comes_from_disk(job: Steered, api: str) -> None:
+    job.begin(api, *SAVING)
+    job.await_checkpoint()
+    with job.recovering():
+        rank = psutil.Process(int((job.folder / "pid-1").read_text()))
+        job.send([*job.processes(0, "manager"), rank], signal.SIGKILL)
+    assert "disk" in job.events("recovery")[0]["sources"]
+    job.finish()
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_a_replacement_that_exits_with_0_fails_the_job(job: Steered, api: str) -> None:
+    job.begin(api, "--checkpoint-dir", "saved")
+    job.order("finish", place="setup")
+    job.order("kill")
+    assert job.wait([0], DEADLINE_S) == [1], job.output()
+    assert re.search(r"rank 1 exited with code 0 .* sys.exit\(\) at steered.py:\d+", job.output())
+    assert not TRACEBACK.search(job.output()), job.output()
+    assert list(job.folder.glob("host0/saved/step-*/COMMIT"))
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_a_killed_agent_leaves_a_checkpoint_and_no_process(job: Steered, api: str) -> None:
+    job.begin(api, *SAVING)
+    job.await_checkpoint()
+    agent, *others = job.processes(0, "host")
+    job.send([agent], signal.SIGKILL)
+    assert psutil.wait_procs(others, DEADLINE_S)[1] == []
+    saved = [int(path.parent.name.removeprefix("step-")) for path in job.folder.glob("host0/saved/step-*/COMMIT")]
+    assert max(saved) >= job.step() - 3
+
+
+def test_a_diverged_replica_of_a_protected_script_causes_a_warning_about_parity(tmp_path: Path) -> None:
+    with Steered(tmp_path, 2) as job:
+        job.begin("ddp")
+        job.until(lambda: job.events("protected"))
+        job.order("diverge")
+        job.until(lambda: job.events("protection_missing"))
+        assert job.events("protection_missing")[0]["cause"] == "parity"
+
+
+def test_ranks_of_a_superseded_restart_print_no_traceback(tmp_path: Path) -> None:
+    with Steered(tmp_path, 2) as job:
+        job.begin("ddp")
+        for rank, place in itertools.product(range(2), ("start", "setup")):
+            job.order("kill-later", place, rank)
+            job.survive("kill")
+        job.finish()
+        assert {one["reason"] for one in job.events("rank_lost")} == {"SIGKILL"}, job.output()
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_two_devices_with_different_errors_on_one_line_are_both_excluded(tmp_path: Path, api: str) -> None:
+    with Steered(tmp_path, 2) as job:
+        job.begin(api, "--host-lease", "30")
+        for host, error in ((1, "unspecified launch failure"), (2, "an illegal memory access was encountered")):
+            job.start(host + 1, "--spare", "--node-rank", "1", *job.program)
+            job.until(lambda host=host: "ready to take ranks" in job.output(host + 1))
+            (tmp_path / "broken").write_text(error)
+            (tmp_path / "broken").rename(tmp_path / f"host{host}/broken")
+            job.until(lambda host=host: len(job.events("device_excluded")) == host)
+        job.finish(tracebacks=2)
+        assert [one["host"] for one in job.events("device_excluded")] == [1, 2]
+
+
+@pytest.mark.skipif(Hosts.available() is not None, reason=f"no namespaces: {Hosts.available()}")
+@pytest.mark.parametrize(("fault", "victim"), [("kill", 0), ("cut", 0), ("freeze", 0), ("power_off", 1)])
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_a_lost_host_causes_no_traceback(tmp_path: Path, variant: str, fault: str, victim: int) -> None:
+    api, *own = variant.split()
+    with Hosts(3) as hosts:
+        options = [*options_of("2+1", "spread", lease_s=10.0), *own]
+        job = start_job(hosts, SCRIPT, [api, str(tmp_path)], options=options, out=False)
+        wait_for(lambda: is_protected(job) and (tmp_path / "reached-0-5").exists(), DEADLINE_S, job.tails)
+        if fault == "freeze":
+            for pid in hosts[victim].pids():
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGSTOP)
+        else:
+            getattr(hosts[victim], fault)()
+        wait_for(lambda: count(job, "recovery"), DEADLINE_S, job.tails, process=job.processes[2])
+        (tmp_path / "hurry").touch()
+        ended = job.wait(DEADLINE_S, only={0, 1, 2} - {victim})
+    assert ended.code == 0, ended.err
+    assert not TRACEBACK.search(ended.err), ended.err
+    assert digests(tmp_path, 3) == unbroken(api, 3)

@@ -1,0 +1,117 @@
+"""A job with a Trainer, DDP or FSDP2 whose ranks fail when a test asks them to: steered.py API FOLDER [workers].
+
+A rank carries out the fault named in FOLDER/POINT-RANK when it next passes that point: "start", "setup" or "step". A
+file named "broken" in its working directory holds an error of its device. Steps get ever slower until FOLDER/hurry
+exists. At the end, each rank writes a digest of its state.
+"""
+
+import hashlib
+import multiprocessing
+import os
+import socket
+import sys
+import time
+from pathlib import Path
+
+import psutil
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader, TensorDataset
+
+import holdfast
+from holdfast.proto.faults import FaultKind
+from holdfast.runtime.rank.fault_injection import fire
+
+STEPS = 400
+api = sys.argv[1]
+folder = Path(sys.argv[2])
+rank = int(os.environ["RANK"])
+
+
+def connections(pid):
+    return [one for one in psutil.Process(pid).net_connections("tcp") if one.raddr]
+
+
+def disconnect():
+    """Break this process's connections to rank 0."""
+    theirs = {(one.raddr, one.laddr) for one in connections(int((folder / "pid-0").read_text()))}
+    for one in connections(os.getpid()):
+        if (one.laddr, one.raddr) in theirs:
+            with socket.socket(fileno=os.dup(one.fd)) as connection:
+                connection.shutdown(socket.SHUT_RDWR)
+
+
+def obey(place):
+    order = folder / f"{place}-{rank}"
+    if not order.exists():
+        return
+    fault = order.read_text()
+    order.unlink()
+    match fault:
+        case "finish":
+            sys.exit()
+        case "kill-later":
+            time.sleep(3)
+            fire(FaultKind.KILL)
+        case "disconnect":
+            disconnect()
+        case "kill-worker":
+            multiprocessing.active_children()[0].kill()
+        case "diverge":
+            next(model.parameters()).data.add_(1)
+        case "raise-after-cleanup":
+            if dist.is_initialized():
+                dist.destroy_process_group()
+                disconnect()
+            time.sleep(7)
+            raise ValueError("its own error")
+        case _:
+            fire(FaultKind[fault.upper()])
+
+
+def before_step(step):
+    (folder / f"reached-{rank}-{step}").touch()
+    obey("step")
+    if (broken := Path("broken")).exists():
+        raise RuntimeError(f"CUDA error: {broken.read_text()} at {os.getpid():#x}")
+    time.sleep(0.0 if (folder / "hurry").exists() else 0.1 if step < 150 else 0.4 if step < 250 else 1.5)
+
+
+(folder / f"pid-{rank}").write_text(str(os.getpid()))
+torch.manual_seed(0)
+inputs = torch.randn(4 * STEPS + 64, 8)
+loader = DataLoader(TensorDataset(inputs, inputs.sin()), 2, num_workers=sys.argv.count("workers"))
+if api == "trainer":
+    obey("setup")
+    trainer = holdfast.Trainer(
+        layers=[lambda: nn.Linear(8, 8)] * 3,
+        loss=nn.functional.mse_loss,
+        optimizer=torch.optim.AdamW,
+        data=loader,
+        microbatch_size=2,
+        microbatches=2,
+        stages=int(os.environ["WORLD_SIZE"]),
+    )
+    for step in trainer.steps(until=STEPS):
+        before_step(step.number)
+        step.run()
+    state = trainer.final_state()
+else:
+    obey("start")
+    dist.init_process_group("gloo")
+    obey("setup")
+    dist.barrier()
+    model = (fully_shard if api == "fsdp" else nn.parallel.DistributedDataParallel)(nn.Linear(8, 8))
+    optimizer = torch.optim.AdamW(model.parameters())
+    run = holdfast.protect(model, optimizer)
+    for step, (x, y) in run.batches(loader, until=STEPS):
+        with run.guard():
+            before_step(step)
+            nn.functional.mse_loss(model(x + rank), y).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    state = {name: one.to_local() if api == "fsdp" else one for name, one in model.state_dict().items()}
+digest = hashlib.sha256(b"".join(state[name].numpy().tobytes() for name in sorted(state)))
+(folder / f"digest-{rank}").write_text(digest.hexdigest())
