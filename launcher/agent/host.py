@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from holdfast.proto.channel import verified
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
+from holdfast.proto.messages import JobDone
 from holdfast.proto.tls.credentials import check_tls, tls_options
 
 from .. import job_registry
@@ -199,9 +200,12 @@ class HostServices:
             return None if status.get("standby") else status
         return None
 
-    def end(self, error: HoldfastError) -> None:
-        """Make this host exit with `error`."""
-        self.supervisor.end(error)
+    def end(self, error: HoldfastError | None) -> None:
+        """Make this host exit with `error`, or with None because the job has finished."""
+        if error is None:
+            self.supervisor.on_order(JobDone())
+        else:
+            self.supervisor.end(error)
 
     # ---- start-up -------------------------------------------------------------------------------------
 
@@ -249,7 +253,8 @@ class HostServices:
             on_leader=lambda address: parts.loop.post(lambda: self._on_new_leader(address)),
             on_fenced=lambda: self.supervisor.fence("the other hosts declared this host lost"),
         )
-        return CoordinatorSession(me=me, token=self.token, world_size=site.world_size, hooks=hooks)
+        lease_ns = int(self.run.options.host_lease_s * 1e9)
+        return CoordinatorSession(me=me, token=self.token, world_size=site.world_size, hooks=hooks, lease_ns=lease_ns)
 
     def _connect(self, supervisor: Supervisor) -> None:
         """Register the callbacks between the supervisor and the daemons."""

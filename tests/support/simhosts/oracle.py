@@ -4,6 +4,8 @@
 * Two memberships never both apply a step and continue, and ranks act on only one Form per generation.
 * The hosts that form a generation are a majority of the newest formed membership, not counting dead hosts.
 * The job stops only if its state is really gone, and hangs only if no majority is left.
+* A job that continues commits a step, or ends, within RESUME_NS of the last fault or repair.
+* Only a step that is non-finite every time is skipped, or stops the job.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from holdfast.proto.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import PATIENCE, Durability
 
 from .process import UNTIL
+from .services import LEASE_NS
 
 if TYPE_CHECKING:
     from .layers import Layers
@@ -29,6 +32,9 @@ if TYPE_CHECKING:
     from .process import Process
     from .scenario import Scenario
     from .services import Agent, Coordinator, Job
+
+RESUME_NS = 4 * LEASE_NS
+"""Three leases for an election, and one for the new leader to give up the silent hosts."""
 
 
 class Oracle:
@@ -44,6 +50,14 @@ class Oracle:
 
     def reach(self, a: Machine, b: Machine) -> bool:
         raise NotImplementedError
+
+    def answers(self, a: Machine, b: Machine) -> bool:
+        """Whether the machines reach each other, and neither is frozen."""
+        return self.reach(a, b) and not (a.frozen or b.frozen)
+
+    def takes_part(self, machine: Machine, other: Machine) -> bool:
+        """Whether `machine` reaches `other`, and its agent is not frozen."""
+        return self.answers(machine, other) and not (machine.agent is not None and machine.agent.frozen)
 
     def holds(self, slot: int, step: int, among: set[Machine], under: int | None = None) -> bool:
         raise NotImplementedError
@@ -76,6 +90,19 @@ class Oracle:
         self.kept = Durability()  # the result of the newest barrier
         # machines whose ranks got that result -> (boot count, host number)
         self.keeping: dict[Machine, tuple[int, int]] = {}
+        self.quiet_ns = 0  # the time of the last commit, fault or repair
+        self.longest_ns = 0
+
+    def note_fault(self, what: str) -> None:
+        """Record a fault or a repair."""
+        self.fired.append(what)
+        self.quiet_ns = self.now_ns
+
+    def check_progress(self) -> None:
+        stalled_ns = self.now_ns - self.quiet_ns
+        self.longest_ns = max(self.longest_ns, stalled_ns)
+        assert stalled_ns <= RESUME_NS + 4 * self.scenario.start_ns, f"{self}: stalled for {stalled_ns / 1e9:.1f} s"
+        self.quiet_ns = self.now_ns
 
     def ordered(self, coordinator: Coordinator, order: object) -> None:
         """Observe an order that a coordinator sends."""
@@ -95,6 +122,7 @@ class Oracle:
                 there = there if self.scenario.min_ranks else {*range(self.size)}
                 assert there <= self.left, f"{self}: done, but only {self.left} left in good order"
                 assert len(self.left) >= self.scenario.min_ranks, f"{self}: done, by {self.left}"
+                self.check_progress()
                 self.done = True
 
     def recorded(self, coordinator: Coordinator, event: dict[str, object]) -> None:
@@ -108,7 +136,7 @@ class Oracle:
                 self.stepped_down += 1
             case "formed":
                 self.decided_ns[coordinator] = self.now_ns
-                self.cut_off[coordinator] = {m for m in self.machines if not self.reach(m, coordinator.machine)}
+                self.cut_off[coordinator] = {m for m in self.machines if not self.takes_part(m, coordinator.machine)}
             case "stop":
                 self.stop(coordinator, event["exit_code"], str(event["reason"]))
 
@@ -124,6 +152,8 @@ class Oracle:
         self.partitions |= {one.number: one for one in (form.kept, form.partition)}
         self.layers.check(form, self.scenario.min_ranks)
         self.check_kept(form, coordinator, job)
+        repeating = {bad.step for bad in self.scenario.bad_steps if bad.repeats and self.scenario.skip_nonfinite}
+        assert {*form.skipped_steps} <= repeating, f"{self}: a good step is skipped: {form}"
         if form.resume_step < self.kept.sealed:  # the losses exceeded the redundancy
             self.kept = Durability(form.resume_step)
         members = {one.rank: self.member(one.rank, one.incarnation) for one in form.members}
@@ -151,6 +181,8 @@ class Oracle:
         # A late snapshot, and the job's last one, overwrite the buffer without parity (durability.needed).
         late = kept.placement and (self.newest_step - kept.sealed > PATIENCE or self.newest_step == UNTIL)
         step = kept.sealed if not lost and not late else kept.protected if lost + silent <= tolerated else NO_STEP
+        if self.scenario.protect and form.resume_step < step <= self.recoverable({*self.keeping}, []):
+            step = min(step, kept.reached())  # it may go back as far as run.safe_step, to verify the recovery
         assert form.resume_step >= step, f"{self}: step {step} is lost, of {kept}: {form}"
 
     def dead_letter(self, form: Form) -> bool:
@@ -262,6 +294,7 @@ class Oracle:
         if process.live == UNTIL:
             self.happens("last", process.machine)
         self.newest_step = process.live
+        self.check_progress()
         if process.kept.sealed > self.kept.sealed or (place > self.newest_commit and process.kept.sealed != NO_STEP):
             self.keep(process.kept)
         self.happens("commit", process.machine)
@@ -276,7 +309,7 @@ class Oracle:
 
     def stop(self, coordinator: Coordinator, exit_code: object, reason: str) -> None:
         """Check that the job had to stop."""
-        machines = {m for m in self.machines if m.agent is not None and self.reach(m, coordinator.machine)}
+        machines = {m for m in self.machines if m.agent is not None and self.takes_part(m, coordinator.machine)}
         assert coordinator.job is not None
         slots, known = coordinator.job.ranks, coordinator.job.book.live()
         number = {m: m.agent.protocol.me.index for m in machines if m.agent is not None}
@@ -290,7 +323,14 @@ class Oracle:
         self.unasked = self.recoverable(machines, members) > self.recoverable(homes, members)
         step = self.recoverable(homes, members)
         there = {machine for machine in machines if number[machine] in known}
-        had_to = step < self.scenario.alike or (self.left and step != UNTIL) or self.too_few(there, reason)
+        had_to = (
+            step < self.scenario.alike
+            or (self.left and step != UNTIL and not self.scenario.protect)
+            or self.too_few(there, reason)
+        )
+        if "non-finite" in reason:
+            repeats = any(bad.repeats and reason.startswith(f"step {bad.step} ") for bad in self.scenario.bad_steps)
+            had_to = repeats and not self.scenario.skip_nonfinite
         assert exit_code == 2 or had_to, f"{self}: stopped although step {step} was available: {reason}"
         self.stopped = reason
 
@@ -307,7 +347,7 @@ class Oracle:
         asking = [
             AgentCaller(m, 0, one.me, (), one.cluster, one.promised)
             for m in self.machines
-            if m.agent is not None and self.reach(m, machine)
+            if m.agent is not None and self.takes_part(m, machine)
             for one in [m.agent.protocol]
         ]
         ports = {h.index: h.liveness_port for caller in asking for h in caller.cluster.hosts}
@@ -330,10 +370,14 @@ class Oracle:
                 continue
             if self.would_elect(machine):
                 return True
-            there = [m.agent.protocol.cluster for m in self.machines if m.agent is not None and self.reach(m, machine)]
+            there = [
+                m.agent.protocol.cluster for m in self.machines if m.agent is not None and self.takes_part(m, machine)
+            ]
             if newest(there).generation > self.forms[self.newest_commit][0].generation:
                 continue  # as far as they can determine, ranks act on a newer membership
-            heard = {agent: n for agent, n in numbers.items() if agent.alive and self.reach(agent.machine, machine)}
+            heard = {
+                agent: n for agent, n in numbers.items() if agent.alive and self.takes_part(agent.machine, machine)
+            }
             here = {number for agent, number in heard.items() if agent.protocol.me.index == agent.voted}
             dead = {n for agent, n in numbers.items() if not agent.alive and self.reach(agent.machine, machine)}
             if may_elect(voters, here, set(heard.values()) - here, dead):

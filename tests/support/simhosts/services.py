@@ -10,12 +10,22 @@ from collections.abc import Iterable
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from holdfast.launcher.agent.control.protocol import RETRY_NS, AgentProtocol, Dial, HangUp, Knock, Led, Pause
+from holdfast.launcher.agent.control.protocol import (
+    RETRY_NS,
+    AgentProtocol,
+    Dial,
+    HangUp,
+    Knock,
+    Led,
+    Pause,
+    Ping,
+    Survey,
+)
 from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
 from holdfast.launcher.coordinator.actions import Probe, Record
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.protocol import CoordinatorProtocol, End, Output, Send
-from holdfast.launcher.messages import BEAT_NS, Host, Topology
+from holdfast.launcher.messages import BEAT_NS, AgentMessage, Host, Topology
 from holdfast.proto.bad_device import PLACE, BadDevice
 from holdfast.proto.messages import (
     Adopt,
@@ -31,7 +41,7 @@ from holdfast.proto.messages import (
     Retire,
 )
 
-from .network import MS, SERVER, Client, Pipe, S
+from .network import MS, SERVER, Client, Party, Pipe, S
 from .process import Process
 
 if TYPE_CHECKING:
@@ -68,16 +78,17 @@ class Agent(Client):
         self.drained = 0  # places that are needed elsewhere
         self.early: list[Adopt] | None = None  # orders that are deferred until it supervises its ranks
         self.attached = True
-        self.world.after(delay_ns, self.begin) if delay_ns else self.begin()
+        self.surveying = False
+        self.after(delay_ns, self.begin) if delay_ns else self.begin()
 
     def begin(self) -> None:
         self.steps = self.protocol.walk(self.world.now_ns)
         self.deadlines = StartupDeadlines(
             self.world.now_ns, hosts=self.world.scenario.hosts, wait_ns=WAIT_NS, lease_ns=LEASE_NS
         )
-        self.world.soon(self.go_on, 5.0)
-        self.world.after(self.world.chance.randrange(BEAT_NS), self.beat)
-        self.world.after(FENCE_NS, self.check_lease)
+        self.soon(self.go_on, 5.0)
+        self.after(self.world.chance.randrange(BEAT_NS), self.beat)
+        self.after(FENCE_NS, self.check_lease)
 
     # ---- its stream
 
@@ -87,26 +98,58 @@ class Agent(Client):
             return
         match self.steps.send(None if there is None else (self.world.now_ns, there)):  # type: ignore[arg-type]
             case Pause():
-                self.world.after(RETRY_NS, lambda: self.go_on(False))
+                self.after(RETRY_NS, lambda: self.go_on(False))
+            case Survey(pings):
+                self.surveying = True
+                self.do(pings)
+                self.end_survey()
             case Knock(address) | Dial(address) as step:
                 machine, coordinator = self.world.machine_at(address), self.world.coordinator_at(address)
                 if not self.world.reach(self.machine, machine):
-                    self.world.after(CONNECT_NS, lambda: self.go_on(False))
+                    self.after(CONNECT_NS, lambda: self.go_on(False))
                 elif isinstance(step, Dial) and coordinator is not None:
                     self.open(coordinator, self.protocol.opened(self.world.now_ns, self.unsent))
                 else:
                     there = coordinator is not None or (machine.agent is not None and machine.liveness_port == address)
-                    self.world.soon(lambda: self.go_on(there))
+                    self.soon(lambda: self.go_on(there))
+
+    def end_survey(self) -> None:
+        if self.surveying and self.protocol.has_surveyed():
+            self.surveying = False
+            self.soon(lambda: self.go_on(False))
+
+    def ping(self, address: str) -> None:
+        """A running coordinator answers, and the kernel refuses for a dead one. Otherwise the ping times out."""
+        pending = True
+
+        def answered(term: int | None) -> None:
+            nonlocal pending
+            if pending and self.alive:
+                pending = False
+                self.do(self.protocol.on_answer(address, term))
+                self.end_survey()
+
+        def serve() -> None:
+            term = None
+            if coordinator is not None and coordinator.alive:
+                outputs, term = coordinator.protocol.on_ping(self.world.now_ns)
+                coordinator.carry(outputs)
+            self.soon(lambda: answered(term))
+
+        coordinator = self.world.coordinator_at(address)
+        self.after(self.protocol.ping_timeout_ns, lambda: answered(None))
+        if self.world.reach(self.machine, self.world.machine_at(address)):
+            (coordinator or self).soon(serve)
 
     def disconnected(self) -> None:
-        self.world.soon(lambda: self.go_on(False))
+        self.soon(lambda: self.go_on(False))
 
     def leave(self) -> None:
         if self.pipe is not None:
             self.hang_up()
             self.disconnected()
 
-    def say(self, message: RankStarted | RankExited) -> None:
+    def say(self, message: AgentMessage) -> None:
         self.protocol.say(message)
         self.send(message)
 
@@ -118,7 +161,7 @@ class Agent(Client):
                 self.give_up(reason)
         if self.alive:
             self.do(self.protocol.on_beat(self.world.now_ns))
-            self.world.after(BEAT_NS, self.beat)
+            self.after(BEAT_NS, self.beat)
 
     def on_order(self, order: Any) -> None:
         self.do(self.protocol.on_order(self.world.now_ns, order))
@@ -133,13 +176,11 @@ class Agent(Client):
                     self.send(deed)
                 case HangUp():
                     self.leave()
-                case Knock(address):
-                    reached = self.world.reach(self.machine, self.world.machine_at(address))
-                    if reached and self.world.coordinator_at(address) is not None:
-                        self.do(self.protocol.on_answered())
+                case Ping(address):
+                    self.ping(address)
                 case Led(address):
                     for process in self.running.values():
-                        self.world.soon(lambda p=process, a=address: p.moved(a))
+                        process.soon(lambda p=process, a=address: p.moved(a))
                 case AgentWelcome():
                     self.fence()
                 case Topology():
@@ -149,11 +190,14 @@ class Agent(Client):
                 case Adopt() if self.early is not None:
                     self.early.append(deed)
                 case Adopt(_, rank, incarnation) if self.slots.get(rank, -1) < incarnation:
-                    self.slots[rank] = incarnation - 1
-                    self.world.happens("adopt", self.machine)
-                    self.world.soon(lambda r=rank, i=incarnation: self.start(r, i), 60.0)
+                    self.adopt(deed)
 
     # ---- its ranks
+
+    def adopt(self, order: Adopt) -> None:
+        self.slots[order.rank] = order.incarnation - 1
+        self.world.happens("adopt", self.machine)
+        self.soon(lambda: self.start(order.rank, order.incarnation), 60.0)
 
     def attach(self, ranks: range) -> None:
         """torch starts the ranks that this host begins with."""
@@ -181,7 +225,7 @@ class Agent(Client):
         self.say(RankStarted(rank, incarnation, 1, "fresh"))
         if self.broken and len(self.running) > self.capacity - self.broken:
             self.broken -= 1  # this process gets the broken place, and will fail
-            self.world.soon(lambda: self.fails(process), 100.0)
+            self.soon(lambda: self.fails(process), 100.0)
 
     def fails(self, process: Process) -> None:
         """Fail a process that has no device."""
@@ -202,7 +246,10 @@ class Agent(Client):
                 AgentFailed("its device is gone", rank=process.rank, held=self.held(), device=self.blame(process))
             )
         else:
-            self.world.soon(lambda: self.start(process.rank, process.incarnation + 1), 60.0)
+            self.replace(process)
+
+    def replace(self, process: Process) -> None:
+        self.soon(lambda: self.start(process.rank, process.incarnation + 1), 60.0)
 
     def blame(self, process: Process) -> BadDevice | None:
         """The device of a failed process. It is the first of this host that is not known to be bad."""
@@ -245,7 +292,7 @@ class Agent(Client):
         if silence_ns > FENCE_NS and self.slots and self.early is None:
             self.world.self_fenced += 1
             self.fence()
-        self.world.after(max(0, FENCE_NS - silence_ns) + 20 * MS, self.check_lease)
+        self.after(max(0, FENCE_NS - silence_ns) + 20 * MS, self.check_lease)
 
     def die(self, *, power: bool) -> None:
         self.alive = False
@@ -254,16 +301,18 @@ class Agent(Client):
         self.hang_up(power=power)
 
 
-class Coordinator:
+class Coordinator(Party):
     """One host's coordinator."""
 
     def __init__(self, machine: Machine, job: Job | None = None) -> None:
-        self.world, self.machine = machine.world, machine
+        super().__init__(machine.world)
+        self.machine = machine
         self.alive = True
         self.protocol = CoordinatorProtocol(self.world.size, job, self.world.options)
         self.protocol.address = machine.address
         self.pipes: dict[Pipe, None] = {}  # ordered, so that a seed always gives the same history
         self.due_ns = inf
+        self.retimes = False
 
     @property
     def job(self) -> Job | None:
@@ -293,10 +342,18 @@ class Coordinator:
                     self.knock(host, liveness_port)
                 case Record(event):
                     self.world.recorded(self, event)
+        if not self.world.timer_lag_ns:
+            self.set_timer()
+        elif not self.retimes:
+            self.retimes = True
+            self.after(self.world.timer_lag_ns, self.set_timer)
+
+    def set_timer(self) -> None:
+        self.retimes = False
         due_ns = max(self.protocol.next_tick_ns(), self.world.now_ns + MS)
         if due_ns < self.due_ns:
             self.due_ns = due_ns
-            self.world.at(int(due_ns), lambda: self.tick(due_ns))
+            self.after(int(due_ns) - self.world.now_ns, lambda: self.tick(due_ns))
 
     def tick(self, due_ns: float) -> None:
         if due_ns == self.due_ns and self.alive:
@@ -313,11 +370,11 @@ class Coordinator:
 
         other = self.world.machine_at(liveness_port)
         if self.world.reach(self.machine, other):
-            if self.job is not None and not refused and other.agent is not None:
-                other.agent.do(other.agent.protocol.on_probed(self.world.now_ns, self.machine.address))
-            self.world.soon(answered)
+            if self.job is not None and not refused and (agent := other.agent) is not None:
+                agent.run(lambda: agent.do(agent.protocol.on_probed(self.protocol.address)))
+            self.soon(answered)
         else:
-            self.world.after(KNOCK_NS, answered)
+            self.after(KNOCK_NS, answered)
 
     def drain(self, target: str, *, undo: bool) -> tuple[str, str]:
         outputs, refused, told = self.protocol.on_drain(self.world.now_ns, target, undo=undo)
@@ -328,3 +385,4 @@ class Coordinator:
         self.alive = False
         for pipe in self.pipes:
             pipe.close(SERVER) if power else pipe.vanish(SERVER)
+        self.thaw()  # connections that it never accepted are reset too

@@ -18,10 +18,12 @@ from holdfast.proto.recovery.durability import Durability, Holdings
 
 from .layers import Layers
 from .machine import Machine
-from .network import MS, Call, Pipe, S
+from .network import MS, Actor, Call, Pipe, S
 from .oracle import Oracle
 from .process import Process
 from .scenario import Fault, Scenario
+from .script_agent import ScriptAgent
+from .stores import Stores
 from .services import LEASE_NS, WAIT_NS, Agent, Coordinator
 
 
@@ -34,6 +36,8 @@ class Barrier:
 
 class World(Oracle):
     """Clock, network and machines, checked by the oracle."""
+
+    timer_lag_ns = 0  # if set, a coordinator sets its timer once per burst of events, as the real server does
 
     def __init__(self, seed: int, scenario: Scenario, *, spares: bool = True) -> None:
         super().__init__()
@@ -65,6 +69,9 @@ class World(Oracle):
         }
         self.elastic = scenario.min_ranks > 0
         self.machines = [Machine(self, number) for number in range(scenario.hosts + scenario.spares)]
+        self.agent_class = ScriptAgent if scenario.protect else Agent
+        self.stores = Stores(self)
+        self.spoiled: dict[int, int] = {}  # bad step -> the generation that first computed it
         self._start()
 
     def __repr__(self) -> str:
@@ -80,7 +87,7 @@ class World(Oracle):
                 self.after(next(comes_ns, 200 * MS), lambda m=machine: self.back(m))
                 continue
             per_host, delay_ns = self.scenario.per_host, self.start_ns()
-            machine.agent = agent = Agent(machine, machine.number, first.address, per_host, delay_ns)
+            machine.agent = agent = self.agent_class(machine, machine.number, first.address, per_host, delay_ns)
             ranks = range(machine.number * per_host, (machine.number + 1) * per_host)
             self.voters |= dict.fromkeys(ranks, agent)
             if self.scenario.start_ns:
@@ -179,7 +186,7 @@ class World(Oracle):
         for rank in form.ranks:
             other = self.in_form(form, rank)
             if other is not None and self.reach(gone.machine, other.machine):
-                self.soon(lambda p=other: p.fail("connection reset") if p.form is form else None, 5.0)
+                other.soon(lambda p=other: p.fail("connection reset") if p.form is form else None, 5.0)
 
     def barrier(self, process: Process, tag: str, then: Callable[[Durability], None]) -> None:
         form = process.form
@@ -194,7 +201,7 @@ class World(Oracle):
         kept = Durability.of(rows, form.placement, process.kept if tag != "gate" else None)
         members = [entry[0].machine for entry in barrier.waiting.values()]
         for member, _, go_on in barrier.waiting.values():
-            self.soon(lambda p=member, then=go_on: self.pass_barrier(p, form, members, lambda: then(kept)))
+            member.soon(lambda p=member, then=go_on: self.pass_barrier(p, form, members, lambda: then(kept)))
 
     def pass_barrier(self, process: Process, form: Form, members: list[Machine], go_on: Call) -> None:
         """Continue once the other ranks' messages have arrived. Messages across a cut arrive when it heals."""
@@ -203,7 +210,7 @@ class World(Oracle):
         if all(self.reach(process.machine, m) for m in members if m.up):
             go_on()
         else:
-            self.after(50 * MS, lambda: self.pass_barrier(process, form, members, go_on))
+            process.after(50 * MS, lambda: self.pass_barrier(process, form, members, go_on))
 
     # ---- faults
 
@@ -215,6 +222,7 @@ class World(Oracle):
 
     def leader(self) -> Coordinator | None:
         led = [m.coordinator for m in self.machines if m.coordinator is not None and m.coordinator.job is not None]
+        led = [coordinator for coordinator in led if not coordinator.frozen]
         return max(led, key=lambda c: (len(c.protocol.agents), -c.machine.number), default=None)
 
     def tolerates(self) -> int:
@@ -229,7 +237,9 @@ class World(Oracle):
         ):
             return 0
         living = {
-            m.agent.protocol.me.index for m in self.machines if m.agent is not None and self.reach(m, leader.machine)
+            m.agent.protocol.me.index
+            for m in self.machines
+            if m.agent is not None and self.takes_part(m, leader.machine)
         }
         lost = {host.host for host in placement.hosts} - living
         return min(survivable(placement, lost).values(), default=0)
@@ -255,7 +265,7 @@ class World(Oracle):
             # wait until a silent host is declared lost
             self.after(100 * MS, lambda: None if self.left else self.strike(fault))
             return
-        self.fired.append(f"{kind} {[m.number for m in victims]} at {self.now_ns / 1e9:.3f}")
+        self.note_fault(f"{kind} {[m.number for m in victims]} at {self.now_ns / 1e9:.3f}")
         if kind == "cut":
             self.cut(victims, fault.lasts_ns)
         for machine in victims:
@@ -267,8 +277,28 @@ class World(Oracle):
                 machine.agent.protocol.leaving, machine.agent.drained = True, machine.agent.capacity
             elif kind in ("coordinator", "frozen coordinator"):
                 self.restart_coordinator(machine, 0 if kind == "coordinator" else 3 * S)
+            elif kind.startswith("freeze"):
+                self.freeze(machine, kind, fault.lasts_ns)
+            elif kind in ("refuse", "stuck"):
+                self.hinder(machine, kind)
             elif kind in ("rank", "gone"):
                 self.kill_rank(machine, gone=kind == "gone")
+
+    def hinder(self, machine: Machine, kind: str) -> None:
+        for process in [one for one in self.processes() if one.machine is machine and one.in_group()][:1]:
+            if kind == "stuck":
+                process.stuck = True
+            else:
+                process.run(lambda p=process: p.refuse("has created a process group"))
+
+    def spoils(self, process: Process, step: int) -> bool:
+        """Whether this step makes that rank's state non-finite."""
+        for bad in self.scenario.bad_steps:
+            if bad.step == step and bad.rank in (None, process.rank):
+                if self.spoiled.setdefault(step, process.joined) == process.joined or bad.repeats:
+                    self.happens("nonfinite", process.machine)
+                    return True
+        return False
 
     def keeps_quorum(self, victims: list[Machine], *, proven: bool = False) -> bool:
         """Whether the other hosts are a majority without these. With `proven`, their death will be certain."""
@@ -286,9 +316,40 @@ class World(Oracle):
         if lasts_ns:
             self.after(lasts_ns, lambda: self.heal(cut))
 
+    def freeze(self, machine: Machine, kind: str, lasts_ns: int) -> None:
+        """Stop a host, its agent or its coordinator. The machine stands for its snapshot manager and parity service."""
+        agent = machine.agent
+        coordinator = machine.coordinator
+        if agent is None:
+            return
+        parts: dict[str, list[Actor | None]] = {
+            "freeze": [machine, agent, coordinator, *agent.running.values()],
+            "freeze agent": [agent],
+            "freeze coordinator": [coordinator],
+        }
+        actors = [actor for actor in parts[kind] if actor is not None and not actor.frozen]
+        for actor in actors:
+            actor.frozen = True
+        self.cut_ns = self.now_ns
+
+        def wake() -> None:
+            self.note_fault(f"woke {machine.number} at {self.now_ns / 1e9:.3f}")
+            for actor in self.chance.sample(actors, len(actors)):
+                actor.thaw()
+            self.poke()
+
+        def check_health() -> None:
+            if coordinator is not None and coordinator is machine.coordinator and coordinator.frozen:
+                self.restart_coordinator(machine)
+
+        if lasts_ns:
+            self.after(lasts_ns, wake)
+        if kind == "freeze coordinator":
+            agent.after(3 * S + self.chance.randrange(2 * S), check_health)
+
     def heal(self, cut: frozenset[int]) -> None:
         self.cuts.remove(cut)
-        self.fired.append(f"healed {sorted(cut)} at {self.now_ns / 1e9:.3f}")
+        self.note_fault(f"healed {sorted(cut)} at {self.now_ns / 1e9:.3f}")
         self.flush()
 
     def flush(self) -> None:
@@ -308,6 +369,7 @@ class World(Oracle):
             agent.die(power=power)
         machine.boot += 1
         machine.clear()
+        machine.thaw()
         self.poke()
 
     def back(self, machine: Machine) -> None:
@@ -319,9 +381,9 @@ class World(Oracle):
         if leader is None or not self.reach(machine, leader.machine):
             self.after(1 * S, lambda: self.back(machine))
             return
-        self.fired.append(f"back {machine.number} at {self.now_ns / 1e9:.3f}")
+        self.note_fault(f"back {machine.number} at {self.now_ns / 1e9:.3f}")
         machine.coordinator = machine.coordinator or Coordinator(machine)
-        machine.agent = Agent(machine, -1, leader.machine.address, self.scenario.per_host)
+        machine.agent = self.agent_class(machine, -1, leader.machine.address, self.scenario.per_host)
         self.flush()
 
     def order(self, what: str, hosts: list[Machine]) -> None:
@@ -342,7 +404,7 @@ class World(Oracle):
             for other in self.machines if what == "back" else ():
                 if other.agent is not None and other.agent.protocol.me.name in told:
                     other.agent.drained = 0
-            self.fired.append(f"{what} {target!r} at {self.now_ns / 1e9:.3f}: {refused or told}")
+            self.note_fault(f"{what} {target!r} at {self.now_ns / 1e9:.3f}: {refused or told}")
 
     def restart_coordinator(self, machine: Machine, frozen_ns: int = 0) -> None:
         """Restart a coordinator. It is first silent for `frozen_ns`, until its agent kills it."""
@@ -374,4 +436,4 @@ class World(Oracle):
         if running:
             process = self.chance.choice(running)
             process.end()
-            self.soon(lambda: process.agent.rank_died(process, gone=gone), 15.0)
+            process.agent.soon(lambda: process.agent.rank_died(process, gone=gone), 15.0)
