@@ -314,7 +314,7 @@ class StandbyPool:
         self._control = self._zygote.control
         self._loop.watch(self._control.fileno(), self._zygote_ended)
         self._loop.later(STOPPED_S, partial(self._kill_stopped, self._control, set()))
-        self.refill()
+        self.refill(at_least=len(self._ready) + 1)  # even if the pool is full: only a fork shows that it is warm
 
     def refill(self, at_least: int = 0) -> None:
         """Request enough standbys to reach the target, or `at_least` if that is higher."""
