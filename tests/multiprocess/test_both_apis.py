@@ -18,7 +18,6 @@ import pytest
 from long.host_losses import count, is_protected, options_of
 from support import jobs
 from support.hosts import Hosts, start_job
-
 from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob
 from support.protect_jobs import SCRIPTS
@@ -83,6 +82,14 @@ class Steered(LoopbackJob):
         with self.recovering():
             self.order(fault)
 
+    def standbys(self) -> set[int]:
+        found = set()
+        for one in self.processes(0, "host"):
+            with contextlib.suppress(psutil.Error):
+                if " ".join(one.cmdline()).startswith("holdfast standby"):
+                    found.add(one.pid)
+        return found
+
     def await_checkpoint(self) -> None:
         step = self.step()
         self.until(lambda: any(one["step"] > step for one in self.events("checkpoint_written")))
@@ -143,7 +150,10 @@ def test_each_service_is_replaced_and_a_rank_may_die_afterwards(job: Steered, ap
         job.await_checkpoint()
         (old,) = job.processes(0, what)
         job.send([old], number)
+        known = job.standbys()
         job.until(lambda what=what, old=old: job.processes(0, what) not in ([], [old]))
+        if what == "zygote":
+            job.until(lambda known=known: job.standbys() - known)
         job.await_checkpoint()
         job.survive("kill")
     assert ["disk" in one["sources"] for one in job.events("recovery")] == [False] * len(faults), job.output()

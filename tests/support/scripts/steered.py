@@ -5,10 +5,12 @@ file named "broken" in its working directory holds an error of its device. Steps
 exists. At the end, each rank writes a digest of its state.
 """
 
+import functools
 import hashlib
 import multiprocessing
 import os
 import socket
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -48,7 +50,7 @@ def obey(place):
     if not order.exists():
         return
     fault = order.read_text()
-    order.unlink()
+    subprocess.run(["rm", order], check=True)  # a repeated setup may not delete the job's files itself
     match fault:
         case "finish":
             sys.exit()
@@ -71,7 +73,13 @@ def obey(place):
             fire(FaultKind[fault.upper()])
 
 
+@functools.cache
+def write_pid():
+    (folder / f"pid-{rank}").write_text(str(os.getpid()))
+
+
 def before_step(step):
+    write_pid()
     (folder / f"reached-{rank}-{step}").touch()
     obey("step")
     if (broken := Path("broken")).exists():
@@ -79,7 +87,6 @@ def before_step(step):
     time.sleep(0.0 if (folder / "hurry").exists() else 0.1 if step < 150 else 0.4 if step < 250 else 1.5)
 
 
-(folder / f"pid-{rank}").write_text(str(os.getpid()))
 torch.manual_seed(0)
 inputs = torch.randn(4 * STEPS + 64, 8)
 loader = DataLoader(TensorDataset(inputs, inputs.sin()), 2, num_workers=sys.argv.count("workers"))
