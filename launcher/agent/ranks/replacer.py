@@ -298,8 +298,8 @@ class Replacer:
         known = next((slot for slot in slots if slot.rank == rank and slot.state is not SlotState.RETIRED), None)
         if template is None or (known is not None and known.incarnation >= incarnation):
             return
-        if any(slot.state is SlotState.REFUSED for slot in slots):
-            return  # the job is ending, which the coordinator did not yet know when it sent the order
+        if self._status.error is not None or any(slot.state is SlotState.REFUSED for slot in slots):
+            return  # the job is ending, but a restart was already under way
         self._note_positions()
         if order.together:
             self.together = True
