@@ -6,8 +6,8 @@ rank's own cleanup. A rank that reported its error in the meantime would be blam
 
 from __future__ import annotations
 
-import os
 import re
+from collections.abc import Mapping
 from typing import Final
 
 from . import env
@@ -21,7 +21,7 @@ _CONNECTION: Final = re.compile(
 )
 
 
-def news_patience_s(error: BaseException | None) -> float:
+def news_patience_s(error: BaseException | None, environment: Mapping[str, str]) -> float:
     """How long to wait for the news of a loss before reporting `error`. It is 0 unless a connection has failed."""
     broken = any(isinstance(one, RuntimeError) and _CONNECTION.search(str(one)) for one in with_causes(error))
-    return NEWS_LEASES * float(os.environ.get(env.HOST_LEASE, "0")) if broken else 0.0
+    return NEWS_LEASES * float(environment.get(env.HOST_LEASE, "0")) if broken else 0.0

@@ -110,7 +110,7 @@ class AutomaticProtection:
                 return run(method, trainer, *given, **named)
             finally:
                 self._inside, self._interrupted = False, Session.latest if _is_protected() else None
-                self._patience_s = news_patience_s(sys.exception()) or FENCE_S
+                self._patience_s = news_patience_s(sys.exception(), os.environ) or FENCE_S
 
         return protected
 

@@ -72,7 +72,7 @@ def _is_users(frame: traceback.FrameSummary) -> bool:
 
 def follows_loss(error: BaseException, fenced_soon: Callable[[float], bool]) -> bool:
     """Whether another rank's loss has caused `error`. Only the first call for an error waits for that news."""
-    patience_s = news_patience_s(error) or FENCE_S * _may_be_communication(error)
+    patience_s = news_patience_s(error, os.environ) or FENCE_S * _may_be_communication(error)
     if not patience_s:
         return False
     awaited = vars(error).get("_holdfast_awaited")
