@@ -18,7 +18,7 @@ from support.waiting import wait_for
 
 SCRIPT = SCRIPTS / "hangjob.py"
 QUICK = ("--lease-user", "100")  # a deadlock is certain after 5 s
-APIS = ["ddp", pytest.param("fsdp2", marks=pytest.mark.long), "trainer"]
+APIS = ["ddp", *(pytest.param(api, marks=pytest.mark.long) for api in ("fsdp2", "trainer"))]
 
 
 @contextmanager
