@@ -422,6 +422,9 @@ class Watcher:
             is_silent = max(sample.idle_ns, sample.device_stall_ns) > REPORT_NS
             if marks is slot.marks and is_silent and sample.phase is not Phase.STARTING:
                 stall = assess(sample, self.limits)
+                # The limits use the watcher's clock, which lags on a busy host. The user is shown the real time.
+                real_ns = time.monotonic_ns() - slot.marks.progress[0]
+                stall = replace(stall, silent_ns=max(stall.silent_ns, real_ns))
                 step = slot.page.lease.get(Word.DEVICE_STEP if stall.gpu_stalled else Word.STEP) - 1
                 found.append(replace(stall, rank=slot.rank, incarnation=slot.incarnation, step=step))
         return Stalls(tuple(found))
