@@ -11,15 +11,15 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from holdfast.launcher.messages import LEASE_NS
 from holdfast.proto.fingerprint import WEIGHTS, Fingerprint
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.keep_ranks import CannotStay, CanStay
+from holdfast.proto.lost_peer import NEWS_LEASES
 from holdfast.proto.messages import Committed, Fence, Form, Holds, Join, Keep, Restored
 from holdfast.proto.nonfinite import NonFinite
 from holdfast.proto.recovery.durability import Durability
-from holdfast.runtime.protect import keeper
 from holdfast.runtime.protect.snapshots import FINISH_S, PAUSE_S, SOON_S, first_keep, free_half, worth_waiting
-from holdfast.runtime.rank import session
 
 from .network import MS, Call, S
 from .process import UNTIL, Process
@@ -75,7 +75,7 @@ class ScriptProcess(Process):
                 self.end()
                 self.agent.soon(lambda: self.agent.rank_died(self), 15.0)
 
-        self.after(int((keeper.FENCE_S if self.stays else session.FENCE_S) * S), exit_with_error)
+        self.after(NEWS_LEASES * LEASE_NS, exit_with_error)
 
     # ---- joining a generation
 
