@@ -19,15 +19,12 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Final
 
-from holdfast.proto.codec import to_proto
 from holdfast.proto.lease import Finding, LeasePage, Word
-
-from .whereabouts import Locator
 
 log = logging.getLogger(__name__)
 
@@ -57,12 +54,13 @@ _SAFE_OPERATORS: Final = frozenset({"+", "-", "*", "+=", "-=", "*=", "<", "<=", 
 class Witness:
     """Observes the training thread. Create it in that thread, and call `look` from the monitor thread."""
 
-    def __init__(self, page: LeasePage) -> None:
+    def __init__(self, page: LeasePage, locate: Callable[[FrameType, int], None] = lambda *_: None) -> None:
+        """`locate` publishes the whereabouts, given the thread's innermost frame and the current action."""
         self._page = page
         self._thread = threading.get_ident()
         self._action = -1
         self._locate_ns = 0
-        self.locator = Locator()
+        self._locate = locate
         page.set(Word.THREAD, threading.get_native_id())
 
     def look(self) -> None:
@@ -81,8 +79,7 @@ class Witness:
                 self._page.find(finding, action)
                 if now_ns >= self._locate_ns and self._thread in frames:
                     self._locate_ns = now_ns + LOCATE_NS
-                    found = self.locator.locate(frames[self._thread], action, self._page.phase)
-                    self._page.give_whereabouts(action, to_proto(found).SerializeToString())
+                    self._locate(frames[self._thread], action)
             except Exception as error:  # an unsupported interpreter: fall back to timeouts
                 log.warning(
                     "hang diagnosis failed, so only timeouts detect hangs of this rank: %s: %s",

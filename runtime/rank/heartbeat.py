@@ -11,9 +11,11 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Sequence
+from types import FrameType
 
 import torch
 
+from holdfast.proto.codec import to_proto
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import HELD, ON_CPU, ON_GPU, LeasePage, Phase, StepCommit, Word
@@ -21,6 +23,7 @@ from holdfast.proto.lease import HELD, ON_CPU, ON_GPU, LeasePage, Phase, StepCom
 from .device_progress import DeviceProgress
 from .fault_injection import fire
 from .hang_probe import Witness
+from .whereabouts import Locator
 
 
 class Lease:
@@ -33,8 +36,8 @@ class Lease:
         self._thread = threading.get_ident()
         self._longest_ns = 0
         self._phase = Phase.STARTING
-        self._witness = Witness(page)
-        self.locator = self._witness.locator
+        self._witness = Witness(page, self._locate)
+        self.locator = Locator()
         self._device: DeviceProgress | None = None
         self.own_end: Callable[[], int] = lambda: 0
         self.on_hold: Callable[[], None] = lambda: None
@@ -94,6 +97,10 @@ class Lease:
     def owe(self, owed: bool) -> None:
         """Record whether a step that others may have seen is still not fully copied."""
         self.page.set(Word.OWED, int(owed))
+
+    def _locate(self, frame: FrameType, action: int) -> None:
+        found = self.locator.locate(frame, action, self.page.phase)
+        self.page.give_whereabouts(action, to_proto(found).SerializeToString())
 
     def beat(self) -> None:
         """Send a heartbeat from the monitor thread, and diagnose the training thread if it is stalled."""
