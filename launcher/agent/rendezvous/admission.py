@@ -1,6 +1,6 @@
 """Decides which hosts belong to a job, and gives them the same token without sending it anywhere.
 
-    notice   the first host at a rendezvous names its job, so a host of another job leaves before it is counted
+    notice   the host that opens a rendezvous names its job, so a host of another job leaves before it is counted
     agree    the hosts that start the job find out whether they all have the same secret
     terms    published with the job's address, so that every host, also a later one, derives the token
 

@@ -17,6 +17,7 @@ import threading
 import time
 from dataclasses import asdict, dataclass, field
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final
 
 from holdfast.ckpt.ipc.sockets import readable
@@ -38,6 +39,7 @@ ALONE, AWAITED = b"alone", b"awaited"
 """Phases: like PLAIN, on a single host; another host has arrived, and the ranks must restart to include it."""
 PHASE_POLL_S: Final = 0.2
 CONNECT_S: Final = 2.0
+NOTICE_S: Final = 10.0
 ELSEWHERE: Final = ("198.51.100.1:9", "[2001:db8::1]:9")
 """Addresses reserved for documentation (RFC 5737, RFC 3849). The route to them is the default route."""
 
@@ -207,17 +209,26 @@ def endpoint_of(arguments: argparse.Namespace) -> str:
     return arguments.rdzv_endpoint or join(arguments.master_addr, arguments.master_port)
 
 
+def enter(admission: Admission, wait_s: float, store: Any, is_server: bool) -> None:
+    """Raise ConfigError if the store belongs to another job.
+
+    It belongs to the job of the host that serves it. A client can connect before that host has posted its notice, so
+    it waits for one. It posts its own only after `wait_s`, for a store that none of the hosts serves.
+    """
+    until = time.monotonic() + wait_s
+    while not is_server and not store.check([NOTICE]) and time.monotonic() < until:
+        threading.Event().wait(PHASE_POLL_S)
+    admission.check_notice(store.compare_set(NOTICE, "", admission.notice()))
+
+
 def place(arguments: argparse.Namespace, admission: Admission) -> None:
     """Pass to torch's rendezvous the addresses that it would otherwise guess from host names, which may not resolve.
 
     Also set a deadline for its first connection, which the c10d backend makes before there is an agent to guard it,
     and make a host of another job leave at that point, before torch counts it.
     """
-
-    def enter(store: Any) -> None:
-        admission.check_notice(store.compare_set(NOTICE, "", admission.notice()))
-
-    bound_connecting(join_timeout_s(arguments.rdzv_backend, arguments.rdzv_conf), enter)
+    timeout_s = join_timeout_s(arguments.rdzv_backend, arguments.rdzv_conf)
+    bound_connecting(timeout_s, partial(enter, admission, min(NOTICE_S, timeout_s / 2)))
     endpoint = endpoint_of(arguments)
     arguments.local_addr = own_address(arguments.local_addr or "", endpoint)
     if arguments.rdzv_backend == "c10d" and "is_host" not in arguments.rdzv_conf:

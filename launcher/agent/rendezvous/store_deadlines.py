@@ -80,17 +80,17 @@ def deadline(endpoint: str, seconds: float) -> Iterator[None]:
         raise _no_answer(endpoint, seconds)
 
 
-def bound_connecting(seconds: float, enter: Callable[[Any], None] = lambda store: None) -> None:
+def bound_connecting(seconds: float, enter: Callable[[Any, bool], None] = lambda store, is_server: None) -> None:
     """Make torch's rendezvous backends give up on a store that does not answer within `seconds`.
 
-    `enter` is called with the store before it counts this host among its clients, and may raise.
+    `enter(store, is_server)` is called before the store counts this host among its clients, and may raise.
     """
     use_store(partial(_open_store, seconds, enter))
 
 
 def _open_store(
     seconds: float,
-    enter: Callable[[Any], None],
+    enter: Callable[[Any, bool], None],
     host: str,
     port: int,
     world_size: int | None = None,
@@ -103,13 +103,13 @@ def _open_store(
 
     if is_master:
         store = TCPStore(host, port, None, True, timeout, **options)
-        enter(store)
+        enter(store, True)
         # torch asks for a multi-tenant server, so a second store shares it. That one waits for the other hosts.
         return store if world_size is None else TCPStore(host, store.port, world_size, True, timeout, **options)
     with deadline(join(host, port), seconds):
         connect_timeout = min(timeout, timedelta(seconds=seconds))
         store = TCPStore(host, port, None, False, connect_timeout, **options)
-        enter(store)
+        enter(store, False)
         if world_size is not None:
             store = TCPStore(host, port, world_size, False, connect_timeout, **options)
     store.set_timeout(timeout)

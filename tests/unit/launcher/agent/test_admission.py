@@ -14,7 +14,7 @@ from threading import Barrier
 import pytest
 
 from holdfast.launcher.agent.rendezvous.admission import Admission
-from holdfast.launcher.agent.rendezvous.bootstrap import Bootstrap
+from holdfast.launcher.agent.rendezvous.bootstrap import Bootstrap, enter
 from holdfast.launcher.agent.rendezvous.identity import JobIdentity, difference
 from holdfast.launcher.agent.rendezvous.secret import Secret, folder_secret, given_secret, home_secret, stretch
 from holdfast.launcher.cli.run import parse
@@ -244,3 +244,32 @@ def test_only_a_job_that_may_have_several_hosts_uses_the_home_folder(
     _, run = parse([*options.split(), os.devnull])
     assert (run.local, (tmp_path / "holdfast" / "secret").exists()) == (local, has_file)
     assert run.admission.token != run.admission.secret.key
+
+
+class Store(dict):
+    """The two calls of torch's store that `enter` makes. `meanwhile` runs after a check has been answered."""
+
+    def meanwhile(self): ...
+
+    def check(self, keys):
+        found = all(key in self for key in keys)
+        self.meanwhile()
+        return found
+
+    def compare_set(self, key, expected, value):
+        return self.setdefault(key, value)
+
+
+def test_a_host_of_another_job_that_connects_first_does_not_take_the_rendezvous_from_its_server():
+    store = Store()
+    store.meanwhile = lambda: enter(host(HOME), 3600, store, is_server=True)
+    with pytest.raises(ConfigError, match="not admitted"):
+        enter(host(HOME, replace(TRAIN, script="other.py")), 3600, store, is_server=False)
+    enter(host(HOME), 3600, store, is_server=False)
+
+
+def test_a_store_that_no_host_serves_belongs_to_its_first_client():
+    store = Store()
+    enter(host(HOME), 0, store, is_server=False)
+    with pytest.raises(ConfigError, match="not admitted"):
+        enter(host(HOME, replace(TRAIN, script="other.py")), 0, store, is_server=False)
