@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from holdfast.proto.errors import PeerLost
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
-from holdfast.proto.tls.channels import call_metadata, open_channel, refusal_in
+from holdfast.proto.net.tls.channels import call_metadata, open_channel, refusal_in
 
 from .job_registry import JobEntry
 

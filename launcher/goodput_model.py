@@ -21,10 +21,10 @@ from typing import Any, Final
 from holdfast.ckpt.parity.placement.groups import parts
 from holdfast.ckpt.parity.placement.place import place, survivable
 from holdfast.ckpt.parity.placement.redundancy import NONE, HostInfo, Redundancy, SlotInfo
-from holdfast.proto.elastic_planner import Costs, repartition, step_seconds
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import stages_of
-from holdfast.proto.planner import grid_plan
+from holdfast.proto.planning.elastic_planner import Costs, repartition, step_seconds
+from holdfast.proto.planning.plan import stages_of
+from holdfast.proto.planning.planner import grid_plan
 
 MONTH_S: Final = 30 * 86400.0
 CODES: Final = ((1, 1), (7, 1), (6, 2), (12, 4))

@@ -14,7 +14,6 @@ from holdfast.ckpt.parity.placement.redundancy import (
     replica_sets,
 )
 from holdfast.proto.bad_device import PLACE, BadDevice
-from holdfast.proto.codec import of_proto, to_proto
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.messages import (
     Adopt,
@@ -37,7 +36,8 @@ from holdfast.proto.messages import (
     Term,
     local,
 )
-from holdfast.proto.plan import Partition
+from holdfast.proto.net.codec import of_proto, to_proto
+from holdfast.proto.planning.plan import Partition
 from holdfast.proto.stalls import KillRank, Stalls
 
 BEAT_NS = 250_000_000

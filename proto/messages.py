@@ -16,7 +16,7 @@ from .fingerprint import Fingerprint
 from .ids import NO_STEP
 from .keep_ranks import CannotStay, CanStay
 from .nonfinite import NonFinite
-from .plan import INITIAL_PARTITION, Partition, Stage
+from .planning.plan import INITIAL_PARTITION, Partition, Stage
 from .recovery.choice import RebuildChoice
 
 Rung = Literal["live", "peer", "snapshot", "parity", "disk", "ready", "stale", "neighbours"]

@@ -22,12 +22,12 @@ from torch.optim import Optimizer
 
 from holdfast.proto import env
 
-from .protect import precompile
-from .protect.automatic import AutomaticProtection
-from .protect.groups.registry import ProcessGroups
-from .protect.groups.setup_record import NotRecorded, SetupRecord
-from .protect.lightning_files import continue_csv_logs
-from .protect.state_adapters import bare
+from .protect.frameworks.automatic import AutomaticProtection
+from .protect.frameworks.lightning_files import continue_csv_logs
+from .protect.restart import precompile
+from .protect.restart.groups.registry import ProcessGroups
+from .protect.restart.groups.setup_record import NotRecorded, SetupRecord
+from .protect.state.adapters import bare
 from .rank.excepthook import excuse_setup
 from .state.optimizer import reserve_state
 from .state.reserved_memory import reserve_heap

@@ -49,7 +49,7 @@ rollback: the state_dict of a user's object is not copied, so it keeps changing
     runtime/trainer/rollback.py ─▶ unit/runtime/layers/test_state.py
     copy.deepcopy(value.state_dict()) ─▶ value.state_dict()
 fanout: a rank is not notified of the ranks that load state from it
-    launcher/coordinator/fanout.py ─▶ unit/launcher/coordinator/test_fanout.py
+    launcher/coordinator/state/fanout.py ─▶ unit/launcher/coordinator/state/test_fanout.py
     {member.rank, member.source.peer} - {-1} ─▶ {member.rank}
 barrier: the rounding error of a sum is lost
     runtime/parallel/step_barrier.py ─▶ unit/runtime/parallel/test_step_barrier.py
@@ -70,13 +70,13 @@ rebuild: the newer of two complete snapshots is overwritten
     ckpt/parity/rebuild.py ─▶ unit/ckpt/parity/test_store.py
     return min(halves, key= ─▶ return max(halves, key=
 quorum: both sides of an even network partition continue
-    launcher/coordinator/hosts.py ─▶ property/test_quorum.py
+    launcher/coordinator/state/hosts.py ─▶ property/test_quorum.py
     return not counted or min(counted) in heard_ranks ─▶ return True
 quorum: members act before all live agents know the membership
-    launcher/coordinator/quorum.py ─▶ unit/launcher/coordinator/test_quorum.py
+    launcher/coordinator/state/quorum.py ─▶ unit/launcher/coordinator/state/test_quorum.py
     return not self.missing(live) and all( ─▶ return all(
 election: a coordinator starts before the agents that requested it have promised to reject older terms
-    launcher/coordinator/quorum.py ─▶ sim/test_hosts.py::test_hosts_that_one_coordinator_leads_are_not_given_up_by_the_one_before
+    launcher/coordinator/state/quorum.py ─▶ sim/test_hosts.py::test_hosts_that_one_coordinator_leads_are_not_given_up_by_the_one_before
     [one for one in asking if one.promised == self.term] ─▶ asking
 takeover: an agent accepts only the first cluster state from each coordinator
     launcher/agent/control/protocol.py ─▶ unit/launcher/agent/control/test_protocol.py
@@ -148,7 +148,7 @@ growth: a host that reaches the rendezvous file late does not join the running j
     launcher/cli/run.py ─▶ multiprocess/test_elastic_hosts.py::test_a_trainer_grows_from_one_host_to_three_loses_the_first_and_matches_one_rank
     if isinstance(met, Bootstrap): ─▶ if isinstance(met, Bootstrap) and arguments.spare:
 growth: a script's new rank draws the same random numbers as the rank whose state it loads
-    runtime/protect/state.py ─▶ unit/runtime/protect/test_state.py
+    runtime/protect/state/script_state.py ─▶ unit/runtime/protect/state/test_script_state.py
     if origin["replica"] != self._rank: ─▶ if False:
 exit codes: a finished job whose last checkpoint failed exits with 0
     launcher/agent/services/daemons.py ─▶ multiprocess/test_exit_codes.py
@@ -166,10 +166,10 @@ blind, fence: an unanswered Join is not sent again to a new coordinator
     runtime/rank/protocol.py ─▶ unit/runtime/rank/test_protocol.py
     if one.generation >= self.target or ─▶ if one.generation == self.current or
 blind, parity: parity shards of a stripe with fewer than k data chunks get the wrong shard number in a rebuild
-    ckpt/parity/survey.py ─▶ multiprocess/test_protector.py
+    ckpt/parity/survey.py ─▶ multiprocess/test_parity_service.py
     self.placement.k + index, host ─▶ len(stripe.data) + index, host
 blind, quorum: hosts that were only declared lost count as proven dead and are excluded from the vote
-    launcher/coordinator/hosts.py ─▶ unit/launcher/coordinator/test_job.py
+    launcher/coordinator/state/hosts.py ─▶ unit/launcher/coordinator/test_job.py
     self.all.items() if host.proven}) ─▶ self.all.items() if host.proven or host.lost})
 blind, checkpoint retention: checkpoints of steps without a validation are rated by their training loss
     ckpt/saver/service.py ─▶ unit/ckpt/saver/test_service.py
@@ -199,7 +199,7 @@ blind, RNG: numpy's cached second Gaussian is dropped on restore
     runtime/device/rng.py ─▶ unit/runtime/device/test_rng.py
     numpy_state["has_gauss"], ─▶ 0,
 blind, gradients: after the first optimizer step, gradients accumulated for the next update are not snapshotted
-    runtime/protect/module_flags.py ─▶ unit/runtime/protect/test_state.py
+    runtime/protect/state/module_flags.py ─▶ unit/runtime/protect/state/test_script_state.py
     self._used.clear() ─▶ pass
 blind, grad scaler: the count of finite steps is not restored
     runtime/trainer/loss_scaler.py ─▶ unit/runtime/layers/test_state.py

@@ -20,7 +20,7 @@ import torch.distributed.checkpoint as dcp
 from holdfast.benchmarks.throughput.engine import hand_written
 from holdfast.examples.model import PRESETS, build_layers, loss
 from holdfast.examples.text import TextDataset, load_tokens
-from holdfast.proto.planner import grid_plan
+from holdfast.proto.planning.planner import grid_plan
 from holdfast.runtime.testing.ranks import Rank
 
 

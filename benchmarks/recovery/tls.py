@@ -32,7 +32,7 @@ GOAL = 1.15
 VARIANTS = {"plain": [], "control": [], "transfers": ["--encrypt-transfers"]}
 WITHOUT_TLS = """
 import grpc
-from holdfast.proto.tls import channels
+from holdfast.proto.net.tls import channels
 
 channels.open_channel = lambda address, token, options=(): grpc.insecure_channel(address, [*channels.CHANNEL, *options])
 channels.open_async_channel = lambda address, token: grpc.aio.insecure_channel(address, channels.CHANNEL)

@@ -30,15 +30,15 @@ from typing import Any, Final
 
 import grpc.aio
 
-from holdfast.launcher.coordinator.relay import TOGETHER_S, Batch
+from holdfast.launcher.coordinator.rpc.relay import TOGETHER_S, Batch
 from holdfast.launcher.messages import AgentHello, Host
 from holdfast.launcher.options import JobOptions
-from holdfast.proto.codec import envelope
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Committed, Hello, Join, RankExited, RankStarted, Restored, UnitCost
-from holdfast.proto.plan import Stage
-from holdfast.proto.tls.channels import call_metadata, open_async_channel
+from holdfast.proto.net.codec import envelope
+from holdfast.proto.net.tls.channels import call_metadata, open_async_channel
+from holdfast.proto.planning.plan import Stage
 
 ON_HOST: Final = 8
 REPLICAS: Final = 8

@@ -12,9 +12,9 @@ import argparse
 import random
 import time
 
-from holdfast.proto.elastic_planner import Costs, repartition, step_seconds
-from holdfast.proto.plan import Stage, stages_of
-from holdfast.proto.planner import grid_plan
+from holdfast.proto.planning.elastic_planner import Costs, repartition, step_seconds
+from holdfast.proto.planning.plan import Stage, stages_of
+from holdfast.proto.planning.planner import grid_plan
 from holdfast.runtime.testing.oracles import every_plan
 from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 

@@ -21,7 +21,7 @@ from holdfast.proto.recovery.fallback import Mode
 from holdfast.proto.recovery.resume_step import Resume
 from holdfast.runtime import Trainer
 
-from support.crew import Crew
+from support.threaded_job import Crew
 
 pytestmark = pytest.mark.job
 

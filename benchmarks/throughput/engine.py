@@ -34,7 +34,7 @@ def rank_main(rank: Rank, preset: str, steps: int, microbatches: int, microbatch
 
     from holdfast.examples.model import PRESETS, build_layers, loss
     from holdfast.proto.lease import PAGE_BYTES, LeasePage
-    from holdfast.proto.planner import grid_plan
+    from holdfast.proto.planning.planner import grid_plan
     from holdfast.runtime.comm.shares import SocketShares
     from holdfast.runtime.layers.state import build_unit
     from holdfast.runtime.parallel.grad_reducer import GradientReducer

@@ -18,7 +18,7 @@ import torch
 
 import holdfast
 from holdfast.examples.model import PRESETS, build_layers, loss
-from holdfast.runtime.protect.guard import Guard
+from holdfast.runtime.protect.guard.guard import Guard
 from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
 
 WARM_STEPS: Final = 2

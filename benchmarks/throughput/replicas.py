@@ -66,7 +66,7 @@ def measure(rank: Rank, width: int, rounds: int) -> dict[str, Any]:
     import torch
     from torch import nn
 
-    from holdfast.proto.planner import grid_plan
+    from holdfast.proto.planning.planner import grid_plan
     from holdfast.runtime.comm.shares import SocketShares
     from holdfast.runtime.parallel.grad_buckets import Bucket
     from holdfast.runtime.parallel.grad_reducer import GradientReducer

@@ -24,7 +24,7 @@ def measure(rank: Rank, width: int, units: int, rounds: int) -> dict[str, Any]:
     import torch
     from torch import nn
 
-    from holdfast.proto.planner import grid_plan
+    from holdfast.proto.planning.planner import grid_plan
     from holdfast.runtime.layers.state import ModelState, build_unit
 
     torch.set_num_threads(1)

@@ -12,9 +12,9 @@ import os
 import socket
 from typing import Any, Final
 
-from holdfast.proto.address import split
 from holdfast.proto.errors import PeerLost, ProtocolViolation
-from holdfast.proto.tls.credentials import encrypts_transfers
+from holdfast.proto.net.address import split
+from holdfast.proto.net.tls.credentials import encrypts_transfers
 
 from .rpc import Channel
 

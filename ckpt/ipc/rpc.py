@@ -35,7 +35,7 @@ from typing import Any, Final, Self
 
 from holdfast.proto import errors
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, ProtocolViolation
-from holdfast.proto.tls.credentials import shut_down, wrap
+from holdfast.proto.net.tls.credentials import shut_down, wrap
 
 from .sockets import has_ended, user_of
 

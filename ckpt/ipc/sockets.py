@@ -8,7 +8,7 @@ import socket
 import struct
 from typing import Final, Protocol
 
-from holdfast.proto.address import bare_host, join
+from holdfast.proto.net.address import bare_host, join
 
 _CREDENTIALS: Final = struct.Struct("3i")
 _SIOCGIFADDR: Final = 0x8915  # man 7 netdevice; Python does not name it

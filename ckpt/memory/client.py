@@ -39,7 +39,7 @@ class HalfInfo:
         state: EMPTY, FILLING, COPIED, SEALED or CORRUPT. COPIED and SEALED buffers can be opened.
         nbytes: The buffer's size.
         fill: The number of snapshots that have been started in this memory.
-        partition: The number of the layer partition that the snapshot was taken under (proto/plan.py).
+        partition: The number of the layer partition that the snapshot was taken under (proto/planning/plan.py).
         memory: Identifies the underlying memory, so that a replaced buffer can be detected.
     """
 

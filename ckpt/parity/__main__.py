@@ -22,8 +22,8 @@ import sys
 from collections.abc import Sequence
 
 from holdfast.proto import exit_codes as exits
-from holdfast.proto.address import join, split
 from holdfast.proto.errors import HoldfastError, PeerLost
+from holdfast.proto.net.address import join, split
 
 from ..ipc import daemon
 from ..ipc.sockets import listen

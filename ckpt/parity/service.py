@@ -21,8 +21,8 @@ from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any, Final
 
-from holdfast.proto.address import split
 from holdfast.proto.errors import HoldfastError, PeerLost, ProtocolViolation, SnapshotError
+from holdfast.proto.net.address import split
 
 from ..ipc.handshake import Key
 from ..ipc.rpc import WIDE, Call, FrameLimits, LocalAuthenticator, Operations, Server

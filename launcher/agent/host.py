@@ -18,10 +18,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from holdfast.proto.channel import verified
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
 from holdfast.proto.messages import JobDone
-from holdfast.proto.tls.credentials import check_tls, tls_options
+from holdfast.proto.net.channel import verified
+from holdfast.proto.net.tls.credentials import check_tls, tls_options
 
 from .. import job_registry
 from ..coordinator_client import ControlClient

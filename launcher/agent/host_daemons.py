@@ -15,7 +15,7 @@ from pathlib import Path
 
 from holdfast.ckpt.remote.location import locate
 from holdfast.ckpt.saver.shared_page import SaverPage
-from holdfast.proto.address import join
+from holdfast.proto.net.address import join
 
 from ..options import JobOptions
 from .event_loop import Loop

@@ -19,13 +19,13 @@ from typing import Final
 
 from holdfast.ckpt.remote.location import locate
 from holdfast.proto import env
-from holdfast.proto.address import split
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.faults import parse_faults
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.table import read_rows
 from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import argument_type, parse_duration, parse_path
+from holdfast.proto.net.address import split
 from holdfast.proto.recovery.fallback import MODES
 
 from .. import scheduler_env

@@ -1,6 +1,6 @@
 """`holdfast plan`: previews which ranks would train which layers after ranks are lost or added.
 
-The command runs proto/elastic_planner.py and contacts no job. It compares keeping the layer partition with
+The command runs proto/planning/elastic_planner.py and contacts no job. It compares keeping the layer partition with
 repartitioning.
 """
 
@@ -15,14 +15,14 @@ from itertools import accumulate, pairwise
 from typing import Any, Final, TypeVar
 
 from holdfast.ckpt.cli.console import human, table
-from holdfast.proto.elastic_planner import Costs, moved_bytes, repartition, reroute, step_seconds
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.limits import excerpt
 from holdfast.proto.inputs.text import read_json
 from holdfast.proto.inputs.values import path_argument
-from holdfast.proto.plan import Stage, stages_of
-from holdfast.proto.planner import choose_grid, grid_plan
+from holdfast.proto.planning.elastic_planner import Costs, moved_bytes, repartition, reroute, step_seconds
+from holdfast.proto.planning.plan import Stage, stages_of
+from holdfast.proto.planning.planner import choose_grid, grid_plan
 
 from .values import OneLineParser, naming, positive
 

@@ -30,15 +30,15 @@ import grpc
 import grpc.aio
 
 from holdfast.ckpt.ipc import daemon
-from holdfast.proto.address import join, split
 from holdfast.proto.gen import control_pb2_grpc
-from holdfast.proto.tls.channels import add_port, call_metadata
+from holdfast.proto.net.address import join, split
+from holdfast.proto.net.tls.channels import add_port, call_metadata
 
 from ..event_log import EventLog, has_formed, last_generation
 from ..options import JobOptions
 from .job import Job
-from .protocol import CoordinatorProtocol
-from .server import Control
+from .rpc.protocol import CoordinatorProtocol
+from .rpc.server import Control
 
 SERVER: Final = (
     ("grpc.so_reuseport", 0),

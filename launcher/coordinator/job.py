@@ -55,29 +55,29 @@ from holdfast.proto.messages import (
 from holdfast.proto.nonfinite import NonFinite
 
 from ..messages import FIRST, LEASE_NS, ClusterState, Host, WarmRanks
-from .actions import Action, Record, WelcomeAgent
-from .bad_devices import BadDevices, device_rows
-from .cluster_publisher import ClusterPublisher
-from .drain import Drains
-from .elastic import ElasticPolicy
-from .generation_forming import GenerationFormer
-from .generation_start import GenerationStarter
-from .hangs import HangDetector
-from .host_events import HostEvents
-from .host_wait import HostWait
-from .hosts import HostBook
-from .membership import Membership, State
-from .parity_placement import ParityPlacements
-from .planned_change import PlannedChange
-from .quorum import configurations
-from .rank_assignment import RankAssignment
-from .ranks import unfinished
-from .recovery_tracker import RecoveryTracker
-from .repartition import Partitioner
-from .script_restart import ScriptRestart
-from .status import host_rows, rank_rows, stage_rows
-from .stragglers import Stragglers
-from .trainer_sequence import catch_up
+from .events.bad_devices import BadDevices, device_rows
+from .events.drain import Drains
+from .events.elastic import ElasticPolicy
+from .events.hangs import HangDetector
+from .events.host_events import HostEvents
+from .generation.forming import GenerationFormer
+from .generation.host_wait import HostWait
+from .generation.recovery_tracker import RecoveryTracker
+from .generation.start import GenerationStarter
+from .generation.trainer_sequence import catch_up
+from .placement.cluster_publisher import ClusterPublisher
+from .placement.parity_placement import ParityPlacements
+from .placement.planned_change import PlannedChange
+from .placement.rank_assignment import RankAssignment
+from .placement.repartition import Partitioner
+from .placement.stragglers import Stragglers
+from .script.restart import ScriptRestart
+from .state.actions import Action, Record, WelcomeAgent
+from .state.hosts import HostBook
+from .state.membership import Membership, State
+from .state.quorum import configurations
+from .state.ranks import unfinished
+from .state.status import host_rows, rank_rows, stage_rows
 
 
 class Job:

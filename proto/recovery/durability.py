@@ -3,7 +3,7 @@
     Holdings of every rank ──▶ Durability.of() ──▶ needed(): the steps whose snapshots are retained
 
 A Trainer's ranks exchange their holdings in the step's barrier (runtime/parallel/step_barrier.py). For a `protect()`
-script, the coordinator collects them (launcher/coordinator/retention.py). Invariant: the same holdings give the same
+script, the coordinator collects them (launcher/coordinator/script/retention.py). Invariant: the same holdings give the same
 result in every process.
 """
 

@@ -31,7 +31,7 @@ from typing import Final, Literal
 
 from ..ids import NO_STEP
 from ..messages import Join, Source
-from ..plan import NO_STATE
+from ..planning.plan import NO_STATE
 from .choice import RebuildChoice
 from .neighbours import UnitLayout, plan_rebuild
 from .resume_step import (

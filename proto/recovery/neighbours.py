@@ -26,7 +26,7 @@ from itertools import groupby
 from typing import Final, Literal
 
 from ..errors import ConfigError
-from ..plan import NO_STATE, longest_run
+from ..planning.plan import NO_STATE, longest_run
 
 FLOOR: Final = 1e-4
 """Added to every weight, so that a stage whose gradient is 0 still contributes a little."""

@@ -24,7 +24,7 @@ from typing import Final
 import torch
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import Path, Plan
+from holdfast.proto.planning.plan import Path, Plan
 
 from .group import Group
 from .mailbox import Work

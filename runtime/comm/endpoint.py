@@ -31,9 +31,9 @@ from typing import Final
 import numpy as np
 
 from holdfast.ckpt.ipc.sockets import listen, readable
-from holdfast.proto.address import split
 from holdfast.proto.errors import PeerLost
-from holdfast.proto.tls.credentials import encrypts_transfers, shut_down, wrap
+from holdfast.proto.net.address import split
+from holdfast.proto.net.tls.credentials import encrypts_transfers, shut_down, wrap
 
 from .mailbox import WAIT_S, Bytes, Mailbox, Message
 

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import Path, Plan
+from holdfast.proto.planning.plan import Path, Plan
 
 from .dataset import DatasetSource, SampleReader
 from .microbatch import Batch, copied, pair, stacked

@@ -19,7 +19,7 @@ from torch.nn.parameter import is_lazy
 
 from holdfast.ckpt.snapshot_metadata import MASTER
 from holdfast.proto.errors import ConfigError, is_device_error
-from holdfast.proto.plan import Plan
+from holdfast.proto.planning.plan import Plan
 
 from ..device import rng
 from ..parallel.zero1 import Shards, make_shards

@@ -24,7 +24,7 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import Plan
+from holdfast.proto.planning.plan import Plan
 
 from ..background import in_background
 from ..comm.shares import ShareTransport

@@ -19,7 +19,7 @@ from typing import Final
 import torch
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import Plan
+from holdfast.proto.planning.plan import Plan
 from holdfast.proto.recovery.durability import Holdings, common, newest_common
 
 from ..data.source import readers

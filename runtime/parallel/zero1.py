@@ -23,7 +23,7 @@ import torch
 from torch import nn
 
 from holdfast.ckpt.snapshot_metadata import MASTER
-from holdfast.proto.plan import Plan
+from holdfast.proto.planning.plan import Plan
 
 from ..comm.group import Group
 from ..comm.mailbox import Work

@@ -24,7 +24,7 @@ from torch.utils.checkpoint import checkpoint
 
 from holdfast.proto.errors import ConfigError, is_device_error
 from holdfast.proto.lease import Phase
-from holdfast.proto.plan import Plan
+from holdfast.proto.planning.plan import Plan
 
 from ..comm.activations import Gradients, Incoming, Pending, Tensors, Wire, as_if_transferred
 from ..comm.group import Group

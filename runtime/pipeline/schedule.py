@@ -39,8 +39,8 @@ from itertools import accumulate, groupby
 from typing import Literal
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import Path, Plan
-from holdfast.proto.planner import to_ticks
+from holdfast.proto.planning.plan import Path, Plan
+from holdfast.proto.planning.planner import to_ticks
 
 from .swapped_schedule import TURN, Stop, weave
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 import torch
 
-from holdfast.proto.plan import Plan
+from holdfast.proto.planning.plan import Plan
 
 from ..comm.group import Group
 from ..comm.mailbox import Work

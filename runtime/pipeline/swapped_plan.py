@@ -19,8 +19,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import Hop, Path, Plan, ScheduleKind, Shadow
-from holdfast.proto.planner import grid_plan, partition
+from holdfast.proto.planning.plan import Hop, Path, Plan, ScheduleKind, Shadow
+from holdfast.proto.planning.planner import grid_plan, partition
 from holdfast.proto.recovery.neighbours import STAGES_MIN
 
 

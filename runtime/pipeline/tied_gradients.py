@@ -17,7 +17,7 @@ from itertools import zip_longest
 import torch
 from torch import nn
 
-from holdfast.proto.plan import Plan
+from holdfast.proto.planning.plan import Plan
 
 from ..comm.group import Group
 from ..comm.mailbox import Work

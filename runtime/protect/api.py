@@ -10,10 +10,10 @@ from typing import Any, Literal, SupportsFloat
 
 from holdfast.proto.errors import ConfigError
 
-from .checkpointing import CheckpointRequest
 from .deprecated import DeprecatedMembers
-from .labels import labelled
 from .loop import ProtectedLoop
+from .snapshot.checkpointing import CheckpointRequest
+from .state.labels import labelled
 
 
 class Protected(DeprecatedMembers):

@@ -11,8 +11,8 @@ import warnings
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final
 
-from .checkpointing import CheckpointRequest
 from .loop import ProtectedLoop
+from .snapshot.checkpointing import CheckpointRequest
 
 METHODS: Final = {
     "draw_on": "restore_rng",

@@ -40,27 +40,27 @@ from ..recovery.memory import Memory
 from ..snapshot.mutation_check import refill
 from ..state.reserved_memory import release_reserved
 from ..trace.writer import Tracer
-from . import differences
-from .automatic import refuse_unless_supported
-from .build import Built
-from .checkpointing import CheckpointRequest
 from .data.epoch_loader import Epochs
 from .data.loader import Batches
 from .data.map_style import END
 from .data.worker_seeds import OtherLoaders
-from .ddp_buckets import fix_buckets
-from .deepspeed_state import DeepSpeedState
-from .external_launcher import Foreign, connect
-from .guard import Guard
-from .import_reporter import ImportReporter
-from .keeper import RankKeeper
-from .registration import OWN_NAME, Registration, register, register_in_advance
-from .resume_sources import ResumeSources
-from .sequence import Turn
-from .snapshots import ScriptSnapshots
-from .state import tensors_in
-from .state_adapters import layers_of, without_containers
-from .unprotected_state import COMMITS, overlooked
+from .frameworks.automatic import refuse_unless_supported
+from .guard.guard import Guard
+from .restart.import_reporter import ImportReporter
+from .restart.keeper import RankKeeper
+from .snapshot.checkpointing import CheckpointRequest
+from .snapshot.external_launcher import Foreign, connect
+from .snapshot.resume_sources import ResumeSources
+from .snapshot.sequence import Turn
+from .snapshot.snapshots import ScriptSnapshots
+from .state import differences
+from .state.adapters import layers_of, without_containers
+from .state.build import Built
+from .state.ddp_buckets import fix_buckets
+from .state.deepspeed_state import DeepSpeedState
+from .state.registration import OWN_NAME, Registration, register, register_in_advance
+from .state.script_state import tensors_in
+from .state.unprotected import COMMITS, overlooked
 
 ALONE: Final = "the state of this process is not protected: start the script with `holdfast run`"
 UNCOMMITTED: Final = 100

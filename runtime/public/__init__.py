@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from holdfast.proto.errors import ConfigError
     from holdfast.runtime import StepResult, Trainer
     from holdfast.runtime.protect.api import Protected, protect
-    from holdfast.runtime.protect.build import build
+    from holdfast.runtime.protect.state.build import build
 
 __all__ = ["ConfigError", "Protected", "StepResult", "Trainer", "build", "protect"]
 
@@ -24,7 +24,7 @@ _WHERE: Final = {
     "Protected": "holdfast.runtime.protect.api",
     "StepResult": "holdfast.runtime",
     "Trainer": "holdfast.runtime",
-    "build": "holdfast.runtime.protect.build",
+    "build": "holdfast.runtime.protect.state.build",
     "protect": "holdfast.runtime.protect.api",
 }
 

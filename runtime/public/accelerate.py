@@ -20,13 +20,13 @@ from holdfast.proto.errors import ConfigError
 from holdfast.runtime.data.stream import CPU
 from holdfast.runtime.device import rng
 from holdfast.runtime.protect.api import Protected, handle_for
-from holdfast.runtime.protect.automatic import refuse_unless_supported
-from holdfast.runtime.protect.checkpointing import CheckpointRequest
 from holdfast.runtime.protect.data.dispatched import Dispatched
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.map_style import END
-from holdfast.runtime.protect.labels import labelled
+from holdfast.runtime.protect.frameworks.automatic import refuse_unless_supported
 from holdfast.runtime.protect.loop import ProtectedLoop
+from holdfast.runtime.protect.snapshot.checkpointing import CheckpointRequest
+from holdfast.runtime.protect.state.labels import labelled
 
 if TYPE_CHECKING:
     from accelerate import Accelerator

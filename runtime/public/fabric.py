@@ -8,11 +8,11 @@ from typing import Any
 from holdfast.proto.compat import features
 from holdfast.proto.compat.framework_tables import LIGHTNING_PACKAGES
 from holdfast.runtime.protect.api import Protected, handle_for
-from holdfast.runtime.protect.automatic import refuse_unless_supported
-from holdfast.runtime.protect.checkpointing import CheckpointRequest
 from holdfast.runtime.protect.data.introspection import is_fabrics
-from holdfast.runtime.protect.labels import labelled
+from holdfast.runtime.protect.frameworks.automatic import refuse_unless_supported
 from holdfast.runtime.protect.loop import ProtectedLoop
+from holdfast.runtime.protect.snapshot.checkpointing import CheckpointRequest
+from holdfast.runtime.protect.state.labels import labelled
 
 
 def protect(fabric: Any, *objects: Any, every: int = 1, skip_nonfinite: bool = False, **named: Any) -> Protected:

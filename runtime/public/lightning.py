@@ -23,18 +23,18 @@ from holdfast.proto.compat.framework_tables import LIGHTNING_PACKAGES
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime import startup
 from holdfast.runtime.device import rng
-from holdfast.runtime.protect import differences
-from holdfast.runtime.protect.automatic import announcement, refuse, refuse_unless_supported
-from holdfast.runtime.protect.callback_values import CallbackValues
 from holdfast.runtime.protect.data.epoch_loader import Epochs
-from holdfast.runtime.protect.framework_state import Extra, named_extra, replace_until, with_held
-from holdfast.runtime.protect.labels import labelled
-from holdfast.runtime.protect.lightning_files import CheckpointFiles, continue_csv_logs
-from holdfast.runtime.protect.lightning_metrics import EpochMetrics
-from holdfast.runtime.protect.lightning_record import record_of
+from holdfast.runtime.protect.frameworks.automatic import announcement, refuse, refuse_unless_supported
+from holdfast.runtime.protect.frameworks.callback_values import CallbackValues
+from holdfast.runtime.protect.frameworks.framework_state import Extra, named_extra, replace_until, with_held
+from holdfast.runtime.protect.frameworks.lightning_files import CheckpointFiles, continue_csv_logs
+from holdfast.runtime.protect.frameworks.lightning_metrics import EpochMetrics
+from holdfast.runtime.protect.frameworks.lightning_record import record_of
 from holdfast.runtime.protect.loop import ProtectedLoop
-from holdfast.runtime.protect.state_adapters import Implicit
-from holdfast.runtime.protect.state_values import Packer, Unpacker
+from holdfast.runtime.protect.state import differences
+from holdfast.runtime.protect.state.adapters import Implicit
+from holdfast.runtime.protect.state.labels import labelled
+from holdfast.runtime.protect.state.values import Packer, Unpacker
 from holdfast.runtime.rank.session import Session
 from holdfast.runtime.recovery.foreign import SavedProgress
 

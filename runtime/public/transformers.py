@@ -32,14 +32,14 @@ from holdfast.proto.compat import features
 from holdfast.proto.compat.framework_tables import ACCELERATE, TRANSFORMERS, TRL
 from holdfast.runtime import startup
 from holdfast.runtime.device import rng
-from holdfast.runtime.protect.automatic import SEARCH, announcement, refuse, refuse_unless_supported
-from holdfast.runtime.protect.callback_values import CallbackValues
-from holdfast.runtime.protect.framework_state import Extra, named_extra, replace_until, with_held
-from holdfast.runtime.protect.labels import labelled
+from holdfast.runtime.protect.frameworks.automatic import SEARCH, announcement, refuse, refuse_unless_supported
+from holdfast.runtime.protect.frameworks.callback_values import CallbackValues
+from holdfast.runtime.protect.frameworks.framework_state import Extra, named_extra, replace_until, with_held
+from holdfast.runtime.protect.frameworks.trl_rollouts import Rollouts, has_rollouts
 from holdfast.runtime.protect.loop import ProtectedLoop
-from holdfast.runtime.protect.sequence import repeats_script
-from holdfast.runtime.protect.state_adapters import FrameworkRecord
-from holdfast.runtime.protect.trl_rollouts import Rollouts, has_rollouts
+from holdfast.runtime.protect.snapshot.sequence import repeats_script
+from holdfast.runtime.protect.state.adapters import FrameworkRecord
+from holdfast.runtime.protect.state.labels import labelled
 from holdfast.runtime.recovery.foreign import SavedProgress
 
 from .accelerate import follow

@@ -25,8 +25,6 @@ from typing import Any
 
 import grpc
 
-from holdfast.proto.channel import LEADER_HEADER, VIA, Outbox
-from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
@@ -45,7 +43,9 @@ from holdfast.proto.messages import (
     Ready,
     Restored,
 )
-from holdfast.proto.tls.channels import call_metadata, open_channel, refusal_in
+from holdfast.proto.net.channel import LEADER_HEADER, VIA, Outbox
+from holdfast.proto.net.codec import body_of, envelope
+from holdfast.proto.net.tls.channels import call_metadata, open_channel, refusal_in
 
 from ..comm.group import Group
 from .config import Identity

@@ -15,10 +15,10 @@ from types import FrameType
 
 import torch
 
-from holdfast.proto.codec import to_proto
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import HELD, ON_CPU, ON_GPU, LeasePage, Phase, StepCommit, Word
+from holdfast.proto.net.codec import to_proto
 
 from .device_progress import DeviceProgress
 from .fault_injection import fire

@@ -34,7 +34,7 @@ from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 from holdfast.proto.errors import PeerLost, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Fetched, Form
-from holdfast.proto.plan import Partition
+from holdfast.proto.planning.plan import Partition
 
 from ..rank.session import Session
 from ..snapshot.writer import Snapshots

@@ -139,7 +139,7 @@ def trained(own: SnapshotMetadata, old: Old) -> list[str]:
 
 
 def _groups(own: SnapshotMetadata, old: Old) -> list[Mapping[str, Any]]:
-    """Return the owner's groups, or the old ones if the script had added groups (protect/state.py)."""
+    """Return the owner's groups, or the old ones if the script had added groups (protect/state/script_state.py)."""
     nearest = old.slots[old.nearest(own["origin"])]
     return list((nearest if nearest.get("grown") else own).get("groups", ()))
 

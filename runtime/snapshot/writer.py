@@ -75,7 +75,7 @@ def _await_copy(idle: threading.Event, process: int) -> None:
 class Snapshots:
     """Takes the snapshots of one rank's state. Call it from the main thread only; it owns the copy thread.
 
-    Only this class modifies the tables of buffers. A subclass with another retention policy (protect/snapshots.py)
+    Only this class modifies the tables of buffers. A subclass with another retention policy (protect/snapshot/snapshots.py)
     uses its underscored methods, and shares the lock `_gate`.
     """
 

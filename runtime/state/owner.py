@@ -24,7 +24,7 @@ import torch
 from holdfast.ckpt.selection import Selection
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import Partition
+from holdfast.proto.planning.plan import Partition
 
 if TYPE_CHECKING:
     from typing_extensions import TypeIs
@@ -83,7 +83,7 @@ class StateOwner(Protocol):
 
     @property
     def partition(self) -> int:
-        """Number of the job's current partition (proto/plan.py)."""
+        """Number of the job's current partition (proto/planning/plan.py)."""
         return 0
 
     @property

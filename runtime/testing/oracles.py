@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator
 from itertools import combinations, pairwise, product
 
 from holdfast.ckpt.parity.placement.redundancy import Placement
-from holdfast.proto.plan import Stage
-from holdfast.proto.planner import share
+from holdfast.proto.planning.plan import Stage
+from holdfast.proto.planning.planner import share
 
 
 def lost_slots(placement: Placement, lost_hosts: Collection[int]) -> tuple[int, ...]:

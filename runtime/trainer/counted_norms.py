@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from holdfast.proto.plan import Plan
+from holdfast.proto.planning.plan import Plan
 
 from ..layers.state import ModelState
 from ..layers.tied_weights import Tie

@@ -24,7 +24,7 @@ from holdfast.proto.errors import Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Pace, UnitCost
-from holdfast.proto.plan import INITIAL_PARTITION, Partition, Plan, Stage, stages_of
+from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Plan, Stage, stages_of
 from holdfast.proto.recovery.durability import Holdings
 
 from ..comm.group import Group

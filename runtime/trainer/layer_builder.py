@@ -8,7 +8,7 @@ from typing import Any, Final
 import torch
 from torch import nn
 
-from holdfast.proto.plan import Plan
+from holdfast.proto.planning.plan import Plan
 
 from ..layers.state import LayerSpec, ModelState, build_unit, resting
 from ..layers.tied_weights import Tie, equalise, find_ties, living, reject_hidden_ties, reunite, separate

@@ -4,7 +4,7 @@
     swapped        every second microbatch visits the end stages in reverse (pipeline/swapped_plan.py);
                    validation uses a chain with the same split
     single rank    with `swap` and `stages`: the swapped order of that many stages in one process, as a reference
-    repartitioned  the stages that the coordinator chose for the remaining ranks (proto/elastic_planner.py)
+    repartitioned  the stages that the coordinator chose for the remaining ranks (proto/planning/elastic_planner.py)
 
 Stages are swapped if the script passes `swap`, or under `--recovery neighbours+`, which also adds shadows. Each rank
 must then identify the blocks among all layers before it can communicate, so it calls every layer function once for its
@@ -23,8 +23,8 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import INITIAL_PARTITION, Partition, Plan, longest_run, staged_plan
-from holdfast.proto.planner import choose_grid, grid_plan, share
+from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Plan, longest_run, staged_plan
+from holdfast.proto.planning.planner import choose_grid, grid_plan, share
 from holdfast.proto.recovery.fallback import Mode
 
 from ..layers.state import LayerSpec, build_unit, kind_of

@@ -25,7 +25,7 @@ import torch
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.plan import Plan
+from holdfast.proto.planning.plan import Plan
 
 from ..comm.group import Group
 from ..data.microbatch import Batch, copied

@@ -1,7 +1,7 @@
 """Selects the timing that a rank reports for straggler detection: its fastest step in each window. No I/O.
 
 Time spent waiting for other ranks is excluded, so the neighbours of a slow rank do not look slow.
-launcher/coordinator/stragglers.py evaluates the reports.
+launcher/coordinator/placement/stragglers.py evaluates the reports.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from collections.abc import Callable
 import torch
 
 from holdfast.proto.lease import Phase
-from holdfast.proto.plan import Partition, Plan
+from holdfast.proto.planning.plan import Partition, Plan
 
 from ..comm.group import Group
 from ..data.source import make_source, wanted

@@ -22,7 +22,7 @@ from holdfast.proto.errors import DeviceFault, Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase, StepValues
 from holdfast.proto.messages import Fetched, Form, HeldBefore, Join, Restored
-from holdfast.proto.plan import INITIAL_PARTITION, Partition
+from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Holdings
 
 from ..comm.group import Group

@@ -10,8 +10,8 @@ from holdfast.runtime.pipeline.evidence import Checked, Evidence
 from holdfast.runtime.snapshot.finite import Scanner
 from holdfast.runtime.state.owner import Entry
 
-from support.crew import Crew, Faults, assert_equal
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
+from support.threaded_job import Crew, Faults, assert_equal
 
 
 @pytest.fixture(autouse=True)

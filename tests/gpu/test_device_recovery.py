@@ -17,10 +17,10 @@ from torch import nn
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.comm.data_plane import SocketPlane
 
-from support.crew import Crew, assert_equal
 from support.network import Network
 from support.protected import Host
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
+from support.threaded_job import Crew, assert_equal
 
 
 @pytest.fixture(autouse=True)

@@ -2,8 +2,8 @@
 
 from torch import nn
 
-from support.crew import Crew
 from support.mixed_precision import arguments, assert_same, layers, state_of, trained
+from support.threaded_job import Crew
 
 
 def test_sharded_masters_stay_on_the_device_and_survive_a_kill(device_type):

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.runtime.protect.differences import HEADLINE
+from holdfast.runtime.protect.state.differences import HEADLINE
 
 FIXTURE = Path(__file__).parent / "fixtures" / "original_and_protected.py"
 

@@ -25,9 +25,9 @@ from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime import requirements
 from holdfast.runtime.comm.backends import backends_of
-from holdfast.runtime.protect.deepspeed_engine import engine_among
-from holdfast.runtime.protect.groups.rebuildable import OPERATIONS
-from holdfast.runtime.protect.keeper import RankKeeper
+from holdfast.runtime.protect.restart.groups.rebuildable import OPERATIONS
+from holdfast.runtime.protect.restart.keeper import RankKeeper
+from holdfast.runtime.protect.state.deepspeed_engine import engine_among
 
 pytestmark = pytest.mark.slow("imports the frameworks")
 ONLY_IN_CUDA_BUILDS = {features.CUDA, features.NCCL}
@@ -100,7 +100,7 @@ def start_trainer():
 
 def start_keeper():
     with (
-        mock.patch("holdfast.runtime.protect.keeper.ProcessGroups"),
+        mock.patch("holdfast.runtime.protect.restart.keeper.ProcessGroups"),
         mock.patch.dict(os.environ, {env.KEEP_RANKS: "1"}),
     ):
         RankKeeper(SimpleNamespace(managed=True)).attach(None, None, [], traced=False)

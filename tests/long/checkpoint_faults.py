@@ -43,7 +43,7 @@ from holdfast.ckpt.universal.tools.verify import FileFault, verify
 from holdfast.ckpt.universal.write.writer import WriteOptions, Writer
 
 from support import universal as helpers
-from support.spoil import KINDS, bomb, mutated, small_disk, spoil, zipped
+from support.corruption import KINDS, bomb, mutated, small_disk, spoil, zipped
 
 SECTIONS = {"damage": 1000, "kill": 200, "full": 100, "hostile": 600}
 PIECE = 40_000

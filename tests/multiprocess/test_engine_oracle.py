@@ -58,7 +58,7 @@ def ours(rank: Rank, plan_arguments: dict[str, Any], exact: bool, checkpoint: bo
     import torch
 
     from holdfast.proto.lease import PAGE_BYTES, LeasePage
-    from holdfast.proto.planner import grid_plan
+    from holdfast.proto.planning.planner import grid_plan
     from holdfast.runtime.comm.shares import SocketShares
     from holdfast.runtime.layers.state import build_unit
     from holdfast.runtime.parallel.grad_reducer import GradientReducer
@@ -114,7 +114,7 @@ def theirs(rank: Rank, microbatches: int, gpipe: bool) -> dict[str, str]:
     import torch
     from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGPipe
 
-    from holdfast.proto.planner import grid_plan
+    from holdfast.proto.planning.planner import grid_plan
     from holdfast.runtime.layers.state import build_unit
 
     torch.set_num_threads(1)

@@ -20,7 +20,7 @@ import pytest
 from holdfast.launcher.agent.rendezvous.bootstrap import is_ours
 from holdfast.launcher.cli import run
 from holdfast.launcher.processes import read_stat
-from holdfast.proto.channel import VIA
+from holdfast.proto.net.channel import VIA
 
 from support import warm
 from support.jobs import DEADLINE_S

@@ -27,8 +27,8 @@ from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.ckpt.universal.write.object_commit import attempt_of
 
 from support import object_store
+from support.fake_manager import Shelf, origin
 from support.object_store import Seaweed, download
-from support.shelf import Shelf, origin
 
 seaweed = object_store.seaweed
 TIMES = int(os.environ.get("HOLDFAST_LONG", "0"))

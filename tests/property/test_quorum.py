@@ -12,7 +12,7 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.launcher.coordinator.hosts import has_quorum
+from holdfast.launcher.coordinator.state.hosts import has_quorum
 
 HOSTS = st.integers(0, 7)
 VOTERS = st.dictionaries(st.integers(0, 15), HOSTS, min_size=1, max_size=12)

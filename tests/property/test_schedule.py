@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import Hop, Path, Plan, Stage, staged_plan
-from holdfast.proto.planner import grid_plan, share
+from holdfast.proto.planning.plan import Hop, Path, Plan, Stage, staged_plan
+from holdfast.proto.planning.planner import grid_plan, share
 from holdfast.runtime.pipeline.schedule import Action, Schedule, make_schedule
 from holdfast.runtime.pipeline.swapped_plan import swap_costs, swapped_plan
 from holdfast.runtime.pipeline.swapped_schedule import Stop, weave

@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.coordinator.rank_assignment import RankAssignment
-from holdfast.launcher.coordinator.repartition import Division, Partitioner
+from holdfast.launcher.coordinator.placement.rank_assignment import RankAssignment
+from holdfast.launcher.coordinator.placement.repartition import Division, Partitioner
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Join, Source
-from holdfast.proto.plan import Partition, Stage
+from holdfast.proto.planning.plan import Partition, Stage
 from holdfast.proto.recovery.resume_step import Resume
 
 from support.simhosts.network import MS, S

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.launcher.coordinator.protocol import CoordinatorProtocol
+from holdfast.launcher.coordinator.rpc.protocol import CoordinatorProtocol
 
 from support.simhosts.elections import ElectionWorld, freeze_leader
 from support.simhosts.network import MS, S

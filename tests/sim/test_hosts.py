@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from holdfast.launcher.agent.control.protocol import AgentProtocol
-from holdfast.launcher.coordinator import parity_placement
-from holdfast.launcher.coordinator import quorum as quorum_module
-from holdfast.launcher.coordinator.hosts import HostBook, has_quorum
-from holdfast.launcher.coordinator.quorum import JointQuorum, configurations
+from holdfast.launcher.coordinator.placement import parity_placement
+from holdfast.launcher.coordinator.state import quorum as quorum_module
+from holdfast.launcher.coordinator.state.hosts import HostBook, has_quorum
+from holdfast.launcher.coordinator.state.quorum import JointQuorum, configurations
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.recovery.durability import Durability, newest_common
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.coordinator.membership import State
+from holdfast.launcher.coordinator.state.membership import State
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Fence, Form, Hello, Join, RankExited, StopJob
 from holdfast.proto.recovery.durability import newest_common

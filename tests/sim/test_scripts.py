@@ -12,10 +12,11 @@ from typing import Any
 
 import pytest
 
-from holdfast.launcher.coordinator import retention, script_redo
-from holdfast.launcher.coordinator.kept_ranks import KeptRanks
-from holdfast.launcher.coordinator.script_redo import ScriptRedo
-from holdfast.launcher.coordinator.script_restart import ScriptRestart
+from holdfast.launcher.coordinator.script import redo as script_redo
+from holdfast.launcher.coordinator.script import retention
+from holdfast.launcher.coordinator.script.kept_ranks import KeptRanks
+from holdfast.launcher.coordinator.script.redo import ScriptRedo
+from holdfast.launcher.coordinator.script.restart import ScriptRestart
 
 from support.simhosts.network import MS, S
 from support.simhosts.play import seeds, simulate

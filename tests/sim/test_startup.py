@@ -12,7 +12,7 @@ from collections import Counter
 import pytest
 
 from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
-from holdfast.launcher.coordinator.host_events import HostEvents
+from holdfast.launcher.coordinator.events.host_events import HostEvents
 
 from support.simhosts import world as world_module
 from support.simhosts.network import MS, S

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from holdfast.launcher.coordinator.actions import Action, Record, Tell
 from holdfast.launcher.coordinator.job import Job
+from holdfast.launcher.coordinator.state.actions import Action, Record, Tell
 from holdfast.launcher.messages import ClusterState, Host, Topology
 from holdfast.proto.messages import (
     HeldParity,
@@ -14,7 +14,7 @@ from holdfast.proto.messages import (
     Join,
     Pace,
 )
-from holdfast.proto.plan import Stage
+from holdfast.proto.planning.plan import Stage
 
 S = 1_000_000_000
 LEASE_NS = 6 * S

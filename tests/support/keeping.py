@@ -22,8 +22,8 @@ from holdfast.runtime.recovery.memory import Memory
 from holdfast.runtime.snapshot.writer import Snapshots
 from holdfast.runtime.state.owner import StateOwner
 
-from support.crew import FakeSession
 from support.protected import JOB, TOKEN
+from support.threaded_job import FakeSession
 
 
 class Keeper:

@@ -11,8 +11,8 @@ from torch.utils.data import default_collate
 
 from holdfast.runtime.testing.final_state import put_together
 
-from support.crew import Crew
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
+from support.threaded_job import Crew
 
 
 def layers(dtype: torch.dtype = torch.bfloat16) -> list[nn.Module]:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto.ids import NO_STEP
-from holdfast.runtime.protect import snapshots
+from holdfast.runtime.protect.snapshot import snapshots
 from holdfast.runtime.trainer import step_timing
 
 POLL_S = 0.02

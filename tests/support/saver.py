@@ -15,7 +15,7 @@ from holdfast.ckpt.saver.service import Options, Saver
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.ckpt.universal.disk import Disk
 
-from .shelf import Shelf, origin
+from .fake_manager import Shelf, origin
 from support.waiting import wait_for
 
 A, B = np.arange(6, dtype=np.float32).reshape(2, 3), np.arange(4, dtype=np.float32) - 2.5

@@ -19,7 +19,7 @@ from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools.verify import verify
 
-from .shelf import Shelf, origin
+from .fake_manager import Shelf, origin
 from support.waiting import wait_for
 
 RUN = "0123456789abcdef"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from itertools import accumulate
 
-from holdfast.proto.plan import Plan
+from holdfast.proto.planning.plan import Plan
 from holdfast.runtime.pipeline.schedule import Action, Schedule
 
 

@@ -20,13 +20,13 @@ from typing import Any, Final
 
 import grpc
 
-from holdfast.proto.address import split
-from holdfast.proto.channel import Outbox
-from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.messages import AgentWelcome, Beat, HeldBefore, JobDone, Learnt, Leaving, Promised
-from holdfast.proto.tls.channels import call_metadata, open_channel
+from holdfast.proto.net.address import split
+from holdfast.proto.net.channel import Outbox
+from holdfast.proto.net.codec import body_of, envelope
+from holdfast.proto.net.tls.channels import call_metadata, open_channel
 
 from ...messages import BEAT_NS, LEASE_NS, AgentMessage, AgentOrder, ClusterState, Host
 from .protocol import RETRY_NS, AgentProtocol, Deed, Dial, HangUp, Knock, Led, Pause, Ping, PingAll

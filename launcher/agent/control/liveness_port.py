@@ -15,8 +15,8 @@ from collections.abc import Callable
 from typing import Final, Literal
 
 from holdfast.ckpt.ipc.sockets import listen
-from holdfast.proto.address import split
-from holdfast.proto.channel import signed
+from holdfast.proto.net.address import split
+from holdfast.proto.net.channel import signed
 
 from ..event_loop import Loop
 

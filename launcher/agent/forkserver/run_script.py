@@ -35,7 +35,7 @@ from typing import Any, Final, NoReturn
 from holdfast.proto import env
 from holdfast.proto.repeat import setup
 
-from .learnt_imports import repeat_effects
+from .recorded_imports import repeat_effects
 
 HEADER: Final = struct.Struct("!I")
 STARTUP: Final = "holdfast.runtime.startup"

@@ -34,7 +34,7 @@ from holdfast.ckpt.util.gc_pause import uncollected
 from holdfast.proto.linux import ProcessHandle
 
 from .import_env import apply
-from .learnt_imports import Imported, driver_is_initialised, import_learnt, script_arguments
+from .recorded_imports import Imported, driver_is_initialised, import_learnt, script_arguments
 from .run_script import HEADER, Assignment, become, run_to_exit
 
 FORK: Final = b"fork"

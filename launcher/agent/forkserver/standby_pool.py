@@ -30,7 +30,7 @@ from holdfast.proto.linux import memory_file
 from ...processes import AdoptedProcess, RankHandler, append_logs, is_stopped, kill_group, tell
 from ..event_loop import Loop
 from .import_env import Setting, settings_of_program
-from .learnt_imports import Imported
+from .recorded_imports import Imported
 from .run_script import Assignment
 from .server import FORK, LEARN
 

@@ -19,14 +19,14 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from holdfast.proto import env
-from holdfast.proto.address import join, split
 from holdfast.proto.lease import Word
 from holdfast.proto.messages import Adopt
+from holdfast.proto.net.address import join, split
 from holdfast.proto.repeat import setup
 
 from ...processes import RankHandler, has_descriptors, spawn_rank
 from ..forkserver.fresh import fresh_arguments
-from ..forkserver.learnt_imports import Imported
+from ..forkserver.recorded_imports import Imported
 from ..forkserver.run_script import Assignment
 from ..forkserver.standby_pool import Standby, StandbyPool
 from ..forkserver.warm_standbys import WarmStandbys

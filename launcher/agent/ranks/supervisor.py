@@ -21,11 +21,11 @@ import traceback
 from collections.abc import Callable
 from typing import Any, Final
 
-from holdfast.proto.channel import VIA
 from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.lease import LET_GO, Word
 from holdfast.proto.messages import Adopt, AgentFailed, Announce, HeldBefore, InjectOrder, JobDone, Retire, StopJob
+from holdfast.proto.net.channel import VIA
 from holdfast.proto.stalls import KillRank, Stalls
 
 from ...messages import AgentOrder, Topology

@@ -21,8 +21,8 @@ from functools import partial
 from typing import Any, Final
 
 from holdfast.ckpt.ipc.sockets import readable
-from holdfast.proto.address import bare_host, join, split
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.net.address import bare_host, join, split
 
 from ...processes import tell
 from ..torch_compat import guesses_store_is_local

@@ -28,8 +28,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from holdfast.ckpt.ipc.sockets import listen, readable
-from holdfast.proto.address import join, split
 from holdfast.proto.errors import ConfigError, JobFailed, PeerLost, TryAgain
+from holdfast.proto.net.address import join, split
 
 from ...coordinator_client import ControlClient
 from ...options import JobOptions

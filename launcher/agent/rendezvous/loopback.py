@@ -12,7 +12,7 @@ from datetime import timedelta
 from typing import Any, Final
 
 from holdfast.ckpt.ipc.sockets import listen
-from holdfast.proto.address import join, split
+from holdfast.proto.net.address import join, split
 
 LOOPBACK: Final = "127.0.0.1"
 UNSHARED_STORE: Final = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"

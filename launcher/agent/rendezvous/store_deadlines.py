@@ -15,8 +15,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final
 
-from holdfast.proto.address import join, split
 from holdfast.proto.errors import TryAgain
+from holdfast.proto.net.address import join, split
 
 from ..torch_compat import use_store
 

@@ -19,8 +19,8 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from typing import Any, Final
 
-from holdfast.proto.address import split
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.net.address import split
 
 Status = Mapping[str, Any]
 """The coordinator's answer to a status request (coordinator_client.py)."""

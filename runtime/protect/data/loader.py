@@ -4,7 +4,7 @@
     any other loader                              iterable.py: it resumes from its state_dict(), or is read again
 
 Invariant: an uninterrupted run gets the same batches and RNG states as it would without Holdfast; differences.py
-reports the exceptions. protect/state.py snapshots the global generators, and this module those of the loader and its
+reports the exceptions. protect/state/script_state.py snapshots the global generators, and this module those of the loader and its
 samplers. position.py translates the position for another batch size or number of ranks.
 """
 
@@ -22,7 +22,7 @@ from ...data.rebatching import RestOfEpoch
 from ...data.stream import CPU
 from ...recovery.foreign import SavedProgress
 from ...recovery.settings import ResumeReport
-from .. import differences
+from ..state import differences
 from .introspection import (
     DataDoubt,
     check,

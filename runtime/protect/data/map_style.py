@@ -25,7 +25,7 @@ from ...data.sampler import items_of, nested, of_torch
 from ...data.stream import CPU
 from ...device import rng
 from ...device.backend import pinned_as
-from .. import differences
+from ..state import differences
 from .introspection import DataDoubt, has_history, length_of, name_of, own_generators, set_epoch, unseen
 from .rng_log import OPENING, DrawLog, Generators, States, changed, of_process
 from .worker_seeds import seeded_by

@@ -22,7 +22,7 @@ import torch
 
 from ...device import rng
 from ...device.backend import generators
-from .. import differences
+from ..state import differences
 
 States = dict[str, bytes]
 """Generator states by the generator's name."""

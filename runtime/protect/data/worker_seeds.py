@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, get_worker_info
 
 from ... import torch_compat
 from ...layers.tied_weights import living
-from .. import differences
+from ..state import differences
 from .introspection import length_of, name_of
 
 

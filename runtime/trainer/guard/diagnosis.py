@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from holdfast.proto.plan import Hop, Path, Plan
+from holdfast.proto.planning.plan import Hop, Path, Plan
 
 from ...pipeline.evidence import Checked, Checksums, Details, Measured
 

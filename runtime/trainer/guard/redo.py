@@ -25,7 +25,7 @@ from torch import nn
 
 from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.lease import Phase
-from holdfast.proto.plan import Plan
+from holdfast.proto.planning.plan import Plan
 from holdfast.proto.recovery.durability import Holdings
 
 from ...comm.group import Group

@@ -31,7 +31,7 @@ from holdfast.ckpt.pieces import Piece
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Fetched, Form
-from holdfast.proto.plan import Plan
+from holdfast.proto.planning.plan import Plan
 
 from ...background import in_background
 from ...comm.data_plane import DataPlane

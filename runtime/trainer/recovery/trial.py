@@ -11,7 +11,7 @@ import json
 import logging
 
 from holdfast.proto.lease import Phase
-from holdfast.proto.plan import Plan
+from holdfast.proto.planning.plan import Plan
 from holdfast.proto.recovery.choice import swap_warning
 
 from ...data.source import wanted

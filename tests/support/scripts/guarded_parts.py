@@ -24,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, IterableDataset
 
 import holdfast
-from holdfast.runtime.protect.groups.registry import ProcessGroups
+from holdfast.runtime.protect.restart.groups.registry import ProcessGroups
 
 
 def network():

@@ -15,7 +15,7 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.distributed.tensor.placement_types import _StridedShard
 
-from holdfast.runtime.protect.state import ScriptState
+from holdfast.runtime.protect.state.script_state import ScriptState
 
 from support.keeping import Keeper
 

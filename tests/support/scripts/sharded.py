@@ -16,7 +16,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
-from holdfast.runtime.protect.state import ScriptState
+from holdfast.runtime.protect.state.script_state import ScriptState
 
 from support.keeping import Keeper
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from functools import cache
 
 from holdfast.proto.messages import Form, UnitCost
-from holdfast.proto.plan import Partition, Stage, staged_plan
+from holdfast.proto.planning.plan import Partition, Stage, staged_plan
 
 PER_STAGE = 2
 PER_RANK = 2

@@ -14,13 +14,13 @@ import json
 from typing import TYPE_CHECKING
 
 from holdfast.ckpt.parity.placement.place import survivable
-from holdfast.launcher.coordinator.hosts import has_quorum
-from holdfast.launcher.coordinator.protocol import AgentCaller
-from holdfast.launcher.coordinator.quorum import Election, Try, may_elect
+from holdfast.launcher.coordinator.rpc.protocol import AgentCaller
+from holdfast.launcher.coordinator.state.hosts import has_quorum
+from holdfast.launcher.coordinator.state.quorum import Election, Try, may_elect
 from holdfast.launcher.messages import BEAT_NS, SILENT_NS, ClusterChange, ClusterState, newest
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Fence, Form, JobDone
-from holdfast.proto.plan import INITIAL_PARTITION, Partition
+from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import PATIENCE, Durability
 
 from .process import UNTIL

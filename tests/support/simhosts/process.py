@@ -21,7 +21,7 @@ from holdfast.proto.messages import (
     Restored,
     Suspect,
 )
-from holdfast.proto.plan import INITIAL_PARTITION, Partition
+from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Durability, Holdings
 from holdfast.runtime.rank.protocol import RankProtocol
 from holdfast.runtime.snapshot.double_buffer import choose, choose_spare, former

@@ -19,7 +19,7 @@ from holdfast.proto.lost_peer import NEWS_LEASES
 from holdfast.proto.messages import Committed, Fence, Form, Holds, Join, Keep, Restored
 from holdfast.proto.nonfinite import NonFinite
 from holdfast.proto.recovery.durability import Durability
-from holdfast.runtime.protect.snapshots import FINISH_S, PAUSE_S, SOON_S, first_keep, free_half, worth_waiting
+from holdfast.runtime.protect.snapshot.snapshots import FINISH_S, PAUSE_S, SOON_S, first_keep, free_half, worth_waiting
 
 from .network import MS, Call, S
 from .process import UNTIL, Process

@@ -22,9 +22,9 @@ from holdfast.launcher.agent.control.protocol import (
     PingAll,
 )
 from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
-from holdfast.launcher.coordinator.actions import Probe, Record
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.coordinator.protocol import CoordinatorProtocol, End, Output, Send
+from holdfast.launcher.coordinator.rpc.protocol import CoordinatorProtocol, End, Output, Send
+from holdfast.launcher.coordinator.state.actions import Probe, Record
 from holdfast.launcher.messages import BEAT_NS, AgentMessage, Host, Topology
 from holdfast.proto.bad_device import PLACE, BadDevice
 from holdfast.proto.messages import (

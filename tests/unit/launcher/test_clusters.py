@@ -29,13 +29,13 @@ from holdfast.launcher.agent.telemetry.metrics import METRICS, exposition, servi
 from holdfast.launcher.cli import usage
 from holdfast.launcher.cli.arguments import job_options, parse_on_cluster
 from holdfast.launcher.cli.run import build_parser
-from holdfast.launcher.coordinator.hosts import HostBook
 from holdfast.launcher.coordinator.job import Job
+from holdfast.launcher.coordinator.state.hosts import HostBook
 from holdfast.launcher.messages import Host
 from holdfast.launcher.options import JobOptions
 from holdfast.proto import exit_codes as exits
-from holdfast.proto.address import split
 from holdfast.proto.errors import ConfigError, TryAgain
+from holdfast.proto.net.address import split
 
 from support.hosts import wait_for
 

@@ -10,7 +10,7 @@ import pytest
 from holdfast.launcher.agent.gpus import nvml_name, place_variables
 from holdfast.launcher.agent.ranks.failure_detector import Health, Sample, judge
 from holdfast.launcher.agent.ranks.gpu_reclaim import GpuMemory, GpuReclaim
-from holdfast.launcher.coordinator.hosts import assign
+from holdfast.launcher.coordinator.state.hosts import assign
 from holdfast.launcher.messages import Host
 from holdfast.launcher.options import Limits
 from holdfast.proto.lease import Phase

@@ -24,7 +24,6 @@ from holdfast.launcher.messages import (
     placement_message,
     placement_of,
 )
-from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.messages import (
     Address,
@@ -44,6 +43,7 @@ from holdfast.proto.messages import (
     StopJob,
     Term,
 )
+from holdfast.proto.net.codec import body_of, envelope
 
 STREAMS = (
     (pb.RankMessage, RankMessage),

@@ -16,16 +16,16 @@ from holdfast.ckpt.ipc.handshake import Key, connect
 from holdfast.ckpt.ipc.rpc import WIDE, Server
 from holdfast.ckpt.ipc.sockets import listen
 from holdfast.launcher.coordinator.__main__ import TokenCheck
-from holdfast.launcher.coordinator.protocol import CoordinatorProtocol
-from holdfast.launcher.coordinator.server import Control
+from holdfast.launcher.coordinator.rpc.protocol import CoordinatorProtocol
+from holdfast.launcher.coordinator.rpc.server import Control
 from holdfast.launcher.coordinator_client import ControlClient
 from holdfast.launcher.event_log import EventLog
-from holdfast.proto.address import split
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.gen import control_pb2, control_pb2_grpc
-from holdfast.proto.tls.certificates import MEMBER, derive
-from holdfast.proto.tls.channels import add_port, call_metadata
-from holdfast.proto.tls.credentials import check_tls, credentials_of
+from holdfast.proto.net.address import split
+from holdfast.proto.net.tls.certificates import MEMBER, derive
+from holdfast.proto.net.tls.channels import add_port, call_metadata
+from holdfast.proto.net.tls.credentials import check_tls, credentials_of
 from holdfast.runtime.comm.endpoint import SECRET_BYTES, Endpoint
 from holdfast.runtime.comm.group import Group
 

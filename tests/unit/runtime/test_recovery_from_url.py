@@ -16,10 +16,10 @@ from holdfast.runtime.rank.config import Identity
 from holdfast.runtime.recovery.disk import Checkpoints
 
 from support import object_store, saver, saver_hosts
-from support.crew import FakeSession
 from support.object_store import Moto
 from support.saver import Run, fill
 from support.saver_hosts import await_
+from support.threaded_job import FakeSession
 
 s3, shelf, page, team, runs = object_store.s3, saver.shelf, saver.page, saver_hosts.team, saver_hosts.runs
 

@@ -17,8 +17,8 @@ from torch.utils.data import DataLoader, dataloader, get_worker_info
 
 from holdfast.runtime import torch_compat
 from holdfast.runtime.layers.tied_weights import living
-from holdfast.runtime.protect.ddp_buckets import fix_buckets
-from holdfast.runtime.protect.interrupted_step import discard_step, overlooked_wrapper
+from holdfast.runtime.protect.restart.interrupted_step import discard_step, overlooked_wrapper
+from holdfast.runtime.protect.state.ddp_buckets import fix_buckets
 from holdfast.runtime.state.dtensor import local_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")

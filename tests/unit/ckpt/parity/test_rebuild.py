@@ -17,8 +17,8 @@ from holdfast.ckpt.parity.local_snapshots import Local
 from holdfast.ckpt.parity.options import ProtectorOptions
 from holdfast.ckpt.parity.peers import Peers
 from holdfast.ckpt.parity.service import Protector
-from holdfast.proto.address import join
 from holdfast.proto.errors import PeerLost
+from holdfast.proto.net.address import join
 from holdfast.runtime.testing.parity_cluster import DEADLINE_S, JOB, TOKEN, ParityCluster, ParityHost
 
 pytestmark = pytest.mark.job

@@ -15,9 +15,9 @@ from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.ckpt.universal.disk import Disk
 from holdfast.ckpt.universal.retention import Candidate, plan_prune, read_latest
 
+from support.fake_manager import Shelf
 from support.saver import Run, fill
 from support.saver_hosts import await_, check, keep
-from support.shelf import Shelf
 
 
 class Quota(Disk):

@@ -25,8 +25,8 @@ from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.retention import remove_hidden
 from holdfast.ckpt.universal.write.save import Part, save_universal
 
+from support.fake_manager import origin
 from support.saver_hosts import RUN, SHAPE, await_, check, keep, values
-from support.shelf import origin
 from support.universal import Bucket
 
 pytestmark = pytest.mark.job

@@ -28,8 +28,8 @@ from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.proto.errors import ConfigError, SnapshotCorrupt, SnapshotIncomplete
 
+from support.fake_manager import Shelf, origin
 from support.saver import A, B, Run, fill, group, weights
-from support.shelf import Shelf, origin
 
 # ---- decisions ----------------------------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.ckpt.universal.write.writer import WriteOptions
 
 from support import universal as helpers
-from support.spoil import KINDS, bomb, spoil, zipped
+from support.corruption import KINDS, bomb, spoil, zipped
 
 
 @pytest.mark.parametrize("kind", sorted(set(KINDS)))

@@ -16,7 +16,7 @@ from holdfast.launcher.agent.event_loop import Loop
 from holdfast.launcher.agent.forkserver.import_env import protects_state
 from holdfast.launcher.agent.rendezvous.store_deadlines import disconnect_from, join_timeout_s
 from holdfast.launcher.messages import ClusterState, Host
-from holdfast.proto.address import split
+from holdfast.proto.net.address import split
 
 S = 1_000_000_000
 

@@ -21,7 +21,7 @@ from holdfast.launcher.cli.arguments import job_options, parse_before_script, un
 from holdfast.launcher.cli.run import build_parser
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.pipeline.executor import _tensors
-from holdfast.runtime.protect.checkpointing import CheckpointRequest
+from holdfast.runtime.protect.snapshot.checkpointing import CheckpointRequest
 
 from support import object_store
 from support.synthetic_run import SyntheticRun

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.coordinator.repartition import Partitioner
+from holdfast.launcher.coordinator.placement.repartition import Partitioner
 from holdfast.proto.messages import Adopt, Fence, Join, Retire, StopJob
-from holdfast.proto.plan import Stage, stages_of
-from holdfast.proto.planner import grid_plan
+from holdfast.proto.planning.plan import Stage, stages_of
+from holdfast.proto.planning.planner import grid_plan
 
 from support.coordinator import (
     Cluster,

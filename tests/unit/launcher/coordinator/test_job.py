@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.launcher.coordinator.actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.coordinator.membership import State
-from holdfast.launcher.coordinator.parity_placement import PLACEMENTS_KEPT, REBUILDS_TRIED, fitting
+from holdfast.launcher.coordinator.placement.parity_placement import PLACEMENTS_KEPT, REBUILDS_TRIED, fitting
+from holdfast.launcher.coordinator.state.actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
+from holdfast.launcher.coordinator.state.membership import State
 from holdfast.launcher.messages import SILENT_NS
 from holdfast.proto.messages import (
     Adopt,

@@ -11,12 +11,11 @@ import pytest
 
 from holdfast.ckpt.parity.placement.place import decodable, place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Redundancy, SlotInfo
-from holdfast.launcher.coordinator.fanout import rank_messages
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.coordinator.protocol import CoordinatorProtocol, Send
-from holdfast.launcher.coordinator.repartition import Partitioner
+from holdfast.launcher.coordinator.placement.repartition import Partitioner
+from holdfast.launcher.coordinator.rpc.protocol import CoordinatorProtocol, Send
+from holdfast.launcher.coordinator.state.fanout import rank_messages
 from holdfast.launcher.messages import BEAT_NS, AgentHello, ClusterChange, ClusterState, Host, placement_of
-from holdfast.proto.codec import body_of, envelope
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import (
@@ -31,7 +30,8 @@ from holdfast.proto.messages import (
     RankStarted,
     UnitCost,
 )
-from holdfast.proto.plan import INITIAL_PARTITION, Partition, Stage
+from holdfast.proto.net.codec import body_of, envelope
+from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 
 from support.counting import counted
 

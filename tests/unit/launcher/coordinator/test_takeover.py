@@ -18,13 +18,13 @@ import pytest
 
 from holdfast.launcher.agent.control.client import CoordinatorSession, Hooks
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.coordinator.protocol import CoordinatorProtocol, Output, Send
-from holdfast.launcher.coordinator.server import Control
+from holdfast.launcher.coordinator.rpc.protocol import CoordinatorProtocol, Output, Send
+from holdfast.launcher.coordinator.rpc.server import Control
 from holdfast.launcher.event_log import EventLog
 from holdfast.launcher.messages import Host
 from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.messages import Form, Hello, Join, RankMessage, RankStarted, Term
-from holdfast.proto.tls.channels import add_port
+from holdfast.proto.net.tls.channels import add_port
 
 from support.waiting import wait_for
 

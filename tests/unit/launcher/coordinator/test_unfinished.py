@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.launcher.agent.ranks.failure_detector import Milestone, ends_early
-from holdfast.launcher.coordinator.script_restart import IDLE_RESTARTS
+from holdfast.launcher.coordinator.script.restart import IDLE_RESTARTS
 from holdfast.proto.messages import JobDone, RankExited, StopJob
 
 from support.coordinator import Cluster, of

@@ -7,11 +7,11 @@ import math
 
 import pytest
 
-from holdfast.launcher.coordinator.exactness import Exactness
-from holdfast.launcher.coordinator.recovery_record import Recovery
-from holdfast.proto.codec import of_proto, to_proto
+from holdfast.launcher.coordinator.generation.recovery_record import Recovery
+from holdfast.launcher.coordinator.state.exactness import Exactness
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages import Join, Restored, Source
+from holdfast.proto.net.codec import of_proto, to_proto
 from holdfast.proto.recovery.choice import RebuildChoice, loss_limit, prefers_older, swap_warning
 from holdfast.proto.recovery.known import plan_routes
 from holdfast.proto.recovery.neighbours import NeighbourOptions

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import Plan
+from holdfast.proto.planning.plan import Plan
 from holdfast.proto.recovery.neighbours import (
     STAGES_MIN,
     Average,

@@ -9,7 +9,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.runtime.comm.activations import HEADER_TENSORS, Wire
 from holdfast.runtime.pipeline.swapped_plan import swapped_plan
 
-from support.post import Post
+from support.fake_group import Post
 
 PLAN = swapped_plan(units=6, blocks=range(1, 5), stages=4, replicas=1, microbatches=4)
 CPU = torch.device("cpu")

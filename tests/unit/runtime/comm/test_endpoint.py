@@ -18,8 +18,8 @@ from queue import SimpleQueue
 import pytest
 import torch
 
-from holdfast.proto.address import split
 from holdfast.proto.errors import Fenced, PeerLost, ProtocolViolation
+from holdfast.proto.net.address import split
 from holdfast.runtime.comm import mailbox
 from holdfast.runtime.comm.endpoint import INLINE_BYTES, SECRET_BYTES
 from holdfast.runtime.comm.group import Group

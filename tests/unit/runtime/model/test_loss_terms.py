@@ -11,7 +11,7 @@ from torch.nn import functional as F
 from torch.utils.data import default_collate
 
 from support import zoo
-from support.crew import Crew, assert_equal
+from support.threaded_job import Crew, assert_equal
 
 pytestmark = pytest.mark.job
 LABELS = [[-100] * 3] * 2 + [[0, 1, 2], [2, -100, 1], [-100, -100, 1], [-100] * 3, [1, 1, 0], [-100, 2, 0]]

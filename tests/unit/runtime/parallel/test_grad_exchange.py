@@ -14,8 +14,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import Hop, Plan
-from holdfast.proto.plan import Path as Route
+from holdfast.proto.planning.plan import Hop, Plan
+from holdfast.proto.planning.plan import Path as Route
 from holdfast.runtime.comm.shares import SocketShares
 from holdfast.runtime.parallel import grad_buckets as buckets
 from holdfast.runtime.parallel import grad_exchange as exchange
@@ -25,7 +25,7 @@ from holdfast.runtime.parallel.grad_norm import squared_norms
 from holdfast.runtime.parallel.grad_reducer import GradientReducer
 from holdfast.runtime.parallel.zero1_ranges import shard_layer
 
-from support.crew import Post, PostGroup
+from support.threaded_job import Post, PostGroup
 
 pytestmark = pytest.mark.job
 

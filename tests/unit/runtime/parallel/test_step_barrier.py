@@ -9,7 +9,7 @@ import random
 
 import torch
 
-from holdfast.proto.plan import Hop, Path, Plan
+from holdfast.proto.planning.plan import Hop, Path, Plan
 from holdfast.proto.recovery.durability import STEP_MAX, Durability, Holdings, common
 from holdfast.runtime.parallel.step_barrier import BarrierResult, BarrierValues, DataRead, exact
 

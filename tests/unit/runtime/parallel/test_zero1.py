@@ -23,7 +23,7 @@ from holdfast.ckpt.universal.read import Reader
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Join, Source
-from holdfast.proto.planner import grid_plan
+from holdfast.proto.planning.planner import grid_plan
 from holdfast.proto.recovery.resume_step import Resume, decide_resume
 from holdfast.runtime.comm.data_plane import SocketPlane
 from holdfast.runtime.comm.mailbox import complete
@@ -36,8 +36,8 @@ from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.engine import Engine
 from holdfast.runtime.trainer.worker import Worker
 
-from support.crew import Crew
 from support.models import save
+from support.threaded_job import Crew
 from support.variants import long_except
 
 pytestmark = pytest.mark.job

@@ -5,12 +5,12 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from holdfast.proto.plan import Hop, Path, Plan, Shadow
+from holdfast.proto.planning.plan import Hop, Path, Plan, Shadow
 from holdfast.runtime.layers.state import ModelState, build_unit
 from holdfast.runtime.pipeline.shadow_layers import Gradients, Link, Shadows, cross, plan_links
 from holdfast.runtime.pipeline.swapped_plan import swapped_plan
 
-from support.post import Post
+from support.fake_group import Post
 
 WORDS, DIM = 11, 6
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import Hop, Path, Plan, Shadow, longest_run
-from holdfast.proto.planner import grid_plan
+from holdfast.proto.planning.plan import Hop, Path, Plan, Shadow, longest_run
+from holdfast.proto.planning.planner import grid_plan
 from holdfast.runtime.pipeline.swapped_plan import alone, swap_costs, swapped_plan
 
 FOUR: dict[str, Any] = {"units": 10, "blocks": range(1, 9), "stages": 4, "replicas": 1, "microbatches": 4}

@@ -8,10 +8,10 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.launcher.coordinator.retention import Retention
+from holdfast.launcher.coordinator.script.retention import Retention
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Holds, Keep
-from holdfast.runtime.protect.snapshots import free_half
+from holdfast.runtime.protect.snapshot.snapshots import free_half
 
 
 def held(step: int, *steps: int) -> Holds:

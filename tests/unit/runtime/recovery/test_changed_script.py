@@ -10,11 +10,11 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import CosineAnnealingLR, ReduceLROnPlateau
 
-from holdfast.runtime.protect.state import ScriptState
+from holdfast.runtime.protect.state.script_state import ScriptState
 from holdfast.runtime.trainer.rollback import Undo
 
-from support.crew import Crew
 from support.keeping import Keeper, save
+from support.threaded_job import Crew
 
 pytestmark = pytest.mark.job
 STORED = Path(__file__).parents[3] / "compatibility" / "stored" / "a6affdf6" / "checkpoints" / "step-00000004"

@@ -15,10 +15,10 @@ from holdfast import ConfigError
 from holdfast.ckpt.cli import main
 from holdfast.ckpt.formats.registry import open_any
 from holdfast.ckpt.formats.resuming import step_of
-from holdfast.runtime.protect.state import ScriptState
+from holdfast.runtime.protect.state.script_state import ScriptState
 
-from support.crew import Crew
 from support.keeping import Keeper, save
+from support.threaded_job import Crew
 
 pytestmark = [pytest.mark.job, pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
 SAVED, STEPS = 4, 7

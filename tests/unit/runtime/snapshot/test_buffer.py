@@ -27,7 +27,7 @@ from holdfast.proto.messages import Form, Participant, Source
 from holdfast.proto.recovery.durability import Durability, Holdings
 from holdfast.runtime.device.backend import CpuDevice
 from holdfast.runtime.device.write_tracking import WriteTracker
-from holdfast.runtime.protect.state import ScriptState
+from holdfast.runtime.protect.state.script_state import ScriptState
 from holdfast.runtime.rank.config import Identity
 from holdfast.runtime.recovery.memory import Memory
 from holdfast.runtime.snapshot.double_buffer import HOLD_NS, patient
@@ -35,8 +35,8 @@ from holdfast.runtime.snapshot.writer import Snapshots
 from holdfast.runtime.state.optimizer import OptimizerState
 from holdfast.runtime.state.owner import Entry, StateOwner
 
-from support.crew import FakeSession
 from support.protected import JOB, TOKEN, Host
+from support.threaded_job import FakeSession
 
 pytestmark = pytest.mark.job
 

@@ -17,8 +17,8 @@ from holdfast.ckpt.parity.placement.redundancy import HostInfo, Redundancy, Slot
 from holdfast.ckpt.parity.replica_delivery import ParityWork
 from holdfast.ckpt.parity.replicas import differences, work_of
 from holdfast.ckpt.parity.seal_record import SealRecord, cut, image_end_of, measure
-from holdfast.launcher.coordinator.actions import Record as EventRecord
 from holdfast.launcher.coordinator.job import Job
+from holdfast.launcher.coordinator.state.actions import Record as EventRecord
 from holdfast.proto.errors import ProtocolViolation
 from holdfast.proto.messages import Announce
 from holdfast.runtime.device.backend import CpuDevice

@@ -23,9 +23,9 @@ from holdfast.runtime.recovery.memory import Memory
 from holdfast.runtime.snapshot.writer import Snapshots
 from holdfast.runtime.state.owner import Entry, StateOwner
 
-from support.crew import Crew, FakeSession, assert_equal
 from support.protected import JOB, TOKEN, Host
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
+from support.threaded_job import Crew, FakeSession, assert_equal
 
 pytestmark = pytest.mark.job
 

@@ -21,7 +21,7 @@ from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.guard.diagnosis import differs
 from holdfast.runtime.trainer.guard.suspicion import Judgement, judge
 
-from support.crew import Crew
+from support.threaded_job import Crew
 
 pytestmark = pytest.mark.job
 LONG = "HOLDFAST_LONG" in os.environ

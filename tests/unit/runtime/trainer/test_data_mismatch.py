@@ -16,7 +16,7 @@ import pytest
 import torch
 from torch import nn
 
-from holdfast.launcher.coordinator.recovery_record import Recovery
+from holdfast.launcher.coordinator.generation.recovery_record import Recovery
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages import Restored
 from holdfast.runtime.data.digest import digest
@@ -25,7 +25,7 @@ from holdfast.runtime.trainer.layout import Layout
 from holdfast.runtime.trainer.prefetch import Feed
 
 from support import warm
-from support.crew import Crew, assert_equal
+from support.threaded_job import Crew, assert_equal
 
 
 class Buffered:

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.planner import grid_plan
+from holdfast.proto.planning.planner import grid_plan
 from holdfast.runtime.pipeline.swapped_plan import alone, swapped_plan
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.layout import Layout, kinds_of

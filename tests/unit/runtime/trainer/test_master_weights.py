@@ -14,13 +14,13 @@ from holdfast.ckpt import tensors
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.launcher.cli import main
 from holdfast.proto.messages import Form, Participant, Source
-from holdfast.proto.plan import INITIAL_PARTITION, Partition, Stage
+from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.runtime.trainer.config import TrainerConfig
 
-from support.crew import Crew
 from support.keeping import save
 from support.mixed_precision import arguments, assert_same, by_hand, layers, state_of, trained
 from support.scripts.lossy import DIM, WORDS, Block
+from support.threaded_job import Crew
 
 pytestmark = pytest.mark.job
 

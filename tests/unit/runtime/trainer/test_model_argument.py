@@ -12,13 +12,13 @@ from torch.utils.data import default_collate
 
 from holdfast import ConfigError, Trainer
 from holdfast.proto.messages import Form, Participant, Source
-from holdfast.proto.plan import INITIAL_PARTITION, Partition, Stage
+from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 from holdfast.runtime.model.weight_residency import is_absent
 from holdfast.runtime.trainer.initial_weights import choose_sources
 
 from support import zoo
-from support.crew import Crew, assert_equal
+from support.threaded_job import Crew, assert_equal
 
 pytestmark = pytest.mark.job
 

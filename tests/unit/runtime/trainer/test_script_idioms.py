@@ -12,12 +12,12 @@ from torch import nn
 from torch.nn import functional
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.plan import Partition, Stage
+from holdfast.proto.planning.plan import Partition, Stage
 from holdfast.runtime import Trainer
 from holdfast.runtime.layers.state import resting
 from holdfast.runtime.trainer.config import TrainerConfig
 
-from support.crew import Crew, assert_equal
+from support.threaded_job import Crew, assert_equal
 
 pytestmark = pytest.mark.job
 

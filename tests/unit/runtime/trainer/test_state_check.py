@@ -12,8 +12,8 @@ from torch import nn
 from holdfast.proto.errors import JobFailed
 from holdfast.proto.recovery.resume_step import Resume
 
-from support.crew import Crew, assert_equal
 from support.protected import Host
+from support.threaded_job import Crew, assert_equal
 
 pytestmark = pytest.mark.job
 DIM = 4

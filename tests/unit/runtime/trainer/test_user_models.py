@@ -16,7 +16,7 @@ from torch import nn
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.layers.tied_weights import find_ties, join_ties, living, reject_hidden_ties, separate
 
-from support.crew import Crew
+from support.threaded_job import Crew
 
 pytestmark = pytest.mark.job
 

@@ -20,7 +20,7 @@ from holdfast.launcher.agent.control.protocol import (
     PingAll,
     candidates,
 )
-from holdfast.launcher.coordinator.protocol import ELECT_NS
+from holdfast.launcher.coordinator.rpc.protocol import ELECT_NS
 from holdfast.launcher.messages import FOLLOWER, SILENT_NS, ClusterState, Host
 from holdfast.proto.messages import (
     AgentWelcome,

@@ -19,7 +19,7 @@ import pytest
 
 from holdfast.launcher.agent.event_loop import Loop
 from holdfast.launcher.agent.forkserver import standby_pool as standby
-from holdfast.launcher.agent.forkserver.learnt_imports import Imported, script_arguments
+from holdfast.launcher.agent.forkserver.recorded_imports import Imported, script_arguments
 from holdfast.launcher.agent.forkserver.run_script import HEADER, Assignment
 from holdfast.launcher.agent.forkserver.standby_pool import Standby, StandbyPool, Zygote, early_environment
 from holdfast.launcher.agent.ranks.spawner import Program, Starter

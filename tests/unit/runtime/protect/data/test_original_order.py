@@ -16,11 +16,11 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Ra
 from holdfast.ckpt.memory import metadata
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.device import rng
-from holdfast.runtime.protect import differences
 from holdfast.runtime.protect.data import rng_log as draws
 from holdfast.runtime.protect.data import worker_seeds as workers
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import END, Batches
+from holdfast.runtime.protect.state import differences
 
 CPU = torch.device("cpu")
 pytestmark = [pytest.mark.job, pytest.mark.filterwarnings("ignore:This DataLoader will create")]

@@ -19,16 +19,16 @@ from torch.utils.data import TensorDataset
 
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.proto.messages import Form, Participant, Source
-from holdfast.proto.plan import INITIAL_PARTITION, Partition, Stage
+from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.proto.recovery.fallback import Mode
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 from holdfast.proto.recovery.resume_step import Impossible, Resume
 from holdfast.runtime.trainer.recovery.trial import trial_loss
 
 from support import zoo
-from support.crew import Crew, Killed, assert_equal
 from support.keeping import save
 from support.scripts.lossy import DIM, WORDS, Block
+from support.threaded_job import Crew, Killed, assert_equal
 
 pytestmark = pytest.mark.job
 

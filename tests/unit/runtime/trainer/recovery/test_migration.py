@@ -18,16 +18,16 @@ from torch import nn
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Form, Participant, Source
-from holdfast.proto.plan import INITIAL_PARTITION, Partition, Stage
-from holdfast.proto.planner import grid_plan, share
+from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
+from holdfast.proto.planning.planner import grid_plan, share
 from holdfast.runtime.comm.tags import MOVES
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.recovery import migration
 from holdfast.runtime.trainer.worker import Worker
 
-from support.crew import Crew, FakeSession, PostGroup, assert_equal
 from support.protected import Host
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
+from support.threaded_job import Crew, FakeSession, PostGroup, assert_equal
 
 pytestmark = pytest.mark.job
 

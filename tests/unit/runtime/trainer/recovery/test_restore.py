@@ -17,8 +17,8 @@ from holdfast.proto.recovery.fallback import Mode
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 from holdfast.proto.recovery.resume_step import Impossible, Resume
 
-from support.crew import Crew, assert_equal
 from support.scripts.lossy import DIM, WORDS, Block, Pairs, Plain, Stepped, cuts
+from support.threaded_job import Crew, assert_equal
 
 pytestmark = pytest.mark.job
 

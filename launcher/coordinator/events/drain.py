@@ -1,0 +1,131 @@
+"""Moves ranks off a host without losing a step, for `holdfast drain` or after a stop notice (preemption). No I/O.
+
+stop notice ─▶ heard ─▶ draining ─▶ released     or refused, if the job cannot continue without the host
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from holdfast.proto.bad_device import BadDevice
+from holdfast.proto.messages import Announce
+
+from ...messages import Host, Notice
+from ..generation.start import GenerationStarter
+from ..placement.cluster_publisher import ClusterPublisher
+from ..placement.planned_change import PlannedChange
+from ..placement.rank_assignment import RankAssignment
+from ..state.actions import Action, Record
+from ..state.hosts import HostBook
+from ..state.membership import Membership, State
+from .bad_devices import clear
+
+GATHER_NS: Final = 500_000_000
+"""How long a stop notice waits for those of other hosts, so that a job stopped on all hosts is not repartitioned."""
+
+
+def _devices_named(target: str, host: Host) -> list[BadDevice]:
+    """The bad devices of `host` that `drain TARGET --undo` clears. A number is a rank, and never a GPU's index."""
+    if target.isdecimal():
+        return [bad for bad in host.bad_devices if bad.rank == int(target)]
+    return [bad for bad in host.bad_devices if target in ("", host.name, bad.device, f"{host.name}/{bad.device}")]
+
+
+@dataclass(frozen=True, slots=True)
+class Drains:
+    """Handles drain requests and stop notices."""
+
+    _membership: Membership
+    _book: HostBook
+    _assignment: RankAssignment
+    _planned: PlannedChange
+    _publisher: ClusterPublisher
+    _starter: GenerationStarter
+    _noticed_ns: dict[int, int] = field(default_factory=dict)  # host -> when its stop notice first arrived
+
+    def on_drain(self, now_ns: int, target: str, *, undo: bool) -> tuple[list[Action], str, str]:
+        """Drain `target`, a rank number or a host name, or undo that.
+
+        Returns:
+            The actions, the reason for a refusal (empty if accepted), and a description for the operator.
+        """
+        records, assignment = self._membership.ranks, self._assignment
+        named = [host for host in self._book.live().values() if host.name == target]
+        ranks = [rank for rank, record in records.items() if record.host in {host.index for host in named}]
+        if target.isdecimal() and int(target) in records:
+            ranks = [int(target)] if records[int(target)].host in self._book.all else []
+            named = [self._book.all[records[rank].host] for rank in ranks]
+        if undo:
+            return self._undo(now_ns, target, named)
+        without = {*assignment.absent(), *ranks}
+        left, fewest = self._membership.world_size - len(without), assignment.min_ranks
+        if not ranks:
+            return [], f"{target!r} is not an active rank or host; see holdfast status", ""
+        if not assignment.can_continue_without(without):
+            least = f"it needs --min-ranks {fewest}" if fewest else "it was started without --min-ranks"
+            return [], f"the job cannot continue with {left} ranks: {least}", ""
+        for host in named:
+            own = {rank for rank in ranks if records[rank].host == host.index}
+            host.drained += len(own)
+            host.drained_ranks |= own
+        assignment.leaving.update(ranks)
+        self._planned.reason = f"rank {', '.join(map(str, ranks))} on {named[0].name} is leaving"
+        description = f"{self._planned.reason}; {left} ranks continue"
+        return self._starter.begin_planned(now_ns), "", description
+
+    def _undo(self, now_ns: int, target: str, named: list[Host]) -> tuple[list[Action], str, str]:
+        """Undo a drain, and clear bad devices. `target` may also be HOST/DEVICE or a device; empty means all hosts.
+
+        `named` holds the hosts of that name, or that rank's current host. A rank's current host may differ from the one
+        that it was drained from: rank 0 takes another rank's place.
+        """
+        records, leaving, hosts = self._membership.ranks, self._assignment.leaving, list(self._book.live().values())
+        repaired = [(host, chosen) for host in hosts if (chosen := _devices_named(target, host))]
+        if target.isdecimal() and int(target) in records:
+            named = [host for host in hosts if int(target) in host.drained_ranks] or named or hosts
+        elif target and not named and not repaired:
+            return [], f"{target!r} is not a rank or host of this job, nor a bad device; see holdfast status", ""
+        back = [host for host in (named if target else hosts) if host.drained and not host.notice]
+        for host in back:
+            host.drained, host.drained_ranks = 0, frozenset()
+        leaving -= {rank for rank in leaving if records[rank].host in {host.index for host in back}}
+        actions = [action for host, chosen in repaired for action in clear(host, chosen.__contains__)]
+        actions += [self._publisher.publish()] if repaired else []  # an agent chooses a rank's place by this list
+        devices = [f"{host.name}/{bad.device}" for host, chosen in repaired for bad in chosen]
+        names = ", ".join([*(host.name for host in back), *devices])
+        description = f"{names} is available again" if names else "nothing is drained there"
+        return [*actions, *self._starter.place_waiting(now_ns), self._publisher.publish()], "", description
+
+    def on_leaving(self, now_ns: int, index: int) -> list[Action]:
+        """Advance the handover of a host with a stop notice. Its agent repeats the notice with every heartbeat."""
+        membership, assignment = self._membership, self._assignment
+        host = self._book.all.get(index)
+        if host is None or host.lost or host.notice in ("released", "refused"):
+            return []
+        noticed_ns = self._noticed_ns.setdefault(index, now_ns)
+        if not host.notice:
+            host.drained = host.capacity
+            return [*self._answer(host, "heard"), *self.on_leaving(now_ns, index)]
+        ranks = {rank for rank, record in membership.ranks.items() if record.host == index}
+        needless = not ranks and membership.state is State.RUNNING and self._planned.is_snapshotted
+        places = sum(one.places for one in self._book.live().values())
+        if not assignment.can_continue_without(range(places, membership.world_size)) or membership.is_done():
+            return self._answer(host, "released" if needless else "refused")
+        if needless and not self._planned.reason:
+            return self._answer(host, "released")
+        if not ranks or now_ns - noticed_ns < GATHER_NS:
+            return []
+        actions = assignment.retire(now_ns, ranks & assignment.coming)
+        assignment.leaving.update(ranks - assignment.waiting.keys())
+        if assignment.leaving and membership.state is State.RUNNING:
+            self._planned.reason = f"host {host.name} has a stop notice"
+        if actions or host.notice != "draining":
+            actions += [*self._starter.place_waiting(now_ns), *self._answer(host, "draining")]
+        return [*actions, *self._starter.begin_planned(now_ns)]
+
+    def _answer(self, host: Host, notice: Notice) -> list[Action]:
+        host.notice = notice
+        event = Record({"event": "stop_notice", "host": host.index, "name": host.name, "state": notice})
+        lines = [Announce(f"host {host.name} has handed over its ranks and is leaving")] if notice == "released" else []
+        return [event, *lines, self._publisher.publish()]

@@ -1,0 +1,197 @@
+"""The detector of job-wide progress, for `Trainer` and `protect()` on any number of hosts. No I/O.
+
+    no rank makes progress ─▶ a stall: diagnose and report it
+      and no rank is working, for longer than its limit ─▶ a hang ─┬─ the first time ─▶ replace the cause, or reconnect
+                                                                   └─ at the same place again ─▶ stop the job
+
+Each agent assesses its own ranks (agent/ranks/failure_detector.py), but only the coordinator knows whether the rank
+that they wait for is still working. Invariants:
+
+* Nothing is decided without a recent report on every rank. A silent host is a matter for its lease.
+* Nothing here has to survive the coordinator: a successor gets the same reports, and may need one more restart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Final
+
+from holdfast.proto import exit_codes
+from holdfast.proto.messages import Announce, StopJob
+from holdfast.proto.stalls import GPU_HUNG, JOB_HUNG, KillRank, RankStall, Stalls
+
+from ..generation.start import GenerationStarter
+from ..placement.rank_assignment import RankAssignment
+from ..state.actions import Action, Record
+from ..state.hosts import HostBook
+from ..state.membership import Membership, State
+from .diagnosis import HangDiagnosis, diagnose, is_mismatched
+
+CHECK_NS: Final = 500_000_000
+RECENT_NS: Final = 3_000_000_000
+CONFIRM_NS: Final = 1_000_000_000
+"""A hang is confirmed by reports that arrive this long after it was first seen. Earlier ones may have been queued."""
+HANGS_MAX: Final = 3
+"""The job stops at this many hangs without a new step, even if the script is not to blame."""
+
+
+def is_hung(stalls: Collection[RankStall]) -> bool:
+    """Whether none of a job's ranks will continue."""
+    return all(one.overdue for one in stalls) or (all(one.blocked for one in stalls) and is_mismatched(stalls))
+
+
+def furthest_behind(stalls: Collection[RankStall]) -> list[RankStall]:
+    """The stalled GPUs that have finished the fewest steps, unless something else explains why they have stalled."""
+    if is_mismatched(stalls) or any(one.activity != "waiting" for one in stalls):
+        return []
+    first = min((one.step for one in stalls if one.gpu_stalled), default=0)
+    return [one for one in stalls if one.gpu_stalled and one.step == first]
+
+
+class HangDetector:
+    """The agents' newest reports, the stall in progress, and the hangs since the last new step."""
+
+    def __init__(
+        self, membership: Membership, book: HostBook, assignment: RankAssignment, starter: GenerationStarter
+    ) -> None:
+        self._membership = membership
+        self._book = book
+        self._assignment = assignment
+        self._starter = starter
+        self._reports: dict[int, tuple[int, Stalls]] = {}  # host -> time of arrival, report
+        self._generation = membership.generation
+        self._due_ns = 0
+        self._suspected_ns: int | None = None
+        self._stall: dict[str, object] | None = None
+        self._furthest = (0, 0)  # the trainer and the step of the hangs in `_places`
+        self._places: dict[int, tuple[str, str] | None] = {}  # generation -> where it hung, if the script may be why
+
+    @property
+    def stall(self) -> dict[str, object] | None:
+        """The diagnosis of the stall in progress, as plain values."""
+        return self._stall if self._generation == self._membership.generation else None
+
+    def on_stalls(self, now_ns: int, host: int, report: Stalls) -> list[Action]:
+        """Record an agent's report, and act on the reports of all hosts."""
+        if self._generation != self._membership.generation:
+            self._generation = self._membership.generation
+            self._reports = {}
+            self._stall = self._suspected_ns = None
+        self._reports[host] = now_ns, report
+        if not report.ranks:
+            del self._reports[host]
+        if now_ns < self._due_ns and self._reports:
+            return []
+        self._due_ns = now_ns + CHECK_NS
+        stalls, oldest_ns = self._all_ranks()
+        if not stalls:
+            return self._end_stall()
+        if not is_hung(stalls) or now_ns - oldest_ns > RECENT_NS:
+            self._suspected_ns = None
+        elif self._suspected_ns is None:
+            self._suspected_ns = now_ns
+        elif oldest_ns >= self._suspected_ns + CONFIRM_NS:
+            return self._on_hang(now_ns, stalls)
+        if self._stall is None and not any(one.notable for one in stalls):
+            return []
+        is_new = self._stall is None
+        diagnosis, fields = self._diagnose(stalls)
+        line = f"no progress for {fields['seconds']:.0f} s: {diagnosis.text}"
+        return [Record({"event": "stall", **fields}), Announce(line)] if is_new else []
+
+    def _all_ranks(self) -> tuple[list[RankStall], int]:
+        """The reports on all ranks that the job needs, and when the oldest arrived. Empty if one makes progress."""
+        membership = self._membership
+        running = membership.state is State.RUNNING
+        ranks = membership.members.keys() if running else membership.ranks.keys() - set(self._assignment.absent())
+        needed = {rank for rank in ranks if not membership.ranks[rank].ended}
+        found = {
+            one.rank: (heard_ns, one)
+            for heard_ns, report in self._reports.values()
+            for one in report.ranks
+            if one.rank in needed and one.incarnation == membership.ranks[one.rank].incarnation
+        }
+        if found.keys() != needed or needed <= membership.joins.keys() | membership.finished():
+            return [], 0
+        stalls = [_as_joined(one) if rank in membership.joins else one for rank, (_, one) in sorted(found.items())]
+        return stalls, min(heard_ns for heard_ns, _ in found.values())
+
+    def _diagnose(self, stalls: list[RankStall]) -> tuple[HangDiagnosis, dict[str, object]]:
+        names = {
+            one.rank: self._book.all[host].name for host, (_, report) in self._reports.items() for one in report.ranks
+        }
+        diagnosis = diagnose(stalls, names)
+        seconds = round(min(one.silent_ns for one in stalls) / 1e9, 1)
+        self._stall = {"step": min(one.step for one in stalls), "seconds": seconds, **diagnosis.fields()}
+        return diagnosis, self._stall
+
+    def _end_stall(self) -> list[Action]:
+        stall = self._stall
+        self._stall = self._suspected_ns = None
+        if stall is None:
+            return []
+        event = {"event": "stall_ended", "step": stall["step"], "seconds": stall["seconds"]}
+        if self._generation in self._places:  # It did not end by itself, and the recovery has its own line.
+            return [Record(event)]
+        return [Record(event), Announce(f"the job makes progress again after {stall['seconds']:.0f} s")]
+
+    def _on_hang(self, now_ns: int, stalls: list[RankStall]) -> list[Action]:
+        diagnosis, fields = self._diagnose(stalls)
+        self._suspected_ns = now_ns + RECENT_NS  # An order that was lost with its stream is sent again.
+        record = Record({"event": "hang", **fields})
+        if behind := furthest_behind(stalls):  # The agent checks the device, and counts the repetitions.
+            return [record, self._kill(behind[0], GPU_HUNG, _gpu_evidence(behind), "--lease-device")]
+        if stop := self._count(diagnosis, min(one.step for one in stalls)):
+            return [record, stop]
+        line = f"the job has hung for {fields['seconds']:.0f} s: "
+        if culprits := self._culprits(diagnosis, stalls):  # Their agents print their stacks.
+            kills = [self._kill(one, f"hung at {one.whereabouts.line}", "no rank is working") for one in culprits]
+            return [record, Announce(line + diagnosis.text), *kills]
+        reason = JOB_HUNG + diagnosis.text
+        progress_ns = now_ns - min(one.silent_ns for one in stalls)
+        cause = {"rank": None, "reason": reason, "detected_ns": now_ns, "last_progress_ns": progress_ns}
+        return [record, Announce(line + diagnosis.with_stack()), *self._starter.begin(now_ns, reason, {**cause})]
+
+    def _count(self, diagnosis: HangDiagnosis, step: int) -> StopJob | None:
+        """Record a hang. Returns the order to stop if another recovery would not help."""
+        if (self._membership.trainer, step) > self._furthest:
+            self._furthest = self._membership.trainer, step
+            self._places = {}
+        place = self._places[self._generation] = None if diagnosis.links else diagnosis.place
+        if place is not None and list(self._places.values()).count(place) > 1:
+            why = f"the job hung again at the same place after step {step}, which points to a bug in the script"
+            return StopJob(exit_codes.FAILED, f"{why}: {diagnosis.text}")
+        if len(self._places) >= HANGS_MAX:
+            why = f"the job hung {len(self._places)} times after step {step}"
+            return StopJob(exit_codes.FAILED, f"{why}: {diagnosis.text}", interrupted=place is None)
+        return None
+
+    def _culprits(self, diagnosis: HangDiagnosis, stalls: list[RankStall]) -> list[RankStall]:
+        """The ranks to replace. Without any, a Trainer's ranks reconnect and a script's ranks all restart."""
+        first = diagnosis.groups[0][0]
+        if first.activity != "waiting":
+            return [first]
+        if self._membership.together:
+            return []
+        # A Trainer's rank would repeat its odd call in the next generation, and nothing interrupts torch's waits.
+        odd = {one.rank for one in diagnosis.odd} - self._membership.joins.keys()
+        return [one for one in stalls if one.rank in odd or not one.whereabouts.interruptible]
+
+    def _kill(self, stall: RankStall, what: str, evidence: str, option: str = "--lease-user") -> KillRank:
+        host = self._membership.ranks[stall.rank].host
+        reason = f"{what} for {stall.silent_ns / 1e9:.1f} s"
+        return KillRank(host, stall.rank, stall.incarnation, reason, evidence, option)
+
+
+def _as_joined(stall: RankStall) -> RankStall:
+    """A rank that has joined the next generation waits for those that have not."""
+    where = replace(stall.whereabouts, interruptible=True)
+    return replace(stall, activity="waiting", blocked=True, overdue=True, whereabouts=where)
+
+
+def _gpu_evidence(behind: list[RankStall]) -> str:
+    if len(behind) == 1:
+        return "no rank makes progress, and its GPU is furthest behind"
+    ranks = ", ".join(str(one.rank) for one in behind[:8]) + (", ..." if behind[8:] else "")
+    return f"no rank makes progress, and the GPUs of ranks {ranks} stalled in the same step; any may be the cause"

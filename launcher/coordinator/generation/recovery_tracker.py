@@ -1,0 +1,208 @@
+"""Follows each recovery from the failure to its report, and verifies it where the script uses `protect()`. No I/O.
+
+failure ─▶ in progress ─ first step committed ─▶ resumed ─ recomputed steps compared ─▶ event and terminal line
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from holdfast.proto.fingerprint import Fingerprint
+from holdfast.proto.messages import Announce, Holds, Join, Keep, Restored
+from holdfast.proto.nonfinite import NonFinite
+from holdfast.proto.recovery.fallback import stages
+from holdfast.proto.recovery.resume_step import Reachable, Resume, decide_before
+
+from ..placement.repartition import Division
+from ..script.redo import ScriptRedo
+from ..script.retention import Retention
+from ..script.verification import Difference, Verifier
+from ..state.actions import Action, Record
+from ..state.exactness import Exactness, Formation
+from ..state.membership import Membership
+from .recovery_record import Recovery, Resumed, span_ms
+
+
+class RecoveryTracker:
+    """The recovery in progress, the exactness of the run, and the snapshots that a recovery would need."""
+
+    def __init__(self, membership: Membership) -> None:
+        self._membership = membership
+        self.count = 0
+        """Number of reported recoveries, without planned changes."""
+        self.exactness = Exactness()
+        self.by_hand: tuple[str, ...] = ()
+        """`Join.by_hand` of the ranks that have left, until the next commit."""
+        self.redo = ScriptRedo()
+        self.held_steps: dict[int, int] = {}
+        """For each loop of a `protect()` script, the newest step that all ranks are known to have held."""
+        self._recovery: Recovery | None = None
+        self._resumed: Resumed | None = None  # committed, but not reported yet
+        self._verifier = Verifier()
+        self._retention: Retention | None = None
+
+    @property
+    def in_progress(self) -> bool:
+        """Whether a recovery or a planned change has begun and has not committed a step yet."""
+        return self._recovery is not None
+
+    @property
+    def began_ns(self) -> int:
+        """When the outage of the recovery in progress began, or 0."""
+        return self._recovery.began_ns if self._recovery is not None else 0
+
+    def on_loss(self, now_ns: int, cause: dict[str, object] | None) -> None:
+        """Begin a recovery, or extend the one in progress. Nothing is lost before a generation has been formed."""
+        if self._membership.members and self._recovery is None:
+            self._recovery = Recovery(step_before=self._membership.step)
+        if self._recovery is not None:
+            self._recovery.begin_again(now_ns, cause)
+
+    def on_fence(self, now_ns: int, cause: dict[str, object] | None) -> list[Action]:
+        """Report the previous recovery if it is still being verified, and begin the next. Call before the fence."""
+        reported = [*self._decide_redo()[0], *self._report(now_ns)]
+        self.on_loss(now_ns, cause)
+        self._retention = None
+        return reported
+
+    def on_restart(self, kept_ranks: list[int], why_not: str) -> None:
+        """Record which ranks of a script keep running in this recovery, or why none does under --keep-ranks."""
+        if (recovery := self._recovery) is not None:
+            recovery.kept_ranks, recovery.why_not_kept = kept_ranks, recovery.why_not_kept or why_not
+
+    def begin_trainer(self, now_ns: int) -> list[Action]:
+        """Move on to the script's next trainer, which loses no state. Call before the membership does."""
+        reported: list[Action] = []
+        if self._membership.together:  # its ranks send no Goodbye, which would have ended a recovery
+            formed = self._recovery is not None and self._recovery.formed_ns
+            reported = [*(self.on_resumed(None, now_ns) if formed else []), *self._report(now_ns)]
+            self._verifier, self.redo = Verifier(), ScriptRedo()
+        self._recovery, self.by_hand = None, ()
+        self.exactness = self.exactness.next_trainer()
+        return reported
+
+    def prepare_verification(self, division: Division, reachable: Callable[[int], Reachable]) -> Resume:
+        """Choose the step that a `protect()` script resumes from, and expect the steps that it will recompute.
+
+        That is the newest snapshot, unless only the one before it leaves a recorded step to compare.
+        """
+        joins, verifier = self._membership.joins, self._verifier
+        newest = division.decision
+        assert isinstance(newest, Resume)
+        chosen, planned = newest, self._recovery is None or self._recovery.planned
+        if not planned and division.kept == division.partition and verifier.wants_earlier(newest.step):
+            kept = division.kept.number
+            earlier = decide_before(newest.step, list(joins.values()), kept, reachable(kept))
+            chosen = earlier if earlier is not None and verifier.accepts(earlier.step) else newest
+        verifier.formed(tuple(sorted(joins)), chosen.step, newest.step)
+        self.held_steps[self._membership.trainer] = chosen.step
+        return chosen
+
+    def on_formed(self, now_ns: int, decision: Resume, joins: Mapping[int, Join], size_note: str) -> Formation:
+        """Record a new generation, and return what is inexact about it."""
+        numbers = stages([joined for _, joined in sorted(joins.items())])
+        carried = {rank: joined.inexact_since for rank, joined in joins.items()}
+        before = self._recovery.inexact if self._recovery is not None else None
+        formation = self.exactness.formed(decision, carried, numbers, before)
+        if self._recovery is not None:
+            self._recovery.formed(now_ns, decision.step, formation, size_note)
+        return formation
+
+    def on_restored(self, rank: int, restored: Restored) -> list[Action]:
+        """Record that a member has loaded the state of the resume step."""
+        before = self.exactness.since
+        self.exactness.heard(restored.inexact_since)
+        recovery = self._recovery or (self._resumed.recovery if self._resumed is not None else None)
+        if restored.generation == self._membership.generation and recovery is not None:
+            recovery.heard(rank, restored)
+        elif restored.doubt:
+            self.exactness.heard(restored.step + 1)
+        since = self.exactness.since  # a checkpoint or a data loader may change it outside any recovery
+        return [Record({"event": "inexact", "since": since})] if since != before else []
+
+    def on_resumed(self, step: int | None, committed_ns: int) -> list[Action]:
+        """End the recovery in progress. `step` is its first committed step, or None if no step was left."""
+        assert self._recovery is not None
+        self._resumed = Resumed(self._recovery, self._membership.generation, step, committed_ns)
+        self._recovery, self.by_hand = None, ()
+        return [] if self._verifier.pending else self._report(committed_ns)
+
+    def on_finished(self, now_ns: int) -> list[Action]:
+        """End a recovery that resumed from the last step once all members have finished, since no commit follows."""
+        recovery, membership = self._recovery, self._membership
+        if self._resumed is None and (recovery is None or not recovery.formed_ns):
+            return []
+        if not all(membership.ranks[rank].has_left(membership.trainer) for rank in membership.members):
+            return []
+        return [*(self.on_resumed(None, now_ns) if recovery else []), *self._report(now_ns)]
+
+    def on_fingerprint(self, now_ns: int, rank: int, fingerprint: Fingerprint) -> list[Action]:
+        """Record what a rank of a `protect()` script computed in a step, and compare it if the step is recomputed."""
+        if not self._membership.is_running(fingerprint.generation):
+            return []
+        difference = self._verifier.heard(rank, fingerprint)
+        if self._resumed is not None:
+            return [] if self._verifier.pending else self._report(now_ns)
+        return self._report_late(difference) if difference is not None and self._recovery is None else []
+
+    def on_holds(self, rank: int, holds: Holds, placement: int) -> Keep | None:
+        """Record the snapshots of a rank of a `protect()` script. Returns what all must retain, once it is decided."""
+        membership = self._membership
+        if not membership.is_running(holds.generation):
+            return None
+        if self._retention is None:  # created here, since a previous coordinator may have formed this generation
+            self._retention = Retention(membership.generation, len(membership.members), placement)
+        keep = self._retention.heard(rank, holds)
+        if keep is None:
+            return None
+        self.held_steps[membership.trainer] = max(keep.sealed, 0)
+        self._verifier.safe_step = min(keep.sealed, keep.protected) if keep.placement else keep.sealed
+        return replace(
+            keep,
+            inexact_since=self.exactness.since,
+            replicas_differ=self._verifier.replicas_differ,
+            ranks=tuple(sorted(membership.members)),
+        )
+
+    def on_nonfinite(self, now_ns: int, rank: int, report: NonFinite) -> None:
+        """Record that the state of a rank of a `protect()` script is not finite."""
+        if self._membership.is_running(report.generation):
+            self.redo.heard(now_ns, rank, report, len(self._membership.members))
+            self._verifier.invalid_from(report.since)
+
+    def decide_redo(self, now_ns: int) -> tuple[list[Action], str]:
+        """Act on those reports if that is due. Also returns why all ranks must restart; empty if they need not."""
+        return self._decide_redo() if now_ns >= (self.redo.due_ns or 0) else ([], "")
+
+    def _decide_redo(self) -> tuple[list[Action], str]:
+        if self.redo.due_ns is None:
+            return [], ""
+        membership = self._membership
+        decision = self.redo.decide(len(membership.members))
+        membership.step = min(membership.step, decision.finding.report.since - 1)  # later steps are not progress
+        return list(decision.actions), str(decision.finding) if decision.restarts else ""
+
+    def _report(self, now_ns: int) -> list[Action]:
+        """Report the resumed recovery, if there is one, with the comparisons made so far."""
+        resumed, self._resumed = self._resumed, None
+        if resumed is None:
+            return []
+        recovery, verifier = resumed.recovery, self._verifier
+        if self._membership.together:
+            recovery.differed_at = self.exactness.since if self.exactness.differed else 0
+            self.exactness.heard(recovery.compared(verifier.verified, verifier.difference))
+            self.exactness.differed |= verifier.difference is not None
+        self.count += not recovery.planned
+        self.exactness.recovered(recovery.inexact, recovery.outcome, recovery.why_not_exact)
+        event, line = recovery.ended(resumed.generation, resumed.step, resumed.committed_ns)
+        if self._membership.together:
+            event["verify_ms"] = span_ms(resumed.committed_ns, now_ns)
+        return [Record(event), Announce(line)]
+
+    def _report_late(self, difference: Difference) -> list[Action]:
+        """Report a step that differs after its recovery has been reported."""
+        self.exactness.heard(difference.step)
+        self.exactness.differed = True
+        event = {"event": "inexact", "since": self.exactness.since, "differs": difference.fields()}
+        return [Record(event), Announce(f"NOT exact: {difference}")]

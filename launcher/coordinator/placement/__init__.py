@@ -1,0 +1,1 @@
+"""Decides where ranks, layers and parity are placed. No I/O."""

@@ -1,0 +1,96 @@
+"""Warns when training advances but its protection does not, and reports when protection is back. No I/O.
+
+The monitor looks only at the outcome, the newest step that a failure could resume from, so it covers every cause. It
+checks only when rank 0 reports a step, so neither a pause in training nor the gap between two scheduled snapshots
+causes a warning.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from holdfast.ckpt.memory.deadlines import allowance_s
+from holdfast.ckpt.parity.placement.redundancy import Placement
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.messages import Announce, Committed
+
+from ..state.actions import Action, Record
+
+LAPSE_S: Final = 20.0
+"""How long a due snapshot may stay unprotected without a warning, before the allowance for the state's size."""
+LAPSE_STEPS: Final = 4
+"""Steps that must pass too: ranks learn what is protected a step or two late, however long a step takes."""
+
+_CAUSES: Final = {
+    "snapshots": "snapshots do not complete, so a lost rank {cost}. Check the hosts' free memory, and their logs for "
+    "the snapshot manager",
+    "parity": "parity does not complete, so a lost host {cost}. Check the network between the hosts, and their logs "
+    "for the parity service; if encoding is too slow, take snapshots less often",
+    "hosts": "no other host holds parity, so a lost host {cost}. Add a host",
+}
+
+
+class ProtectionMonitor:
+    """Follows the protected step of one job."""
+
+    def __init__(self) -> None:
+        self.warning = ""
+        """The warning that is in force; empty if there is none."""
+        self._safe = self._best = NO_STEP  # the protected step now, and the newest that ever was
+        self._behind: tuple[int, int] | None = None  # time and step of the first report since which `_safe` is behind
+
+    def restart(self) -> None:
+        """Count steps from 0 again, for the script's next trainer."""
+        self._safe = self._best = NO_STEP
+        self._behind = self._behind if self.warning else None
+
+    def observe(
+        self, now_ns: int, report: Committed, placement: Placement | None, *, alone: bool = False
+    ) -> list[Action]:
+        """Judge a report of rank 0.
+
+        Args:
+            now_ns: The coordinator's clock.
+            report: The report.
+            placement: The job's newest placement of parity; None if it has only ever had snapshots.
+            alone: That placement is no longer in use, because too few hosts are left.
+        """
+        safe = report.sealed_step if placement is None else report.protected_step
+        best = min(self._best, report.step - 1)  # a recovery may have gone back
+        advanced, self._safe, self._best = safe > best, safe, max(safe, best)
+        actions = self._restored(now_ns, report.step) if advanced else []
+        if safe >= report.due_step:
+            self._behind = self._behind if self.warning else None
+            return actions
+        since_ns, since_step = self._behind = self._behind or (now_ns, report.step)
+        seconds = (now_ns - since_ns) / 1e9
+        if self.warning or report.step - since_step < LAPSE_STEPS or seconds < LAPSE_S:
+            return actions
+        if placement is not None and seconds < LAPSE_S + allowance_s(_largest_host_bytes(placement)):
+            return actions
+        cause = "hosts" if alone else "snapshots" if placement is None or report.sealed_step <= safe else "parity"
+        cost = f"sets the job back to step {safe}" if safe != NO_STEP else "may lose the state"
+        self.warning = f"no step has been protected for {seconds:.0f} s: {_CAUSES[cause].format(cost=cost)}"
+        event = {"event": "protection_missing", "cause": cause, **self._facts(now_ns, report.step)}
+        return [Record(event), Announce(f"warning: {self.warning}")]
+
+    def _restored(self, now_ns: int, step: int) -> list[Action]:
+        actions: list[Action] = []
+        if self.warning:
+            facts = self._facts(now_ns, step)
+            line = f"protection is back after {facts['seconds']:.0f} s: step {self._safe} is protected"
+            actions = [Record({"event": "protection_restored", **facts}), Announce(line)]
+        self.warning, self._behind = "", None
+        return actions
+
+    def _facts(self, now_ns: int, step: int) -> dict[str, float]:
+        assert self._behind is not None
+        return {"step": step, "protected_step": self._safe, "seconds": round((now_ns - self._behind[0]) / 1e9, 1)}
+
+
+def _largest_host_bytes(placement: Placement) -> int:
+    sizes: Counter[int] = Counter()
+    for slot in placement.slots:
+        sizes[slot.host] += slot.nbytes
+    return max(sizes.values(), default=0)

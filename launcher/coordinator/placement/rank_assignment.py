@@ -1,0 +1,227 @@
+"""Assigns ranks to hosts, and decides which ranks the job can continue without. No I/O.
+
+    training ─ drained ─▶ leaving ─ state snapshotted ─▶ waiting ─ a host has room ─▶ coming ─ ready ─▶ training
+       └───── its host or its device is lost ──────────────┘
+
+The job continues without the ranks that are waiting or coming if at least --min-ranks others remain. Invariant: rank 0
+always exists.
+
+A job that starts with fewer than its maximum number of hosts has *extra* ranks, which are waiting from the start.
+`Membership.world_size` includes them; `Partitioner.world_size` is the size that the job started with.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+
+from holdfast.proto.messages import Adopt, JobDone, Retire
+
+from ...messages import ClusterState, Host
+from ..state.actions import Action, Record
+from ..state.hosts import HostBook, assign
+from ..state.membership import Membership
+from .repartition import Partitioner
+
+
+class RankAssignment:
+    """Tracks the ranks that are leaving a host, waiting for one, or starting on a new one.
+
+    Args:
+        spread: If no host has room for the ranks of a lost host, overload the surviving hosts instead of waiting.
+        wait_ns: How long to wait for a host for a rank that the job cannot continue without.
+        min_ranks: Continue without unassigned ranks while at least this many others remain; 0 means never.
+    """
+
+    def __init__(
+        self,
+        membership: Membership,
+        book: HostBook,
+        partitioner: Partitioner,
+        *,
+        spread: bool,
+        wait_ns: int,
+        min_ranks: int,
+    ) -> None:
+        self._membership, self._ranks, self._book, self._partitioner = membership, membership.ranks, book, partitioner
+        self._spread, self._wait_ns = spread, wait_ns
+        self.min_ranks = min_ranks
+        self.extra = range(partitioner.world_size, membership.world_size)
+        self.leaving: set[int] = set()
+        """Ranks that will be retired once their state is snapshotted."""
+        self.waiting: dict[int, int] = {}
+        """Rank without a host -> the deadline for finding one."""
+        self.coming: set[int] = set()
+        """Absent ranks that have a host again but have not been admitted to a generation."""
+        self.ready: set[int] = set()
+        """The coming ranks that have finished their setup."""
+        for rank in {*self.extra} - membership.members.keys():
+            self.unassign(0, rank)
+
+    def recall(self, now_ns: int, cluster: ClusterState) -> None:
+        """Restore the assignment from the previous coordinator's cluster state."""
+        for rank, record in self._ranks.items():
+            record.incarnation = max(record.incarnation, cluster.incarnations.get(rank, 0))
+            record.host = cluster.holders.get(rank, -1)
+            self.waiting.pop(rank, None)  # an extra rank may have a host by now
+            if record.host < 0 or (record.host in self._book.all and self._book.all[record.host].lost):
+                record.incarnation += 1  # the rank may have been assigned since, to a host that is not recorded
+                self.waiting[rank] = now_ns + self._wait_ns
+            elif cluster.members and rank not in cluster.members and rank:
+                self.coming.add(rank)
+
+    # ---- queries ------------------------------------------------------------------------------------
+
+    def absent(self) -> Collection[int]:
+        """The waiting and coming ranks that the job continues without. Rank 0 is never one of them."""
+        if not self.waiting and not self.coming:
+            return ()
+        gone = self.waiting.keys() | self.coming
+        return gone - {0} if self.can_continue_without(gone) else self.too_late(gone) | (gone & self.unused())
+
+    def present_count(self) -> int:
+        """Number of ranks that are not absent."""
+        return self._membership.world_size - len(self.absent())
+
+    def can_continue_without(self, ranks: Collection[int]) -> bool:
+        """Whether the other ranks are enough, as far as is known."""
+        left = self._membership.world_size - len(ranks)
+        resizable = self._membership.together or self._partitioner.home != ()
+        return bool(self.min_ranks) and resizable and left >= self.min_ranks
+
+    def holders(self) -> dict[int, int]:
+        """Rank -> host, for the ranks that have a host."""
+        return {rank: record.host for rank, record in self._ranks.items() if rank not in self.waiting}
+
+    def deadlines(self) -> list[tuple[int, int]]:
+        """(Rank, deadline) for each waiting rank that the job cannot continue without."""
+        absent = self.absent()
+        return [(rank, until) for rank, until in self.waiting.items() if rank not in absent]
+
+    def workless(self) -> set[int]:
+        """The extra ranks for which the Trainer has no microbatch."""
+        known = not self._membership.together and self._partitioner.home is not None
+        return {*range(self._partitioner.most_ranks(), self._membership.world_size)} if known else set()
+
+    def unused(self) -> set[int]:
+        """The extra ranks that take no part in training. The job never waits for them."""
+        if not self.extra:
+            return set()
+        return ({*self.extra} - self._partitioner.members(self._partitioner.now)) | self.workless()
+
+    def too_late(self, ranks: Collection[int]) -> set[int]:
+        """Those of `ranks` that would return after the last step and have no state of their own."""
+        return {*ranks} - self._partitioner.members(self._partitioner.now) if self._membership.is_done() else set()
+
+    def has_room(self) -> bool:
+        """Whether some host could take another rank. Counts hosts that have not reconnected after a takeover."""
+        places = sum(host.places for host in self._book.live().values())
+        return places > self._membership.world_size - len(self.waiting)
+
+    def is_over(self) -> bool:
+        """Whether every rank that is not absent has exited successfully."""
+        absent = self.absent()
+        return all(record.ended for rank, record in self._ranks.items() if rank not in absent)
+
+    def done_if_over(self) -> list[Action]:
+        """JobDone if the job is over, otherwise nothing."""
+        return [JobDone()] if self.is_over() else []
+
+    # ---- changes ------------------------------------------------------------------------------------
+
+    def assign_waiting(self, now_ns: int) -> list[Action]:
+        """Assign waiting ranks to the hosts that can take them, and start them unless all ranks restart together."""
+        if not self.waiting:
+            return []
+        together, holders = self._membership.together, self.holders()
+        able = {index: host for index, host in self._book.live().items() if host.connected}
+        absent, actions = {*self.absent()}, list[Action]()
+        lacks_rank_0 = 0 in self.waiting and not together and self.can_continue_without(self.waiting)
+        while lacks_rank_0 and (displaced := self._displaced_by_rank_0(holders, able)) is not None:
+            actions += self.retire(now_ns, [displaced])
+            del holders[displaced]
+        needless = self.too_late(self.waiting) | (self.workless() if self._may_grow() else self.unused())
+        spread = self._spread and not self.min_ranks
+        placed = assign(self.waiting.keys() - needless, holders, able, spread=spread, device=self._book.device())
+        for rank, index in placed.items():
+            del self.waiting[rank]
+            self.coming |= {rank} & absent
+            record = self._ranks[rank]
+            record.host = index
+            actions += [] if together else self.start_orders([rank])
+            moved = {"rank": rank, "incarnation": record.incarnation, "host": index}
+            actions.append(Record({"event": "rank_moved", **moved}))
+        return actions
+
+    def start_orders(self, ranks: Collection[int]) -> list[Action]:
+        """Orders to start each of `ranks` on its host, independently of the other ranks."""
+        records = {rank: self._ranks[rank] for rank in ranks}
+        return [Adopt(record.host, rank, record.incarnation, fired=record.fired) for rank, record in records.items()]
+
+    def unassign(self, now_ns: int, rank: int) -> None:
+        """Take a rank off its host and let it wait for another one."""
+        record = self._ranks[rank]
+        record.advance_to(record.incarnation + 1)
+        record.alive, record.connected, record.host = False, False, -1
+        # An elastic job was not blocked by the ranks that it continued without, so their deadlines start again too.
+        self.waiting |= dict.fromkeys([*(self.waiting if self.min_ranks else ()), rank], now_ns + self._wait_ns)
+        self.coming.discard(rank)
+        self.leaving.discard(rank)
+        self._partitioner.stragglers.forget(rank)
+
+    def unassign_stranded(self, now_ns: int) -> None:
+        """Take the ranks off lost hosts that were left there because they had exited successfully."""
+        lost = self._book.all.keys() - self._book.live().keys()
+        for rank in [rank for rank, record in self._ranks.items() if record.host in lost]:
+            self.unassign(now_ns, rank)
+
+    def retire(self, now_ns: int, ranks: Collection[int]) -> list[Action]:
+        """Terminate the processes of `ranks`. They are replaced only on another host, or when there is room again."""
+        actions: list[Action] = []
+        for rank in sorted(ranks):
+            order = Retire(self._ranks[rank].host, rank, self._ranks[rank].incarnation)
+            self.unassign(now_ns, rank)
+            self._membership.joins.pop(rank, None)
+            actions += [order, Record({"event": "rank_retired", "rank": rank, "incarnation": order.incarnation})]
+        return actions
+
+    def admit_ready(self) -> None:
+        """Make the ready ranks that are still connected part of the next generation."""
+        self.coming -= {rank for rank in self.ready if self._ranks[rank].connected}
+        self.ready = set()
+
+    def defer(self, ranks: set[int]) -> None:
+        """Leave ranks that have joined out of the generation that is being formed; they join the one after it."""
+        self.ready = ranks
+        self.coming |= ranks
+
+    def close_gaps(self, now_ns: int) -> list[Action]:
+        """Give the hosts of the highest ranks to lower ranks that have none, because torch numbers ranks from 0."""
+        most = self._membership.world_size
+        size, actions = most - len(self.waiting), list[Action]()
+        gaps = sorted(rank for rank in self.waiting if rank < size)
+        highest = [rank for rank in range(size, most) if rank not in self.waiting]
+        for gap, rank in zip(gaps, highest, strict=True):
+            self._ranks[gap].host = self._ranks[rank].host
+            del self.waiting[gap]
+            actions += self.retire(now_ns, [rank])
+        return actions
+
+    def _may_grow(self) -> bool:
+        """Whether unused ranks may start. They may not after the first Trainer, because they would lack its result."""
+        membership = self._membership
+        resizable = membership.together or self._partitioner.home
+        return bool(self.min_ranks and membership.step > 0 and membership.trainer == 1 and resizable)
+
+    def _displaced_by_rank_0(self, holders: Mapping[int, int], able: Mapping[int, Host]) -> int | None:
+        """The rank that gives its place to rank 0, from which scripts usually report their progress.
+
+        Returns None if a host has room already, or if no rank can make room.
+        """
+        load = Counter(holders.values())
+        room = {index: host.places - load[index] for index, host in able.items()}
+        if max(room.values(), default=0) > 0:
+            return None
+        # During a drain a host has more ranks than places, so several ranks may have to leave.
+        candidates = [rank for rank, index in holders.items() if index in room and room[index] + load[index] > 0]
+        return max(candidates, key=lambda rank: (room[holders[rank]], rank in self.leaving, rank), default=None)

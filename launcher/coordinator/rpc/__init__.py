@@ -1,0 +1,1 @@
+"""The coordinator's streams and elections, and the gRPC service that carries them."""

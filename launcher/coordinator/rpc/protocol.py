@@ -1,0 +1,567 @@
+"""The coordinator's protocol: tracks streams, runs elections, and routes events to `Job` and orders back. No I/O.
+
+    follower ── enough agents connect and promise ──▶ leader ── quorum lost, or a later promise ──▶ follower
+       └─ not within ELECT_NS: their streams end, and they look for a leader again
+
+Every host has a coordinator, and the first host's is the initial leader. Agents that lose the leader try the hosts in
+the order of the cluster state, so that they meet at the same follower. That follower takes over once enough members of
+the last generation have sent it the cluster state and promised not to follow an earlier leader. Invariants:
+
+* A follower sends nothing that could be mistaken for a leader's message, not even a heartbeat.
+* Messages that arrive before this coordinator is elected are processed afterwards, in order.
+* A coordinator that wakes from a freeze acts on nothing that was queued meanwhile.
+* Orders go to the newest stream of a rank or host.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from math import inf
+from typing import Any, Final
+
+from holdfast.proto.bad_steps import StepRedone
+from holdfast.proto.fingerprint import Fingerprint
+from holdfast.proto.keep_ranks import CannotStay, CanStay
+from holdfast.proto.messages import (
+    Address,
+    Addresses,
+    Adopt,
+    AgentFailed,
+    AgentWelcome,
+    Announce,
+    Beat,
+    Committed,
+    Fence,
+    Form,
+    Goodbye,
+    Hello,
+    Holds,
+    InjectOrder,
+    JobDone,
+    Join,
+    Keep,
+    Learnt,
+    Leaving,
+    Pace,
+    Promise,
+    Promised,
+    RankExited,
+    RankMessage,
+    RankOrder,
+    RankStarted,
+    Ready,
+    Restored,
+    Retire,
+    Retired,
+    StopJob,
+    Suspect,
+    Term,
+    WhereAre,
+)
+from holdfast.proto.nonfinite import NonFinite
+from holdfast.proto.stalls import KillRank, Stalls
+
+from ...messages import (
+    BEAT_NS,
+    FIRST,
+    FOLLOWER,
+    SILENT_NS,
+    AgentHello,
+    AgentMessage,
+    AgentOrder,
+    ClusterChange,
+    ClusterState,
+    Host,
+    Topology,
+    WarmRanks,
+    ping_timeout_ns,
+)
+from ..job import Job
+from ..state.actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
+from ..state.hosts import PROBE_NS
+from ..state.quorum import Ask, Elected, Election, Try
+
+ELECT_NS: Final = 3_000_000_000
+"""How long a caller waits for this coordinator to become the leader."""
+INFORM_NS: Final = 4_000_000
+"""The interval between cluster states before the first generation, per host. Updating hundreds of hosts with every
+heartbeat would leave no time for those that are still connecting.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Send:
+    """Send an order on these streams."""
+
+    order: RankOrder | AgentOrder
+    streams: tuple[Any, ...]
+    ranks: tuple[int, ...] = ()
+    """The rank of each stream, if the streams belong to ranks."""
+
+
+@dataclass(frozen=True, slots=True)
+class End:
+    """End a stream. `refusal`, if set, explains why the caller must not reconnect."""
+
+    stream: Any
+    refusal: str = ""
+
+
+Output = Send | End | Probe | Record
+
+
+@dataclass(slots=True, eq=False)
+class Caller:
+    """The process that opened a stream. `stream` is any object by which the transport identifies it."""
+
+    stream: Any
+    until_ns: int  # how long it waits for an election
+    backlog: list[Any] = field(default_factory=list, kw_only=True)  # the messages that it has sent meanwhile
+
+
+@dataclass(slots=True, eq=False)
+class RankCaller(Caller):
+    """A rank that opened a stream."""
+
+    hello: Hello
+
+
+@dataclass(slots=True, eq=False)
+class AgentCaller(Caller):
+    """An agent that opened a stream. Implements `quorum.Asking`."""
+
+    host: Host
+    ranks: tuple[RankStarted, ...] = ()
+    cluster: ClusterState = field(default_factory=ClusterState)
+    promised: Term = FIRST
+    asked: Term = FIRST
+    missed_ns: int = 0  # when the outage that it reports began, on this host's clock
+    knows: ClusterState | None = None  # the last cluster state sent on this stream
+    placed: Topology | None = None
+
+
+class CoordinatorProtocol:
+    """A state machine whose `on_*` methods take an event and return the outputs to carry out. Not thread-safe."""
+
+    def __init__(self, world_size: int, job: Job | None, options: Mapping[str, Any]) -> None:
+        """Start as a follower if `job` is None. `options` are passed to `Job` in a takeover."""
+        self.address = ""
+        """Where this coordinator listens."""
+        self.job = job
+        self.agents: dict[int, AgentCaller] = {}
+        self._ranks: dict[int, RankCaller] = {}
+        self._world_size = world_size
+        self._options = options
+        self._callers: dict[Any, RankCaller | AgentCaller] = {}
+        self._asking: list[RankCaller | AgentCaller] = []  # callers that wait for an election
+        self._election = Election()
+        self._probed: dict[int, float] = {}  # host -> time of the next probe; inf while one is running
+        self._beat_ns = self._inform_ns = 0
+        self._ran_ns = 0  # time of the last event; a leader has one at least every BEAT_NS
+        self._topology = Topology(-1, {})
+        self._unsent: Tell | None = None
+        self._out: list[Output] = []
+
+    # ---- events -------------------------------------------------------------------------------------
+
+    def on_message(self, now_ns: int, stream: Any, message: RankMessage | AgentMessage) -> list[Output]:
+        """A message has arrived on a stream. The first one must be a hello."""
+        self._notice_freeze(now_ns)
+        caller = self._callers.get(stream)
+        if caller is None:
+            self._on_hello(now_ns, stream, message)
+        elif caller not in self._asking:
+            self._dispatch(now_ns, caller, message)
+        elif isinstance(message, Promised) and isinstance(caller, AgentCaller):
+            caller.promised = message.term
+            self._elect(now_ns)
+        else:
+            caller.backlog.append(message)
+        return self._take_outputs()
+
+    def on_end(self, now_ns: int, stream: Any) -> list[Output]:
+        """The caller has ended a stream, or its connection has broken."""
+        self._notice_freeze(now_ns)
+        caller = self._callers.pop(stream, None)
+        if caller in self._asking:
+            self._asking.remove(caller)
+        elif self.job is not None and caller is not None and self._is_newest(caller):
+            if isinstance(caller, AgentCaller):
+                del self.agents[caller.host.index]
+                self._do(self.job.on_agent_gone(now_ns, caller.host.index))
+            else:
+                del self._ranks[caller.hello.rank]
+                self._do(self.job.on_session_lost(caller.hello.rank, caller.hello.incarnation))
+        return self._take_outputs()
+
+    def on_probe(self, now_ns: int, host: int, *, refused: bool) -> list[Output]:
+        """A probe of a host's liveness port has returned. Only a refused connection proves anything."""
+        self._notice_freeze(now_ns)
+        self._probed[host] = now_ns + PROBE_NS  # otherwise each result would trigger new probes of all other hosts
+        if self.job is not None:
+            self._do(self.job.on_probe(now_ns, host, refused=refused))
+        elif refused:
+            self._election.dead.add(host)
+            self._elect(now_ns)
+        return self._take_outputs()
+
+    def on_ping(self, now_ns: int) -> tuple[list[Output], int]:
+        """An agent is looking for the leader. Returns the outputs, and the number of this leader's term or FOLLOWER."""
+        self._notice_freeze(now_ns)
+        return self._take_outputs(), FOLLOWER if self.job is None else self.job.term.number
+
+    def on_inject(self, rank: int, kind: str, fault: str) -> list[Output]:
+        """Forward a fault order to the agent of the rank's host. Returns nothing if that agent is not connected."""
+        record = self.job.ranks.get(rank) if self.job is not None else None
+        caller = self.agents.get(record.host) if record is not None else None
+        if caller is None:
+            return []
+        ordered: dict[str, object] = {"event": "fault_ordered", "rank": rank, "kind": kind, "id": fault}
+        return [Record(ordered), Send(InjectOrder(rank, kind), (caller.stream,))]
+
+    def on_drain(self, now_ns: int, target: str, *, undo: bool) -> tuple[list[Output], str, str]:
+        """Drain a rank or host, or undo that. Returns the outputs, a refusal (empty if none) and a description."""
+        self._notice_freeze(now_ns)
+        if self.job is None:
+            return self._take_outputs(), "this coordinator is not the leader", ""
+        actions, refused, description = self.job.on_drain(now_ns, target, undo=undo)
+        self._do(actions)
+        return self._take_outputs(), refused, description
+
+    def on_tick(self, now_ns: int) -> list[Output]:
+        """Act on every deadline that has passed."""
+        self._notice_freeze(now_ns)
+        self._probed = {host: again_ns for host, again_ns in self._probed.items() if again_ns > now_ns}
+        self._elect(now_ns)
+        if self._beat_ns <= now_ns:
+            self._beat_ns = now_ns + BEAT_NS
+            if self._inform_ns <= now_ns:
+                self._inform_ns = now_ns + len(self.agents) * INFORM_NS
+                self._inform()
+            if self.job is not None:
+                job = self.job
+                beat = Beat(job.is_alone(now_ns), job.managed, job.membership.together, stalled=bool(job.hangs.stall))
+                self._send_to_hosts(self.agents, replace(beat, outage_ns=_outage_ns(job, now_ns)))
+        if self.job is not None:
+            self._do(self.job.on_tick(now_ns))
+        return self._take_outputs()
+
+    def next_tick_ns(self) -> float:
+        """When `on_tick` is next due."""
+        if self.job is not None:
+            return min(self._beat_ns, self.job.next_tick_ns() or inf)
+        return min([*self._probed.values(), *(caller.until_ns for caller in self._asking)], default=inf)
+
+    def _take_outputs(self) -> list[Output]:
+        out, self._out = self._out, []
+        return out
+
+    # ---- callers ------------------------------------------------------------------------------------
+
+    def _on_hello(self, now_ns: int, stream: Any, hello: RankMessage | AgentMessage) -> None:
+        caller: RankCaller | AgentCaller
+        if isinstance(hello, AgentHello):
+            host = replace(hello.host)  # a copy, because the job modifies it
+            caller = AgentCaller(stream, now_ns + ELECT_NS, host, hello.ranks, hello.cluster, hello.promised)
+            caller.missed_ns = now_ns - hello.outage_ns
+            if self.job is not None and hello.promised > self.job.term:
+                # Other hosts may already have another leader. A new election determines the current state.
+                reason = f"host {host.name} promised to follow {hello.promised.leader}"
+                self._resign({"event": "coordinator_resigned", "reason": reason})
+        elif not isinstance(hello, Hello):
+            return self._end(stream, "the first message of a stream must be a hello")
+        elif not self._belongs(hello):
+            size = self._world_size
+            return self._end(stream, f"rank {hello.rank} of {hello.world_size} does not belong to a job of {size}")
+        else:
+            caller = RankCaller(stream, now_ns + ELECT_NS, hello)
+        self._callers[stream] = caller
+        if self.job is not None:
+            self._admit(now_ns, caller)
+        else:
+            self._asking.append(caller)
+            self._elect(now_ns)
+
+    def _belongs(self, hello: Hello) -> bool:
+        """Whether the caller can be a rank of this job. A `protect()` script may restart with another world size."""
+        most: int = max(self._world_size, self._options.get("max_ranks", 0))
+        if hello.together:
+            return 0 <= hello.rank < hello.world_size <= most
+        return 0 <= hello.rank < most and hello.world_size == self._world_size
+
+    def _admit(self, now_ns: int, caller: RankCaller | AgentCaller) -> None:
+        """Pass a caller's hello, and the messages in its backlog, to the job."""
+        job = self.job
+        if job is None:
+            return  # this coordinator has already stepped down again
+        if isinstance(caller, AgentCaller):
+            ranks = [(started.rank, started.incarnation, started.pid) for started in caller.ranks]
+            job.recall(now_ns, caller.cluster)
+            actions = job.on_agent_hello(now_ns, caller.host, ranks, caller.cluster.incarnations)
+            index = caller.host.index
+            if WelcomeAgent(index, fenced=True) in actions:  # its number may belong to another host
+                return self._send(AgentWelcome(index, True, job.term), [caller])
+            self.agents[index] = caller
+            for one in caller.ranks:
+                if one.store and one.incarnation == job.ranks[one.rank].incarnation:
+                    actions += job.on_store(one.store, warm=one.source == "warm")
+            if len(actions) == 2 and isinstance(tell := actions[1], Tell) and tell.cluster.members:
+                # A member has only reconnected, as all do after a takeover. The others hear of it with a heartbeat.
+                self._do(actions[:1])
+                self._unsent = tell
+                self._tell(tell, [caller])
+                actions = []
+        else:
+            hello = caller.hello
+            if hello.incarnation < job.ranks[hello.rank].incarnation:
+                return self._end(caller.stream)  # the process has been replaced
+            self._ranks[hello.rank] = caller
+            actions = job.on_rank_hello(now_ns, hello)
+        self._do(actions)
+        for message in caller.backlog:
+            self._dispatch(now_ns, caller, message)
+
+    def _is_newest(self, caller: RankCaller | AgentCaller) -> bool:
+        """Whether this is the admitted stream of its rank or host, and no newer one has replaced it."""
+        if isinstance(caller, AgentCaller):
+            return self.agents.get(caller.host.index) is caller
+        return self._ranks.get(caller.hello.rank) is caller
+
+    def _dispatch(self, now_ns: int, caller: RankCaller | AgentCaller, message: Any) -> None:
+        job = self.job
+        if job is None or not self._is_newest(caller):
+            return
+        if isinstance(caller, AgentCaller) and job.book.all[caller.host.index].lost:  # it has woken from a freeze
+            del self.agents[caller.host.index]
+            self._send(AgentWelcome(caller.host.index, True, job.term), [caller])
+        elif isinstance(caller, AgentCaller):
+            self._do(dispatch_agent(job, caller.host.index, message, now_ns, foreign=self._is_foreign(caller.host)))
+        else:
+            rank, incarnation = caller.hello.rank, caller.hello.incarnation
+            foreign = self._is_foreign(job.book.all.get(job.ranks[rank].host))
+            self._do(dispatch_rank(job, rank, incarnation, message, now_ns, foreign=foreign))
+
+    def _is_foreign(self, host: Host | None) -> bool:
+        """Whether that is another host, whose monotonic clock is not comparable with this one."""
+        return host is not None and host.coordinator not in ("", self.address)
+
+    # ---- leadership ---------------------------------------------------------------------------------
+
+    def _notice_freeze(self, now_ns: int) -> None:
+        """Resign if this process has not run for so long that the agents may have elected another leader.
+
+        Queued heartbeats would otherwise look like a quorum, and the hosts whose heartbeats are read last like lost.
+        """
+        job = self.job
+        paused_ns = now_ns - self._ran_ns if self._ran_ns else 0
+        self._ran_ns = now_ns
+        if job is None or paused_ns <= SILENT_NS - BEAT_NS + ping_timeout_ns(job.book.lease_ns):
+            return
+        if job.quorum.newest and len(job.book.live()) > 1:
+            self._resign({"event": "coordinator_resigned", "reason": f"it did not run for {paused_ns / 1e9:.1f} s"})
+        else:  # no other coordinator can be elected
+            for index in job.book.live():
+                job.book.beat(now_ns, index)
+
+    def _elect(self, now_ns: int) -> None:
+        """Advance the election, and take over if enough agents have called and promised."""
+        while self._asking and self._asking[0].until_ns <= now_ns:
+            self._end(self._asking.pop(0).stream)
+        agents = [caller for caller in self._asking if isinstance(caller, AgentCaller)]
+        if self.job is not None or not agents:
+            return
+        self._election.leader = self.address
+        match self._election.next(agents):
+            case Elected(term, cluster):
+                self._take_over(now_ns, term, cluster)
+            case Ask(term, indices):
+                for index in indices:
+                    agents[index].asked = term
+                self._send(Promise(term), [agents[index] for index in indices])
+            case Try(hosts):
+                for host in hosts:
+                    if host.index not in self._probed:
+                        self._probed[host.index] = inf
+                        self._out.append(Probe(host.index, host.liveness_port))
+
+    def _take_over(self, now_ns: int, term: Term, cluster: ClusterState) -> None:
+        self.job = Job.from_cluster(self._world_size, cluster, now_ns, term=term, **self._options)
+        callers, self._asking = self._asking, []
+        agents = [caller for caller in callers if isinstance(caller, AgentCaller)]
+        agents.sort(key=lambda caller: caller.host.index)
+        missed_ns = max(caller.missed_ns for caller in agents)
+        for known in self.job.book.all.values():
+            known.missed_ns = missed_ns
+        event = {"event": "coordinator_took_over", "generation": cluster.generation, "term": term.number}
+        self._out.append(Record({**event, "hosts": [caller.host.index for caller in agents]}))
+        for caller in agents:
+            self._admit(now_ns, caller)
+        for host in sorted(self._election.dead):
+            if self.job is not None:
+                self._do(self.job.on_probe(now_ns, host, refused=True))
+        self._election = Election()
+        for rank in callers:
+            if isinstance(rank, RankCaller):
+                self._admit(now_ns, rank)
+
+    def _step_down(self, reason: str) -> None:
+        """Give up leadership for lack of a quorum. Agents are fenced, so that their ranks do not wait for others."""
+        assert self.job is not None
+        self._send_to_hosts(self.agents, AgentWelcome(-1, True, self.job.term))
+        self._resign({"event": "coordinator_stepped_down", "reason": reason})
+
+    def _resign(self, event: dict[str, object]) -> None:
+        self._out.append(Record(event))
+        self.job, self.agents, self._ranks = None, {}, {}
+        for stream in list(self._callers):
+            self._end(stream)
+
+    # ---- orders -------------------------------------------------------------------------------------
+
+    def _do(self, actions: Iterable[Action]) -> None:
+        for action in actions:
+            match action:
+                case Fence() | Form() | Addresses() | Keep():
+                    there = [rank for rank in action.ranks if rank in self._ranks]
+                    self._out.append(Send(action, tuple(self._ranks[rank].stream for rank in there), tuple(there)))
+                case StopJob(exit_code, reason, but):
+                    self._out.append(Record({"event": "stop", "exit_code": exit_code, "reason": reason}))
+                    self._send_to_hosts(self.agents.keys() - {but}, action)
+                case Announce() | JobDone():
+                    self._send_to_hosts(self.agents, action)
+                case Adopt(host) | Retire(host) | KillRank(host):
+                    self._send_to_hosts((host,), action)
+                case WelcomeAgent(host, fenced):
+                    assert self.job is not None
+                    self._send_to_hosts((host,), AgentWelcome(host, fenced, self.job.term))
+                case Tell():
+                    # No election is possible before the first generation, so updates are batched with a heartbeat.
+                    self._unsent = action
+                    if action.cluster.members:
+                        self._inform()
+                case Record(event):
+                    trainer = self.job.membership.trainer if self.job is not None else 1
+                    self._out.append(Record({"trainer": trainer, **event}) if trainer > 1 else action)
+                case Probe():
+                    self._out.append(action)
+                case StepDown(reason):
+                    return self._step_down(reason)
+
+    def _inform(self) -> None:
+        """Send the pending cluster state to the agents that lack it."""
+        tell, self._unsent = self._unsent, None
+        if tell is not None:
+            self._tell(tell, [caller for caller in self.agents.values() if caller.knows is not tell.cluster])
+
+    def _tell(self, tell: Tell, agents: list[AgentCaller]) -> None:
+        """Send a cluster state. An agent that has an earlier one from this stream gets only the changes."""
+        groups: dict[int, list[AgentCaller]] = {}
+        for caller in agents:
+            groups.setdefault(caller.knows.number if caller.knows is not None else -1, []).append(caller)
+        for callers in groups.values():
+            known = callers[0].knows
+            self._send(tell.cluster if known is None else ClusterChange.of(known, tell.cluster), callers)
+            for caller in callers:
+                caller.knows = tell.cluster
+        if replace(tell.topology, number=self._topology.number) != self._topology:
+            self._topology = tell.topology
+        late = [caller for caller in agents if caller.placed is not self._topology and caller.host.index in tell.hosts]
+        self._send(self._topology, late)
+        for caller in late:
+            caller.placed = self._topology
+
+    def _send_to_hosts(self, hosts: Iterable[int], order: AgentOrder) -> None:
+        """Send an order to those agents of `hosts` that are connected."""
+        self._send(order, [self.agents[host] for host in hosts if host in self.agents])
+
+    def _send(self, order: RankOrder | AgentOrder, callers: Collection[Caller]) -> None:
+        if callers:
+            self._out.append(Send(order, tuple(caller.stream for caller in callers)))
+
+    def _end(self, stream: Any, refusal: str = "") -> None:
+        self._callers.pop(stream, None)
+        self._out.append(End(stream, refusal))
+
+
+def _outage_ns(job: Job, now_ns: int) -> int:
+    """How long the current outage has lasted, or 0. Agents pass it on, in case this leader does not see its end."""
+    starts = [host.missed_ns or host.heard_ns for host in job.book.live().values() if not host.answers]
+    return now_ns - min([job.recoveries.began_ns or now_ns, *starts])
+
+
+def dispatch_rank(
+    job: Job, rank: int, incarnation: int, message: RankMessage, now_ns: int, *, foreign: bool
+) -> list[Action]:
+    """Pass a rank's message to the job. With `foreign`, its timestamps come from another host's clock."""
+    match message:
+        case Join():
+            return job.on_join(now_ns, rank, message.generation, message)
+        case Address() | WhereAre():
+            return job.on_address(rank, message)
+        case Restored():
+            return job.on_restored(rank, replace(message, restored_ns=now_ns) if foreign else message)
+        case Committed(generation, step, loss, first):
+            committed_ns = now_ns if foreign else message.committed_ns
+            actions = job.on_committed(rank, generation, step, committed_ns, loss, first)
+            actions += job.on_protected(message.protected_placement, message.protected_step)
+            if rank == 0:
+                actions += job.on_progress(now_ns, message)
+            if message.replica_mismatch:
+                actions += job.on_mismatch(rank, step, message.replica_mismatch)
+            return actions
+        case Suspect(generation, what):
+            return job.on_suspect(now_ns, rank, generation, what)
+        case Pace():
+            return job.on_pace(now_ns, rank, message)
+        case StepRedone():
+            return job.on_step_redone(message)
+        case NonFinite():
+            return job.on_nonfinite(now_ns, rank, message)
+        case CanStay() | CannotStay():
+            return job.on_staying(now_ns, rank, incarnation, message)
+        case Ready():
+            return job.on_ready(now_ns, rank)
+        case Goodbye(_, step, ledger):
+            return job.on_goodbye(now_ns, rank, incarnation, step, ledger)
+        case Holds():
+            actions = job.on_fingerprint(now_ns, rank, message.fingerprint) if message.fingerprint else []
+            return [*actions, *job.on_holds(rank, message)]
+        case Fingerprint():
+            return job.on_fingerprint(now_ns, rank, message)
+    return []
+
+
+def dispatch_agent(job: Job, host: int, message: AgentMessage, now_ns: int, *, foreign: bool) -> list[Action]:
+    """Pass an agent's message to the job. With `foreign`, its timestamps come from another host's clock."""
+    job.book.beat(now_ns, host)
+    match message:
+        case RankStarted(rank, incarnation, pid, source, store):
+            actions = job.on_rank_started(now_ns, rank, incarnation, pid, host, source)
+            # The store of a superseded start order is ignored.
+            current = store and incarnation == job.ranks[rank].incarnation
+            return [*actions, *job.on_store(store, warm=source == "warm")] if current else actions
+        case WarmRanks():
+            return job.on_warm_ranks(host, message)
+        case RankExited(detected_ns=detected_ns, last_progress_ns=progress_ns):
+            if foreign:
+                progress_ns = now_ns - (detected_ns - progress_ns) if progress_ns else 0
+                message = replace(message, detected_ns=now_ns, last_progress_ns=progress_ns)
+            return job.on_rank_exited(now_ns, message)
+        case AgentFailed(device=device) if device is not None:
+            return job.on_device_failed(now_ns, host, message)
+        case AgentFailed(reason, _, rank, held) if rank >= 0:
+            return job.on_rank_failed(now_ns, host, rank, reason, held)
+        case AgentFailed(reason, waits):
+            return job.on_agent_failed(host, reason, waits=waits)
+        case Retired(held):
+            job.book.all[host].held = held
+        case Beat():
+            return job.on_beat(now_ns, host, message)
+        case Stalls():
+            return job.hangs.on_stalls(now_ns, host, message)
+        case Leaving():
+            return job.on_leaving(now_ns, host)
+        case Learnt(term, number):
+            return job.on_agent_learnt(host, term, number)
+    return []

@@ -1,0 +1,1 @@
+"""The decisions that only a `protect()` script needs. No I/O."""

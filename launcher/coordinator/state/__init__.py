@@ -1,0 +1,1 @@
+"""What the leader knows about ranks, hosts and generations. No I/O."""

@@ -1,0 +1,68 @@
+"""Actions that `Job` returns and protocol.py carries out, in addition to messages from proto/messages.py."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from holdfast.proto.messages import Addresses, Adopt, Announce, Fence, Form, JobDone, Keep, Retire, StopJob
+from holdfast.proto.stalls import KillRank
+
+from ...messages import ClusterState, Topology
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """Append a line to the event log, from which the coordinator also restarts."""
+
+    event: dict[str, object]
+
+
+@dataclass(frozen=True, slots=True)
+class WelcomeAgent:
+    """Send an agent its host number. With `fenced`, the host was declared lost and must terminate its ranks."""
+
+    host: int
+    fenced: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """Try to connect to the liveness port of a host."""
+
+    host: int
+    liveness_port: str
+
+
+@dataclass(frozen=True, slots=True)
+class Tell:
+    """Send the newest cluster state to all agents, and the parity topology to the agents of `hosts`."""
+
+    cluster: ClusterState
+    topology: Topology
+    hosts: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class StepDown:
+    """Stop leading, because this coordinator has lost its quorum."""
+
+    reason: str
+
+
+Action = (
+    Fence
+    | Form
+    | Addresses
+    | Keep
+    | StopJob
+    | Record
+    | Announce
+    | JobDone
+    | WelcomeAgent
+    | Probe
+    | Adopt
+    | Retire
+    | KillRank
+    | Tell
+    | StepDown
+)

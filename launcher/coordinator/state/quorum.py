@@ -1,0 +1,204 @@
+"""Leader election, and the quorum that commits a membership change: joint consensus, as in Raft. No I/O.
+
+    agents call a follower ─▶ Election: a quorum ─▶ Promise(term) ─▶ a quorum promised ─▶ leader, from their state
+    leader: new members ─▶ JointQuorum: ClusterState sent ─▶ acknowledged by all live hosts and a quorum ─▶ Form
+
+The cluster state is the only record of the job that outlives a coordinator, and only the agents store it. A leader is
+therefore elected by the hosts of the newest cluster state that any of the voters has. Ranks act on new members (hosts,
+placement) only once every agent that could elect the next leader has acknowledged them. Until then, every decision
+needs a quorum in the previous memberships and in the new one.
+
+An agent stores the cluster state and its promises in memory only, so they die with it. For that reason all live agents
+must acknowledge a cluster state, not just a majority. For the same reason, a host that has terminated its ranks has a
+full vote but cannot leave dead hosts out of the count: it may have missed a change that only they had seen.
+
+Invariants:
+
+* An agent that has promised a term follows no coordinator of an older term. The previous leader then has no quorum and
+  no rank acts on its decisions, even though its leases on the new leader's hosts expire earlier.
+* Every quorum that can elect a leader has the membership that ranks act on, or is part of that membership.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from holdfast.proto.messages import Term
+
+from ...messages import ClusterState, Host, newest
+from .hosts import has_quorum
+
+Voters = Mapping[int, int]
+"""Rank -> number of its host."""
+
+
+def may_elect(voters: Voters, here: Collection[int], former: Collection[int], dead: Collection[int]) -> bool:
+    """Whether the calling agents are enough to elect a leader.
+
+    `here` holds their current host numbers, and `former` the numbers that they gave up together with their ranks.
+    """
+    heard = {*here, *former}
+    if not has_quorum(voters, heard, dead):
+        return False
+    # The others may have evicted the hosts that terminated their ranks, continued, and then died. Only a majority of
+    # all hosts, including dead ones, is then sure to have seen that.
+    return not set(voters.values()).isdisjoint(here) or has_quorum(voters, heard, ())
+
+
+def configurations(cluster: ClusterState) -> tuple[Voters, ...]:
+    """The memberships that must each have a quorum, with the newest last."""
+    return (*cluster.before, cluster.members) if cluster.members else ()
+
+
+@dataclass(slots=True)
+class JointQuorum:
+    """The memberships whose quorums the leader needs, and the change that is waiting to be committed."""
+
+    committed: tuple[Voters, ...] = ()
+    proposed: Voters | None = None
+    since: int = 0  # number of the cluster state that proposed it
+    learnt: dict[int, int] = field(default_factory=dict)  # host -> newest cluster state that it acknowledged
+    _unseen: list[int] = field(default_factory=list)  # hosts of the proposal that waits() has not yet seen acknowledge
+
+    @property
+    def newest(self) -> Voters:
+        """Rank -> host, for the members that are published in the cluster state."""
+        if self.proposed is not None:
+            return self.proposed
+        return self.committed[-1] if self.committed else {}
+
+    @property
+    def before(self) -> tuple[Voters, ...]:
+        """The other memberships that are published with it."""
+        return tuple(voters for voters in self.committed if voters != self.newest)
+
+    def propose(self, voters: Voters, number: int) -> None:
+        """Propose these members. `number` is the first cluster state that contains them."""
+        self.proposed, self.since, self._unseen = voters, number, [*{*voters.values()}]
+        # The job's first membership counts at once, because an agent that receives it may hold an election with it.
+        self.committed = self.committed or (voters,)
+
+    def withdraw(self) -> None:
+        """Drop the proposal. No rank has acted on it, and none will."""
+        self.proposed = None
+
+    def decides(self, heard: Collection[int], dead: Collection[int]) -> bool:
+        """Whether the hosts in `heard` have a quorum in every membership."""
+        return all(has_quorum(voters, heard, dead) for voters in self.committed)
+
+    def may_evict(self, here: set[int], heard: set[int], dead: Collection[int]) -> bool:
+        """Whether hosts may be declared lost. `here` is the part of `heard` that is the agents' current numbers.
+
+        This takes the quorum of an election, because a leader that was cut off may have been replaced.
+        """
+        return all(may_elect(voters, here, heard - here, dead) for voters in self.committed)
+
+    def missing(self, live: Collection[int]) -> set[int]:
+        """The live hosts whose agents have not acknowledged the proposal yet."""
+        assert self.proposed is not None
+        concerned = {host for voters in (*self.committed, self.proposed) for host in voters.values()}
+        return {host for host in concerned.intersection(live) if self.learnt.get(host, -1) < self.since}
+
+    def waits(self, hosts: Mapping[int, Host]) -> bool:
+        """True if some host is known to be `missing`. Called for every acknowledgement, so it avoids a full scan."""
+        while self._unseen:
+            index = self._unseen[-1]
+            if index in hosts and not hosts[index].lost and self.learnt.get(index, -1) < self.since:
+                return True
+            self._unseen.pop()
+        return False
+
+    def is_learnt(self, live: Collection[int], know: Collection[int], dead: Collection[int]) -> bool:
+        """Whether the proposal can be committed. `know` holds all numbers of the agents that acknowledged it."""
+        assert self.proposed is not None
+        sides = (*self.committed, self.proposed)
+        return not self.missing(live) and all(has_quorum(voters, know, dead) for voters in sides)
+
+    def knowing(self) -> set[int]:
+        """The hosts whose agents have acknowledged the proposal."""
+        return {host for host, number in self.learnt.items() if number >= self.since}
+
+    def commit(self) -> None:
+        """Commit the proposal, which becomes the only membership."""
+        assert self.proposed is not None
+        self.committed, self.proposed = (self.proposed,), None
+
+
+class Asking(Protocol):
+    """An agent that has called a follower."""
+
+    host: Host
+    cluster: ClusterState
+    promised: Term
+    asked: Term
+
+
+@dataclass(frozen=True, slots=True)
+class Try:
+    """There is no quorum yet. Probe these hosts: a refused connection removes a host from the count."""
+
+    hosts: tuple[Host, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Ask:
+    """The callers are a quorum. Ask them to promise not to follow an older coordinator."""
+
+    term: Term
+    indices: tuple[int, ...]  # positions in the list of callers
+
+
+@dataclass(frozen=True, slots=True)
+class Elected:
+    """A quorum has promised, so this coordinator leads."""
+
+    term: Term
+    cluster: ClusterState
+
+
+class Election:
+    """The campaign of the coordinator at address `leader`, until it is elected."""
+
+    def __init__(self, leader: str = "") -> None:
+        self.leader = leader
+        self.term: Term | None = None  # the term that agents are asked to promise
+        self.dead: set[int] = set()  # hosts whose liveness port refused a connection
+
+    def next(self, asking: Sequence[Asking]) -> Try | Ask | Elected:
+        """The next move, given the agents that are calling now."""
+        cluster = newest(one.cluster for one in asking)
+        if not cluster.members:
+            return Try()  # before the first generation only the first coordinator may decide
+        if not self._may(cluster, asking):
+            known = self._known(cluster, asking)
+            return Try(tuple(host for host in cluster.hosts if host.index not in known))
+        highest = max(cluster.term, *(one.promised for one in asking))
+        if self.term is None or highest > self.term:
+            self.term = Term(highest.number + 1, self.leader)
+        if self._may(cluster, [one for one in asking if one.promised == self.term]):
+            return Elected(self.term, cluster)
+        return Ask(self.term, tuple(i for i, one in enumerate(asking) if one.asked < self.term))
+
+    def _may(self, cluster: ClusterState, asking: Iterable[Asking]) -> bool:
+        here, former = _numbers(cluster, asking)
+        dead = self._dead(cluster) - here - former
+        return all(may_elect(voters, here, former, dead) for voters in configurations(cluster))
+
+    def _known(self, cluster: ClusterState, asking: Iterable[Asking]) -> set[int]:
+        here, former = _numbers(cluster, asking)
+        return here | former | self._dead(cluster)
+
+    def _dead(self, cluster: ClusterState) -> set[int]:
+        ports = {host.liveness_port for host in cluster.hosts if host.proven or host.index in self.dead} - {""}
+        return self.dead | {host.index for host in cluster.hosts if host.proven or host.liveness_port in ports}
+
+
+def _numbers(cluster: ClusterState, asking: Iterable[Asking]) -> tuple[set[int], set[int]]:
+    """The current and the former host numbers of these agents, as far as the cluster state lists them."""
+    asking = list(asking)
+    now = {(one.host.index, one.host.liveness_port) for one in asking}
+    ports = {one.host.liveness_port for one in asking} - {""}
+    here = {host.index for host in cluster.hosts if (host.index, host.liveness_port) in now}
+    return here, {host.index for host in cluster.hosts if host.liveness_port in ports} - here

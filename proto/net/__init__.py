@@ -1,0 +1,1 @@
+"""Addresses, gRPC channels, the protobuf codec and TLS."""

@@ -1,0 +1,1 @@
+"""The plan of a pipeline, and the planners that make it. No I/O."""

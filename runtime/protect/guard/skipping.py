@@ -1,0 +1,98 @@
+"""Skips the update of a step in a script's own loop.
+
+Optimizers leave a parameter without a gradient unchanged, so the gradients are hidden for the length of
+`optimizer.step()`, and are zero afterwards. Buffers that the step made non-finite are put back. All
+else in the step runs as usual, including schedulers and the data loader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from ...snapshot.finite import is_faulty, is_watched
+from ...state.dtensor import local_of
+from ..state.adapters import parameters_of
+from ..state.script_state import ScriptState
+
+Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+
+
+class Skipper:
+    """Skips the same updates on all ranks. It registers no hooks until there may be one to skip."""
+
+    def __init__(self, state: ScriptState, *, by_gradients: bool) -> None:
+        """`by_gradients` is for jobs that cannot redo a step: all ranks check their gradients before each update."""
+        self._state, self._by_gradients = state, by_gradients
+        self._steps: Collection[int] = ()
+        self._hooked = self._skipped = False
+        self._hidden: list[tuple[torch.Tensor, torch.Tensor]] = []
+        self._statistics: dict[str, torch.Tensor] = {}  # As of the last update.
+
+    def skip(self, steps: Collection[int]) -> None:
+        """Skip the updates of these steps, counted from 1."""
+        self._steps, self._hidden = steps, []
+        if (steps or self._by_gradients) and not self._hooked:
+            self._hooked = True
+            for optimizer in self._state.optimizers:
+                optimizer.register_step_pre_hook(self._before)
+                optimizer.register_step_post_hook(self._after)
+
+    @property
+    def has_skipped(self) -> bool:
+        """Whether an update has been skipped since the last call of committed()."""
+        return self._skipped
+
+    def committed(self, *, updated: bool, overflowed: bool = False) -> None:
+        """Call at the start and before each commit, to repair the buffers and remember them for a later step."""
+        skipped, self._skipped = self._skipped or overflowed, self._skipped and not updated
+        if not updated or not (self._by_gradients or self._state.step < max(self._steps, default=0)):
+            return
+        buffers = [entry for entry in self._state.entries() if entry.state == "buffer" and is_watched(entry)]
+        for entry in buffers if skipped or self._state.step + 1 in self._steps else ():
+            if entry.name in self._statistics and is_faulty(entry):
+                entry.tensor.copy_(self._statistics[entry.name])
+        self._statistics = {entry.name: entry.tensor.clone() for entry in buffers}
+
+    def _before(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
+        """`args` begins with the optimizer. With a closure, the gradients exist only once that has run."""
+        closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
+        if not callable(closure):
+            self._hide_if_due(optimizer)
+            return args, kwargs
+
+        def then_hide() -> Any:
+            loss = closure()
+            self._hide_if_due(optimizer)
+            return loss
+
+        if "closure" in kwargs:
+            return args, kwargs | {"closure": then_hide}
+        return (args[0], then_hide, *args[2:]), kwargs
+
+    def _hide_if_due(self, optimizer: torch.optim.Optimizer) -> None:
+        parameters = parameters_of(optimizer)
+        if self._state.step + 1 in self._steps or (self._by_gradients and _any_nonfinite(parameters)):
+            self._skipped = True
+            self._hidden += [(one, one.grad) for one in parameters if one.grad is not None]
+            for parameter in parameters:
+                parameter.grad = None
+
+    def _after(self, *_: Any) -> None:
+        while self._hidden:
+            parameter, gradient = self._hidden.pop()
+            parameter.grad = gradient.detach().zero_()
+
+
+def _any_nonfinite(parameters: list[torch.Tensor]) -> bool:
+    """Whether any rank has a non-finite gradient for these parameters. Collective."""
+    found = torch.zeros((), device=local_of(parameters[0]).device)
+    for gradient in (local_of(one.grad) for one in parameters if one.grad is not None):
+        values = gradient.coalesce().values() if gradient.is_sparse else gradient
+        found += (~values.isfinite().all()).to(found.device)
+    if dist.is_initialized():
+        dist.all_reduce(found)
+    return bool(found)

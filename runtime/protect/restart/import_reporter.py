@@ -1,0 +1,37 @@
+"""Tells the agent which modules a script has imported, so that the fork server imports them for later processes."""
+
+from __future__ import annotations
+
+import sys
+from typing import Final
+
+from ...rank.session import Session
+
+FEW_MODULES: Final = 100
+"""This many modules are imported in a tenth of a second, so preloading them is not worthwhile."""
+
+
+class ImportReporter:
+    """Reports at protect(), and again after the first step, in which frameworks and compilers import more."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._reported = 0
+
+    def report(self) -> None:
+        """Report all modules that the script has imported, if there are new ones."""
+        preloaded = self._session.identity.preloaded
+        modules = imported(preloaded) if len(sys.modules) > preloaded + FEW_MODULES else []
+        if len(modules) > self._reported:
+            self._reported = len(modules)
+            self._session.imported(modules)
+
+
+def imported(before: int) -> list[str]:
+    """The installed modules that the script has imported after the first `before`, in order; empty if there are few.
+
+    The user's own modules are left out, because they may change before the next start.
+    """
+    loaded = list(sys.modules.copy().items())[before:]
+    found = [name for name, module in loaded if "-packages" in (getattr(module, "__file__", None) or "")]
+    return found if len(found) > FEW_MODULES else []

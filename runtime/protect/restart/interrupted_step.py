@@ -1,0 +1,54 @@
+"""Clears what an interrupted step leaves in a process, beyond the state that a snapshot replaces."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from typing import Any, Final
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from ... import torch_compat
+from ...layers.tied_weights import living
+
+_UNSUPPORTED: Final = ("DeepSpeedEngine", "FullyShardedDataParallel")
+
+
+def why_not_discardable(objects: Iterable[Any]) -> str:
+    """Why discard_step() is not enough for the arguments of protect(); empty if it is."""
+    kinds = sorted(
+        {kind.__name__ for part in _parts(objects) for kind in type(part).__mro__}.intersection(_UNSUPPORTED)
+    )
+    return f"has a {kinds[0]}, which cannot discard an interrupted step" if kinds else ""
+
+
+def overlooked_wrapper(objects: Iterable[Any]) -> str:
+    """Describe a wrapper that is not among the arguments of protect(), or return "". Searches the whole heap.
+
+    Its collectives depend on how many steps its process has run, so a replacement's would not match the others'.
+    """
+    fsdp1 = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", None)
+    given = set(map(id, _parts(objects)))
+    for kind in filter(None, (DistributedDataParallel, fsdp1)):
+        if any(id(one) not in given for one in living(kind)):
+            return f"has a {kind.__name__} that protect() was not given"
+    return ""
+
+
+def discard_step(objects: Iterable[Any]) -> None:
+    """Make the arguments of protect() ready for a new forward pass, with no gradients. So too any FSDP2 module."""
+    torch_compat.reset_fsdp()
+    for part in _parts(objects):
+        if isinstance(part, torch.amp.GradScaler):
+            torch_compat.reset_scaler(part)
+        elif isinstance(part, DistributedDataParallel):
+            torch_compat.reset_reducer(part)
+        for tensor in part.parameters(recurse=False) if isinstance(part, nn.Module) else [part]:
+            if isinstance(tensor, torch.Tensor):
+                tensor.grad = None
+
+
+def _parts(objects: Iterable[Any]) -> list[Any]:
+    return [part for one in objects for part in (one.modules() if isinstance(one, nn.Module) else [one])]

@@ -1,0 +1,143 @@
+"""Disk checkpoints for `protect(..., checkpoint_dir=...)`, under any launcher or none.
+
+    under `holdfast run`   the rank sends the folder to its agent, which starts the host's saver
+    otherwise              the host's first rank starts the saver, and all local ranks hold its stdin open
+
+    a rank exits or gets SIGTERM ──▶ closes its end ──▶ the last rank waits until the newest complete step is written
+
+Launchers wait only for their ranks, which is why one rank stays. If all ranks are killed, the saver still writes the
+checkpoint. ckpt/saver writes checkpoints and recovery/disk.py reads them.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import sys
+import threading
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from holdfast.ckpt.ipc.launch import SAVER, module_command, saver_arguments, start_daemon
+from holdfast.ckpt.ipc.sockets import readable
+from holdfast.ckpt.memory.deadlines import allowance_s
+from holdfast.ckpt.remote.location import Location, locate
+from holdfast.ckpt.saver.bucket import prepare
+from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage
+from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, KnownSteps, committed_steps
+from holdfast.ckpt.saver.trial import try_commit
+from holdfast.ckpt.universal.errors import CheckpointError
+from holdfast.proto import env, exit_codes
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.linux import ProcessHandle, memory_file
+
+from ...rank.config import Identity
+
+END_S: Final = 600.0
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointRequest:
+    """The checkpoint arguments of protect()."""
+
+    folder: str | os.PathLike[str] | None = None
+    every: int | None = None
+    compression: str = "none"
+
+    @staticmethod
+    def taken_from(named: dict[str, Any]) -> CheckpointRequest:
+        """Remove the `checkpoint_*` arguments from a function's keyword arguments, and return their request."""
+        folder, every = named.pop("checkpoint_dir", None), named.pop("checkpoint_every", None)
+        return CheckpointRequest(folder, every, named.pop("checkpoint_compression", "none"))
+
+    def applied_to(self, identity: Identity) -> Identity:
+        """Return an identity that saves to the folder and resumes from its newest checkpoint. Raises ConfigError."""
+        if self.every is not None and (self.every < 1 or self.folder is None):
+            raise ConfigError(f"checkpoint_every={self.every} must be at least 1, and needs checkpoint_dir")
+        if self.compression not in COMPRESSIONS or (self.compression != "none" and self.folder is None):
+            raise ConfigError(
+                f"checkpoint_compression={self.compression!r} must be 'none' or 'zstd', and needs checkpoint_dir"
+            )
+        if self.folder is None or identity.checkpoints or env.TRACE in os.environ:  # the command line has priority
+            return identity
+        if not identity.snapshots:
+            raise ConfigError("checkpoint_dir needs snapshots, because checkpoints are written from them: turn them on")
+        folder = locate(self.folder, "checkpoint_dir").absolute()
+        try:
+            if isinstance(folder, Location):
+                if not identity.incarnation:
+                    prepare(folder)
+            elif not identity.incarnation and not identity.local_rank:
+                try_commit(folder, "checkpoint_dir")
+            else:
+                folder.mkdir(parents=True, exist_ok=True)
+            # A rank that the agent has restarted recovers from memory, which an outage of the store must not prevent.
+            there = KnownSteps(folder)() if identity.incarnation else committed_steps(folder, 1)
+        except OSError as error:
+            raise ConfigError(f"checkpoint_dir {folder} cannot be written: {error.strerror}") from None
+        except CheckpointError as error:
+            raise ConfigError(f"checkpoint_dir: {error}") from None
+        resume = f"{max(there)}:{there[max(there)]}" if there else identity.resume
+        return replace(identity, checkpoints=str(folder), resume=resume)
+
+
+class SharedSaver:
+    """A rank's handle on its host's saver when there is no agent. Thread-safe."""
+
+    def __init__(self, address: str) -> None:
+        """`address` comes from the rank that started the saver, which must still hold its own handle."""
+        pid, page = address.split()
+        self.address: Final = address
+        self.page: Final = f"/proc/{pid}/fd/{page}"
+        self._process = ProcessHandle(int(pid))
+        self._mapped = SaverPage(self.page)  # the path disappears when the saver exits
+        self._holding = [os.open(f"/proc/{pid}/fd/0", os.O_WRONLY)]
+        self._released = os.open(f"/proc/{pid}/fd/0", os.O_RDONLY)
+        self._lock = threading.Lock()
+        os.register_at_fork(after_in_child=self._let_go)
+
+    @staticmethod
+    def start(identity: Identity, request: CheckpointRequest, run: str) -> SharedSaver:
+        """Start the host's saver. `run` is an ID shared by all hosts of the job, or empty for a single host."""
+        page = memory_file("holdfast-saver-page", PAGE_BYTES)
+        arguments = saver_arguments(
+            smp=identity.smp,
+            page=f"/proc/self/fd/{page}",
+            folder=identity.checkpoints,
+            every=request.every or EVERY,
+            keep=KEEP,
+            world_size=identity.world_size,
+            host=f"rank{identity.rank}" if run else "",
+            run=run,
+        )
+        arguments += ["--compression", request.compression]
+        process = start_daemon(
+            module_command(SAVER), arguments, job=identity.job, token=identity.token, pass_fds=[page]
+        )
+        os.close(page)
+        assert process.stdin is not None
+        with process.stdin:
+            return SharedSaver(f"{process.pid} {page}")
+
+    def leave(self, host_bytes: int = 0) -> None:
+        """Release the saver. The host's last rank waits for the final checkpoint, of about `host_bytes`.
+
+        If that checkpoint fails, this process will exit with code 1.
+        """
+        with self._lock:
+            self._let_go()
+        if not readable(self._released):
+            return
+        if not self._process.exited(END_S + allowance_s(host_bytes)) or self._mapped.failed:
+            fail_at_exit()
+            print("holdfast: error: the last checkpoint was not written", file=sys.stderr)
+
+    def _let_go(self) -> None:
+        while self._holding:
+            os.close(self._holding.pop())
+
+
+def fail_at_exit() -> None:
+    """Exit with 1 from a C exit handler. Python's cannot set the code, and os._exit() would skip the script's."""
+    libc = ctypes.CDLL(None)
+    libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(exit_codes.FAILED), None)

@@ -1,0 +1,171 @@
+"""A cheap fingerprint of each step of a script, by which the coordinator verifies a recovery.
+
+A fingerprint is one digest for each part of the state: weights, optimizer state, batch, random generators and so on.
+Large tensors are sampled at evenly spaced positions, so the cost follows the number of tensors and not their size.
+
+Invariant: a fingerprint depends only on values, not on memory addresses or on the order in which state was created, so
+a restarted process that recomputes a step exactly gets the same one. Values that are not tensors are left out, apart
+from the optimizers' settings, because scripts keep wall-clock times among them.
+"""
+
+from __future__ import annotations
+
+from collections import UserDict, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any, Final
+
+import numpy as np
+import torch
+import xxhash
+
+from holdfast.proto.fingerprint import BATCH, BUFFERS, GENERATORS, OPTIMIZER_SETTINGS, OPTIMIZER_STATE, WEIGHTS
+
+from ...device.backend import Device
+from ...state.owner import Entry
+from ...state.tensor_views import DTYPES, bytes_of
+
+WINDOWS: Final = 256
+"""The weights and optimizer state are sampled in this many contiguous windows, at least one per tensor. torch.cat()
+copies contiguous views with one kernel, but strided ones one by one.
+"""
+MIN_SAMPLES: Final = 64
+SMALL_BYTES: Final = 8192
+"""Other tensors up to this size are read completely. The state of a random generator is smaller."""
+BATCH_TENSORS: Final = 8
+_TOPICS: Final = {"rng": GENERATORS, "extra": "extra state of modules", "gradients": "accumulated gradients"}
+_UNCOMPARED: Final = ("user.trainer.", "user.run.data", "user.run.turn")
+"""A framework's logged metrics may be timings, and a loader may describe the same position in several ways."""
+
+Samples = dict[str, list[torch.Tensor]]
+
+
+def sample(tensor: torch.Tensor, count: int) -> torch.Tensor:
+    """A one-dimensional view of about `count` evenly spaced elements, or of all elements of a smaller tensor."""
+    if not tensor.is_contiguous():
+        tensor = tensor.permute(*sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
+        while not tensor.is_contiguous():
+            tensor = tensor[0]
+    size = tensor.numel()
+    stride = size // count | 1  # An odd stride does not stay in one column of a matrix with 2**n columns.
+    return tensor.as_strided((-(-size // stride),), (stride,))
+
+
+def windows(tensor: torch.Tensor, count: int) -> list[torch.Tensor]:
+    """`count` evenly spaced views of MIN_SAMPLES elements each, or one view of all elements of a smaller tensor."""
+    flat = sample(tensor, tensor.numel() + 1)
+    if len(flat) <= count * MIN_SAMPLES:
+        return [flat]
+    starts = ((2 * number + 1) * (len(flat) - MIN_SAMPLES) // (2 * count) for number in range(count))
+    return [flat[start : start + MIN_SAMPLES] for start in starts]
+
+
+def part_of(entry: Entry) -> str:
+    """The part of a fingerprint that a buffer or a tensor of the metadata belongs to; empty for none."""
+    if entry.state == "buffer":
+        return BUFFERS
+    if entry.state != "extra" or entry.name.startswith(_UNCOMPARED):
+        return ""
+    topic, _, path = entry.name.partition(".")
+    if topic != "user":
+        return _TOPICS.get(topic, "")
+    name = path.partition(".")[0].partition("[")[0]
+    return "run.memory" if name == "run" else name
+
+
+class Fingerprinter:
+    """Takes the fingerprints of one rank. Main thread only."""
+
+    def __init__(self, device: Device) -> None:
+        self._device = device
+        self._batches: list[torch.Tensor] = []
+        self._viewed: tuple[object, list[int]] = None, []
+        self._views: Samples = {}
+
+    def note_batch(self, batch: Any) -> None:
+        """Include `batch` in the next fingerprint, unless that has enough batches already."""
+        for tensor in islice(_tensors(batch), BATCH_TENSORS - len(self._batches)):
+            self._batches.append(sample(tensor, 4 * MIN_SAMPLES).clone(memory_format=torch.contiguous_format))
+
+    def skip(self) -> None:
+        """Discard the noted batches, because this step gets no fingerprint."""
+        self._batches = []
+
+    def take(
+        self, state: Sequence[Entry], others: Iterable[Entry], groups: Iterable[Mapping[str, Any]]
+    ) -> Callable[[], dict[str, int]]:
+        """Sample the state as it is now. The function that is returned waits for the device and returns the digests.
+
+        Args:
+            state: Weights and optimizer state. Views of them are reused while this is the same list.
+            others: Entries of the step's snapshot, if it has one. Its buffers and metadata tensors are included.
+            groups: The parameter groups of all optimizers.
+        """
+        addresses = [entry.tensor.data_ptr() for entry in state]
+        if self._viewed[0] is not state or self._viewed[1] != addresses:
+            self._viewed, self._views = (state, addresses), _views(state)
+        parts: Samples = defaultdict(list, {**self._views, BATCH: self._batches})
+        self.skip()
+        named = [(part, entry) for entry in others if (part := part_of(entry))]
+        for part, entry in sorted(named, key=lambda one: one[1].name):
+            tensor = entry.tensor
+            parts[part].append(_by_index(tensor, SMALL_BYTES if tensor.nbytes <= SMALL_BYTES else MIN_SAMPLES))
+        gathered = {part: _gather(views) for part, views in parts.items() if views}
+        settings = [sorted(item for item in group.items() if isinstance(item[1], float)) for group in groups]
+        known = {OPTIMIZER_SETTINGS: xxhash.xxh3_64_intdigest(repr(settings).encode())}
+        mark = self._device.mark()
+        return lambda: known | {part: self._digest(tensors, mark) for part, tensors in gathered.items()}
+
+    def _digest(self, tensors: list[torch.Tensor], mark: Any) -> int:
+        if mark is not None:
+            sources, tensors = tensors, [torch.empty(one.shape, dtype=one.dtype, device="cpu") for one in tensors]
+            self._device.copy_to_host(tensors, sources, mark)
+        hasher = xxhash.xxh3_64()
+        for tensor in tensors:
+            hasher.update(bytes_of(tensor.cpu()))
+        return hasher.intdigest()
+
+
+def _by_index(tensor: torch.Tensor, count: int) -> torch.Tensor:
+    """Like sample(), but independent of the memory layout, which may change when an object is restored."""
+    if tensor.is_contiguous():
+        return sample(tensor, count)
+    return tensor.take(torch.arange(0, tensor.numel(), tensor.numel() // count | 1, device=tensor.device))
+
+
+def _views(state: Sequence[Entry]) -> Samples:
+    count = max(1, WINDOWS // max(1, len(state)))
+    views: Samples = defaultdict(list)
+    for entry in sorted(state, key=lambda entry: (entry.name, entry.state)):
+        views[WEIGHTS if entry.state == "weight" else OPTIMIZER_STATE] += windows(entry.tensor.detach(), count)
+    return views
+
+
+def _gather(views: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Copies of the views, with one kernel for each type and device."""
+    alike: dict[tuple[torch.dtype, torch.device], list[torch.Tensor]] = defaultdict(list)
+    for view in views:
+        alike[view.dtype, view.device].append(view)
+    with torch.autocast(views[0].device.type, enabled=False):
+        return [torch.cat(group) for group in alike.values()]
+
+
+def _tensors(batch: Any, depth: int = 3) -> Iterator[torch.Tensor]:
+    """The plain tensors and numeric arrays at the beginning of a batch."""
+    if type(batch) is np.ndarray and batch.dtype.kind in "biuf":
+        yield torch.from_numpy(np.frombuffer(batch.flat[: 4 * MIN_SAMPLES].tobytes(), np.uint8).copy())
+    elif type(batch) is torch.Tensor:
+        if batch.layout is torch.strided and batch.dtype in DTYPES and not (batch.is_nested or batch.is_meta):
+            yield batch.detach()
+    elif depth:
+        for item in islice(_items(batch), BATCH_TENSORS):
+            yield from _tensors(item, depth - 1)
+
+
+def _items(container: Any) -> Iterator[Any]:
+    """Iterate with the methods of the built-in base class, because those of a subclass may compute or raise."""
+    container = container.data if isinstance(container, UserDict) else container
+    if isinstance(container, dict):
+        yield from (item for _, item in sorted(dict.items(container), key=lambda pair: str(pair[0])))
+    elif isinstance(container, (list, tuple)):
+        yield from list.__iter__(container) if isinstance(container, list) else tuple.__iter__(container)

@@ -1,0 +1,91 @@
+"""Sends a script's progress to the coordinator: the snapshots that a rank holds, and the fingerprints of its steps.
+
+On an accelerator a fingerprint is ready only when the device has finished the step. A thread waits for that, so the
+training loop does not. Invariant: messages are sent in the order in which they were made.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from typing import Any
+
+from holdfast.proto import env
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.fingerprint import COMPARED_STEPS, Fingerprint
+from holdfast.proto.messages import Holds
+
+from ...device.backend import Device
+from ...rank.session import Session
+from ...state.owner import Entry
+from ..state.script_state import ScriptState
+from .fingerprints import Fingerprinter
+
+
+def verification_mode() -> str:
+    """How the user wants recoveries to be verified. Raises ConfigError."""
+    if (value := os.environ.get(env.VERIFY) or "on") not in ("on", "passive", "off"):
+        raise ConfigError(f"{env.VERIFY} must be on, passive or off, got {value!r}")
+    return value
+
+
+class Reporter:
+    """Reports one rank's snapshots and fingerprints. Main thread only."""
+
+    def __init__(self, state: ScriptState, session: Session, device: Device, send: Callable[[Holds], None]) -> None:
+        """`send` must not block. Raises ConfigError."""
+        self._state, self._session, self._send = state, session, send
+        self._mode = verification_mode()
+        self._enabled = self._mode != "off" and session.managed and session.identity.snapshots
+        self._fingerprinter = Fingerprinter(device)
+        self._updates = 0  # Since the last snapshot.
+        waits = self._enabled and device.mark() is not None
+        self._thread = ThreadPoolExecutor(1, "holdfast-reporter") if waits else None
+
+    def note_batch(self, batch: Any) -> None:
+        """Include `batch` in the next fingerprint."""
+        if self._enabled:
+            self._fingerprinter.note_batch(batch)
+
+    def forget(self) -> None:
+        """Discard what was noted in steps that will be computed again."""
+        self._updates = 0
+        self._fingerprinter.skip()
+
+    def holds(self, holds: Holds) -> None:
+        """Report the snapshots without a fingerprint."""
+        self._in_order(lambda: self._send(holds))
+
+    def snapshotted(self, holds: Holds, entries: Iterable[Entry]) -> None:
+        """Report the step that has just been committed, whose snapshot has these entries."""
+        self._updates = 0
+        if not self._enabled:
+            self.holds(holds)
+            return
+        fingerprint = self._take(holds.step + 1, entries)
+        self._in_order(lambda: self._send(replace(holds, fingerprint=fingerprint())))
+
+    def updated(self, step: int) -> None:
+        """Report a step that gets no snapshot, if it is among the first that a recovery would recompute."""
+        self._updates += 1
+        if not self._enabled or self._updates > COMPARED_STEPS:
+            self._fingerprinter.skip()
+            return
+        self._state.entries()
+        fingerprint = self._take(step, ())
+        self._in_order(lambda: self._session.holds(fingerprint()))
+
+    def _take(self, step: int, entries: Iterable[Entry]) -> Callable[[], Fingerprint]:
+        state, generation = self._state, self._session.generation
+        parts, peers = self._fingerprinter.take(state.listed, entries, state.param_groups), state.peers()
+        place = peers.index(self._session.identity.rank)
+        neighbours = (*peers[max(0, place - 1) : place], *peers[place + 1 : place + 2])
+        return lambda: Fingerprint(generation, step, parts(), neighbours, passive=self._mode == "passive")
+
+    def _in_order(self, send: Callable[[], None]) -> None:
+        if self._thread is None:
+            send()
+        else:
+            self._thread.submit(send)

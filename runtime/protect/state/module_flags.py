@@ -1,0 +1,132 @@
+"""State that no state_dict() includes but the next step depends on: module settings, frozen parameters, gradients.
+
+Scripts change these during training: a backbone is unfrozen in epoch 3, batch norm is fixed for the last epoch, or one
+of two optimizers steps only on every fourth batch.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Mapping, Sequence
+from operator import attrgetter
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from ...state.dtensor import like, local_of
+from ...state.optimizer import OptimizerState
+from ...state.untracked import ZERO_COUNTERS
+
+Tensors = Mapping[str, torch.Tensor]
+_NUMBERS: Final = (bool, int, float, np.float64)
+
+
+class Flags:
+    """A boolean attribute of many objects. Only changes since protect() are stored; the script sets up the rest."""
+
+    def __init__(self, owners: Iterable[Any], attribute: str) -> None:
+        self._owners, self._attribute = list(owners), attribute
+        self._first = self._now()
+
+    def _now(self) -> list[bool]:
+        return list(map(attrgetter(self._attribute), self._owners))
+
+    def capture(self) -> str:
+        """One character per object, with "." for unchanged; empty if nothing has changed."""
+        if (now := self._now()) == self._first:
+            return ""
+        return "".join("." if one == first else "01"[one] for one, first in zip(now, self._first, strict=True))
+
+    def restore(self, kept: str) -> None:
+        """Restore the result of capture(). One of a different length is from another script, and is ignored."""
+        kept = kept if len(kept) == len(self._owners) else "." * len(self._owners)
+        for owner, first, value in zip(self._owners, self._first, kept, strict=True):
+            setattr(owner, self._attribute, first if value == "." else value == "1")
+
+
+class Attributes:
+    """Public numeric attributes of modules that changed since protect(), such as a dropout rate or a temperature.
+
+    Floats are restored, and so are all such attributes of torch's own modules. Any other integer or flag may describe a
+    cache that no longer exists, so it is only compared.
+    """
+
+    def __init__(self, modules: Iterable[torch.nn.Module]) -> None:
+        self._first = {
+            f"{key} of module {number} ({type(module).__name__})": (module, key, value)
+            for number, module in enumerate(modules)
+            for key, value in vars(module).items()
+            if type(value) in _NUMBERS and key not in ("training", *ZERO_COUNTERS) and not key.startswith("_")
+        }
+
+    def capture(self) -> dict[str, Any]:
+        """The attributes that have changed."""
+        return {
+            name: float(now) if isinstance(now, float) else now
+            for name, (module, key, first) in self._first.items()
+            if (now := module.__dict__.get(key)) is not first and type(now) in _NUMBERS and now != first
+        }
+
+    def restore(self, kept: Mapping[str, float]) -> list[str]:
+        """Restore the result of capture(), and return the names of the attributes that still differ."""
+        for name in (kept.keys() | self.capture().keys()) & self._first.keys():
+            module, key, first = self._first[name]
+            if isinstance(kept.get(name, first), float) or type(module).__module__.startswith("torch.nn."):
+                setattr(module, key, kept.get(name, first))
+        now = self.capture()
+        return [name for name in self._first if repr(now.get(name)) != repr(kept.get(name))]
+
+
+class WaitingGradients:
+    """Gradients that no optimizer has used yet. A loop that steps between each backward and its commit has none.
+
+    For gradients that were used, only their presence is stored: an optimizer steps on zeros, but not on None.
+    """
+
+    def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        self._serials = itertools.count()
+        self._used: dict[int, list[tuple[int, ...]]] = {}
+        for optimizer in optimizers:
+            optimizer.register_step_post_hook(self._stepped)
+
+    def _stepped(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        self._used[id(optimizer)] = self._versions(optimizer)
+
+    def _versions(self, optimizer: torch.optim.Optimizer) -> list[tuple[int, ...]]:
+        """Values that change with any backward pass. id() would not work, because a new gradient may reuse an id."""
+        found = [one for group in optimizer.param_groups for p in group["params"] if (one := p.grad) is not None]
+        serials = [vars(one).setdefault("_holdfast_serial", next(self._serials)) for one in found]
+        return [(serial, one._version, local_of(one)._version) for serial, one in zip(serials, found, strict=True)]
+
+    def next_step(self) -> None:
+        """Reset the record of used gradients after a commit."""
+        self._used.clear()
+
+    def capture(self, optimizers: Iterable[OptimizerState], untrained: Tensors) -> dict[str, torch.Tensor]:
+        """This rank's shards of the unused gradients, by parameter name.
+
+        `untrained` are the parameters that belong to no optimizer. Their gradients accumulate, which matters when all
+        gradients are clipped together.
+        """
+        waiting = [one for one in optimizers if self._used.get(id(one.optimizer)) != self._versions(one.optimizer)]
+        named = itertools.chain(untrained.items(), *(one.trained.items() for one in waiting))
+        found = {name: local_of(p.grad) for name, p in named if p.grad is not None and not p.grad.is_sparse}
+        counts = {name: gradient.count_nonzero() for name, gradient in found.items()}
+        return {name: found[name] for name, count in counts.items() if count}  # The only GPU synchronization.
+
+    @staticmethod
+    def present(parameters: Tensors) -> str:
+        """One character per parameter, "1" if it has a dense gradient. Trailing zeros are dropped."""
+        return "".join("01"[p.grad is not None and not p.grad.is_sparse] for p in parameters.values()).rstrip("0")
+
+    @staticmethod
+    def restore(kept: Tensors, present: str, parameters: Tensors) -> None:
+        """Restore the results of capture() and present(). Shards from a different world size are skipped."""
+        for number, (name, parameter) in enumerate(parameters.items()):
+            part = local_of(parameter)
+            waits = name in kept and kept[name].shape == part.shape
+            if waits or present[number : number + 1] == "1":
+                dtype = kept[name].dtype if waits else getattr(parameter, "grad_dtype", None)
+                made = torch.zeros_like(part, dtype=dtype)
+                parameter.grad = like(made.copy_(kept[name]) if waits else made, parameter)

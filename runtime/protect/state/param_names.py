@@ -1,0 +1,111 @@
+"""Names the parameters and buffers of wrapped modules as the unwrapped model would.
+
+    DDP(compile(model))     "module._orig_mod.h.0.weight"  ─▶  "h.0.weight"
+    checkpoint_wrapper      "h.0._checkpoint_wrapped_module.weight"  ─▶  "h.0.weight"
+
+A process can therefore restore another's snapshot, however each has wrapped its model. A name component is dropped only
+where there really is a wrapper, because a model may have its own submodule called `module`. As in state_dict(), buffers
+with `persistent=False` are left out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.parallel import DataParallel, DistributedDataParallel
+
+from holdfast.proto.errors import ConfigError
+
+from ...state.model_configs import WRAPPED, configs_of
+
+
+@dataclass(frozen=True, slots=True)
+class Registered:
+    """The place where a module registers a parameter or buffer. Scripts and FSDP may replace the tensor there."""
+
+    held: dict[str, Any]
+    key: str
+
+    def get(self) -> torch.Tensor | None:
+        """The tensor that is currently registered."""
+        return self.held.get(self.key)
+
+
+@dataclass(slots=True)
+class Named:
+    """The contents of a set of modules, by unwrapped name."""
+
+    parameters: dict[str, Registered] = field(default_factory=dict)
+    buffers: dict[str, Registered] = field(default_factory=dict)
+    """The persistent buffers. Some may be None."""
+    modules: list[nn.Module] = field(default_factory=list)
+    """All submodules except wrappers."""
+    speaking: dict[str, nn.Module] = field(default_factory=dict)
+    """The modules that define get_extra_state()."""
+    ties: list[tuple[str, str]] = field(default_factory=list)
+    """(first name, other name) for each tied tensor. The tensor is listed under its first name."""
+    replicated: list[DistributedDataParallel] = field(default_factory=list)
+    configs: dict[str, str] = field(default_factory=lambda: {"config": ""})
+    """The configuration of a Hugging Face model that is the only module, so that an export is such a model too."""
+
+
+def named(modules: Mapping[str, nn.Module]) -> Named:
+    """List the contents of `modules`. With several modules, names start with their label. Raises ConfigError."""
+    found = Named()
+    first: dict[int, str] = {}
+    for label, module in modules.items():
+        # A wrapped module overwrites its wrapper, whose path it has.
+        found.modules += dict(_parts(module, "")).values()
+        for path, part in _parts(module, label if len(modules) > 1 else ""):
+            _check(part, label)
+            if not path:
+                found.configs = configs_of(part)
+            if isinstance(part, DistributedDataParallel):
+                found.replicated.append(part)
+            speaks = type(part).get_extra_state is not nn.Module.get_extra_state
+            if speaks and first.setdefault(id(part), path) == path:
+                found.speaking[path] = part
+            kept: dict[str, Any] = part._parameters
+            buffers = {key for key in part._buffers if key not in part._non_persistent_buffers_set}
+            for places, held, keys in ((found.parameters, kept, kept), (found.buffers, part._buffers, buffers)):
+                for key in [key for key in held if key in keys]:
+                    name, tensor = _joined(path, key), held[key]
+                    if tensor is not None and (known := first.setdefault(id(tensor), name)) != name:
+                        found.ties.append((known, name))
+                    elif tensor is not None or held is not kept:
+                        places[name] = Registered(held, key)
+    return found
+
+
+def _parts(module: nn.Module, path: str) -> Iterator[tuple[str, nn.Module]]:
+    """Every submodule with its path. A module that is registered in two places is yielded twice."""
+    yield path, module
+    for name, child in module._modules.items():
+        if child is not None:
+            wrapper = name in WRAPPED or isinstance(module, (DataParallel, DistributedDataParallel))
+            yield from _parts(child, path if wrapper else _joined(path, name))
+
+
+def _joined(path: str, name: str) -> str:
+    return f"{path}.{name}" if path else name
+
+
+def _check(part: nn.Module, label: str) -> None:
+    """Reshard FSDP2 modules, and refuse FSDP1, which may leave unsharded tensors in place after a forward pass."""
+    if is_a(part, "FSDPModule"):
+        part.reshard()  # type: ignore[operator]
+    if is_a(part, "FullyShardedDataParallel"):
+        cuts = getattr(part.sharding_strategy, "name", "") != "NO_SHARD"
+        if cuts or not part._use_orig_params:
+            raise ConfigError(
+                f"{label} is wrapped in FullyShardedDataParallel, whose shards cannot be snapshotted: use fully_shard()"
+            )
+
+
+def is_a(thing: object, name: str) -> bool:
+    """isinstance() for a torch class by name, which avoids an import that takes seconds."""
+    return any(kind.__name__ == name and kind.__module__.startswith("torch.") for kind in type(thing).__mro__)

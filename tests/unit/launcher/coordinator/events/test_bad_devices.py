@@ -1,0 +1,130 @@
+"""Whether the leader blames a device or the script, and where the rank goes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from holdfast.launcher.cli.status import describe
+from holdfast.launcher.coordinator.state.actions import Action
+from holdfast.launcher.coordinator_client import state_of
+from holdfast.proto.bad_device import BadDevice
+from holdfast.proto.gen import control_pb2 as pb
+from holdfast.proto.messages import Adopt, AgentFailed, RankExited, StopJob
+
+from support.coordinator import Cluster, event, host, of
+
+ECC, NVLINK, ASSERT, ACCESS = (
+    f"RuntimeError at train.py:7 ({kind})"
+    for kind in ("uncorrectable ECC error", "uncorrectable NVLink error", "device-side assert", "illegal memory access")
+)
+
+
+def fail(cluster: Cluster, rank: int, error: str = "", device: str = "place:0", step: int = 5) -> list[Action]:
+    """Report a rank's device: as suspected with an `error`, and otherwise as unhealthy."""
+    record = cluster.job.ranks[rank]
+    bad = BadDevice(device, 0, rank, "it failed", error, suspected=bool(error), step=step)
+    cluster.job.on_rank_exited(cluster.now_ns, RankExited(rank, record.incarnation, "exit 1"))
+    return cluster.job.on_device_failed(cluster.now_ns, record.host, AgentFailed(bad.reason, rank=rank, device=bad))
+
+
+def with_spares(count: int) -> Cluster:
+    cluster = Cluster(spread=False)
+    for index in range(3, 3 + count):
+        cluster.hello(host(index))
+    return cluster
+
+
+def commit(cluster: Cluster, step: int) -> list[Action]:
+    return cluster.job.on_committed(0, cluster.job.membership.generation, step, cluster.now_ns, 0.0, False)
+
+
+def states(cluster: Cluster) -> list[tuple[int, str]]:
+    return [(row["host"], row["state"]) for row in cluster.job.status()["bad_devices"]]
+
+
+def test_an_unused_gpu_of_the_host_is_preferred_to_a_spare() -> None:
+    cluster = with_spares(1)
+    cluster.job.book.all[1].gpus = 2
+    assert of(Adopt, fail(cluster, 1, device="GPU-a")) == [Adopt(1, 1, 1)]
+
+
+def test_a_rank_waits_for_a_healthy_device_and_returns_when_its_own_is_cleared() -> None:
+    cluster = with_spares(0)
+    assert not of(Adopt, fail(cluster, 1))
+    lines = describe("job", "", state_of(pb.StatusReply(**cluster.job.status())))
+    assert {"excluded: device host1/place:0: it failed", "host 1 (host1) has no usable device"} <= {*lines}
+    assert cluster.job.on_drain(cluster.now_ns, "host1/place:7", undo=True)[1]
+    actions, refused, told = cluster.job.on_drain(cluster.now_ns, "host1/place:0", undo=True)
+    assert (refused, told) == ("", "host1/place:0 is available again")
+    assert (of(Adopt, actions), event(actions, "device_cleared")["host"]) == ([Adopt(1, 1, 1)], 1)
+
+
+def test_a_job_that_waits_in_vain_blames_the_device() -> None:
+    cluster = Cluster(spread=False, wait_ns=1)
+    fail(cluster, 1)
+    stop = of(StopJob, cluster.pass_time(0.5, 0, 1, 2))[0]
+    assert isinstance(stop, StopJob)
+    assert stop.interrupted
+    assert stop.reason.startswith("device place:0 of host host1 is excluded (it failed); no host became available")
+
+
+def test_a_host_that_returns_with_its_bad_device_gets_no_rank() -> None:
+    cluster = Cluster()
+    cluster.hello(replace(host(3), bad_devices=(BadDevice("place:0", 0),)))
+    assert [order.host for order in of(Adopt, cluster.kill(2)) if isinstance(order, Adopt)] == [0]
+
+
+def test_a_suspected_device_is_excluded_only_once_training_has_passed_the_step() -> None:
+    cluster = with_spares(1)
+    assert of(Adopt, fail(cluster, 1, "SIGSEGV")) == [Adopt(3, 1, 1)]
+    commit(cluster, 6)
+    assert states(cluster) == [(1, "suspected")]
+    assert event(commit(cluster, 7), "device_excluded")["rank"] == 1
+    assert states(cluster) == [(1, "excluded")]
+
+
+def test_an_error_that_follows_its_rank_excludes_nothing_even_many_steps_later() -> None:
+    for step in (5, 50):
+        cluster = with_spares(2)
+        fail(cluster, 1, "OutOfMemoryError at train.py:7")
+        commit(cluster, step)
+        actions = fail(cluster, 1, "OutOfMemoryError at train.py:7")
+        assert (len(of(StopJob, actions)), of(Adopt, actions)) == (1, [])
+        assert fail(cluster, 2, "OutOfMemoryError at train.py:7") == []
+        assert states(cluster) == []
+
+
+def test_two_devices_may_both_compute_wrong_values() -> None:
+    cluster = with_spares(2)
+    for rank in (1, 2):
+        assert not of(StopJob, fail(cluster, rank, "DeviceFault at train.py:7"))
+        commit(cluster, 50 * rank)
+    assert states(cluster) == [(1, "excluded"), (2, "excluded")]
+
+
+@pytest.mark.parametrize("reported", [True, False], ids=["progress reported", "not yet reported"])
+@pytest.mark.parametrize(
+    ("first", "second", "step", "unrelated"),
+    [
+        (ECC, NVLINK, 5, True),
+        (ECC, NVLINK, 25, True),
+        (ECC, ECC, 6, False),
+        (ECC, ECC, 7, True),
+        (ASSERT, ACCESS, 5, False),
+        (ASSERT, ACCESS, 25, True),
+        (ACCESS, ACCESS, 105, False),
+        (ACCESS, ACCESS, 106, True),
+    ],
+)
+def test_a_second_device_is_excluded_too_if_its_failure_is_unrelated(
+    first: str, second: str, step: int, unrelated: bool, reported: bool
+) -> None:
+    cluster = with_spares(2)
+    fail(cluster, 1, first)
+    if reported:
+        commit(cluster, step)
+    assert bool(of(StopJob, fail(cluster, 2, second, step=step))) != unrelated
+    commit(cluster, step + 2)
+    assert states(cluster) == [(1, "excluded"), (2, "excluded")] * unrelated

@@ -1,0 +1,214 @@
+"""The hang detector, fed with the agents' real assessments under a virtual clock."""
+
+from dataclasses import replace
+
+import pytest
+from rich.console import Console
+
+from holdfast.launcher.agent.ranks.failure_detector import Health, Sample, assess, judge
+from holdfast.launcher.agent.telemetry.metrics import exposition
+from holdfast.launcher.cli.status import describe
+from holdfast.launcher.coordinator.events.diagnosis import diagnose
+from holdfast.launcher.coordinator.state.actions import Record
+from holdfast.launcher.coordinator_client import state_of
+from holdfast.launcher.observe.model import RunModel
+from holdfast.launcher.observe.screen import dashboard
+from holdfast.launcher.options import Limits
+from holdfast.proto.gen import control_pb2 as pb
+from holdfast.proto.lease import Phase
+from holdfast.proto.messages import Fence, StopJob
+from holdfast.proto.stalls import JOB_HUNG, KillRank, RecordedCollective, Stalls, Whereabouts
+
+from support.coordinator import Cluster, S, event, of
+
+LIMITS = Limits()
+
+
+def idle(seconds):
+    where = Whereabouts(("a frame",), "train.py:7", "get", quiet_s=seconds)
+    times = dict.fromkeys(("idle_ns", "rest_ns", "unworked_ns"), seconds * S)
+    return Sample(hello=True, phase=Phase.SCRIPT, whereabouts=where, **times)
+
+
+def varied(base, where=None, **changes):
+    return lambda s: replace(base(s), whereabouts=replace(base(s).whereabouts, **where or {}), **changes)
+
+
+def waiting(name="all_reduce", call="backward", line="train.py:80", number=1042, **where):
+    where = {"collectives": (RecordedCollective("0", number, name),), "connections": (1,), **where}
+    return lambda seconds: varied(idle, {"call": call, "line": line, "waiting_s": seconds, **where})(seconds)
+
+
+def receiving(call="run", **where):
+    return varied(waiting(call=call, collectives=(), interruptible=True, **where), phase=Phase.WAITING)
+
+
+def on_gpu(base):
+    return lambda seconds: replace(base(seconds), on_gpu=True, unworked_ns=0, device_stall_ns=seconds * S)
+
+
+BARRIER = waiting("barrier", "barrier", "train.py:88")
+SLEEPING = varied(idle, rest_ns=0)
+BUSY = varied(SLEEPING, unworked_ns=0)
+DOWNLOADING = varied(idle, {"quiet_s": 0})
+
+
+class Stalled(Cluster):
+    def __init__(self, together=True):
+        super().__init__()
+        self.job.membership.together = together
+
+    def watch(self, *ranks, until_s=600, steps=(5, 5, 5), every_s=1):
+        """Report until the detector intervenes. Returns when it did, or None, and all its actions."""
+        actions = []
+        for seconds in range(2, until_s, every_s):
+            self.now_ns += S
+            for rank, sample in enumerate(ranks):
+                who = {"rank": rank, "incarnation": self.job.ranks[rank].incarnation, "step": steps[rank]}
+                report = Stalls((replace(assess(sample(seconds), LIMITS), **who),) if sample else ())
+                actions += self.job.hangs.on_stalls(self.now_ns, rank, report)
+                if of((Fence, KillRank, StopJob), actions):
+                    return seconds, actions
+        return None, actions
+
+    def recover(self):
+        membership = self.job.membership
+        membership.fence(self.now_ns, "recovery")
+        membership.joins = {rank: self.joined(rank, 5) for rank in range(3)}
+        membership.form(5)
+
+
+def text_of(*ranks):
+    stalls = [replace(assess(sample(40), LIMITS), rank=rank) for rank, sample in enumerate(ranks)]
+    return diagnose(stalls, {rank: chr(ord("a") + rank // 2 % 26) for rank in range(len(ranks))}).text
+
+
+def test_equal_ranks_are_grouped_and_the_odd_one_is_named():
+    assert text_of(*[waiting()] * 5, BARRIER, *[waiting()] * 58) == (
+        "rank 5 (host c) is in barrier() at train.py:88; the other 63 ranks wait in all_reduce 1042 at train.py:80"
+    )
+    assert text_of(waiting(), BARRIER).startswith("rank 1 (host a) is in barrier()")
+    assert text_of(idle, idle, BARRIER).startswith("ranks 0, 1 (host a) are blocked in get() at train.py:7")
+    assert "train.py:80 (all_reduce 1043); the other 2" in text_of(waiting(number=1043), waiting(), waiting())
+    assert len(text_of(*(waiting(number=rank + 1) for rank in range(1024)))) < 400
+
+
+def test_a_deadlock_restarts_a_scripts_ranks():
+    seconds, actions = Stalled().watch(waiting(), BARRIER, waiting())
+    assert 15 < seconds <= 20
+    assert event(actions, "hang")["suspects"] == [1]
+    assert of(Fence, actions)[0].reason.startswith(f"{JOB_HUNG}rank 1 (host host1) is in barrier()")
+
+
+@pytest.mark.parametrize("odd", [receiving("steps"), BARRIER])
+def test_a_deadlock_replaces_only_a_trainers_odd_rank(odd):
+    _, actions = Stalled(together=False).watch(receiving(), odd, receiving())
+    assert [order.rank for order in of(KillRank, actions)] == [1]
+
+
+@pytest.mark.parametrize(
+    "ranks",
+    [
+        (receiving(sent={2: 4}), receiving(sent={2: 9}), receiving(received={0: 4, 1: 8})),
+        (receiving(), receiving(connections=(1, 7, 8), backlogged=(7, 8)), receiving("steps", connections=(7,))),
+    ],
+)
+def test_a_stuck_link_is_named_and_costs_a_trainer_no_process(ranks):
+    _, actions = Stalled(together=False).watch(*ranks)
+    assert event(actions, "hang")["links"] == [{"sender": 1, "receiver": 2}]
+    assert (len(of(Fence, actions)), of(KillRank, actions)) == (1, [])
+
+
+@pytest.mark.parametrize("slow", [BUSY, DOWNLOADING, varied(idle, debugged=True), varied(idle, phase=Phase.DONE), None])
+@pytest.mark.parametrize("others", [BARRIER, idle, on_gpu(BARRIER)])
+def test_nothing_is_killed_while_one_rank_works(slow, others):
+    assert Stalled().watch(slow, others, others, until_s=40_000, every_s=1000)[0] is None
+
+
+@pytest.mark.parametrize(("blocked", "lease_s"), [(idle, 300), (SLEEPING, 3000)])
+def test_a_rank_that_blocks_in_its_own_code_is_named_and_replaced_after_its_lease(blocked, lease_s):
+    cluster = Stalled()
+    assert event(cluster.watch(waiting(), blocked, waiting(), until_s=35)[1], "stall")["suspects"] == [1]
+    seconds, actions = cluster.watch(waiting(), blocked, waiting(), until_s=4000, every_s=10)
+    assert lease_s < seconds < lease_s + 50
+    assert [order.rank for order in of(KillRank, actions)] == [1]
+
+
+def test_a_trainers_rank_has_no_lease_while_it_waits_in_its_own_collective():
+    assert judge(varied(BARRIER, phase=Phase.USER)(9000), LIMITS).health is Health.ALIVE
+    assert judge(varied(BUSY, phase=Phase.USER, waited_ns=8999 * S)(9000), LIMITS).health is Health.ALIVE
+    assert judge(varied(BUSY, phase=Phase.USER)(9000), LIMITS).health is Health.HUNG
+
+
+@pytest.mark.parametrize("unsure", [waiting(connections=()), varied(waiting(), unworked_ns=0)])
+def test_a_wait_that_may_hide_progress_gets_the_entire_lease(unsure):
+    assert Stalled().watch(unsure, waiting(), waiting(), every_s=10)[0] > 300
+
+
+def test_nothing_is_decided_while_a_host_is_silent():
+    cluster = Stalled()
+    assert cluster.watch(waiting(), BARRIER, waiting(), until_s=17)[0] is None
+    assert cluster.watch(waiting(), BARRIER, until_s=60)[0] is None
+
+
+@pytest.mark.parametrize("together", [True, False])
+def test_a_hang_that_returns_at_the_same_place_stops_the_job(together):
+    cluster = Stalled(together)
+    for step in (5, 6):
+        assert not of(StopJob, cluster.watch(receiving(), BARRIER, receiving(), steps=(step,) * 3)[1])
+        cluster.recover()
+    (stop,) = of(StopJob, cluster.watch(receiving(), BARRIER, receiving(), steps=(6, 6, 6))[1])
+    assert (stop.exit_code, stop.interrupted) == (1, False)
+    assert "bug in the script: rank 1 (host host1) is in barrier() at train.py:88" in stop.reason
+
+
+def test_a_lost_order_is_repeated_and_is_no_second_hang():
+    cluster = Stalled(together=False)
+    for _ in range(4):
+        assert of(KillRank, cluster.watch(receiving(), BARRIER, receiving())[1])
+
+
+def test_a_link_that_keeps_sticking_is_not_blamed_on_the_script():
+    cluster = Stalled(together=False)
+    stops = []
+    for _ in range(3):
+        stops.append(of(StopJob, cluster.watch(receiving(sent={1: 1}), receiving(), receiving())[1]))
+        cluster.recover()
+    assert [[stop.interrupted for stop in found] for found in stops] == [[], [], [True]]
+
+
+@pytest.mark.parametrize(("steps", "proof"), [((8, 7, 8), "furthest behind"), ((8, 7, 7), "ranks 1, 2 stalled in the")])
+def test_the_gpu_that_is_furthest_behind_is_hung(steps, proof):
+    seconds, actions = Stalled().watch(*[on_gpu(waiting())] * 3, steps=steps)
+    (order,) = of(KillRank, actions)
+    assert seconds > 120
+    assert (order.rank, order.option) == (1, "--lease-device")
+    assert proof in order.proof
+
+
+def test_a_mismatch_between_gpus_is_certain_early_and_blames_no_device():
+    seconds, actions = Stalled().watch(*map(on_gpu, (waiting(), BARRIER, waiting())))
+    assert seconds <= 20
+    assert not of(KillRank, actions)
+
+
+def test_status_metrics_and_top_show_a_stall_until_it_ends():
+    cluster = Stalled()
+    model = RunModel()
+
+    def views(actions):
+        for record in of(Record, actions):
+            model.add_event({"time": 100.0, **record.event})
+        status = state_of(pb.StatusReply(**cluster.job.status()))
+        console = Console(width=120)
+        with console.capture() as top:
+            console.print(dashboard(model, 100.0, 120, 30))
+        return "\n".join(describe("job", "", status)), top.get(), exposition(status)
+
+    *texts, metrics = views([*cluster.formed, *cluster.watch(BUSY, BARRIER, BARRIER, until_s=42)[1]])
+    assert all("stalled" in text and "rank 0 (host host0) is busy in get()" in text for text in texts)
+    assert "holdfast_training 0.0\n" in metrics
+    assert "holdfast_stall_seconds 40.0\n" in metrics
+    *texts, metrics = views(cluster.watch(None, None, None, until_s=3)[1])
+    assert not any("stalled" in text for text in texts)
+    assert "holdfast_training 1.0\n" in metrics

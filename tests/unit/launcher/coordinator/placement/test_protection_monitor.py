@@ -1,0 +1,72 @@
+"""When the coordinator warns that protection is missing, and when it must not."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.ckpt.parity.placement.place import place
+from holdfast.ckpt.parity.placement.redundancy import HostInfo, Redundancy, SlotInfo
+from holdfast.launcher.coordinator.placement.protection_monitor import ProtectionMonitor
+from holdfast.launcher.coordinator.state.actions import Record
+from holdfast.proto.messages import Committed
+
+
+def mirror(nbytes=4096):
+    slots = tuple(SlotInfo(host, host, nbytes, -1) for host in range(2))
+    return place(slots, (HostInfo(0, "a"), HostInfo(1, "b")), Redundancy(1, 1), 1)
+
+
+def events(
+    steps, *, sealed, protected=lambda step: -1, due=lambda step: step - 1, step_s=1.0, placement=None, alone=False
+):
+    """The events that are logged when rank 0 reports these steps."""
+    monitor, found = ProtectionMonitor(), []
+    for step in steps:
+        report = Committed(1, step, 0.0, False, 1, protected(step), sealed_step=sealed(step), due_step=due(step))
+        actions = monitor.observe(int(step * step_s * 1e9), report, placement, alone=alone)
+        found += [action.event for action in actions if isinstance(action, Record)]
+    return [(event["event"], event.get("cause"), event["step"], event["protected_step"]) for event in found]
+
+
+def previous(step):
+    return step - 1
+
+
+@pytest.mark.parametrize("left", [-1, 8], ids=["none counts", "an old one counts"])
+def test_each_lapse_of_parity_is_reported_once_and_so_is_its_end(left):
+    def protected(step):
+        return left if 11 <= step < 50 or 60 <= step < 100 else step - 2
+
+    found = events(range(3, 120), sealed=previous, protected=protected, placement=mirror())
+    assert [event[:2] for event in found] == [("protection_missing", "parity"), ("protection_restored", None)] * 2
+    assert found[:2] == [("protection_missing", "parity", 31, left), ("protection_restored", None, 50, 48)]
+
+
+def test_an_old_step_that_is_protected_again_and_again_is_no_progress():
+    found = events(range(9, 99), sealed=previous, protected=lambda step: 7 if step % 2 else -1, placement=mirror())
+    assert [event[0] for event in found] == ["protection_missing"]
+
+
+def test_snapshots_that_never_complete_on_one_host_are_reported():
+    assert events(range(8, 200, 8), sealed=lambda step: -1) == [("protection_missing", "snapshots", 32, -1)]
+
+
+def test_a_job_with_only_one_host_left_gets_a_warning():
+    found = events(range(1, 40), sealed=previous, placement=mirror(), alone=True)
+    assert found == [("protection_missing", "hosts", 22, -1)]
+
+
+def test_a_large_state_gets_more_time():
+    (found,) = events(range(1, 200), sealed=previous, placement=mirror(3_000_000_000))
+    assert found[2] == 51
+
+
+def test_healthy_jobs_get_no_warning():
+    def hundredth(step):
+        return (step - 1) // 100 * 100
+
+    steps, placement = range(4, 500), mirror()
+    assert not events(steps, sealed=lambda step: -1, due=lambda step: -1), "snapshots are off"
+    assert not events(steps, sealed=lambda step: hundredth(step - 1), due=hundredth), "snapshots are rare"
+    lagging = {"sealed": previous, "protected": lambda step: step - step % 3 - 2, "placement": placement}
+    assert not events(steps, step_s=600.0, **lagging), "steps are long, and not each gets parity"

@@ -1,0 +1,76 @@
+"""Slow ranks are reported and get less work, and noise changes nothing."""
+
+from __future__ import annotations
+
+import math
+import random
+
+import pytest
+
+from holdfast.launcher.cli.status import describe
+from holdfast.launcher.coordinator.placement.stragglers import REPORTS, Stragglers
+from holdfast.proto.messages import Fence, Pace
+from holdfast.proto.planning.plan import Stage
+from holdfast.runtime.trainer.step_timing import PaceWindow
+
+from support.coordinator import (
+    CHAIN,
+    REPLICAS,
+    Paced,
+    event,
+    of,
+)
+
+
+def test_a_slow_replica_gets_fewer_microbatches_and_gets_them_back() -> None:
+    paced = Paced(REPLICAS)
+    actions = paced.report([1, 1, 3, 1], 50)
+    assert event(actions, "straggler") == {"event": "straggler", "rank": 2, "host": "host2", "slowdown": 3.0}
+    assert paced.job.partitioner.now.stages == (Stage(4, (0, 1, 2, 3), (5, 5, 1, 5)),)
+    assert "slow: rank 2 on host2, by a factor of 3.0" in describe("job", "", paced.job.status())
+    (plan,) = [line for line in describe("job", "", paced.job.status()) if line.startswith("layers 0-3: rank 0")]
+    assert "1 (5 microbatches, load 100%), 2 (1 microbatches, load 60%)" in plan
+    assert event(paced.report([1, 1, 1, 1], 50), "straggler")["slowdown"] == 1.0
+    assert paced.job.partitioner.now.stages == ()
+    assert paced.job.status()["stragglers"] == []
+    assert [row["load"] for row in paced.job.status()["stages"]] == [[1.0] * 4]
+
+
+@pytest.mark.parametrize("slowdown", [3, 1000])
+def test_a_slow_stage_gets_less_to_compute(slowdown: int) -> None:
+    paced = Paced(CHAIN)
+    assert len(of(Fence, paced.report([1, slowdown, 1, 1], 50))) == 1
+    (stage,) = [stage for stage in paced.job.partitioner.now.stages if 1 in stage.ranks]
+    assert stage.units * stage.microbatches[stage.ranks.index(1)] <= 6 * 16 / 2
+
+
+def test_a_job_of_fixed_size_only_reports_a_straggler() -> None:
+    actions = Paced(REPLICAS, min_ranks=0).report([1, 1, 3, 1], REPORTS)
+    assert event(actions, "straggler")["rank"] == 2
+    assert of(Fence, actions) == []
+
+
+def test_no_rank_is_a_straggler_when_all_are_slow() -> None:
+    assert Paced(CHAIN).report([4, 4, 4, 4], 50) == []
+
+
+def test_layers_that_are_a_small_part_of_the_step_do_not_count() -> None:
+    stragglers = Stragglers()
+    assert not any(stragglers.heard(rank, Pace(1, {0: 1 + 4 * rank}, 0.05)) for _ in range(20) for rank in range(2))
+
+
+def test_noise_causes_no_verdict() -> None:
+    """Steps vary by 10 %, and one of ten takes up to five times as long."""
+    chance, stragglers, windows = random.Random(1), Stragglers(), [PaceWindow() for _ in range(8)]
+    for _ in range(3000):
+        for rank, window in enumerate(windows):
+            seconds = chance.lognormvariate(0, 0.1) * (chance.uniform(1, 5) if chance.random() < 0.1 else 1)
+            pace = window.add(Pace(1, {rank % 4: seconds}, 0.9), seconds)
+            assert pace is None or not stragglers.heard(rank, pace)
+
+
+def test_a_rank_that_always_contradicts_its_verdict_changes_it_ever_more_rarely() -> None:
+    stragglers, reports = Stragglers(), 4000
+    stragglers.heard(0, Pace(1, {0: 1.0}, 0.9))
+    changes = sum(stragglers.heard(1, Pace(1, {0: 1.0 if stragglers.slow else 3.0}, 0.9)) for _ in range(reports))
+    assert 2 <= changes <= math.log2(reports)

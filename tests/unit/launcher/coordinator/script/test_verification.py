@@ -1,0 +1,283 @@
+"""A script's recovery is verified only by a recomputed step, and a difference is reported with its step."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from holdfast.launcher.coordinator.job import Job
+from holdfast.launcher.coordinator.state.actions import Record
+from holdfast.proto.messages import Announce, Fingerprint, Form, Hello, Holds, Join, RankExited, Restored, StopJob
+from holdfast.runtime.device.backend import CpuDevice
+from holdfast.runtime.protect.snapshot.fingerprints import Fingerprinter, sample
+from holdfast.runtime.state.owner import Entry
+
+RANKS = (0, 1)
+
+
+class Script:
+    """Two ranks of a script, played against the coordinator."""
+
+    def __init__(self, every=1, passive=False):
+        self.every, self.passive = every, passive
+        self.coordinator, self.actions, self.first = Job(2), [], set()
+        self.join({}, live=0)
+
+    def join(self, steps, live=-1, disk=()):
+        """Returns the step that the ranks resume from."""
+        job, incarnation = self.coordinator, self.coordinator.membership.generation
+        for rank in RANKS:
+            self.actions += job.on_rank_hello(1, Hello(rank, incarnation, 1, 0, 2, together=True))
+        for rank in RANKS:
+            joined = Join(rank, live, (rank,), {rank: frozenset(steps)}, frozenset(disk), incarnation=incarnation)
+            self.actions += job.on_join(1, rank, job.membership.generation, replace(joined, snapshot_every=self.every))
+        self.first = set(RANKS)
+        return [action for action in self.actions if isinstance(action, Form)][-1].resume_step
+
+    def restart(self, *steps, disk=()):
+        lost = RankExited(1, self.coordinator.ranks[1].incarnation, "SIGKILL")
+        self.actions += self.coordinator.on_rank_exited(1, lost)
+        return self.join(steps, disk=disk)
+
+    def step(self, step, ranks=RANKS, peers=False, **parts):
+        job = self.coordinator
+        for rank in ranks:
+            self.actions += job.on_committed(rank, job.membership.generation, step, 1, 0.0, rank in self.first)
+            self.first.discard(rank)
+            digests = {"weights": step, "batch": step, **parts}
+            neighbours = (1 - rank,) if peers else ()
+            self.actions += job.on_fingerprint(
+                1, rank, Fingerprint(job.membership.generation, step, digests, neighbours, self.passive)
+            )
+
+    def train(self, *steps):
+        for step in steps:
+            self.step(step)
+
+    def keep(self, step):
+        """The answer when all ranks hold `step`."""
+        holds = Holds(self.coordinator.membership.generation, step, frozenset({step - 1, step}))
+        (keep,) = [keep for rank in RANKS for keep in self.coordinator.on_holds(rank, holds)]
+        return keep
+
+    def events(self, kind="recovery"):
+        return [one.event for one in self.actions if isinstance(one, Record) and one.event["event"] == kind]
+
+    @property
+    def line(self):
+        return [one.line for one in self.actions if isinstance(one, Announce)][-1]
+
+
+def test_the_job_resumes_one_snapshot_earlier_and_reports_when_every_rank_has_recomputed_the_step():
+    job = Script()
+    job.train(4, 5, 6)
+    assert job.restart(5, 6) == 5
+    job.step(6, ranks=[0])
+    assert job.events() == []
+    job.step(6, ranks=[1])
+    (event,) = job.events()
+    assert (event["outcome"], event["exact"], event["verified_steps"]) == ("verified", True, [6])
+    assert job.line.endswith("verified: step 6 was recomputed with the same result")
+    assert job.coordinator.status()["exactness"]["verified_recoveries"] == 1
+
+
+def test_no_step_is_given_up_if_a_recorded_one_is_recomputed_anyway():
+    job = Script()
+    job.train(4, 5, 6)
+    assert job.restart(4, 5) == 5
+
+
+@pytest.mark.parametrize(("held", "outcome"), [((5, 6), "restored"), ((4, 5), "verified")])
+def test_passive_verification_gives_up_no_step_and_compares_those_that_run_again(held, outcome):
+    job = Script(passive=True)
+    job.train(4, 5, 6)
+    assert job.restart(*held) == held[1]
+    job.step(held[1] + 1)
+    assert [event["outcome"] for event in job.events()] == [outcome]
+
+
+def test_a_difference_on_one_rank_names_the_step_the_rank_and_the_earliest_part():
+    job = Script()
+    job.train(4, 5, 6, 7)
+    job.restart(4)
+    job.step(5)
+    job.step(6, ranks=[0])
+    job.step(6, ranks=[1], weights=0, batch=0)
+    (event,) = job.events()
+    assert (event["outcome"], event["exact"]) == ("differs", False)
+    assert [event["differs"][key] for key in ("step", "rank", "parts")] == [6, 1, ["batch", "weights"]]
+    assert "NOT exact: step 6 differs" in job.line
+    assert "the loader returned different data" in job.line
+    assert job.keep(6).inexact_since == 6, "so that checkpoints and the next coordinator know it"
+
+
+def test_reproducing_a_wrong_step_does_not_make_the_run_exact_again():
+    job = Script()
+    job.train(4, 5, 6)
+    job.restart(5, 6)
+    job.step(6, weights=0)
+    assert job.restart(5) == 5
+    job.step(6, weights=0)
+    assert job.coordinator.status()["exactness"]["inexact_since"] == 6
+    assert [event["outcome"] for event in job.events()] == ["differs", "differs"]
+    assert job.line.endswith("NOT exact: an earlier recovery of this script differed in step 6")
+
+
+def test_a_difference_after_the_report_is_reported_by_itself():
+    job = Script()
+    job.train(*range(4, 12))
+    job.restart(4)
+    job.train(5, 6, 7, 8, 9)
+    assert job.events()[0]["verified_steps"] == [5, 6, 7, 8]
+    job.step(10, weights=0)
+    assert [(event["since"], event["differs"]["step"]) for event in job.events("inexact")] == [(10, 10)]
+    assert job.line.startswith("NOT exact: step 10 differs")
+
+
+@pytest.mark.parametrize("why", ["one snapshot", "the older step is on disk", "safe_step was promised"])
+def test_without_a_comparison_the_outcome_is_restored_and_the_line_does_not_say_exact(why):
+    job = Script()
+    job.train(4, 5, 6)
+    if why == "safe_step was promised":
+        job.keep(6)
+    held = (5, 6) if why == "safe_step was promised" else (6,)
+    assert job.restart(*held, disk=[5] if "disk" in why else []) == 6
+    job.step(7)
+    assert [event["outcome"] for event in job.events()] == ["restored"]
+    assert "exact" not in job.line
+    assert "verified" not in job.line
+
+
+def test_a_recovery_from_an_old_checkpoint_is_reported_at_once():
+    job = Script()
+    job.train(*range(100, 150))
+    assert job.restart(disk=[100]) == 100
+    job.step(101)
+    assert [event["outcome"] for event in job.events()] == ["restored"]
+
+
+def test_a_step_is_given_up_only_once():
+    job = Script()
+    job.train(4, 5, 6)
+    assert job.restart(5, 6) == 5
+    job.step(6)
+    assert job.restart(5, 6) == 6
+
+
+@pytest.mark.parametrize(
+    ("every", "reached", "restarts"), [(1, 1, True), (50, 48, True), (1, 8, False), (50, 56, False)]
+)
+def test_a_job_starts_again_from_step_0_only_if_it_had_not_passed_its_first_snapshot(every, reached, restarts):
+    job = Script(every)
+    job.step(reached)
+    job.restart()
+    assert any(isinstance(action, StopJob) for action in job.actions) != restarts
+    assert sum(isinstance(action, Form) for action in job.actions) == 1 + restarts
+
+
+def test_samples_that_missed_the_update_verify_nothing():
+    job = Script()
+    job.step(5, weights=1)
+    job.step(6, weights=1)
+    job.restart(5, 6)
+    job.step(6, weights=1)
+    assert job.events()[0]["outcome"] == "restored"
+
+
+def test_a_failure_during_the_comparison_loses_no_report():
+    job = Script()
+    job.train(4, 5, 6)
+    job.restart(5, 6)
+    job.step(6, ranks=[0])
+    job.restart(5)
+    job.step(6)
+    assert [event["outcome"] for event in job.events()] == ["restored", "verified"]
+
+
+@pytest.mark.parametrize(("held", "outcome"), [((5, 6), "verified"), ((6,), "differs")])
+def test_a_doubt_about_the_data_makes_the_run_inexact_unless_a_step_is_verified(held, outcome):
+    job = Script()
+    job.train(4, 5, 6)
+    step = job.restart(*held)
+    job.coordinator.on_restored(0, Restored(job.coordinator.membership.generation, step, doubt="other data may come"))
+    job.step(step + 1)
+    assert job.events()[0]["outcome"] == outcome
+    assert job.coordinator.recoveries.exactness.since == (0 if outcome == "verified" else 7)
+
+
+def test_replicas_that_differ_stop_sharing_and_their_mixed_snapshot_is_never_called_exact():
+    job = Script()
+    job.step(5, peers=True)
+    assert not job.keep(4).replicas_differ
+    job.step(6, ranks=[0], peers=True)
+    job.step(6, ranks=[1], peers=True, weights=0)
+    assert job.keep(5).replicas_differ
+    job.restart(6)
+    job.step(7)
+    assert job.events()[0]["outcome"] == "differs"
+
+
+# ---- fingerprints
+
+
+def fingerprint(entries, others=(), batch=None, groups=()):
+    fingerprinter = Fingerprinter(CpuDevice())
+    fingerprinter.note_batch(batch)
+    return fingerprinter.take(entries, others, groups)()
+
+
+@pytest.mark.parametrize(
+    "tensor",
+    [
+        torch.arange(6000.0).view(10, 6, 10, 10).contiguous(memory_format=torch.channels_last),
+        torch.arange(6000.0).view(60, 100).t(),
+        torch.arange(6000.0).view(60, 100)[:, 10:20],
+        torch.arange(6000.0)[100:],
+        torch.tensor(3.0).expand(4, 4),
+        torch.tensor(3.0),
+        torch.empty(0, 3),
+    ],
+)
+def test_a_sample_is_a_view_of_the_tensors_own_elements(tensor):
+    view = sample(tensor, 64)
+    assert set(view.tolist()) <= set(tensor.flatten().tolist())
+    assert 0 < len(view) <= 128 or not tensor.numel()
+    assert view.untyped_storage().data_ptr() == tensor.untyped_storage().data_ptr()
+
+
+def test_a_fingerprint_depends_on_values_and_not_on_the_order_or_address_of_tensors():
+    entries = [Entry(name, state, torch.randn(300, 300)) for name in "ab" for state in ("weight", "exp_avg")]
+    entries.append(Entry("c", "weight", torch.randn(7).bfloat16()))
+    first = fingerprint(entries)
+    assert fingerprint([replace(entry, tensor=entry.tensor.clone()) for entry in reversed(entries)]) == first
+    entries[1].tensor.mul_(1 + 2**-20)
+    assert [part for part, digest in fingerprint(entries).items() if digest != first[part]] == ["optimizer state"]
+
+
+def test_parts_have_the_names_of_the_users_objects_and_leave_out_timings():
+    names = ("rng.torch", "user.ema.shadow[0]", "user.run.memory.sum", "user.trainer.metrics.seconds")
+    others = [Entry(name, "extra", torch.ones(2)) for name in names]
+    batch = {"x": torch.ones(2), "path": "a temporary file"}
+    first = fingerprint([], others, batch, [{"lr": 0.1, "params": []}])
+    assert sorted(first) == ["batch", "ema", "optimizer settings", "random generators", "run.memory"]
+    second = fingerprint([], others, batch | {"path": "another one"}, [{"lr": 0.2, "params": []}])
+    assert [part for part in first if first[part] != second[part]] == ["optimizer settings"]
+
+
+def test_the_layout_of_an_objects_tensor_and_the_storage_behind_optimizer_state_do_not_matter():
+    average = torch.randn(8, 16, 8, 8)
+    layouts = [average, average.contiguous(memory_format=torch.channels_last)]
+    first, second = (fingerprint([], [Entry("user.ema.0", "extra", one)]) for one in layouts)
+    assert first == second
+    entries, fingerprinter = [Entry("w", "momentum", torch.zeros(4))], Fingerprinter(CpuDevice())
+    fingerprinter.take(entries, (), ())
+    entries[0].tensor.data = torch.ones(4)
+    assert fingerprinter.take(entries, (), ())() == fingerprint(entries)
+
+
+def test_no_code_of_a_batch_runs_and_a_tensor_without_data_is_passed_over():
+    class Rows(dict):
+        __iter__ = __getitem__ = items = keys = None
+
+    x = torch.ones(2)
+    assert fingerprint([], batch=Rows(x=x, y=torch.empty(2, device="meta"))) == fingerprint([], batch=[x])
