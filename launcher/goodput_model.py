@@ -1,6 +1,6 @@
 """Models a job's goodput and survival for each redundancy, snapshot interval and checkpoint interval. No I/O.
 
-    Workload, UnitCosts ──▶ place(): groups, memory, racks survived ──┬──▶ estimate() ──▶ Forecast ──▶ best_of()
+    Workload, LayerCosts ──▶ place(): groups, memory, racks survived ──┬──▶ estimate() ──▶ Forecast ──▶ best_of()
                         └─▶ repartition(): speed while hosts are away ─┘
 
 Failures are independent Poisson processes. Work that is saved every W seconds, under failures at rate r that cost R
@@ -69,7 +69,7 @@ class Workload:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class UnitCosts:
+class LayerCosts:
     """Rates in GB/s and times in seconds.
 
     The defaults were measured on two cores; docs/guides/capacity-planning.md names the benchmark for each.
@@ -136,8 +136,8 @@ def _elastic_speed(work: Workload) -> float:
         return 1.0
     replicas = max(1, min(work.ranks, PLANNED_RANKS) // work.stages)
     ranks, costs = replicas * work.stages, Costs((1.0,) * work.layers, (1,) * work.layers)
-    full = stages_of(grid_plan(units=work.layers, stages=work.stages, replicas=replicas, microbatches=8 * replicas))
-    room = dict.fromkeys(range(ranks), 2 * max(stage.units for stage in full))
+    full = stages_of(grid_plan(layers=work.layers, stages=work.stages, replicas=replicas, microbatches=8 * replicas))
+    room = dict.fromkeys(range(ranks), 2 * max(stage.layers for stage in full))
 
     @cache
     def speed(lost: int) -> float:
@@ -165,14 +165,14 @@ def _kept(failures: float) -> float:
     return failures * math.exp(-failures) / -math.expm1(-failures) if failures else 1.0
 
 
-def _growing_s(work: Workload, costs: UnitCosts, k: int) -> float:
+def _growing_s(work: Workload, costs: LayerCosts, k: int) -> float:
     """The part of a recovery's time that grows with the job's size. `k` shards are read for each lost one."""
     share_gb = work.state / work.hosts / 1e9
     restore_s = share_gb / work.ranks_per_host / costs.copy_rate
     return work.ranks * costs.coordinator_s + restore_s + k * share_gb / costs.network_rate
 
 
-def estimate(work: Workload, costs: UnitCosts, code: Redundancy, every: int, checkpoint_every: int) -> Forecast:
+def estimate(work: Workload, costs: LayerCosts, code: Redundancy, every: int, checkpoint_every: int) -> Forecast:
     """Predict one configuration. An interval is stretched if its copy, parity or write takes longer."""
     groups, fatal_racks, parity = _placed(work, code)
     share_gb = work.state / work.hosts / 1e9
@@ -209,7 +209,7 @@ def estimate(work: Workload, costs: UnitCosts, code: Redundancy, every: int, che
 
 def estimates(
     work: Workload,
-    costs: UnitCosts,
+    costs: LayerCosts,
     codes: Sequence[Redundancy],
     snapshots: Sequence[int] = SNAPSHOT_INTERVALS,
     checkpoints: Sequence[int] = CHECKPOINT_INTERVALS,
@@ -232,7 +232,7 @@ def best_of(found: Sequence[Forecast]) -> Forecast:
     return max((one for one in safe if one.memory <= 1.01 * least), key=lambda one: one.goodput)
 
 
-def calibrated(costs: UnitCosts, work: Workload, events: Sequence[Mapping[str, Any]]) -> UnitCosts:
+def calibrated(costs: LayerCosts, work: Workload, events: Sequence[Mapping[str, Any]]) -> LayerCosts:
     """Update `costs` with the mean recovery times and checkpoint write rate in a job's event log.
 
     Raises:

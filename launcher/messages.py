@@ -16,6 +16,7 @@ from holdfast.ckpt.parity.placement.redundancy import (
 from holdfast.proto.bad_device import PLACE, BadDevice
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.messages import (
+    Acknowledged,
     Adopt,
     AgentFailed,
     AgentWelcome,
@@ -24,7 +25,6 @@ from holdfast.proto.messages import (
     HeldBefore,
     InjectOrder,
     JobDone,
-    Learnt,
     Leaving,
     Promise,
     Promised,
@@ -67,7 +67,7 @@ class Host:
     address: str = ""
     liveness_port: str = ""
     coordinator: str = ""
-    protector: str = ""
+    parity_service: str = ""
     capacity: int = 1
     domain: str = ""
     connected: bool = local(False, compare=False)
@@ -191,7 +191,7 @@ class Topology:
     """For the parity services: their addresses, and which host stores which parity."""
 
     number: int
-    protectors: Mapping[int, str]  # host -> HOST:PORT
+    parity_services: Mapping[int, str]  # host -> HOST:PORT
     placement: pb.Placement | None = None
     me: int = local(-1)  # the receiving host
 
@@ -212,7 +212,7 @@ AgentMessage = (
     | Beat
     | AgentFailed
     | Promised
-    | Learnt
+    | Acknowledged
     | Leaving
     | Retired
     | WarmRanks

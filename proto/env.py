@@ -5,7 +5,7 @@ from typing import Final
 JOB: Final = "HOLDFAST_JOB"  # job id; names the abstract sockets
 TOKEN: Final = "HOLDFAST_TOKEN"  # the job's token, which every gRPC call carries
 AGENT: Final = "HOLDFAST_AGENT"  # abstract unix socket of the host's agent, without the leading NUL
-SMP: Final = "HOLDFAST_SMP"  # abstract unix socket of the host's snapshot manager, without the NUL
+SNAPSHOT_MANAGER: Final = "HOLDFAST_SMP"  # abstract unix socket of the host's snapshot manager, without the NUL
 COORDINATOR: Final = "HOLDFAST_COORDINATOR"  # host:port when the rank started; the agent reports changes
 INCARNATION: Final = "HOLDFAST_INCARNATION"
 FAULTS: Final = "HOLDFAST_FAULTS"  # scripted faults, see proto/faults.py
@@ -18,7 +18,7 @@ MAX_RANKS: Final = "HOLDFAST_MAX_RANKS"  # ranks that the job may grow to; unset
 SAVER: Final = "HOLDFAST_SAVER"  # file of the page that ranks share with the saver; unset: none
 CHECKPOINTS: Final = "HOLDFAST_CHECKPOINTS"  # folder of the job's checkpoints
 RESUME: Final = "HOLDFAST_RESUME"  # checkpoint that the job started from
-PROTECTOR: Final = "HOLDFAST_PROTECTOR"  # abstract unix socket of the host's parity service; unset: none
+PARITY_SERVICE: Final = "HOLDFAST_PROTECTOR"  # abstract unix socket of the host's parity service; unset: none
 TRANSPORT: Final = "HOLDFAST_TRANSPORT"  # how a Trainer's tensors travel; unset: auto
 ZERO: Final = "HOLDFAST_ZERO"  # 0 or 1: shard optimizer state over replicas; unset: the script decides
 RECOVERY: Final = "HOLDFAST_RECOVERY"  # recovery mode, see proto/recovery/fallback.py; unset: exact
@@ -56,7 +56,7 @@ OF_RANK: Final = (
         JOB,
         TOKEN,
         AGENT,
-        SMP,
+        SNAPSHOT_MANAGER,
         COORDINATOR,
         INCARNATION,
         FAULTS,
@@ -67,7 +67,19 @@ OF_RANK: Final = (
         HOST_LEASE,
         MIN_RANKS,
     ),
-    *(MAX_RANKS, SAVER, CHECKPOINTS, RESUME, PROTECTOR, TRANSPORT, ZERO, RECOVERY, SNAPSHOT_EVERY, SNAPSHOTS, MEMORY),
+    *(
+        MAX_RANKS,
+        SAVER,
+        CHECKPOINTS,
+        RESUME,
+        PARITY_SERVICE,
+        TRANSPORT,
+        ZERO,
+        RECOVERY,
+        SNAPSHOT_EVERY,
+        SNAPSHOTS,
+        MEMORY,
+    ),
     *(PROTECT, HANDOVER, WARM_STANDBYS, KEEP_RANKS, SETUP_RECORDS, SETUP_ALONE, TRAINING_SINCE, OWNER, TRACE),
 )
 """The variables that describe one rank of one job. A program that the rank starts must not act on them."""

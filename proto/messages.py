@@ -74,7 +74,7 @@ class HeldBefore:
 
 
 @dataclass(frozen=True, slots=True)
-class UnitCost:
+class LayerCost:
     """The cost of one layer."""
 
     seconds: float
@@ -98,9 +98,9 @@ class Join:
     """Steps of the job's checkpoints that it can read."""
     ready_step: int = NO_STEP
     """A step whose gradients are final but that it could not commit, because it was interrupted at the barrier."""
-    told_step: int = NO_STEP
+    reported_step: int = NO_STEP
     """The step whose barrier result it has and can pass on to other ranks."""
-    units: Mapping[int, str] = field(default_factory=dict)
+    layers: Mapping[int, str] = field(default_factory=dict)
     """Hosted layer -> its kind (plan.py). Empty in jobs that allow only exact recovery."""
     generation: int = 0
     incarnation: int = 0
@@ -127,7 +127,7 @@ class Join:
     before: tuple[HeldBefore, ...] = ()
     stages: tuple[Stage, ...] = ()
     """From rank 0 only: the stages from the script's arguments. Empty if the layers cannot be repartitioned."""
-    costs: Mapping[int, UnitCost] = field(default_factory=dict)
+    costs: Mapping[int, LayerCost] = field(default_factory=dict)
     """The costs of the layers that it works on, if the layers can be repartitioned."""
     address: bytes = b""
     """The address at which other ranks reach it in that generation."""
@@ -175,7 +175,7 @@ class WhereAre:
 class Fetched:
     """The bytes and the number of tensors that a rank loaded from one recovery source."""
 
-    rung: str
+    kind: str
     nbytes: int = 0
     pieces: int = 0
 
@@ -308,7 +308,7 @@ class Source:
     neighbours   approximated from other stages
     """
 
-    rung: Rung
+    kind: Rung
     peer: int = -1
     step: int = NO_STEP
 
@@ -435,7 +435,7 @@ class Promised:
 
 
 @dataclass(frozen=True, slots=True)
-class Learnt:
+class Acknowledged:
     """An agent acknowledges a cluster state, which it will pass to the next coordinator."""
 
     term: Term

@@ -68,10 +68,10 @@ placement: lost parity does not count as lost
     stripe.data] + list(stripe.parity)) ─▶ stripe.data])
 rebuild: the newer of two complete snapshots is overwritten
     ckpt/parity/rebuild.py ─▶ unit/ckpt/parity/test_store.py
-    return min(halves, key= ─▶ return max(halves, key=
+    return min(buffers, key= ─▶ return max(buffers, key=
 quorum: both sides of an even network partition continue
     launcher/coordinator/state/hosts.py ─▶ property/test_quorum.py
-    return not counted or min(counted) in heard_ranks ─▶ return True
+    return not counted or min(counted) in reachable_ranks ─▶ return True
 quorum: members act before all live agents know the membership
     launcher/coordinator/state/quorum.py ─▶ unit/launcher/coordinator/state/test_quorum.py
     return not self.missing(live) and all( ─▶ return all(
@@ -98,7 +98,7 @@ digests: the last tensor of each file is not verified
     if s.digests and s.span.stop <= size] ─▶ if s.digests and s.span.stop < size]
 ZeRO-1: parameters and their gradients are sharded at different boundaries
     runtime/parallel/zero1.py ─▶ unit/runtime/parallel/test_zero1.py
-    , len(holders), first=unit) ─▶ , len(holders))
+    , len(holders), first=layer) ─▶ , len(holders))
 DeepSpeed reader: partitions are aligned to the number of ranks instead of twice that number
     ckpt/formats/deepspeed/zero.py ─▶ unit/ckpt/formats/test_deepspeed_partitions.py
     align = 2 * len(ranks) ─▶ align = len(ranks)

@@ -38,9 +38,9 @@ def main() -> None:
     rank, world_size = dist.get_rank(), dist.get_world_size()
     cfg = PRESETS[arguments.preset]
     layers = build_layers(cfg)
-    plan = grid_plan(units=len(layers), stages=world_size, replicas=1, microbatches=arguments.microbatches)
+    plan = grid_plan(layers=len(layers), stages=world_size, replicas=1, microbatches=arguments.microbatches)
     torch.manual_seed(rank)
-    stage = torch.nn.Sequential(*[layers[unit]() for unit in plan.hosted(rank)])
+    stage = torch.nn.Sequential(*[layers[layer]() for layer in plan.hosted(rank)])
     optimizer = torch.optim.AdamW(stage.parameters(), lr=1e-3)
     for parameter in stage.parameters():  # DCP loads only into state that exists
         parameter.grad = torch.zeros_like(parameter)

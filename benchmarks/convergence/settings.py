@@ -24,7 +24,7 @@ from holdfast.examples.model import DecoderConfig, build_layers, loss
 from holdfast.examples.text import load_tokens
 
 STAGES: Final = 6
-UNITS: Final = STAGES + 2
+LAYERS: Final = STAGES + 2
 SPLIT: Final = (2, 1, 1, 1, 1, 2)
 VALIDATION_BYTES: Final = 200_000
 

@@ -20,9 +20,9 @@ import torch
 
 from holdfast.benchmarks.convergence.methods import Method
 from holdfast.benchmarks.convergence.settings import (
+    LAYERS,
     SPLIT,
     STAGES,
-    UNITS,
     Settings,
     trainer_arguments,
     validation_windows,
@@ -31,11 +31,11 @@ from holdfast.benchmarks.convergence.trace import Trace, by_iteration
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.recovery.choice import prefers_older
 from holdfast.proto.recovery.durability import Holdings
-from holdfast.proto.recovery.neighbours import Average, Copy, NeighbourOptions, Recipe, UnitLayout, plan_rebuild
+from holdfast.proto.recovery.neighbours import Average, Copy, LayerLayout, NeighbourOptions, Recipe, plan_rebuild
 from holdfast.runtime.comm.endpoint import Endpoint
 from holdfast.runtime.comm.group import Group
 from holdfast.runtime.device import rng
-from holdfast.runtime.layers.state import build_unit, name_in_block
+from holdfast.runtime.layers.state import build_layer, name_in_block
 from holdfast.runtime.rank.session import Session
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.engine import Engine
@@ -50,7 +50,7 @@ LANDING = 1
 """A replica of the state after step s is complete on its host once step s + LANDING is committed."""
 
 
-def units_of(stage: int) -> range:
+def layers_of(stage: int) -> range:
     """Return the layers of a stage."""
     begin = sum(SPLIT[:stage])
     return range(begin, begin + SPLIT[stage])
@@ -61,7 +61,7 @@ def block_of(stage: int) -> int:
     return stage + 1
 
 
-LAYOUT = UnitLayout(
+LAYOUT = LayerLayout(
     ("embedding", *["block"] * STAGES, "head"), tuple((stage,) for stage in (0, *range(STAGES), STAGES - 1))
 )
 """Which ranks hold which layers, for the rebuild planner. The embedding and head are never rebuilt (see methods.py)."""
@@ -104,16 +104,16 @@ class Simulator(Engine):
         grid = {"swap": True, "stages": STAGES, "split": SPLIT} if swapped else {}
         config = TrainerConfig(**arguments, **grid, neighbours=options or NeighbourOptions())
         super().__init__(config, session.identity, session.lease, session.injector)
-        if len(self.layers) != UNITS:
+        if len(self.layers) != LAYERS:
             raise ConfigError(f"{settings.pretrained} has {len(self.layers) - 2} blocks, but {STAGES} are needed")
-        self._units = [[key for key in self.state.parameters if key[0] == unit] for unit in range(UNITS)]
+        self._layers = [[key for key in self.state.parameters if key[0] == layer] for layer in range(LAYERS)]
         self._initial = self._copy_blocks(range(STAGES))
         self.attach(Group(Endpoint(session.identity.address, 0), 1), Holdings())
 
     def train_step(self) -> None:
         """A step without snapshots."""
         self.apply(*self.compute(Holdings))
-        self.feed.forget(self.step)
+        self.prefetcher.forget(self.step)
 
     # ---- state --------------------------------------------------------------------------------------
 
@@ -141,12 +141,12 @@ class Simulator(Engine):
             block, made = block_of(stage), self._recipe(stage, live, method)
             if made is None:
                 seed = rng.key(self.seed, 0xF1E5, iteration)
-                fresh = build_unit(self.layers[block], block, seed, torch.device("cpu"))
+                fresh = build_layer(self.layers[block], block, seed, torch.device("cpu"))
                 values = {name: p.detach() for name, p in fresh.named_parameters()}
             else:
-                values = combine(made, lambda unit, rank: self._weights(unit))
+                values = combine(made, lambda layer, rank: self._weights(layer))
             with torch.no_grad():
-                for key in self._units[block]:
+                for key in self._layers[block]:
                     self.state.parameters[key].copy_(values[name_in_block(self.layers[block], key[1])])
                     self.state.optimizer.state.pop(self.state.parameters[key], None)
             if method.keep_moments and made is not None:
@@ -178,13 +178,13 @@ class Simulator(Engine):
             source = stage - 1 if stage else 1
             return Copy(block, block_of(source), source, exact=False)
         rebuild = plan_rebuild(LAYOUT, stage, live, self.lossy.norms, self.config.neighbours, swapped=self.layout.swap)
-        return next(made for made in rebuild.recipes if made.unit == block)
+        return next(made for made in rebuild.recipes if made.layer == block)
 
     def _average_moments(self, block: int, sources: list[int]) -> None:
         """Set a block's optimizer state to the unweighted mean of that of the source blocks."""
         assert self.state.optimizer is not None
-        for name in (key[1] for key in self._units[block]):
-            states = [self.state.optimizer.state[self.state.parameters[(unit, name)]] for unit in sources]
+        for name in (key[1] for key in self._layers[block]):
+            states = [self.state.optimizer.state[self.state.parameters[(layer, name)]] for layer in sources]
             self.state.optimizer.state[self.state.parameters[(block, name)]] = {
                 key: sum(state[key] for state in states) / len(states) for key in states[0]
             }
@@ -194,7 +194,7 @@ class Simulator(Engine):
         assert self.state.optimizer is not None
         tied = {place for tie in self.ties for place in tie.places}  # the other end of the pipeline has them
         with torch.no_grad():
-            for key in {*self.state.keys(units_of(stage))} - tied:
+            for key in {*self.state.keys(layers_of(stage))} - tied:
                 parameter, name = self.state.parameters[key], f"{key[0]}.{key[1]}"
                 parameter.copy_(replica.tensors[(name, "weight")])
                 states = {s: t.clone() for (n, s), t in replica.tensors.items() if n == name and s != "weight"}
@@ -203,9 +203,9 @@ class Simulator(Engine):
                 else:
                     self.state.optimizer.state.pop(parameter, None)
 
-    def _weights(self, unit: int) -> dict[str, torch.Tensor]:
-        layer = self.layers[unit]
-        return {name_in_block(layer, key[1]): self.state.parameters[key].detach() for key in self._units[unit]}
+    def _weights(self, index: int) -> dict[str, torch.Tensor]:
+        layer = self.layers[index]
+        return {name_in_block(layer, key[1]): self.state.parameters[key].detach() for key in self._layers[index]}
 
     # ---- measuring ----------------------------------------------------------------------------------
 
@@ -228,7 +228,7 @@ class Simulator(Engine):
 
 
 def _sources(made: Recipe) -> list[int]:
-    return [term.unit for term in made.terms] if isinstance(made, Average) else [made.from_unit]
+    return [term.layer for term in made.terms] if isinstance(made, Average) else [made.from_layer]
 
 
 def options_of(method: Method) -> NeighbourOptions:
@@ -300,7 +300,7 @@ class Run:
                 for stage in lost:
                     self.simulator.return_to(stage, self.newest(self.simulator.step - LANDING))
                     if self.method.catch_up:
-                        self.simulator.lossy.boosts.since |= dict.fromkeys(units_of(stage), self.simulator.step)
+                        self.simulator.lossy.boosts.since |= dict.fromkeys(layers_of(stage), self.simulator.step)
             case "rollback":
                 self.simulator.become(self.newest(self.simulator.step))
             case _:

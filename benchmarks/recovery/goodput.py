@@ -92,7 +92,7 @@ def curves(path: Path) -> None:
         failures = {"host_failures": hosts / 12, "rank_failures": hosts / 6}
         work = goodput.Workload(hosts=hosts, state=hosts << 34, step_s=10.0, **failures)
         for code in goodput.codes_for(hosts):
-            best = goodput.best_of(goodput.estimates(work, goodput.UnitCosts(network_rate=12.5), [code]))
+            best = goodput.best_of(goodput.estimates(work, goodput.LayerCosts(network_rate=12.5), [code]))
             point = {"ranks": work.ranks, "goodput": best.goodput, "survival": best.survival}
             found.setdefault(str(code), []).append(point)
     draw("curves", found, path)

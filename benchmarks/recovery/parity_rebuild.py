@@ -119,13 +119,13 @@ class Group:
             self._announce(spare)
             assert spare.writer is not None
             if taken:
-                for half in (0, 1):
-                    spare.writer.arena(0, half, self.nbytes + BLOCK).close()
+                for buffer in (0, 1):
+                    spare.writer.arena(0, buffer, self.nbytes + BLOCK).close()
             with spare.client(timeout_s=60.0) as client:
                 rebuilt = client.rebuild(0, 1, deadline_s=120.0)
             assert rebuilt.source == "parity", rebuilt
             if check:
-                self.made.check(spare, 0, rebuilt.half, 1)
+                self.made.check(spare, 0, rebuilt.index, 1)
         finally:
             spare.kill()
         return rebuilt.seconds, rebuilt.shards

@@ -35,14 +35,14 @@ from holdfast.launcher.messages import AgentHello, Host
 from holdfast.launcher.options import JobOptions
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Committed, Hello, Join, RankExited, RankStarted, Restored, UnitCost
+from holdfast.proto.messages import Committed, Hello, Join, LayerCost, RankExited, RankStarted, Restored
 from holdfast.proto.net.codec import envelope
 from holdfast.proto.net.tls.channels import call_metadata, open_async_channel
 from holdfast.proto.planning.plan import Stage
 
 ON_HOST: Final = 8
 REPLICAS: Final = 8
-UNITS: Final = 2
+LAYERS: Final = 2
 """Layers per stage."""
 IMAGE_BYTES: Final = 1 << 28
 """Size of one rank's snapshot, which is an eighth of its stage's state."""
@@ -102,18 +102,18 @@ class Relayed:
 
     def put(self, number: int, message: Any) -> None:
         """Queue a message. None closes the rank's line."""
-        self._pending.put(pb.RankSaid(line=number, message=message))
+        self._pending.put(pb.RelayedMessage(line=number, message=message))
 
     async def send(self) -> None:
         """Send the ranks' messages in batches, indefinitely."""
         while True:
             said = await self._pending.taken()
             await asyncio.sleep(TOGETHER_S)
-            await self._stream.write(pb.HostSaid(said=[*said, *self._pending.rest()]))
+            await self._stream.write(pb.HostMessages(said=[*said, *self._pending.rest()]))
 
     async def receive(self) -> None:
         """Deliver the coordinator's messages to the ranks."""
-        while (batch := await self._stream.read(pb.HostTold)) is not None:
+        while (batch := await self._stream.read(pb.HostOrders)) is not None:
             for told in batch.told:
                 for number in told.lines:
                     if number in self.lines and (answer := self.lines[number].read(told.order)) is not None:
@@ -153,13 +153,13 @@ def report(rank: int, incarnation: int, world_size: int) -> Join:
         STEP,
         peers,
         held={slot: frozenset({STEP - 1, STEP}) for slot in range(host * ON_HOST, (host + 1) * ON_HOST)},
-        told_step=STEP,
+        reported_step=STEP,
         incarnation=incarnation,
         plan="0" * 64,
         compute="cpu",
         until=1 << 20,
-        stages=() if rank else tuple(Stage(UNITS, ranks, (4,) * REPLICAS) for ranks in replicas),
-        costs={stage * UNITS + unit: UnitCost(0.01 + rank / 1e7, 1 << 30) for unit in range(UNITS)},
+        stages=() if rank else tuple(Stage(LAYERS, ranks, (4,) * REPLICAS) for ranks in replicas),
+        costs={stage * LAYERS + layer: LayerCost(0.01 + rank / 1e7, 1 << 30) for layer in range(LAYERS)},
         address=os.urandom(ADDRESS_BYTES),
         links=linked(rank, peers, world_size),
         replicates=True,
@@ -171,7 +171,7 @@ class Rank:
 
     def __init__(self, trained: Join, on_form: Callable[[int, int], None]) -> None:
         """`on_form` is called with the rank and the generation whenever a Form arrives."""
-        new = replace(trained, live_step=NO_STEP if trained.incarnation else STEP, told_step=NO_STEP, links=())
+        new = replace(trained, live_step=NO_STEP if trained.incarnation else STEP, reported_step=NO_STEP, links=())
         self._next, self._trained = envelope(pb.RankMessage, new), envelope(pb.RankMessage, trained)
         self._rank, self._on_form = trained.rank, on_form
 
@@ -250,7 +250,9 @@ class Crowd:
             match order.WhichOneof("body"):
                 case "cluster" | "change" as body:
                     state = order.cluster if body == "cluster" else order.change.news
-                    await agent.write(pb.AgentMessage(learnt=pb.Learnt(term=state.term, number=state.number)))
+                    await agent.write(
+                        pb.AgentMessage(acknowledged=pb.Acknowledged(term=state.term, number=state.number))
+                    )
                 case "topology" if order.topology.HasField("placement") and not self._parity:
                     self._assign_parity(order.topology.placement)
                 case "beat":

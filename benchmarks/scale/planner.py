@@ -26,7 +26,7 @@ def job(
     stages: int, replicas: int, layers: int, microbatches: int, draw: random.Random
 ) -> tuple[tuple[Stage, ...], Costs]:
     """Return the stages of a job, and random costs for its layers."""
-    full = stages_of(grid_plan(units=layers, stages=stages, replicas=replicas, microbatches=microbatches))
+    full = stages_of(grid_plan(layers=layers, stages=stages, replicas=replicas, microbatches=microbatches))
     return full, Costs(tuple(draw.uniform(0.5, 1.5) for _ in range(layers)), (1,) * layers)
 
 

@@ -14,14 +14,14 @@ from holdfast.benchmarks.convergence import measure, report, timing
 from holdfast.benchmarks.convergence.campaign import Campaign, Job, fine_tuning_jobs, fingerprint, jobs, read
 from holdfast.benchmarks.convergence.methods import METHODS, Method
 from holdfast.benchmarks.convergence.settings import SPLIT, STAGES, TINY, trainer_arguments
-from holdfast.benchmarks.convergence.simulator import Checkpoint, Run, Simulator, block_of, options_of, units_of
+from holdfast.benchmarks.convergence.simulator import Checkpoint, Run, Simulator, block_of, layers_of, options_of
 from holdfast.benchmarks.convergence.trace import RATES, Failure, Trace, draw, scripted_faults
 from holdfast.proto.faults import parse_faults
 from holdfast.proto.recovery.fallback import Mode
 from holdfast.proto.recovery.resume_step import Resume
 from holdfast.runtime import Trainer
 
-from support.threaded_job import Crew
+from support.threaded_job import ThreadedJob
 
 pytestmark = pytest.mark.job
 
@@ -125,7 +125,7 @@ def test_every_other_microbatch_runs_the_ends_in_reverse_if_stages_are_swapped(
     swapped: bool,
 ) -> None:
     simulator = Simulator(TINY, 0, swapped=swapped)
-    orders = [[unit for hop in path.hops for unit in hop.units] for path in simulator.plan.paths]
+    orders = [[layer for hop in path.hops for layer in hop.layers] for path in simulator.plan.paths]
     assert orders[0] == list(range(STAGES + 2))
     assert orders[1] == ([0, 2, 1, 3, 4, 6, 5, 7] if swapped else orders[0])
 
@@ -169,15 +169,17 @@ def test_six_ranks_that_lose_stages_are_the_simulator_bit_for_bit(method: str, m
     """Ranks are threads here. `holdfast bench convergence --real` checks the same with processes and SIGKILL."""
     settings = replace(TINY, iterations=9)
     options = options_of(METHODS[method])
-    crew = Crew(STAGES, mode, **trainer_arguments(settings, 5), stages=STAGES, split=SPLIT, neighbours=options)
+    threaded = ThreadedJob(
+        STAGES, mode, **trainer_arguments(settings, 5), stages=STAGES, split=SPLIT, neighbours=options
+    )
     for at in sorted({failure.iteration for failure in trace}):
         faults = [fault for fault in scripted_faults(trace, at).split(";") if f"step={at}," in fault]
-        crew.train(settings.iterations, faults)
-        assert isinstance(crew.recover(), Resume)
-    crew.train(settings.iterations)
+        threaded.train(settings.iterations, faults)
+        assert isinstance(threaded.recover(), Resume)
+    threaded.train(settings.iterations)
     run = Run(settings, 5, METHODS[method], trace)
-    assert run.all().losses == [crew.losses[step] for step in range(1, 10)]
-    ranks = crew.state()
+    assert run.all().losses == [threaded.losses[step] for step in range(1, 10)]
+    ranks = threaded.state()
     simulated = run.simulator.capture().tensors
     assert len(ranks) == len(simulated)
     for (name, state), tensor in simulated.items():
@@ -207,16 +209,18 @@ def changed(simulator: Simulator, before: Checkpoint) -> set[int]:
 @pytest.mark.parametrize("stage", [0, 2, 5])
 def test_only_the_stale_stage_reverts_its_weights_and_optimizer_state(stage: int) -> None:
     simulator, before, older = lost("stale-50", stage)
-    assert changed(simulator, before) == set(units_of(stage))
+    assert changed(simulator, before) == set(layers_of(stage))
     now = simulator.capture()
     for (name, state), tensor in now.tensors.items():
-        if int(name.split(".")[0]) in units_of(stage):
+        if int(name.split(".")[0]) in layers_of(stage):
             assert torch.equal(tensor, older.tensors[name, state])
 
 
 def test_a_replica_is_used_only_once_its_copy_is_complete() -> None:
     simulator, _, _ = lost("stale-50", 2, every=3)
-    assert {float(s["step"]) for s in (simulator.state.optimizer.state[p] for p in simulator.state.by_unit[3])} == {3.0}
+    assert {float(s["step"]) for s in (simulator.state.optimizer.state[p] for p in simulator.state.by_layer[3])} == {
+        3.0
+    }
 
 
 @pytest.mark.parametrize("stage", [0, 2, 5])
@@ -228,15 +232,15 @@ def test_checkfree_averages_by_gradient_norm_and_copies_at_the_ends(stage: int) 
     if stage in (0, 5):
         expected = before.tensors[f"{2 if stage == 0 else 5}.{name}", "weight"]
     else:
-        left, right = (before.norms[unit] + 1e-4 for unit in (block - 1, block + 1))
-        sides = [before.tensors[f"{unit}.{name}", "weight"] for unit in (block - 1, block + 1)]
+        left, right = (before.norms[layer] + 1e-4 for layer in (block - 1, block + 1))
+        sides = [before.tensors[f"{layer}.{name}", "weight"] for layer in (block - 1, block + 1)]
         expected = (left * sides[0] + right * sides[1]) / (left + right)
         assert not torch.equal(expected, sides[0])
     parameter = simulator.state.parameters[block, name]
     torch.testing.assert_close(parameter.detach(), expected, rtol=1e-6, atol=0)
     assert parameter not in simulator.state.optimizer.state
     boosts = simulator.lossy.boosts
-    assert [unit for unit in range(STAGES + 2) if boosts.factor(unit) == 1.1] == [block]
+    assert [layer for layer in range(STAGES + 2) if boosts.factor(layer) == 1.1] == [block]
 
 
 def test_random_weights_differ_between_failures() -> None:

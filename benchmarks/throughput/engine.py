@@ -36,7 +36,7 @@ def rank_main(rank: Rank, preset: str, steps: int, microbatches: int, microbatch
     from holdfast.proto.lease import PAGE_BYTES, LeasePage
     from holdfast.proto.planning.planner import grid_plan
     from holdfast.runtime.comm.shares import SocketShares
-    from holdfast.runtime.layers.state import build_unit
+    from holdfast.runtime.layers.state import build_layer
     from holdfast.runtime.parallel.grad_reducer import GradientReducer
     from holdfast.runtime.pipeline.executor import Executor, Numerics
     from holdfast.runtime.pipeline.schedule import make_schedule
@@ -46,9 +46,9 @@ def rank_main(rank: Rank, preset: str, steps: int, microbatches: int, microbatch
     torch.set_num_threads(1)
     cfg = PRESETS[preset]
     layers = build_layers(cfg)
-    plan = grid_plan(units=len(layers), stages=rank.world_size, replicas=1, microbatches=microbatches)
+    plan = grid_plan(layers=len(layers), stages=rank.world_size, replicas=1, microbatches=microbatches)
     device = torch.device("cpu")
-    modules = {u: build_unit(layers[u], u, 0, device) for u in plan.hosted(rank.rank)}
+    modules = {u: build_layer(layers[u], u, 0, device) for u in plan.hosted(rank.rank)}
     stage = torch.nn.Sequential(*modules.values())
     generator = torch.Generator().manual_seed(1)
     shape = (microbatches, microbatch_size, cfg.context)
@@ -79,8 +79,8 @@ def rank_main(rank: Rank, preset: str, steps: int, microbatches: int, microbatch
         def step(number: int) -> None:
             reducer.begin(SocketShares(group))
             executor.run(number, Fixed(), reducer)
-            for unit, values in reducer.finish().items():
-                for p, g in zip(modules[unit].parameters(), values, strict=True):
+            for layer, values in reducer.finish().items():
+                for p, g in zip(modules[layer].parameters(), values, strict=True):
                     p.grad = g
 
         return step

@@ -75,7 +75,7 @@ def measure(rank: Rank, width: int, rounds: int) -> dict[str, Any]:
     torch.manual_seed(0)
     layer = nn.Linear(width, width)
     parameters = list(layer.parameters())
-    plan = grid_plan(units=1, stages=1, replicas=rank.world_size, microbatches=MICROBATCHES)
+    plan = grid_plan(layers=1, stages=1, replicas=rank.world_size, microbatches=MICROBATCHES)
     reducer, bucket = GradientReducer(plan, rank.rank, {0: parameters}), Bucket(parameters)
     world, group = rank.torch_group(), Counting(rank.group())
     times: dict[str, list[float]] = {way: [] for way in WAYS}

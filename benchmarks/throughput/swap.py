@@ -35,10 +35,10 @@ def plans(stages: int, microbatches: int) -> dict[str, tuple[Any, Any]]:
     from holdfast.proto.planning.planner import grid_plan
     from holdfast.runtime.pipeline.swapped_plan import swap_costs, swap_split, swapped_plan
 
-    units, blocks = stages + 2, range(1, stages + 1)
-    grid: dict[str, Any] = {"units": units, "stages": stages, "replicas": 1, "microbatches": microbatches}
-    costs = swap_costs(units, blocks)
-    chain = grid_plan(**grid, split=swap_split(units, blocks, stages))
+    layers, blocks = stages + 2, range(1, stages + 1)
+    grid: dict[str, Any] = {"layers": layers, "stages": stages, "replicas": 1, "microbatches": microbatches}
+    costs = swap_costs(layers, blocks)
+    chain = grid_plan(**grid, split=swap_split(layers, blocks, stages))
     swapped = swapped_plan(**grid, blocks=blocks)
     halves = replace(swapped, paths=tuple(sorted(swapped.paths, key=lambda path: path != swapped.paths[0])))
     shadowed = swapped_plan(**grid, blocks=blocks, shadows=True)
@@ -94,7 +94,7 @@ def rank_main(
 
     from holdfast.proto.lease import PAGE_BYTES, LeasePage
     from holdfast.runtime.comm.shares import SocketShares
-    from holdfast.runtime.layers.state import ModelState, build_unit
+    from holdfast.runtime.layers.state import ModelState, build_layer
     from holdfast.runtime.parallel.grad_reducer import GradientReducer
     from holdfast.runtime.pipeline.executor import Executor, Numerics
     from holdfast.runtime.pipeline.schedule import make_schedule
@@ -130,9 +130,9 @@ def rank_main(
 
     def variant(name: str, plan: Any, costs: Any) -> Callable[[int], None]:
         true = [embedding, *[1.0] * stages, head]
-        schedule = make_schedule(plan, unit_costs=costs)
+        schedule = make_schedule(plan, layer_costs=costs)
         foretold[name] = hop_s * makespan(plan, schedule, true)
-        modules = {unit: build_unit(layers[unit], unit, 0, device) for unit in plan.hosted(rank.rank)}
+        modules = {layer: build_layer(layers[layer], layer, 0, device) for layer in plan.hosted(rank.rank)}
         state = ModelState(modules, lambda p: torch.optim.SGD(p, lr=0.1), None, {})
         shadows = Shadows(plan, rank.rank, state)
         executor = Executor(
@@ -140,13 +140,13 @@ def rank_main(
             numerics=Numerics(0), device=device, lease=Lease(page), injector=Injector(0, (), page), proven=set(),
         )  # fmt: skip
         executor.attach(group)
-        reducer = GradientReducer(plan, rank.rank, state.by_unit)
+        reducer = GradientReducer(plan, rank.rank, state.by_layer)
 
         def step(number: int) -> None:
             reducer.begin(SocketShares(group))
             executor.run(number, Fixed(), reducer)
             sums = reducer.finish()
-            flat = [g for unit in sorted(sums) for g in sums[unit]]
+            flat = [g for layer in sorted(sums) for g in sums[layer]]
             gradients = dict.fromkeys(state.parameters)
             gradients.update(zip(state.keys(sums), flat, strict=True))
             shadows.hand_on(group, gradients)
@@ -186,7 +186,7 @@ def makespan(plan: Any, schedule: Any, costs: list[float]) -> float:
                     need = ("F", action.microbatch, action.hop)
                 if need is not None and need not in ends:
                     break
-                takes = sum(costs[unit] for unit in hops[action.hop].units) * (2 if action.kind == "B" else 1)
+                takes = sum(costs[layer] for layer in hops[action.hop].layers) * (2 if action.kind == "B" else 1)
                 ends[key] = free = max(free, ends[need] if need is not None else 0.0) + takes
     return max(ends.values())
 

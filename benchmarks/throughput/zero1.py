@@ -28,7 +28,7 @@ def measure(rank: Rank, width: int, units: int, rounds: int) -> dict[str, Any]:
     from holdfast.runtime.layers.state import ModelState, build_unit
 
     torch.set_num_threads(1)
-    plan = grid_plan(units=units, stages=1, replicas=rank.world_size, microbatches=rank.world_size)
+    plan = grid_plan(layers=units, stages=1, replicas=rank.world_size, microbatches=rank.world_size)
     states: dict[str, ModelState] = {}
     for kind in ("whole", "zero1"):
         modules = {u: build_unit(lambda: nn.Linear(width, width), u, 0, torch.device("cpu")) for u in range(units)}

@@ -19,7 +19,17 @@ def _moved(module: str, *names: str) -> dict[str, str]:
 
 
 ALIASES: Final[Mapping[str, Mapping[str, str]]] = {
-    "ckpt.memory.arena": {"State": "ckpt.memory.arena.HalfState"},
+    "ckpt.memory.arena": {
+        "HALVES": "ckpt.memory.arena.BUFFERS",
+        "Half": "ckpt.memory.arena.ArenaBuffer",
+        "HalfState": "ckpt.memory.arena.BufferState",
+        "State": "ckpt.memory.arena.BufferState",
+    },
+    "ckpt.memory.client": {
+        "HalfInfo": "ckpt.memory.client.BufferInfo",
+        "MappedHalf": "ckpt.memory.client.MappedBuffer",
+        "SmpClient": "ckpt.memory.client.ManagerClient",
+    },
     "ckpt.memory.erasure": {
         **_moved("ckpt.parity.erasure", "BLOCK_BYTES", "Code", "decode", "encode", "engine"),
         "Engine": "ckpt.parity.erasure.ErasureEngine",
@@ -31,10 +41,12 @@ ALIASES: Final[Mapping[str, Mapping[str, str]]] = {
         **_moved(_REMOVED, "lost_slots", "tolerance"),
     },
     "ckpt.memory.protect.client": {
-        **_moved("ckpt.parity.client", "NO_DUTY", "PARITY_SLOT", "ProtectorClient", "Rebuilt"),
+        **_moved("ckpt.parity.client", "NO_DUTY", "PARITY_SLOT", "Rebuilt"),
         **_moved(_REMOVED, "CONTROL_BYTES_MAX"),
         "Page": "ckpt.parity.client.ProtectedPage",
+        "ProtectorClient": "ckpt.parity.client.ParityServiceClient",
     },
+    "ckpt.parity.client": {"ProtectorClient": "ckpt.parity.client.ParityServiceClient"},
     "ckpt.universal.mapping": {"Layout": "ckpt.universal.mapping.MappingFile"},
     "ckpt.universal.write": {
         **_moved("ckpt.universal.write.writer", "Details", "WriteOptions", "Writer"),

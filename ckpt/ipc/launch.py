@@ -43,7 +43,7 @@ def manager_arguments(socket: str, *, ttl_s: int, cleanup: Sequence[Path] = (), 
 
 def saver_arguments(
     *,
-    smp: str,
+    manager_socket: str,
     page: Path | str,
     folder: Path | str,
     every: int,
@@ -54,7 +54,7 @@ def saver_arguments(
     run: str = "",
 ) -> list[str]:
     """Return the arguments of a checkpoint saver (saver/__main__.py)."""
-    arguments = ["--smp", smp, "--page", str(page), "--dir", str(folder), "--every", str(every)]
+    arguments = ["--manager-socket", manager_socket, "--page", str(page), "--dir", str(folder), "--every", str(every)]
     arguments += ["--keep", str(keep), "--keep-best", str(keep_best), "--world-size", str(world_size)]
     arguments += ["--host", host] if host else []
     arguments += ["--run", run] if run else []

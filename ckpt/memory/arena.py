@@ -1,7 +1,6 @@
 """The layout of a snapshot buffer: one step of one slot's state in shared memory, readable after its writer dies.
 
-The code calls a buffer a `Half`, because each slot is double buffered. A *fill* is one write of a snapshot into the
-buffer, and fills are numbered consecutively.
+A *fill* is one write of a snapshot into the buffer, and fills are numbered consecutively.
 
     0                4096                                  64 B aligned                    end of the memfd
     | header page    | data: each tensor 64 B aligned      | table (JSON): entries, metadata | slack |
@@ -42,13 +41,13 @@ from .digest import DIGEST_BYTES, NO_PREFIX, Prefix, digest_of, digest_while
 from .table import ALIGN_BYTES, HEADER_BYTES, ArenaEntry, Table, aligned, arena_bytes, layout, place
 
 __all__ = [
-    "HALVES",
+    "BUFFERS",
     "HEADER_BYTES",
     "RESTORABLE",
     "SPARES",
+    "ArenaBuffer",
     "ArenaEntry",
-    "Half",
-    "HalfState",
+    "BufferState",
     "Table",
     "arena_bytes",
     "layout",
@@ -56,7 +55,7 @@ __all__ = [
 
 MAGIC: Final = b"HFARENA1"
 VERSION: Final = 2
-HALVES: Final = (0, 1)
+BUFFERS: Final = (0, 1)
 SPARES: Final = (2, 3)
 """Extra buffers of a slot, allocated when parity lags (runtime/snapshot/double_buffer.py). Parity is not computed
 from them.
@@ -66,7 +65,7 @@ _FILL_MAX: Final = (1 << 56) - 1
 _MASK: Final = 0xFFFF_FFFF_FFFF_FFFF
 
 
-class HalfState(IntEnum):
+class BufferState(IntEnum):
     """The state of a snapshot buffer."""
 
     EMPTY = 0  # holds no snapshot
@@ -76,7 +75,7 @@ class HalfState(IntEnum):
     CORRUPT = 4  # the data changed after sealing, or the table changed after copying
 
 
-RESTORABLE: Final = frozenset({HalfState.COPIED, HalfState.SEALED})
+RESTORABLE: Final = frozenset({BufferState.COPIED, BufferState.SEALED})
 
 
 class HeaderWord(IntEnum):
@@ -101,7 +100,7 @@ class HeaderWord(IntEnum):
     FROZEN_DIGEST = 23  # two words
 
 
-class Half:
+class ArenaBuffer:
     """One snapshot buffer. The slot's rank writes it, the snapshot manager seals it, and any process may read it.
 
     Not thread-safe. Views that it has returned remain valid after release() for as long as they are referenced.
@@ -133,7 +132,7 @@ class Half:
         return self._bytes.nbytes
 
     @property
-    def state(self) -> HalfState:
+    def state(self) -> BufferState:
         """The current state. An invalid state word reads as CORRUPT."""
         return self.peek()[0]
 
@@ -142,7 +141,7 @@ class Half:
         """The step in the header. It is meaningful only together with `state`; peek() reads both consistently."""
         return self._signed(HeaderWord.STEP)
 
-    def peek(self) -> tuple[HalfState, int, int, int]:
+    def peek(self) -> tuple[BufferState, int, int, int]:
         """Return (state, step, fill, partition) of a single fill, even while a rank is writing."""
         while True:
             word = self._words[HeaderWord.STATE]
@@ -207,7 +206,7 @@ class Half:
                 "the snapshot buffer is too small", needed_bytes=offset + len(table), nbytes=self.nbytes
             )
         words = self._words
-        self._filling = fill << 8 | HalfState.FILLING
+        self._filling = fill << 8 | BufferState.FILLING
         words[HeaderWord.STATE] = self._filling
         words[HeaderWord.STEP] = step & _MASK
         words[HeaderWord.INCARNATION] = incarnation & _MASK
@@ -236,12 +235,12 @@ class Half:
         self._store(HeaderWord.EXTRA_DIGEST, self._extra_digest(self._placed[1]))
         self._words[HeaderWord.FROZEN_BLOCKS] = frozen.blocks
         self._store(HeaderWord.FROZEN_DIGEST, frozen.digest)
-        self._words[HeaderWord.STATE] = self._filling & ~0xFF | HalfState.COPIED
+        self._words[HeaderWord.STATE] = self._filling & ~0xFF | BufferState.COPIED
         self._filling = 0
 
     def clear(self) -> None:
         """Mark the buffer EMPTY, so that it is not restored from. Its data stays in place."""
-        self._words[HeaderWord.STATE] = self._words[HeaderWord.STATE] & ~0xFF | HalfState.EMPTY
+        self._words[HeaderWord.STATE] = self._words[HeaderWord.STATE] & ~0xFF | BufferState.EMPTY
 
     def view(self, entry: ArenaEntry) -> memoryview:
         """Return the bytes of one entry.
@@ -305,7 +304,7 @@ class Half:
         """
         self.check()
         with self._stable_fill() as word:
-            if _state(word, self._words[HeaderWord.VERDICT]) is not HalfState.SEALED:
+            if _state(word, self._words[HeaderWord.VERDICT]) is not BufferState.SEALED:
                 raise SnapshotIncomplete("the snapshot is not sealed yet", **self._error_fields())
             sealed = self._raw(HeaderWord.DATA_DIGEST, DIGEST_BYTES).hex()
             self._table_bytes()
@@ -346,7 +345,7 @@ class Half:
 
     def confirm(self, table: Table) -> None:
         """Raise SnapshotIncomplete if a new fill began since `table` was read. Call this after copying data out."""
-        if self._words[HeaderWord.STATE] != (table.fill << 8 | HalfState.COPIED):
+        if self._words[HeaderWord.STATE] != (table.fill << 8 | BufferState.COPIED):
             raise SnapshotIncomplete("the snapshot was overwritten while it was read", step=table.step)
 
     # ---- manager ----------------------------------------------------------------------------------------
@@ -355,7 +354,7 @@ class Half:
         """Initialise new memory as an EMPTY buffer of this job."""
         self._words[HeaderWord.VERSION] = VERSION
         self._store(HeaderWord.JOB, self._job)
-        self._words[HeaderWord.STATE] = HalfState.EMPTY
+        self._words[HeaderWord.STATE] = BufferState.EMPTY
         self._words[HeaderWord.MAGIC] = int.from_bytes(MAGIC, "little")
 
     def judge(self) -> tuple[int, bytes | HoldfastError] | None:
@@ -369,7 +368,7 @@ class Half:
             overwritten during the call.
         """
         word = self._words[HeaderWord.STATE]
-        if _state(word, self._words[HeaderWord.VERDICT]) is not HalfState.COPIED:
+        if _state(word, self._words[HeaderWord.VERDICT]) is not BufferState.COPIED:
             return None
         try:
             self.verify_extra(self.read())
@@ -380,7 +379,7 @@ class Half:
             return None
         return word >> 8, digest
 
-    def judged(self, fill: int, verdict: HalfState) -> bool:
+    def judged(self, fill: int, verdict: BufferState) -> bool:
         """Whether `verdict` is the stored verdict for `fill`."""
         return self._words[HeaderWord.VERDICT] == fill << 8 | verdict
 
@@ -389,11 +388,11 @@ class Half:
         if self._words[HeaderWord.VERDICT] >> 8 == fill:
             return
         self._store(HeaderWord.DATA_DIGEST, digest)
-        self._words[HeaderWord.VERDICT] = fill << 8 | HalfState.SEALED
+        self._words[HeaderWord.VERDICT] = fill << 8 | BufferState.SEALED
 
     def condemn(self, fill: int) -> None:
         """Mark `fill` as CORRUPT, so that it is not restored from."""
-        self._words[HeaderWord.VERDICT] = fill << 8 | HalfState.CORRUPT
+        self._words[HeaderWord.VERDICT] = fill << 8 | BufferState.CORRUPT
 
     # ---- parity service-------------------------------------------------------------------------------
 
@@ -408,7 +407,7 @@ class Half:
 
     def holds(self, fill: int) -> bool:
         """Whether the buffer holds the complete `fill`. If true after a read, the bytes read belong to that fill."""
-        return self._words[HeaderWord.STATE] == fill << 8 | HalfState.COPIED
+        return self._words[HeaderWord.STATE] == fill << 8 | BufferState.COPIED
 
     def sealed_digest(self) -> bytes:
         """Return the data digest that was stored with the last verdict."""
@@ -432,7 +431,7 @@ class Half:
         """
         word = self._words[HeaderWord.STATE]
         state = _state(word, self._words[HeaderWord.VERDICT])
-        if state is HalfState.CORRUPT:
+        if state is BufferState.CORRUPT:
             raise SnapshotCorrupt("the snapshot is marked corrupt", **self._error_fields())
         if state not in RESTORABLE:
             raise SnapshotIncomplete(f"the snapshot buffer is {state.name}", **self._error_fields())
@@ -491,16 +490,16 @@ class Half:
         self._bytes[word * 8 : word * 8 + len(raw)] = raw
 
 
-def _state(word: int, verdict: int) -> HalfState:
+def _state(word: int, verdict: int) -> BufferState:
     """Return the buffer's state: the manager's verdict if it refers to this fill, otherwise the rank's state."""
     state = word & 0xFF
     if (
-        state == HalfState.COPIED
+        state == BufferState.COPIED
         and verdict >> 8 == word >> 8
-        and verdict & 0xFF in (HalfState.SEALED, HalfState.CORRUPT)
+        and verdict & 0xFF in (BufferState.SEALED, BufferState.CORRUPT)
     ):
-        return HalfState(verdict & 0xFF)
-    return HalfState(state) if state <= HalfState.COPIED else HalfState.CORRUPT
+        return BufferState(verdict & 0xFF)
+    return BufferState(state) if state <= BufferState.COPIED else BufferState.CORRUPT
 
 
 install_aliases(globals())

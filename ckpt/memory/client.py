@@ -1,13 +1,13 @@
 """The snapshot manager's client. Calls block, have a deadline, and may be made from any thread.
 
-    SmpClient(...) ── hello ──▶ manager            one request at a time; each connection is one lease
-      .arena(slot, half, nbytes)  ▸ writable MappedHalf: half.begin() ▸ bytes ▸ half.finish()
+    ManagerClient(...) ── hello ──▶ manager            one request at a time; each connection is one lease
+      .arena(slot, half, nbytes)  ▸ writable MappedBuffer: half.begin() ▸ bytes ▸ half.finish()
       .copied(slot, half, step)   ▸ returns when the manager has seen COPIED in its own mapping
-      .list() .open(slot, half)   ▸ private MappedHalf of a SEALED buffer: half.read() ▸ half.verify()
+      .list() .open(slot, half)   ▸ private MappedBuffer of a SEALED buffer: half.read() ▸ half.verify()
 
 The client neither retries nor reconnects, because only the caller can decide how to handle a lost manager. After
 PeerLost the client is closed, but its buffers remain mapped and can be offered to the next manager with adopt(). Tables
-and tensors stay in shared memory and never cross the socket. A returned MappedHalf owns the received descriptor.
+and tensors stay in shared memory and never cross the socket. A returned MappedBuffer owns the received descriptor.
 """
 
 from __future__ import annotations
@@ -17,11 +17,12 @@ from typing import Any, Final
 
 from holdfast.proto.errors import SnapshotError
 
+from ..deprecated import install_aliases
 from ..ipc.rpc import Client, FrameLimits
 from .deadlines import allowance_s
-from .memfd import MappedHalf
+from .memfd import MappedBuffer
 
-__all__ = ["HalfInfo", "MappedHalf", "SmpClient"]
+__all__ = ["BufferInfo", "ManagerClient", "MappedBuffer"]
 
 LIMITS: Final = FrameLimits(64 << 10)
 QUICK_S: Final = 3.0
@@ -29,7 +30,7 @@ QUICK_S: Final = 3.0
 
 
 @dataclass(frozen=True, slots=True)
-class HalfInfo:
+class BufferInfo:
     """A description of one snapshot buffer that the manager holds.
 
     Attributes:
@@ -53,12 +54,17 @@ class HalfInfo:
     memory: int = field(default=0, compare=False)
 
     @property
+    def index(self) -> int:
+        """The buffer's index within the slot."""
+        return self.half
+
+    @property
     def whole(self) -> bool:
         """Whether the buffer holds a complete snapshot and can be opened."""
         return self.state in ("COPIED", "SEALED")
 
 
-class SmpClient(Client):
+class ManagerClient(Client):
     """A connection to the host's snapshot manager.
 
     Methods identify a buffer by `slot`, the rank whose state it holds, and `half`, its index within the slot. Every
@@ -127,7 +133,7 @@ class SmpClient(Client):
         wait_ms = int(QUICK_S * 1000) if parity else 0
         return str(self._call("admit", self._timeout_s + QUICK_S, wait_ms=wait_ms, report=report)["line"])
 
-    def arena(self, slot: int, half: int, nbytes: int, node: int | None = None) -> MappedHalf:
+    def arena(self, slot: int, half: int, nbytes: int, node: int | None = None) -> MappedBuffer:
         """Map a buffer for writing, allocating it if it is missing or too small.
 
         Args:
@@ -145,7 +151,7 @@ class SmpClient(Client):
         reply = self._call(
             "arena", self._working_s(nbytes), want_fd=True, slot=slot, half=half, nbytes=nbytes, node=node
         )
-        return MappedHalf(reply["fd"], self._job, slot=slot, index=half)
+        return MappedBuffer(reply["fd"], self._job, slot=slot, index=half)
 
     def copied(self, slot: int, half: int, step: int) -> None:
         """Report that `step` has been copied into a buffer.
@@ -155,7 +161,7 @@ class SmpClient(Client):
         """
         self._call("copied", self._quick_s, slot=slot, half=half, step=step)
 
-    def adopt(self, slot: int, half: int, mapped: MappedHalf) -> bool:
+    def adopt(self, slot: int, half: int, mapped: MappedBuffer) -> bool:
         """Offer a buffer that is still mapped to a manager that may have been restarted.
 
         Args:
@@ -180,11 +186,11 @@ class SmpClient(Client):
 
     # ---- all processes----------------------------------------------------------------------------------
 
-    def list(self) -> tuple[HalfInfo, ...]:
+    def list(self) -> tuple[BufferInfo, ...]:
         """Return every buffer that the manager holds, sorted by slot and index."""
-        return tuple(HalfInfo(**row) for row in self._call("list", self._quick_s)["halves"])
+        return tuple(BufferInfo(**row) for row in self._call("list", self._quick_s)["halves"])
 
-    def watch(self, since: int, wait_s: float) -> tuple[int, tuple[HalfInfo, ...]]:
+    def watch(self, since: int, wait_s: float) -> tuple[int, tuple[BufferInfo, ...]]:
         """Wait for the list of buffers to change. Other calls on this client block in the meantime.
 
         Args:
@@ -195,9 +201,9 @@ class SmpClient(Client):
             The current version and the list of buffers.
         """
         reply = self._call("watch", wait_s + QUICK_S, since=since, wait_ms=int(wait_s * 1000))
-        return int(reply["version"]), tuple(HalfInfo(**row) for row in reply["halves"])
+        return int(reply["version"]), tuple(BufferInfo(**row) for row in reply["halves"])
 
-    def open(self, slot: int, half: int) -> MappedHalf:
+    def open(self, slot: int, half: int) -> MappedBuffer:
         """Map a complete snapshot for reading.
 
         Returns:
@@ -208,7 +214,7 @@ class SmpClient(Client):
             SnapshotCorrupt: The snapshot is marked corrupt.
         """
         reply = self._call("open", self._working_s(), want_fd=True, slot=slot, half=half)
-        return MappedHalf(reply["fd"], self._job, slot=slot, index=half, writable=False)
+        return MappedBuffer(reply["fd"], self._job, slot=slot, index=half, writable=False)
 
     def corrupt(self, slot: int, half: int, step: int) -> bool:
         """Report a digest mismatch in the snapshot of `step`, which the manager then checks itself.
@@ -253,7 +259,7 @@ class SmpClient(Client):
         Args:
             slot: The buffer's slot.
             half: The buffer's index within the slot.
-            memory: The `HalfInfo.memory` of the buffer that was digested.
+            memory: The `BufferInfo.memory` of the buffer that was digested.
             fill: The fill that was digested.
             digest: The digest of all of its data.
 
@@ -270,3 +276,6 @@ class SmpClient(Client):
     def bye(self) -> None:
         """End the job: the manager frees all memory and exits. Only an agent or an admin may call this."""
         self._call("bye", self._quick_s)
+
+
+install_aliases(globals())

@@ -142,8 +142,8 @@ class Manager:
     def _without_parity_service(self, call: Call) -> bool:
         """Whether no parity service is connected to digest the caller's snapshots."""
         store = self._store(call)
-        protectors = [caller for caller in self._server.callers() if caller["role"] == "protector"]
-        return all(self._stores.of(caller["trainer"]) is not store for caller in protectors)
+        parity_services = [caller for caller in self._server.callers() if caller["role"] == "protector"]
+        return all(self._stores.of(caller["trainer"]) is not store for caller in parity_services)
 
     def _arena(self, call: Call) -> None:
         nbytes = call.integer("nbytes", _BYTES_MAX, low=1)
@@ -181,11 +181,11 @@ class Manager:
         call.answer({}, fd=self._store(call).open(*_place(call)))
 
     def _corrupt(self, call: Call) -> dict[str, Any]:
-        (slot, half), step = _place(call), call.integer("step")
-        marked = self._store(call).corrupt(slot, half, step)
+        (slot, buffer), step = _place(call), call.integer("step")
+        marked = self._store(call).corrupt(slot, buffer, step)
         role = call.caller["role"]
         log.warning(
-            "a %s reported a corrupt snapshot: slot=%d half=%d step=%d marked=%s", role, slot, half, step, marked
+            "a %s reported a corrupt snapshot: slot=%d half=%d step=%d marked=%s", role, slot, buffer, step, marked
         )
         return {"marked": marked}
 
@@ -252,7 +252,7 @@ def watch_ranks(pipe: IO[bytes], name: str, agent: bytes) -> None:
                 ranks[int(line)] = ProcessHandle(int(line))
     _kill_sessions({pid for pid, rank in ranks.items() if not rank.exited()})
     if announced:
-        _kill_sessions(_started_with(f"{env.SMP}={name}".encode(), agent))
+        _kill_sessions(_started_with(f"{env.SNAPSHOT_MANAGER}={name}".encode(), agent))
 
 
 def _started_with(variable: bytes, agent: bytes) -> set[int]:

@@ -3,8 +3,8 @@
     manager  create(nbytes) ──▶ memfd, populated, size sealed ─┬─ fd ──▶ a rank maps it writable
                                                                └─ read-only fd ──▶ a reader maps a private view
 
-The memory exists as long as any process holds a descriptor or a mapping. Only MappedHalf, which combines a descriptor,
-its mapping and a Half, depends on the contents. Invariants:
+The memory exists as long as any process holds a descriptor or a mapping. Only MappedBuffer, which combines a descriptor,
+its mapping and a ArenaBuffer, depends on the contents. Invariants:
 
 * the size of memory from create() never changes, so no process can cause a SIGBUS in another that maps it; a seal
   enforces this where the platform has seals;
@@ -24,7 +24,7 @@ from typing import Final
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
 from holdfast.proto.linux import if_supported, memory_file, seal_size
 
-from .arena import Half
+from .arena import ArenaBuffer
 
 RESERVE_BYTES: Final = 128 << 20
 """Memory left free for the workers, whose own usage grows while snapshot buffers are being allocated."""
@@ -122,8 +122,8 @@ def read_only(fd: int) -> int:
     return os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)
 
 
-class MappedHalf:
-    """A mapped snapshot buffer: a descriptor, its mapping, and the `Half` in it.
+class MappedBuffer:
+    """A mapped snapshot buffer: a descriptor, its mapping, and the `ArenaBuffer` in it.
 
     Args:
         fd: The memory's descriptor. This object owns it, and closes it even if the constructor fails.
@@ -145,13 +145,18 @@ class MappedHalf:
             self.nbytes: Final = os.fstat(fd).st_size
             access = mmap.ACCESS_WRITE if writable else mmap.ACCESS_COPY
             self._map = mmap.mmap(fd, self.nbytes, access=access)
-            self.half: Final = Half(self._map, job, writable=writable)
+            self.buffer: Final = ArenaBuffer(self._map, job, writable=writable)
         except (OSError, ValueError) as error:
             self._unmap()
             raise SnapshotCorrupt("cannot map a snapshot buffer", slot=slot, half=index, reason=str(error)) from error
         except BaseException:
             self._unmap()
             raise
+
+    @property
+    def half(self) -> ArenaBuffer:
+        """The released name of `buffer`."""
+        return self.buffer
 
     @property
     def fd(self) -> int:
@@ -172,7 +177,7 @@ class MappedHalf:
         """Close the descriptor and the mapping. Outstanding views keep the mapping alive until they are released."""
         if self._fd < 0:
             return
-        self.half.release()
+        self.buffer.release()
         self._unmap()
 
     def _unmap(self) -> None:
@@ -183,7 +188,7 @@ class MappedHalf:
             with contextlib.suppress(BufferError):  # a live view keeps the mapping open
                 mapping.close()
 
-    def __enter__(self) -> MappedHalf:
+    def __enter__(self) -> MappedBuffer:
         return self
 
     def __exit__(self, *_: object) -> None:

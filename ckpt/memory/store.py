@@ -1,6 +1,6 @@
 """The snapshot buffers that a manager holds, and the operations on them. This module uses no sockets.
 
-    (slot, half) ──▶ MappedHalf        slot: the rank whose state it is; half: buffer 0 or 1 (alternating), or a spare
+    (slot, half) ──▶ MappedBuffer        slot: the rank whose state it is; half: buffer 0 or 1 (alternating), or a spare
 
     create ──▶ EMPTY ── rank: begin ▸ FILLING ▸ finish ▸ COPIED ─┬─ parity service: digest ▸ seal() ─▶ SEALED
                                                                  └─ worker: digest ─▶ SEALED or CORRUPT
@@ -28,17 +28,17 @@ from typing import Any
 from holdfast.proto.errors import HoldfastError, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 from holdfast.proto.linux import lacks_seal
 
-from .arena import HALVES, HEADER_BYTES, RESTORABLE, SPARES, HalfState
+from .arena import BUFFERS, HEADER_BYTES, RESTORABLE, SPARES, BufferState
 from .budget import PARITY_SLOT, Budget
 from .digest import DigestWorker, digest_while
-from .memfd import RESERVE_BYTES, MappedHalf, create, read_only, room
+from .memfd import RESERVE_BYTES, MappedBuffer, create, read_only, room
 
 
 @dataclass(slots=True)
 class _Held:
     """One buffer and the number of its current users."""
 
-    mapped: MappedHalf
+    mapped: MappedBuffer
     users: int = 0
     retired: bool = False
     digesting: threading.Lock = field(default_factory=threading.Lock)
@@ -94,10 +94,10 @@ class ArenaStore:
         """
         with self.changed:
             self.changed.wait_for(lambda: PARITY_SLOT in self._expected or self._budget is not None, parity_wait_s)
-            if self._budget is None or self._budget.needed_bytes != len(HALVES) * sum(self._expected.values()):
-                sizes = {slot: len(HALVES) * nbytes for slot, nbytes in self._expected.items()}
+            if self._budget is None or self._budget.needed_bytes != len(BUFFERS) * sum(self._expected.values()):
+                sizes = {slot: len(BUFFERS) * nbytes for slot, nbytes in self._expected.items()}
                 parity = sizes.pop(PARITY_SLOT, 0)
-                budget = Budget(len(sizes), sum(sizes.values()), parity, self._halves_bytes(), room())
+                budget = Budget(len(sizes), sum(sizes.values()), parity, self._buffers_bytes(), room())
                 if self._budget is None:
                     budget.check()
                 self._budget = budget
@@ -107,23 +107,23 @@ class ArenaStore:
     def expected_bytes(self) -> int:
         """Return the allocated size, or the declared size if that is larger."""
         with self.changed:
-            return max(self.nbytes(), len(HALVES) * sum(self._expected.values()))
+            return max(self.nbytes(), len(BUFFERS) * sum(self._expected.values()))
 
-    def _halves_bytes(self) -> int:
+    def _buffers_bytes(self) -> int:
         with self.changed:
-            return sum(held.mapped.nbytes for (_, half), held in self._held.items() if half in HALVES)
+            return sum(held.mapped.nbytes for (_, buffer), held in self._held.items() if buffer in BUFFERS)
 
-    def arena(self, slot: int, half: int, nbytes: int, node: int | None = None) -> int:
+    def arena(self, slot: int, buffer: int, nbytes: int, node: int | None = None) -> int:
         """Return a descriptor of the buffer, replacing it with new, empty memory if it is smaller than `nbytes`.
 
         New memory is on NUMA node `node` if possible. Raises SnapshotError if there is not enough memory.
         """
         try:
-            fd = self._existing(slot, half, nbytes)
+            fd = self._existing(slot, buffer, nbytes)
             if fd >= 0:
                 return fd
             with self._creating:  # one at a time: each checks how much memory is left
-                return self._create(slot, half, nbytes, node)
+                return self._create(slot, buffer, nbytes, node)
         except OSError as error:
             self.counters.refused += 1
             raise SnapshotError(
@@ -133,37 +133,37 @@ class ArenaStore:
             self.counters.refused += 1
             raise
 
-    def _existing(self, slot: int, half: int, nbytes: int) -> int:
+    def _existing(self, slot: int, buffer: int, nbytes: int) -> int:
         with self.changed:
-            held = self._held.get((slot, half))
+            held = self._held.get((slot, buffer))
             return os.dup(held.mapped.fd) if held is not None and held.mapped.nbytes >= nbytes else -1
 
-    def _create(self, slot: int, half: int, nbytes: int, node: int | None) -> int:
-        if (fd := self._existing(slot, half, nbytes)) >= 0:  # another thread has just created it
+    def _create(self, slot: int, buffer: int, nbytes: int, node: int | None) -> int:
+        if (fd := self._existing(slot, buffer, nbytes)) >= 0:  # another thread has just created it
             return fd
         size = -(-max(nbytes, 2 * HEADER_BYTES) // HEADER_BYTES) * HEADER_BYTES
         # A spare is optional, so it must leave room for the saver's copy and for the ranks of a lost host.
-        reserve_bytes = RESERVE_BYTES + (self._halves_bytes() if half in SPARES else 0)
-        mapped = MappedHalf(create(size, reserve_bytes=reserve_bytes, node=node), self.job, slot=slot, index=half)
-        mapped.half.format()
+        reserve_bytes = RESERVE_BYTES + (self._buffers_bytes() if buffer in SPARES else 0)
+        mapped = MappedBuffer(create(size, reserve_bytes=reserve_bytes, node=node), self.job, slot=slot, index=buffer)
+        mapped.buffer.format()
         with self.changed:
-            self._put(slot, half, mapped)
+            self._put(slot, buffer, mapped)
             self.counters.created += 1
             return os.dup(mapped.fd)
 
-    def copied(self, slot: int, half: int, step: int, *, digest: bool) -> None:
+    def copied(self, slot: int, buffer: int, step: int, *, digest: bool) -> None:
         """Record a rank's finished copy, or raise if the header disagrees. With `digest`, the worker seals it."""
-        with self._use(slot, half) as held:
-            state, found, *_ = held.mapped.half.peek()
+        with self._use(slot, buffer) as held:
+            state, found, *_ = held.mapped.buffer.peek()
             if state not in RESTORABLE or found != step:
-                named = {"slot": slot, "half": half, "step": step, "found": found, "state": state.name}
+                named = {"slot": slot, "half": buffer, "step": step, "found": found, "state": state.name}
                 raise SnapshotIncomplete("the snapshot buffer does not hold the reported step", **named)
             self.counters.copied += 1
             self._change()
-            if digest and state is HalfState.COPIED:
-                self.worker.submit(lambda: self._digest_and_seal(slot, half))
+            if digest and state is BufferState.COPIED:
+                self.worker.submit(lambda: self._digest_and_seal(slot, buffer))
 
-    def adopt(self, slot: int, half: int, fd: int, *, digest: bool) -> bool:
+    def adopt(self, slot: int, buffer: int, fd: int, *, digest: bool) -> bool:
         """Take over memory that a rank still maps. The store owns `fd` from this call on.
 
         Returns True if the store now holds this memory. Returns False if it holds a newer step in other memory, or a
@@ -171,39 +171,39 @@ class ArenaStore:
         the memory is not a buffer of this job or its size is not sealed.
         """
         with self.changed:
-            held = self._held.get((slot, half))
+            held = self._held.get((slot, buffer))
             if held is not None and held.mapped.same_memory(fd):
                 os.close(fd)
                 return True
             if lacks_seal(fd):
                 os.close(fd)
                 raise SnapshotCorrupt(
-                    "the offered snapshot buffer is not sealed against shrinking", slot=slot, half=half
+                    "the offered snapshot buffer is not sealed against shrinking", slot=slot, half=buffer
                 )
-            mapped = MappedHalf(fd, self.job, slot=slot, index=half)
+            mapped = MappedBuffer(fd, self.job, slot=slot, index=buffer)
             try:
-                mapped.half.check()
-                state, step, *_ = mapped.half.peek()
+                mapped.buffer.check()
+                state, step, *_ = mapped.buffer.peek()
                 if state in RESTORABLE:
-                    mapped.half.read()
+                    mapped.buffer.read()
                 if held is not None:
-                    held_state, held_step, *_ = held.mapped.half.peek()
+                    held_state, held_step, *_ = held.mapped.buffer.peek()
                     if held_state in RESTORABLE and (state not in RESTORABLE or step < held_step):
                         mapped.close()
                         return False
             except BaseException:
                 mapped.close()
                 raise
-            self._put(slot, half, mapped)
+            self._put(slot, buffer, mapped)
             self.counters.adopted += 1
-        if digest and state is HalfState.COPIED:
-            self.worker.submit(lambda: self._digest_and_seal(slot, half))
+        if digest and state is BufferState.COPIED:
+            self.worker.submit(lambda: self._digest_and_seal(slot, buffer))
         return True
 
-    def drop(self, slot: int, half: int) -> None:
+    def drop(self, slot: int, buffer: int) -> None:
         """Remove a buffer. Its memory is freed when its last user is done."""
         with self.changed:
-            held = self._held.pop((slot, half), None)
+            held = self._held.pop((slot, buffer), None)
             if held is not None:
                 self._retire(held)
 
@@ -213,24 +213,24 @@ class ArenaStore:
         """Describe every buffer, sorted by slot and index."""
         rows = []
         with self.changed:
-            for (slot, half), held in sorted(self._held.items()):
-                state, step, fill, partition = held.mapped.half.peek()
-                row = {"slot": slot, "half": half, "step": step, "state": state.name, "nbytes": held.mapped.nbytes}
+            for (slot, buffer), held in sorted(self._held.items()):
+                state, step, fill, partition = held.mapped.buffer.peek()
+                row = {"slot": slot, "half": buffer, "step": step, "state": state.name, "nbytes": held.mapped.nbytes}
                 rows.append({**row, "fill": fill, "partition": partition, "memory": held.mapped.memory_number})
         return rows
 
-    def open(self, slot: int, half: int) -> int:
+    def open(self, slot: int, buffer: int) -> int:
         """Return a read-only descriptor of a SEALED buffer. A COPIED buffer is digested first."""
-        with self._use(slot, half) as held:
-            if held.mapped.half.state is HalfState.COPIED:
-                self.worker.submit(lambda: self._digest_and_seal(slot, half), urgent=True).result()
-            state, step, *_ = held.mapped.half.peek()
-            named = {"slot": slot, "half": half, "step": step}
+        with self._use(slot, buffer) as held:
+            if held.mapped.buffer.state is BufferState.COPIED:
+                self.worker.submit(lambda: self._digest_and_seal(slot, buffer), urgent=True).result()
+            state, step, *_ = held.mapped.buffer.peek()
+            named = {"slot": slot, "half": buffer, "step": step}
             if held.retired:
                 raise SnapshotIncomplete("the snapshot buffer was replaced", **named)
-            if state is HalfState.CORRUPT:
+            if state is BufferState.CORRUPT:
                 raise SnapshotCorrupt("the snapshot is marked corrupt", **named)
-            if state is not HalfState.SEALED:
+            if state is not BufferState.SEALED:
                 raise SnapshotIncomplete(f"the snapshot buffer is {state.name}", **named)
             try:
                 return read_only(held.mapped.fd)
@@ -239,18 +239,18 @@ class ArenaStore:
                     "cannot open the snapshot buffer for reading", **named, reason=str(error)
                 ) from error
 
-    def corrupt(self, slot: int, half: int, step: int) -> bool:
+    def corrupt(self, slot: int, index: int, step: int) -> bool:
         """Check a reader's report that the snapshot of `step` is corrupt, because the reader itself may be faulty.
 
         Returns True if the buffer is CORRUPT, and False if it is intact or already holds another snapshot.
         """
-        with self._use(slot, half) as held:
-            buffer = held.mapped.half
-            if buffer.state is HalfState.COPIED:  # not digested yet
-                self.worker.submit(lambda: self._digest_and_seal(slot, half), urgent=True).result()
+        with self._use(slot, index) as held:
+            buffer = held.mapped.buffer
+            if buffer.state is BufferState.COPIED:  # not digested yet
+                self.worker.submit(lambda: self._digest_and_seal(slot, index), urgent=True).result()
             state, found, fill, _ = buffer.peek()
-            if state is not HalfState.SEALED or found != step:
-                return state is HalfState.CORRUPT and found == step
+            if state is not BufferState.SEALED or found != step:
+                return state is BufferState.CORRUPT and found == step
 
             def is_corrupt() -> bool:
                 try:
@@ -265,18 +265,18 @@ class ArenaStore:
             self._condemn(held, fill)
             return True
 
-    def verified(self, slot: int, half: int, fill: int) -> None:
+    def verified(self, slot: int, buffer: int, fill: int) -> None:
         """Record that a reader has found all data of `fill` intact."""
-        with self._use(slot, half) as held:
+        with self._use(slot, buffer) as held:
             held.verified = fill, time.monotonic_ns()
 
-    def verify(self, slot: int, half: int, fill: int, since_ns: int) -> None:
+    def verify(self, slot: int, index: int, fill: int, since_ns: int) -> None:
         """Verify `fill`, unless a reader or this manager has found it intact after `since_ns`.
 
         Raises SnapshotCorrupt or SnapshotIncomplete.
         """
-        with self._use(slot, half) as held, held.digesting:
-            buffer = held.mapped.half
+        with self._use(slot, index) as held, held.digesting:
+            buffer = held.mapped.buffer
 
             def needed() -> bool:
                 return held.verified[0] != fill or held.verified[1] < since_ns
@@ -286,7 +286,7 @@ class ArenaStore:
                 return found if needed() else buffer.sealed_digest()  # a reader finished first
 
             if not buffer.holds(fill):
-                raise SnapshotIncomplete("the snapshot was overwritten while it was read", slot=slot, half=half)
+                raise SnapshotIncomplete("the snapshot was overwritten while it was read", slot=slot, half=index)
             try:
                 buffer.verify(digest)
             except SnapshotCorrupt:
@@ -298,34 +298,34 @@ class ArenaStore:
 
     def _condemn(self, held: _Held, fill: int) -> None:
         with self.changed:
-            self.counters.corrupt += not held.mapped.half.judged(fill, HalfState.CORRUPT)
-            held.mapped.half.condemn(fill)
+            self.counters.corrupt += not held.mapped.buffer.judged(fill, BufferState.CORRUPT)
+            held.mapped.buffer.condemn(fill)
             self._change()
 
     # ---- parity service-----------------------------------------------------------------------------------
 
-    def seal(self, slot: int, half: int, memory: int, fill: int, digest: bytes) -> bool:
+    def seal(self, slot: int, index: int, memory: int, fill: int, digest: bytes) -> bool:
         """Seal `fill` with the digest that the parity service computed over `memory`, without reading it again.
 
         Returns False if the fill was overwritten or already sealed with another digest. Raises SnapshotIncomplete if
         the memory was replaced, because fill numbers restart in new memory.
         """
-        with self._use(slot, half) as held, self.changed:
-            buffer = held.mapped.half
+        with self._use(slot, index) as held, self.changed:
+            buffer = held.mapped.buffer
             if held.mapped.memory_number != memory:
-                raise SnapshotIncomplete("the snapshot buffer was replaced", slot=slot, half=half)
-            if buffer.holds(fill) and buffer.state is HalfState.COPIED:
+                raise SnapshotIncomplete("the snapshot buffer was replaced", slot=slot, half=index)
+            if buffer.holds(fill) and buffer.state is BufferState.COPIED:
                 buffer.seal(fill, digest)
                 self.counters.sealed += 1
                 self._change()
-            return buffer.holds(fill) and buffer.state is HalfState.SEALED and buffer.sealed_digest() == digest
+            return buffer.holds(fill) and buffer.state is BufferState.SEALED and buffer.sealed_digest() == digest
 
     # ---- queries ------------------------------------------------------------------------------------------
 
     def holds(self) -> bool:
         """Whether any buffer holds a restorable snapshot."""
         with self.changed:
-            return any(held.mapped.half.state in RESTORABLE for held in self._held.values())
+            return any(held.mapped.buffer.state in RESTORABLE for held in self._held.values())
 
     def nbytes(self) -> int:
         with self.changed:
@@ -334,12 +334,12 @@ class ArenaStore:
     # ---- internals----------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _use(self, slot: int, half: int) -> Iterator[_Held]:
+    def _use(self, slot: int, buffer: int) -> Iterator[_Held]:
         """Yield a buffer and keep it mapped during the block. Raises SnapshotIncomplete if it does not exist."""
         with self.changed:
-            held = self._held.get((slot, half))
+            held = self._held.get((slot, buffer))
             if held is None:
-                raise SnapshotIncomplete("no such snapshot buffer", slot=slot, half=half)
+                raise SnapshotIncomplete("no such snapshot buffer", slot=slot, half=buffer)
             held.users += 1
         try:
             yield held
@@ -349,9 +349,9 @@ class ArenaStore:
                 if held.retired and not held.users:
                     held.mapped.close()
 
-    def _put(self, slot: int, half: int, mapped: MappedHalf) -> None:
-        old = self._held.get((slot, half))
-        self._held[slot, half] = _Held(mapped)
+    def _put(self, slot: int, buffer: int, mapped: MappedBuffer) -> None:
+        old = self._held.get((slot, buffer))
+        self._held[slot, buffer] = _Held(mapped)
         if old is not None:
             self._retire(old)
         self._change()
@@ -367,10 +367,10 @@ class ArenaStore:
             self.version += 1
             self.changed.notify_all()
 
-    def _digest_and_seal(self, slot: int, half: int) -> None:
+    def _digest_and_seal(self, slot: int, index: int) -> None:
         """Digest a COPIED buffer and store the verdict. Runs in a worker thread."""
-        with self._use(slot, half) as held, held.digesting:
-            buffer = held.mapped.half
+        with self._use(slot, index) as held, held.digesting:
+            buffer = held.mapped.buffer
             judged = buffer.judge()
             if judged is None:
                 return
@@ -380,7 +380,7 @@ class ArenaStore:
                     self.counters.corrupt += 1
                     buffer.condemn(fill)
                 else:
-                    self.counters.sealed += not buffer.judged(fill, HalfState.SEALED)
+                    self.counters.sealed += not buffer.judged(fill, BufferState.SEALED)
                     self.counters.digested_bytes += held.mapped.nbytes
                     buffer.seal(fill, found)
                 self._change()

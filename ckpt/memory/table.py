@@ -29,7 +29,7 @@ _TABLE_STEP_BYTES: Final = 64 << 10
 
 @dataclass(frozen=True, slots=True)
 class ArenaEntry(Piece):
-    """A tensor piece with its byte `offset` in a snapshot buffer. Half.begin() assigns the offset."""
+    """A tensor piece with its byte `offset` in a snapshot buffer. ArenaBuffer.begin() assigns the offset."""
 
     offset: int = -1
 

@@ -1,6 +1,6 @@
 """Entry point of the parity service process.
 
-    python -m holdfast.ckpt.parity --smp NAME --control NAME --job ID --bind HOST:PORT
+    python -m holdfast.ckpt.parity --manager-socket NAME --control NAME --job ID --bind HOST:PORT
                                            --token-env VARIABLE [--news-fd N] [--nice N]
 
 Once it is listening, the process reports {"address": "host:port"} to the agent. Exit codes:
@@ -27,8 +27,8 @@ from holdfast.proto.net.address import join, split
 
 from ..ipc import daemon
 from ..ipc.sockets import listen
-from .options import ProtectorOptions
-from .service import Protector
+from .options import ParityOptions
+from .service import ParityService
 
 log = logging.getLogger("holdfast.protect")
 
@@ -36,7 +36,7 @@ log = logging.getLogger("holdfast.protect")
 def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = daemon.parser("holdfast.ckpt.parity", nice=5)
     add = parser.add_argument
-    add("--smp", required=True, metavar="NAME", help="abstract socket of the snapshot manager")
+    add("--manager-socket", required=True, metavar="NAME", help="abstract socket of the snapshot manager")
     add("--control", required=True, metavar="NAME", help="abstract socket to listen on")
     add("--bind", required=True, metavar="HOST:PORT", help="address for other hosts; port 0 picks a free port")
     add("--trainer", type=int, default=1, metavar="N", help="number of the trainer within the script")
@@ -57,16 +57,18 @@ def main(argv: Sequence[str]) -> int:
     arguments = _arguments(argv)
     token = daemon.begin(arguments, "protect")
     control, peers = daemon.own_socket(arguments.control, "protector"), _listen_peers(arguments.bind)
-    options = ProtectorOptions(trainer=arguments.trainer)
+    options = ParityOptions(trainer=arguments.trainer)
     try:
-        protector = Protector(arguments.smp, control, peers, job=arguments.job, token=token, options=options)
+        parity_service = ParityService(
+            arguments.manager_socket, control, peers, job=arguments.job, token=token, options=options
+        )
     except HoldfastError as error:
         daemon.fail(exits.AGAIN if isinstance(error, PeerLost) else error.exit_code, str(error))
-    signal.signal(signal.SIGTERM, lambda number, frame: protector.stop("SIGTERM"))
+    signal.signal(signal.SIGTERM, lambda number, frame: parity_service.stop("SIGTERM"))
     daemon.tell(arguments, {"address": join(*peers.getsockname()[:2])})
-    protector.run()
-    log.info("ended: %s", protector.ended)
-    return 0 if protector.orderly else 1
+    parity_service.run()
+    log.info("ended: %s", parity_service.ended)
+    return 0 if parity_service.orderly else 1
 
 
 if __name__ == "__main__":

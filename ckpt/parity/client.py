@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from ..deprecated import install_aliases
 from ..ipc.rpc import Client, FrameLimits
 from ..memory.budget import PARITY_SLOT
 from ..memory.deadlines import allowance_s
@@ -24,7 +25,7 @@ from .shared_page import NO_DUTY, ProtectedPage
 if TYPE_CHECKING:
     from .placement.redundancy import Placement
 
-__all__ = ["NO_DUTY", "PARITY_SLOT", "ProtectedPage", "ProtectorClient", "Rebuilt"]
+__all__ = ["NO_DUTY", "PARITY_SLOT", "ParityServiceClient", "ProtectedPage", "Rebuilt"]
 
 LIMITS: Final = FrameLimits(4 << 20, BLOCK_BYTES)
 """A header fits a placement of 128 hosts or the status of its stripes. A payload fits one parity block."""
@@ -44,8 +45,13 @@ class Rebuilt:
     """Where the bytes came from, such as "host 3 slot 2" or "host 4 stripe 0.1"."""
     seconds: float
 
+    @property
+    def index(self) -> int:
+        """The buffer's index within the slot."""
+        return self.half
 
-class ProtectorClient(Client):
+
+class ParityServiceClient(Client):
     """A connection to this host's parity service. Raises PeerLost if it is not running, ConfigError if refused."""
 
     def __init__(
@@ -126,3 +132,6 @@ class ProtectorClient(Client):
     def withdraw(self, slot: int, order: int) -> None:
         """Cancel the part of an announcement that has not been delivered yet."""
         self._call("withdraw", slot=slot, order=order)
+
+
+install_aliases(globals())

@@ -30,7 +30,7 @@ from ..ipc.rpc import Channel
 from ..memory.parallel import map_spans
 from .change_signal import ChangeCounter
 from .local_snapshots import is_spare
-from .options import BLOCK_BYTES, ProtectorOptions
+from .options import BLOCK_BYTES, ParityOptions
 from .peers import LOST, Peers, Sealed
 from .placement.redundancy import Placement, Stripe
 from .replicas import Found, Replicas
@@ -88,7 +88,7 @@ class Encoder:
         self._local = sources.local
         self._peers: Final[Peers] = sources.peers
         self._sources = sources
-        self._options: Final[ProtectorOptions] = sources.options
+        self._options: Final[ParityOptions] = sources.options
         self._store = store
         self._changes = changes
         self._replicas = replicas

@@ -21,8 +21,8 @@ from typing import Final
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
 from ..ipc.rpc import WIDE
-from ..memory.arena import HALVES, RESTORABLE, SPARES, Half, HalfState, HeaderWord
-from ..memory.client import HalfInfo, SmpClient
+from ..memory.arena import BUFFERS, RESTORABLE, SPARES, ArenaBuffer, BufferState, HeaderWord
+from ..memory.client import BufferInfo, ManagerClient
 from ..memory.digest import NO_PREFIX, Prefix, digest_of
 from ..memory.table import HEADER_BYTES, Table
 from .change_signal import ChangeCounter
@@ -32,7 +32,7 @@ from .placement.redundancy import Placement
 from .seal_record import SealRecord, cut, image_end_of, measure
 
 log = logging.getLogger("holdfast.protect")
-_BUFFERS: Final = len(HALVES) + len(SPARES)
+_BUFFERS: Final = len(BUFFERS) + len(SPARES)
 
 
 def is_spare(token: int) -> bool:
@@ -41,14 +41,14 @@ def is_spare(token: int) -> bool:
 
 
 @dataclass(slots=True, eq=False)
-class LocalHalf:
+class LocalBuffer:
     """One fill of one snapshot buffer."""
 
     slot: int
     index: int
     memory: int
-    half: Half
-    state: HalfState
+    buffer: ArenaBuffer
+    state: BufferState
     step: int
     fill: int
     record: SealRecord | None = None
@@ -70,37 +70,37 @@ class LocalHalf:
 
     def current(self) -> bool:
         """Whether the buffer still holds this fill. If true after a read, the bytes read belong to this fill."""
-        return self.half.holds(self.fill)
+        return self.buffer.holds(self.fill)
 
     def view(self, start: int, stop: int) -> memoryview:
         """Return a view of a byte range of the image."""
-        if not 0 <= start <= stop <= self.half.nbytes - HEADER_BYTES:
+        if not 0 <= start <= stop <= self.buffer.nbytes - HEADER_BYTES:
             raise SnapshotIncomplete(
                 "the byte range is outside the snapshot buffer", slot=self.slot, start=start, stop=stop
             )
-        return self.half.memory[HEADER_BYTES + start : HEADER_BYTES + stop]
+        return self.buffer.memory[HEADER_BYTES + start : HEADER_BYTES + stop]
 
 
 @dataclass(slots=True)
 class Local:
     """The manager's buffers. Only the watch thread calls refresh(), and only the digest thread make_record()."""
 
-    client: SmpClient
+    client: ManagerClient
     job: str
     changes: ChangeCounter
     placement: Placement | None = None
     error: str = ""
-    _held: dict[tuple[int, int], LocalHalf] = field(default_factory=dict)
-    _mapped: dict[tuple[int, int], tuple[int, Half]] = field(default_factory=dict)
+    _held: dict[tuple[int, int], LocalBuffer] = field(default_factory=dict)
+    _mapped: dict[tuple[int, int], tuple[int, ArenaBuffer]] = field(default_factory=dict)
     """(slot, buffer) -> the memory's number and its only mapping in this process."""
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def all(self) -> list[LocalHalf]:
+    def all(self) -> list[LocalBuffer]:
         """Return every buffer, in any state."""
         with self._lock:
             return list(self._held.values())
 
-    def sealed(self) -> list[LocalHalf]:
+    def sealed(self) -> list[LocalBuffer]:
         """Return every buffer that has a record and has not been overwritten, with spares last."""
         found = [held for held in self.all() if held.record is not None and held.current()]
         return sorted(found, key=lambda held: held.index in SPARES)
@@ -112,7 +112,7 @@ class Local:
             assert held.record is not None
             if held.slot == PARITY_SLOT:
                 parity[held.record.placement, held.step] = held.token
-            elif held.index in HALVES or (held.slot, held.step) not in slots:
+            elif held.index in BUFFERS or (held.slot, held.step) not in slots:
                 slots[held.slot, held.step] = held.token, held.record.placement
         return Inventory(version, slots, parity)
 
@@ -122,13 +122,13 @@ class Local:
         number = self.placement.number if self.placement is not None else -1
         digested = [held for held in self.all() if held.record is not None or held.tried == number]
         known = {(*held.key, held.memory, held.fill) for held in digested}
-        return any((info.slot, info.half, info.memory, info.fill) not in known for info in listed)
+        return any((info.slot, info.index, info.memory, info.fill) not in known for info in listed)
 
-    def at(self, slot: int, index: int) -> LocalHalf | None:
+    def at(self, slot: int, index: int) -> LocalBuffer | None:
         with self._lock:
             return self._held.get((slot, index))
 
-    def find(self, slot: int, step: int, *, token: int = -1, placement: int | None = None) -> LocalHalf | None:
+    def find(self, slot: int, step: int, *, token: int = -1, placement: int | None = None) -> LocalBuffer | None:
         """Find a sealed buffer by slot and step, and optionally by fill token and placement."""
         for held in self.sealed():
             record = held.record
@@ -140,9 +140,9 @@ class Local:
 
     # ---- the watch thread -------------------------------------------------------------------------------
 
-    def refresh(self, listed: tuple[HalfInfo, ...]) -> None:
+    def refresh(self, listed: tuple[BufferInfo, ...]) -> None:
         """Update the buffers from the manager's listing."""
-        keys = {(info.slot, info.half) for info in listed}
+        keys = {(info.slot, info.index) for info in listed}
         with self._lock:
             for key in [key for key in self._held if key not in keys]:
                 del self._held[key]
@@ -151,38 +151,38 @@ class Local:
             self._take(info)
         self.changes.bump()
 
-    def _take(self, info: HalfInfo) -> None:
-        key, state = (info.slot, info.half), HalfState[info.state]
+    def _take(self, info: BufferInfo) -> None:
+        key, state = (info.slot, info.index), BufferState[info.state]
         old = self.at(*key)
         if old is not None and (old.memory, old.step, old.fill) == (info.memory, info.step, info.fill):
             old.state = state
             return
-        half = old.half if old is not None and old.memory == info.memory else self.mapping(*key, info.memory)
-        held = LocalHalf(info.slot, info.half, info.memory, half, state, info.step, info.fill)
+        buffer = old.buffer if old is not None and old.memory == info.memory else self.mapping(*key, info.memory)
+        held = LocalBuffer(info.slot, info.index, info.memory, buffer, state, info.step, info.fill)
         with self._lock:
             self._held[key] = held
 
-    def mapping(self, slot: int, index: int, number: int) -> Half:
+    def mapping(self, slot: int, index: int, number: int) -> ArenaBuffer:
         """Return the mapping of memory `number`. Cached, because large mappings are slow to change. Thread-safe."""
         key = (slot, index)
         with self._lock:
-            known, half = self._mapped.get(key, (-1, None))
-            if half is not None and known == number:
-                return half
+            known, buffer = self._mapped.get(key, (-1, None))
+            if buffer is not None and known == number:
+                return buffer
         with self.client.arena(slot, index, 1) as mapped:
             number = mapped.memory_number
             # The mapping stays alive exactly as long as a view of it exists.
-            half = Half(mmap.mmap(mapped.fd, mapped.nbytes, access=mmap.ACCESS_WRITE), self.job)
+            buffer = ArenaBuffer(mmap.mmap(mapped.fd, mapped.nbytes, access=mmap.ACCESS_WRITE), self.job)
         with self._lock:
             known, other = self._mapped.get(key, (-1, None))
             if other is not None and known == number:
                 return other
-            self._mapped[key] = number, half
-        return half
+            self._mapped[key] = number, buffer
+        return buffer
 
     # ---- the digest thread ------------------------------------------------------------------------------
 
-    def undigested(self) -> list[LocalHalf]:
+    def undigested(self) -> list[LocalBuffer]:
         """Return complete buffers that need a record for the current placement. Parity is first: ranks wait for it."""
         number = self.placement.number if self.placement is not None else -1
         found = []
@@ -193,7 +193,7 @@ class Local:
                 found.append(held)
         return sorted(found, key=lambda held: (held.slot != PARITY_SLOT, held.index in SPARES, -held.step, held.slot))
 
-    def make_record(self, held: LocalHalf) -> None:
+    def make_record(self, held: LocalBuffer) -> None:
         """Digest a buffer in one pass to create its record, and seal it if it is not sealed yet."""
         placement = self.placement
         number = placement.number if placement is not None else -1
@@ -215,11 +215,11 @@ class Local:
         held.tail, held.table, held.record = tail, table, record
         self.changes.bump()
 
-    def _measure(self, held: LocalHalf, placement: Placement | None) -> tuple[SealRecord, bytes, Table]:
-        half = held.half
-        table = half.read(held.step)
+    def _measure(self, held: LocalBuffer, placement: Placement | None) -> tuple[SealRecord, bytes, Table]:
+        buffer = held.buffer
+        table = buffer.read(held.step)
         offset, length, data_bytes = map(
-            half.word, (HeaderWord.TABLE_OFFSET, HeaderWord.TABLE_BYTES, HeaderWord.DATA_BYTES)
+            buffer.word, (HeaderWord.TABLE_OFFSET, HeaderWord.TABLE_BYTES, HeaderWord.DATA_BYTES)
         )
         image_end = image_end_of(table, offset)
         if held.slot == PARITY_SLOT:
@@ -230,16 +230,16 @@ class Local:
             number = placement.number if placement is not None else -1
             chunks = [chunk for s in placement.stripes for chunk in s.data] if placement is not None else []
             ranges = cut([(c.start, c.stop) for c in chunks if c.slot == held.slot], image_end - HEADER_BYTES)
-        frozen = half.frozen()
+        frozen = buffer.frozen()
         same = (other.record for other in self.all() if other.slot == held.slot and other.frozen == frozen)
         # Another placement has other block boundaries, and bytes that are read again must also be verified.
         earlier = next(
             (one.chunks for one in same if one is not None and one.placement == number and frozen.blocks), ()
         )
         found, digest = measure(
-            half.memory, ranges, first=HEADER_BYTES, data_bytes=data_bytes, frozen=frozen, earlier=earlier
+            buffer.memory, ranges, first=HEADER_BYTES, data_bytes=data_bytes, frozen=frozen, earlier=earlier
         )
-        tail = bytes(half.memory[image_end : offset + length])
+        tail = bytes(buffer.memory[image_end : offset + length])
         if not self.client.seal(*held.key, held.memory, held.fill, bytes.fromhex(digest)):
             if held.current():
                 raise SnapshotCorrupt("the snapshot data does not match its seal", found=digest)

@@ -10,7 +10,7 @@ BLOCK_BYTES: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class ProtectorOptions:
+class ParityOptions:
     """Settings of the parity service. Tests may override the timeouts."""
 
     trainer: int = 1

@@ -21,7 +21,7 @@ from holdfast.proto.errors import SnapshotError, SnapshotIncomplete
 
 from ..ipc.rpc import WIDE, Call, Operations
 from .change_signal import ChangeCounter
-from .local_snapshots import Local, LocalHalf
+from .local_snapshots import Local, LocalBuffer
 from .peers import Sealed
 from .seal_record import digest_of_block
 from .store import ParityStore
@@ -33,7 +33,7 @@ class PeerService:
     """The request handlers, with counters of the bytes transferred."""
 
     def __init__(
-        self, local: Local, parity: ParityStore, *, suspect: Callable[[LocalHalf], None], changes: ChangeCounter
+        self, local: Local, parity: ParityStore, *, suspect: Callable[[LocalBuffer], None], changes: ChangeCounter
     ) -> None:
         self._local = local
         self._parity = parity

@@ -23,7 +23,7 @@ from ..ipc.handshake import Key, connect
 from ..ipc.rpc import Channel
 from ..ipc.sockets import readable
 from .change_signal import ChangeCounter
-from .options import ProtectorOptions
+from .options import ParityOptions
 from .seal_record import SealRecord
 
 log = logging.getLogger("holdfast.protect")
@@ -63,7 +63,7 @@ class Sealed:
 class Peers:
     """Connections to all other hosts, and a cache of their inventories and seal records."""
 
-    def __init__(self, key: Key, changes: ChangeCounter, options: ProtectorOptions) -> None:
+    def __init__(self, key: Key, changes: ChangeCounter, options: ParityOptions) -> None:
         self._key = key
         self._changes = changes
         self._options = options
@@ -254,7 +254,7 @@ class _Watch:
         if self._channel is not None:
             self._channel.wake()
 
-    def _follow(self, channel: Channel, options: ProtectorOptions) -> None:
+    def _follow(self, channel: Channel, options: ParityOptions) -> None:
         since = 0
         while not self._ended.is_set():
             wait_ms = int(options.poll_s * 1000)

@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
-from ..memory.arena import Half, arena_bytes
-from ..memory.client import HalfInfo, SmpClient
+from ..memory.arena import ArenaBuffer, arena_bytes
+from ..memory.client import BufferInfo, ManagerClient
 from ..memory.digest import DIGEST_BLOCK_BYTES, RunningDigest
 from ..memory.table import HEADER_BYTES, Table
 from ..util.madvise import populate
@@ -54,7 +54,7 @@ class RebuildCounters:
 class _Target:
     """The buffer that is being filled, and the progress."""
 
-    half: Half
+    buffer: ArenaBuffer
     index: int
     memory: int
     """The number of the buffer's memory."""
@@ -68,8 +68,8 @@ class _Target:
         """Return a writable view of a byte range of the image."""
         if stop > self._mapped:
             self._mapped = stop + _AHEAD_BYTES
-            populate(self.half.memory, HEADER_BYTES + start, HEADER_BYTES + self._mapped)
-        return self.half.memory[HEADER_BYTES + start : HEADER_BYTES + stop]
+            populate(self.buffer.memory, HEADER_BYTES + start, HEADER_BYTES + self._mapped)
+        return self.buffer.memory[HEADER_BYTES + start : HEADER_BYTES + stop]
 
     def mark_verified(self, stop: int) -> None:
         """Record that all blocks up to `stop` match their digests."""
@@ -128,12 +128,12 @@ class SlotRebuild:
 
     sources: Sources
     store: ParityStore
-    client: SmpClient
+    client: ManagerClient
     counters: RebuildCounters
     slot: int
     step: int
     partition: int
-    halves: Sequence[int]
+    buffers: Sequence[int]
     deadline: float
     _used: dict[str, None] = field(default_factory=dict)
     _failed: list[str] = field(default_factory=list)
@@ -162,12 +162,12 @@ class SlotRebuild:
         for info in self.client.list():
             if (info.slot, info.step, info.partition) == (self.slot, self.step, self.partition) and info.whole:
                 try:
-                    with self.client.open(info.slot, info.half) as mapped:
-                        table = mapped.half.read(self.step)
-                        mapped.half.verify()
-                        return info.half, sum(entry.nbytes for entry in table.entries)
+                    with self.client.open(info.slot, info.index) as mapped:
+                        table = mapped.buffer.read(self.step)
+                        mapped.buffer.verify()
+                        return info.index, sum(entry.nbytes for entry in table.entries)
                 except SnapshotCorrupt as error:
-                    self.client.corrupt(info.slot, info.half, info.step)
+                    self.client.corrupt(info.slot, info.index, info.step)
                     self._failed.append(f"held here: {error}")
                 except SnapshotError as error:
                     self._failed.append(f"held here: {error}")
@@ -300,29 +300,29 @@ class SlotRebuild:
             return self._target
         record = sealed.record
         table = _table(sealed)
-        half = least_needed(self.halves, [info for info in self.client.list() if info.slot == self.slot])
-        with self.client.arena(self.slot, half, arena_bytes(table.entries, table.metadata)) as mapped:
+        buffer = least_needed(self.buffers, [info for info in self.client.list() if info.slot == self.slot])
+        with self.client.arena(self.slot, buffer, arena_bytes(table.entries, table.metadata)) as mapped:
             number = mapped.memory_number
         local, plan = self.sources.local, bytes.fromhex(record.plan)
         # Use a private Half, which tracks the fill that it may finish: the slot's rank may begin this buffer later.
-        mine = Half(local.mapping(self.slot, half, number).memory, local.job)
+        mine = ArenaBuffer(local.mapping(self.slot, buffer, number).memory, local.job)
         placed = mine.begin(table.step, plan, table.incarnation, table.entries, table.metadata)
         if tuple(placed) != table.entries:
             raise SnapshotCorrupt("the mirrored table has unexpected entry offsets", slot=self.slot, step=self.step)
         # Entries between the image and the table are in no stripe and come from the mirrored tail.
         extra = sealed.tail[: record.table_offset - record.image_end]
         mine.memory[record.image_end : record.table_offset] = extra
-        self._target = _Target(mine, half, number, sealed, RunningDigest(mine.data()))
+        self._target = _Target(mine, buffer, number, sealed, RunningDigest(mine.data()))
         return self._target
 
     def _seal(self, target: _Target) -> None:
         """Compare the buffer with the record, finish it, and have the manager seal it."""
-        half, digest, wanted = target.half, target.running_digest.digest(), target.sealed.record.data_digest
+        buffer, digest, wanted = target.buffer, target.running_digest.digest(), target.sealed.record.data_digest
         if digest.hex() == wanted:
-            half.finish()
-            if self.client.seal(self.slot, target.index, target.memory, half.peek()[2], digest):
+            buffer.finish()
+            if self.client.seal(self.slot, target.index, target.memory, buffer.peek()[2], digest):
                 return
-        half.begin(0, bytes(32), 0, (), None)  # invalidate the buffer, so that the wrong bytes are never served
+        buffer.begin(0, bytes(32), 0, (), None)  # invalidate the buffer, so that the wrong bytes are never served
         raise SnapshotCorrupt(
             "the rebuilt snapshot does not match its seal record", slot=self.slot, step=self.step, failed=self._failed
         )
@@ -369,10 +369,10 @@ class RebuildTurns:
                 self._changed.notify_all()
 
 
-def least_needed(halves: Iterable[int], held: Iterable[HalfInfo]) -> int:
+def least_needed(buffers: Iterable[int], held: Iterable[BufferInfo]) -> int:
     """Choose the buffer to fill: one without a complete snapshot, or else the older. `held` lists the slot's."""
-    whole = {info.half: info.step for info in held if info.whole}
-    return min(halves, key=lambda half: (half in whole, whole.get(half, -1), half))
+    whole = {info.index: info.step for info in held if info.whole}
+    return min(buffers, key=lambda buffer: (buffer in whole, whole.get(buffer, -1), buffer))
 
 
 def _table(sealed: Sealed) -> Table:

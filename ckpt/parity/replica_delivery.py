@@ -22,7 +22,7 @@ from typing import Any, Protocol
 
 from holdfast.proto.errors import ProtocolViolation, SnapshotError
 
-from .client import ProtectorClient
+from .client import ParityServiceClient
 from .options import BLOCK_BYTES
 from .seal_record import blocks_of, digest_of_block
 
@@ -86,7 +86,7 @@ class ParityWork:
 class Delivery:
     """Delivers the parity of one slot's rank over one connection. Only stop() may be called from another thread."""
 
-    def __init__(self, client: ProtectorClient, slot: int) -> None:
+    def __init__(self, client: ParityServiceClient, slot: int) -> None:
         from . import erasure
 
         self._client = client

@@ -31,7 +31,7 @@ from typing import Any, Final
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
 from .change_signal import ChangeCounter
-from .options import BLOCK_BYTES, ProtectorOptions
+from .options import BLOCK_BYTES, ParityOptions
 from .peers import Sealed
 from .placement.redundancy import Placement, Stripe
 from .seal_record import DIGEST_BYTES, blocks_of
@@ -64,7 +64,7 @@ class Replicas:
     """Tracks the deliveries of this host's ranks. Thread-safe."""
 
     def __init__(
-        self, store: ParityStore, changes: ChangeCounter, page: ProtectedPageWriter, options: ProtectorOptions
+        self, store: ParityStore, changes: ChangeCounter, page: ProtectedPageWriter, options: ParityOptions
     ) -> None:
         self._store = store
         self._changes = changes

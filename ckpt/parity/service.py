@@ -26,13 +26,13 @@ from holdfast.proto.net.address import split
 
 from ..ipc.handshake import Key
 from ..ipc.rpc import WIDE, Call, FrameLimits, LocalAuthenticator, Operations, Server
-from ..memory.client import SmpClient
+from ..memory.client import ManagerClient
 from ..memory.digest import from_hex
 from .change_signal import ChangeCounter
 from .client import LIMITS, NO_DUTY
 from .encode import Duty, Encoder
-from .local_snapshots import Local, LocalHalf
-from .options import BLOCK_BYTES, ProtectorOptions
+from .local_snapshots import Local, LocalBuffer
+from .options import BLOCK_BYTES, ParityOptions
 from .peer_requests import PeerService
 from .peers import Peers
 from .placement.redundancy import Placement
@@ -44,26 +44,26 @@ from .stripe_reader import Sources
 
 log = logging.getLogger("holdfast.protect")
 
-_SMP_S: Final = 10.0
+_MANAGER_S: Final = 10.0
 ROLES: Final = ("agent", "rank", "admin")
 AGENTS: Final = ("agent", "admin")
 RANKS: Final = ("rank", "admin")
 
 
-class Protector:
+class ParityService:
     """One host's parity service. Raises PeerLost if there is no snapshot manager."""
 
     def __init__(
         self,
-        smp: str,
+        manager_socket: str,
         control: socket.socket,
         peers: socket.socket,
         *,
         job: str,
         token: str,
-        options: ProtectorOptions,
+        options: ParityOptions,
     ) -> None:
-        self._smp, self._job, self._token, self._options = smp, job, token, options
+        self._manager_socket, self._job, self._token, self._options = manager_socket, job, token, options
         self._end = threading.Event()
         self.ended = ""
         self.orderly = True
@@ -148,7 +148,7 @@ class Protector:
             self._store.publish()
             self._changes.wait(seen, self._options.poll_s)
 
-    def _suspect(self, held: LocalHalf) -> None:
+    def _suspect(self, held: LocalBuffer) -> None:
         """Ask the manager to verify a buffer that a reader found corrupt. The manager marks it if it is damaged."""
 
         def verify() -> None:
@@ -160,10 +160,15 @@ class Protector:
 
         threading.Thread(target=verify, name="suspect", daemon=True).start()
 
-    def _client(self) -> SmpClient:
+    def _client(self) -> ManagerClient:
         trainer = self._options.trainer
-        return SmpClient(
-            self._smp, job=self._job, token=self._token, role="protector", trainer=trainer, timeout_s=_SMP_S
+        return ManagerClient(
+            self._manager_socket,
+            job=self._job,
+            token=self._token,
+            role="protector",
+            trainer=trainer,
+            timeout_s=_MANAGER_S,
         )
 
     # ---- operations -------------------------------------------------------------------------------------
@@ -221,10 +226,10 @@ class Protector:
         return {"nbytes": self._store.reserve(_placement(call), me if type(me) is int and me >= 0 else self._me)}
 
     def _rebuild(self, call: Call) -> dict[str, Any]:
-        slot, step, halves = call.integer("slot", 1 << 20), call.integer("step"), call.header.get("halves")
+        slot, step, buffers = call.integer("slot", 1 << 20), call.integer("step"), call.header.get("halves")
         wait_s = call.header.get("deadline_s")
-        if not isinstance(halves, list) or not halves or any(type(h) is not int or h not in (0, 1) for h in halves):
-            raise ProtocolViolation("halves must be a list of 0 and 1", halves=repr(halves)[:40])
+        if not isinstance(buffers, list) or not buffers or any(type(h) is not int or h not in (0, 1) for h in buffers):
+            raise ProtocolViolation("halves must be a list of 0 and 1", halves=repr(buffers)[:40])
         if not isinstance(wait_s, (int, float)) or not 0 < wait_s < 86400:
             raise ProtocolViolation("deadline_s must be a number of seconds", deadline_s=repr(wait_s)[:40])
         deadline = time.monotonic() + wait_s
@@ -237,7 +242,7 @@ class Protector:
                 slot=slot,
                 step=step,
                 partition=call.integer("partition"),
-                halves=halves,
+                buffers=buffers,
                 deadline=deadline,
             )
             try:

@@ -23,10 +23,10 @@ from typing import Any
 
 from holdfast.proto.errors import SnapshotError, SnapshotIncomplete
 
-from ..memory.arena import HEADER_BYTES, RESTORABLE, ArenaEntry, HalfState, arena_bytes
-from ..memory.client import MappedHalf, SmpClient
+from ..memory.arena import HEADER_BYTES, RESTORABLE, ArenaEntry, BufferState, arena_bytes
+from ..memory.client import ManagerClient, MappedBuffer
 from .client import NO_DUTY, PARITY_SLOT
-from .local_snapshots import Local, LocalHalf
+from .local_snapshots import Local, LocalBuffer
 from .options import BLOCK_BYTES
 from .peers import Sealed
 from .placement.redundancy import Placement
@@ -38,33 +38,33 @@ _PLACEMENTS_KEPT = 4
 
 
 @dataclass(frozen=True, slots=True)
-class WholeParity:
+class CompleteParity:
     """The identity of the complete parity in one buffer."""
 
-    half: int
+    buffer: int
     placement: int
     step: int
     fill: int = 0
 
 
-def choose_half(kept: Sequence[WholeParity], keep: int, everywhere: Callable[[int, int], bool]) -> int:
+def choose_buffer(kept: Sequence[CompleteParity], keep: int, everywhere: Callable[[int, int], bool]) -> int:
     """Choose the buffer to overwrite.
 
     `keep` is the step to retain, or -1. `everywhere(placement, step)` returns whether all hosts have that parity.
     """
-    taken = {one.half for one in kept}
-    for half in (0, 1):
-        if half not in taken:
-            return half
+    taken = {one.buffer for one in kept}
+    for buffer in (0, 1):
+        if buffer not in taken:
+            return buffer
     first, second = sorted(kept, key=lambda one: (one.placement, one.step))
     if (first.step == keep) != (second.step == keep):
-        return second.half if first.step == keep else first.half
+        return second.buffer if first.step == keep else first.buffer
     # Both or neither must be retained. Overwrite the older, unless only the older is known to be complete everywhere.
     if everywhere(first.placement, first.step) and not everywhere(second.placement, second.step):
-        return second.half
+        return second.buffer
     if first.step == second.step == keep and not everywhere(second.placement, second.step):
-        return second.half  # its placement is not complete yet, while the older one was when `keep` was set
-    return first.half
+        return second.buffer  # its placement is not complete yet, while the older one was when `keep` was set
+    return first.buffer
 
 
 @dataclass(slots=True)
@@ -84,8 +84,8 @@ class _Fill:
 
     number: int
     step: int
-    half: int
-    mapped: MappedHalf
+    buffer: int
+    mapped: MappedBuffer
     entries: dict[str, ArenaEntry]
     remaining: set[tuple[int, int]]
     delivered: dict[tuple[int, int], Delivered] = field(default_factory=dict)
@@ -94,14 +94,14 @@ class _Fill:
     fetched: set[tuple[int, int]] = field(default_factory=set)
     """Chunks that come over the network."""
     progress: int = 0
-    before: LocalHalf | None = None
+    before: LocalBuffer | None = None
     """The parity previously in this memory, if it has the same chunks at the same offsets."""
 
 
 class ParityStore:
     """This host's parity. Thread-safe."""
 
-    def __init__(self, client: SmpClient, local: Local, page: ProtectedPageWriter) -> None:
+    def __init__(self, client: ManagerClient, local: Local, page: ProtectedPageWriter) -> None:
         self._client = client
         self._local = local
         self._page = page
@@ -109,8 +109,8 @@ class ParityStore:
         self._placement: Placement | None = None
         self._me = -1
         self._fill: _Fill | None = None
-        self._mapped: dict[int, MappedHalf] = {}
-        self._last: dict[int, WholeParity] = {}  # finished here; the manager's listing lags behind
+        self._mapped: dict[int, MappedBuffer] = {}
+        self._last: dict[int, CompleteParity] = {}  # finished here; the manager's listing lags behind
         self._texts: dict[int, str] = {}
         self._stale: set[tuple[int, int]] = set()
         self.keep = -1
@@ -135,11 +135,11 @@ class ParityStore:
         with self._lock:
             return self._placement.parity_on(self._me) if self._placement is not None else ()
 
-    def held(self) -> list[LocalHalf]:
+    def held(self) -> list[LocalBuffer]:
         """Return the digested parity buffers, including corrupt ones, since most of their blocks are still usable."""
         return [held for held in self._local.sealed() if held.slot == PARITY_SLOT]
 
-    def find(self, number: int, step: int) -> LocalHalf | None:
+    def find(self, number: int, step: int) -> LocalBuffer | None:
         """Return the parity buffer of this placement and step, if any."""
         return self._local.find(PARITY_SLOT, step, placement=number)
 
@@ -148,7 +148,7 @@ class ParityStore:
         with self._lock:
             number = self._placement.number if self._placement is not None else -1
             stale = set(self._stale)
-        intact = [held for held in self.held() if held.state is not HalfState.CORRUPT]
+        intact = [held for held in self.held() if held.state is not BufferState.CORRUPT]
         steps = [held.step for held in intact if held.record is not None and held.record.placement == number]
         return max([step for step in steps if (number, step) not in stale], default=-1)
 
@@ -175,7 +175,7 @@ class ParityStore:
     def matches(self, number: int, step: int, sealed: Mapping[int, Sealed]) -> bool:
         """Whether the stored parity was computed from exactly these snapshots. A repeated step may have other bytes."""
         held = self.find(number, step)
-        if held is None or held.state is HalfState.CORRUPT:
+        if held is None or held.state is BufferState.CORRUPT:
             return False
         ours = [record for record in records_of(held) if record.slot in sealed]
         same = all(record.same_state(sealed[record.slot].record) for record in ours)
@@ -194,14 +194,14 @@ class ParityStore:
             self._client.admit()
         if not duty:
             return 0
-        for half in (0, 1):
+        for buffer in (0, 1):
             with self._lock:
-                used = self._fill is not None and self._fill.half == half
-                held = self._local.at(PARITY_SLOT, half)
+                used = self._fill is not None and self._fill.buffer == buffer
+                held = self._local.at(PARITY_SLOT, buffer)
                 # Replacing the memory would lose its content, so that waits until the buffer is overwritten anyway.
                 if used or (held is not None and held.state in RESTORABLE):
                     continue
-                self._map(half, room)
+                self._map(buffer, room)
         return 2 * room
 
     def open(self, number: int, step: int, sealed: Mapping[int, Sealed]) -> None:
@@ -220,17 +220,17 @@ class ParityStore:
             self._fill = None
             entries, metadata = self._contents(placement, sealed)
             early = fill if fill is not None and fill.early and (fill.number, fill.step) == (number, step) else None
-            half = early.half if early is not None else choose_half(self._kept(), self.keep, self.everywhere)
-            mapped = self._map(half, arena_bytes(entries, metadata))
+            buffer = early.buffer if early is not None else choose_buffer(self._kept(), self.keep, self.everywhere)
+            mapped = self._map(buffer, arena_bytes(entries, metadata))
             delivered = early.delivered if early is not None and mapped is early.mapped else {}
-            self._last.pop(half, None)
-            before = self._local.at(PARITY_SLOT, half)
+            self._last.pop(buffer, None)
+            before = self._local.at(PARITY_SLOT, buffer)
             same = before is not None and before.memory == mapped.memory_number and before.current()
-            placed = mapped.half.begin(step, placement.digest(), number, entries, metadata)
+            placed = mapped.buffer.begin(step, placement.digest(), number, entries, metadata)
             named = {entry.name: entry for entry in placed}
             for slot, one in sealed.items():
-                mapped.half.view(named[f"tail.{slot}"])[:] = one.tail
-            self._fill = _Fill(number, step, half, mapped, named, set(self.duty()), delivered)
+                mapped.buffer.view(named[f"tail.{slot}"])[:] = one.tail
+            self._fill = _Fill(number, step, buffer, mapped, named, set(self.duty()), delivered)
             if same and before is not None and before.table and before.table.plan_digest == placement.digest():
                 self._fill.before = before
 
@@ -318,11 +318,11 @@ class ParityStore:
             fill.progress += 1
             if fill.remaining:
                 return
-            fill.mapped.half.finish()
+            fill.mapped.buffer.finish()
             self._fill = None
-            self._last[fill.half] = WholeParity(fill.half, number, step, fill.mapped.half.peek()[2])
+            self._last[fill.buffer] = CompleteParity(fill.buffer, number, step, fill.mapped.buffer.peek()[2])
             self._stale.discard((number, step))
-            self._client.copied(PARITY_SLOT, fill.half, step)
+            self._client.copied(PARITY_SLOT, fill.buffer, step)
 
     # ---- called by peers--------------------------------------------------------------------------------
 
@@ -335,7 +335,7 @@ class ParityStore:
         entry = next((entry for entry in held.table.entries if entry.name == f"tail.{slot}"), None)
         if record is None or entry is None:
             raise SnapshotIncomplete("that slot has no parity here", placement=number, step=step, slot=slot)
-        return Sealed(record, bytes(held.half.view(entry)))
+        return Sealed(record, bytes(held.buffer.view(entry)))
 
     def placement_text(self, number: int) -> str:
         """Return the JSON of a recent placement, or of one under which parity on this host was computed."""
@@ -365,12 +365,12 @@ class ParityStore:
             raise SnapshotIncomplete("the delivery would overwrite parity that ranks are about to retain", step=step)
         self._fill = None
         entries = self._chunks(placement)
-        half = choose_half(self._kept(), self.keep, self.everywhere)
-        mapped = self._map(half, _room(placement, self._me))
-        self._last.pop(half, None)
-        placed = mapped.half.begin(step, placement.digest(), number, entries, {"placement": number})
+        buffer = choose_buffer(self._kept(), self.keep, self.everywhere)
+        mapped = self._map(buffer, _room(placement, self._me))
+        self._last.pop(buffer, None)
+        placed = mapped.buffer.begin(step, placement.digest(), number, entries, {"placement": number})
         named = {entry.name: entry for entry in placed}
-        self._fill = _Fill(number, step, half, mapped, named, set(self.duty()), early=True)
+        self._fill = _Fill(number, step, buffer, mapped, named, set(self.duty()), early=True)
         return self._fill
 
     @staticmethod
@@ -378,7 +378,7 @@ class ParityStore:
         entry = fill.entries.get(f"stripe.{stripe}.{index}")
         if entry is None or (stripe, index) not in fill.remaining or not 0 <= offset <= entry.nbytes - len(data):
             raise SnapshotIncomplete("the fill has no such open chunk", stripe=stripe, index=index, offset=offset)
-        fill.mapped.half.view(entry)[offset : offset + len(data)] = data
+        fill.mapped.buffer.view(entry)[offset : offset + len(data)] = data
         fill.progress += 1
 
     def _is_open(self, number: int, step: int) -> bool:
@@ -408,24 +408,24 @@ class ParityStore:
         whole = any((kept.placement, kept.step) == (number, step) for kept in self._kept())
         return whole and (number, step) not in self._stale
 
-    def _kept(self) -> list[WholeParity]:
+    def _kept(self) -> list[CompleteParity]:
         """Return the complete, uncorrupted parity in both buffers."""
         kept = []
-        for half in (0, 1):
-            last, held = self._last.get(half), self._local.at(PARITY_SLOT, half)
-            if last is not None and (held is None or held.fill != last.fill or held.state is not HalfState.CORRUPT):
+        for buffer in (0, 1):
+            last, held = self._last.get(buffer), self._local.at(PARITY_SLOT, buffer)
+            if last is not None and (held is None or held.fill != last.fill or held.state is not BufferState.CORRUPT):
                 kept.append(last)
             elif held is not None and held.state in RESTORABLE and held.current():
                 number = held.record.placement if held.record is not None else -1
-                kept.append(WholeParity(half, number, held.step, held.fill))
+                kept.append(CompleteParity(buffer, number, held.step, held.fill))
         return kept
 
-    def _map(self, half: int, nbytes: int) -> MappedHalf:
+    def _map(self, buffer: int, nbytes: int) -> MappedBuffer:
         """Map one buffer with at least `nbytes` bytes."""
-        mapped = self._mapped.get(half)
+        mapped = self._mapped.get(buffer)
         if mapped is None or mapped.nbytes < nbytes:
-            larger = self._client.arena(PARITY_SLOT, half, nbytes)
-            self._mapped[half] = larger
+            larger = self._client.arena(PARITY_SLOT, buffer, nbytes)
+            self._mapped[buffer] = larger
             if mapped is not None:
                 mapped.close()
             mapped = larger
@@ -438,7 +438,7 @@ def _room(placement: Placement, me: int) -> int:
     return placement.parity_bytes(me) + 2 * len(placement.to_json()) + _TAIL_BYTES * (2 + len(slots))
 
 
-def records_of(held: LocalHalf) -> list[SealRecord]:
+def records_of(held: LocalBuffer) -> list[SealRecord]:
     """Return the seal records in the metadata of a parity buffer."""
     if held.table is None:
         raise SnapshotError("the parity buffer's table has not been read", half=held.index)

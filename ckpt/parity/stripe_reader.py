@@ -22,8 +22,8 @@ from typing import Final
 from holdfast.proto.errors import PeerLost, SnapshotCorrupt, SnapshotIncomplete
 
 from ..ipc.rpc import WIDE
-from .local_snapshots import Local, LocalHalf
-from .options import BLOCK_BYTES, ProtectorOptions
+from .local_snapshots import Local, LocalBuffer
+from .options import BLOCK_BYTES, ParityOptions
 from .peers import LOST, Peers
 from .seal_record import BlockDigests, blocks_of, digest_of_block
 
@@ -40,7 +40,7 @@ class StripeShard:
     slot: int
     step: int
     token: int
-    """Identifies the fill that contains it; see local_snapshots.LocalHalf."""
+    """Identifies the fill that contains it; see local_snapshots.LocalBuffer."""
     blocks: BlockDigests
     name: str
 
@@ -55,9 +55,9 @@ class Sources:
 
     local: Local
     peers: Peers
-    options: ProtectorOptions
+    options: ParityOptions
     me: Callable[[], int]
-    suspect: Callable[[LocalHalf], None]
+    suspect: Callable[[LocalBuffer], None]
 
     def stream(self, shard: StripeShard, first: int, until: int) -> _LocalStream | _RemoteStream:
         """Open a stream of the shard's blocks from `first` up to `until`."""

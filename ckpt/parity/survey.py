@@ -30,7 +30,7 @@ class Holder:
 
     host: int
     token: int
-    """Identifies the fill; see local_snapshots.LocalHalf."""
+    """Identifies the fill; see local_snapshots.LocalBuffer."""
 
 
 @dataclass(slots=True)

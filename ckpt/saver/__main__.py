@@ -1,6 +1,6 @@
 """Entry point of the checkpoint saver process.
 
-    python -m holdfast.ckpt.saver --smp NAME --job ID --page FILE --dir FOLDER --every N --keep N --keep-best N
+    python -m holdfast.ckpt.saver --manager-socket NAME --job ID --page FILE --dir FOLDER --every N --keep N --keep-best N
                                   --world-size N --start STEP --token-env VARIABLE [--news-fd N] [--nice N]
                                   [--compression none|zstd]
                                   [--trainer N]                      which of the script's trainers to save
@@ -27,7 +27,7 @@ from typing import Any
 from holdfast.proto.errors import ConfigError, HoldfastError
 
 from ..ipc import daemon
-from ..memory.client import SmpClient
+from ..memory.client import ManagerClient
 from .multihost import MultiHostSaver
 from .service import Options, Saver
 from .shared_page import SaverPage
@@ -39,7 +39,7 @@ log = logging.getLogger("holdfast.saver")
 def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = daemon.parser("holdfast.ckpt.saver", nice=10)
     add = parser.add_argument
-    add("--smp", required=True, metavar="NAME", help="abstract socket of the snapshot manager")
+    add("--manager-socket", required=True, metavar="NAME", help="abstract socket of the snapshot manager")
     add("--page", required=True, metavar="FILE", help="page shared with the ranks")
     add("--dir", required=True, metavar="FOLDER", help="a folder or a URL")
     add("--compression", choices=COMPRESSIONS, default="none")
@@ -86,8 +86,10 @@ def main(argv: Sequence[str]) -> int:
             with contextlib.suppress(OSError):  # the launcher and its pipes may be gone
                 os.write(2, f"holdfast: step {news['step']} {what}\n".encode())
 
-    def connect() -> SmpClient:
-        return SmpClient(arguments.smp, job=arguments.job, token=token, role="saver", trainer=arguments.trainer)
+    def connect() -> ManagerClient:
+        return ManagerClient(
+            arguments.manager_socket, job=arguments.job, token=token, role="saver", trainer=arguments.trainer
+        )
 
     try:
         page = SaverPage(Path(arguments.page))

@@ -35,7 +35,7 @@ from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotIncomplete
 from holdfast.proto.ids import NO_STEP
 
 from ..dtypes import ITEM_BYTES
-from ..memory.client import HalfInfo, SmpClient
+from ..memory.client import BufferInfo, ManagerClient
 from ..memory.deadlines import allowance_s
 from ..memory.table import ArenaEntry
 from ..remote.location import Location, Place
@@ -82,7 +82,7 @@ class MultiHostSaver(Saver):
 
     def __init__(
         self,
-        connect: Callable[[], SmpClient],
+        connect: Callable[[], ManagerClient],
         page: SaverPage,
         options: Options,
         report: Callable[[dict[str, Any]], None],
@@ -105,8 +105,8 @@ class MultiHostSaver(Saver):
     def _clear_leftovers(self) -> None:
         """Do nothing, because another host may be writing. A host removes leftovers when it becomes the leader."""
 
-    def _turn(self, halves: tuple[HalfInfo, ...]) -> bool:
-        leads = self._leading(holdings(self._under(halves)))
+    def _turn(self, buffers: tuple[BufferInfo, ...]) -> bool:
+        leads = self._leading(holdings(self._under(buffers)))
         ready = leads and self._outage is None
         self._page.due = self._next if ready else NO_STEP
         due = ready and self._page.reserved >= self._next

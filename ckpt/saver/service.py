@@ -28,7 +28,7 @@ from typing import Any, Final
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError, SnapshotIncomplete
 from holdfast.proto.ids import NO_STEP
 
-from ..memory.client import HalfInfo, SmpClient
+from ..memory.client import BufferInfo, ManagerClient
 from ..parity.client import PARITY_SLOT
 from ..remote.location import Location, Place
 from ..remote.retry import within
@@ -96,7 +96,7 @@ class Saver:
 
     def __init__(
         self,
-        connect: Callable[[], SmpClient],
+        connect: Callable[[], ManagerClient],
         page: SaverPage,
         options: Options,
         report: Callable[[dict[str, Any]], None],
@@ -107,7 +107,7 @@ class Saver:
         self._options = options
         self._report = report
         self._disk = disk or Disk()
-        self._client: SmpClient | None = None
+        self._client: ManagerClient | None = None
         self._stopping = threading.Event()
         self._ended = threading.Event()
         self._slots: Collection[int] = range(options.world_size)
@@ -133,13 +133,13 @@ class Saver:
             since = 0
             while not self._stopping.is_set() and self._page.trainer <= self._options.trainer:
                 try:
-                    since, halves = self._need_client().watch(since, WATCH_S)
+                    since, buffers = self._need_client().watch(since, WATCH_S)
                 except PeerLost:
                     if not self._reconnect():
                         return False
                     since = 0
                     continue
-                if self._turn(halves):
+                if self._turn(buffers):
                     since = 0  # changes during the save have not been seen
             return self._last() and not self._newest_is_damaged()
         finally:
@@ -147,30 +147,30 @@ class Saver:
             self._ended.set()
             beats.join()
 
-    def _under(self, halves: Iterable[HalfInfo], partition: int | None = None) -> tuple[HalfInfo, ...]:
+    def _under(self, buffers: Iterable[BufferInfo], partition: int | None = None) -> tuple[BufferInfo, ...]:
         """Return the complete snapshots of a partition (default: the newest), and select its ranks for saving."""
         ranks = range(self._options.world_size)
-        whole = [half for half in halves if half.whole and half.slot != PARITY_SLOT]  # parity has no partition
-        number = max((half.partition for half in whole), default=0) if partition is None else partition
-        found = tuple(half for half in whole if half.partition == number)
+        whole = [buffer for buffer in buffers if buffer.whole and buffer.slot != PARITY_SLOT]  # parity has no partition
+        number = max((buffer.partition for buffer in whole), default=0) if partition is None else partition
+        found = tuple(buffer for buffer in whole if buffer.partition == number)
         if found and number not in self._divided:
             with contextlib.suppress(SnapshotError):  # overwritten meanwhile: retried on the next poll
                 self._divided[number] = ranks_of(self._need_client(), found[0]) or ranks
         self._slots = self._divided.get(number, ranks)
         return found
 
-    def _turn(self, halves: tuple[HalfInfo, ...]) -> bool:
+    def _turn(self, buffers: tuple[BufferInfo, ...]) -> bool:
         """Save the due step if it is available. Returns whether a save was attempted, which takes time."""
-        halves = self._under(halves)
+        buffers = self._under(buffers)
         self._page.due = self._next
-        step = pick(halves, self._slots, self._next)
+        step = pick(buffers, self._slots, self._next)
         if step is not None:
-            self._save(step, halves)
+            self._save(step, buffers)
         return step is not None
 
     # ---- the manager ----------------------------------------------------------------------------------
 
-    def _need_client(self) -> SmpClient:
+    def _need_client(self) -> ManagerClient:
         if self._client is None:
             self._client = self._connect()
         return self._client
@@ -205,36 +205,36 @@ class Saver:
         except PeerLost as error:
             log.warning("cannot write the final checkpoint: %s", error)
             return False
-        step, halves = None, tuple[HalfInfo, ...]()
+        step, buffers = None, tuple[BufferInfo, ...]()
         self._saved = self._newest_saved()  # a written checkpoint may have been removed since
-        safe = all(half.step <= max(self._saved, 0) + 1 for half in there)
-        for partition in sorted({half.partition for half in there if half.slot in self._slots}, reverse=True):
+        safe = all(buffer.step <= max(self._saved, 0) + 1 for buffer in there)
+        for partition in sorted({buffer.partition for buffer in there if buffer.slot in self._slots}, reverse=True):
             if step is None:  # right after repartitioning, only the previous partition is complete
-                halves = self._under(there, partition)
-                step = pick_last(halves, self._slots, self._saved)
-                safe |= bool(common([holdings(halves)], self._slots))  # otherwise a rank has lost trained steps
+                buffers = self._under(there, partition)
+                step = pick_last(buffers, self._slots, self._saved)
+                safe |= bool(common([holdings(buffers)], self._slots))  # otherwise a rank has lost trained steps
         if step is None:
             return bool(there) and safe
         newest = step
-        while step is not None and not self._save(step, halves, last=True):
-            halves = tuple(half for half in halves if half.step < step)  # damaged: fall back to an earlier step
-            step = pick_last(halves, self._slots, self._saved)
+        while step is not None and not self._save(step, buffers, last=True):
+            buffers = tuple(buffer for buffer in buffers if buffer.step < step)  # damaged: fall back to an earlier step
+            step = pick_last(buffers, self._slots, self._saved)
         return step == newest
 
     def _newest_is_damaged(self) -> bool:
         """Whether a snapshot that is newer than every checkpoint was found corrupt, so that an older step was saved."""
         try:
-            halves = self._need_client().list()
+            buffers = self._need_client().list()
         except PeerLost:
             return False
-        damaged = [half.step for half in halves if half.state == "CORRUPT" and half.slot in self._slots]
+        damaged = [buffer.step for buffer in buffers if buffer.state == "CORRUPT" and buffer.slot in self._slots]
         return max(damaged, default=NO_STEP) > max(self._newest_saved(), 0)
 
-    def _save(self, step: int, halves: tuple[HalfInfo, ...], *, last: bool = False) -> bool:
+    def _save(self, step: int, buffers: tuple[BufferInfo, ...], *, last: bool = False) -> bool:
         """Copy and write one step, then prune. Returns whether the checkpoint was written."""
         started = time.monotonic()
         try:
-            taken = take(self._need_client(), step, halves, self._slots)
+            taken = take(self._need_client(), step, buffers, self._slots)
         except SnapshotIncomplete as error:
             log.info("step %d is not available: %s", step, error)  # overwritten meanwhile: poll again
             self._stopping.wait(RETRY_S)
@@ -297,10 +297,10 @@ class Saver:
 
     def _newest(self) -> int:
         try:
-            halves = self._need_client().list()
+            buffers = self._need_client().list()
         except PeerLost:
             return NO_STEP
-        return max((half.step for half in halves if half.slot in self._slots), default=NO_STEP)
+        return max((buffer.step for buffer in buffers if buffer.slot in self._slots), default=NO_STEP)
 
     def _failed(self, step: int, error: HoldfastError) -> bool:
         """Report a failure and schedule the next checkpoint. An incomplete step is only logged. Returns False."""

@@ -20,8 +20,8 @@ from typing import Any, Final
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
 from ..memory import metadata as blob
-from ..memory.arena import Half, HalfState, HeaderWord
-from ..memory.client import HalfInfo, SmpClient
+from ..memory.arena import ArenaBuffer, BufferState, HeaderWord
+from ..memory.client import BufferInfo, ManagerClient
 from ..memory.digest import digest_of, digest_while
 from ..memory.memfd import RESERVE_BYTES, room
 from ..memory.metadata import unmarked
@@ -60,14 +60,14 @@ class Taken:
             self.memory.close()
 
 
-def take(client: SmpClient, step: int, halves: Iterable[HalfInfo], slots: Iterable[int]) -> list[Taken]:
+def take(client: ManagerClient, step: int, buffers: Iterable[BufferInfo], slots: Iterable[int]) -> list[Taken]:
     """Copy the shares of all `slots` after `step`.
 
     Raises SnapshotIncomplete if one was overwritten, and SnapshotError if memory is short.
     """
     # Prefer a main buffer to a spare, which its rank may clear at any time.
-    ordered = sorted(halves, key=lambda half: -half.half)
-    where = {half.slot: half for half in ordered if half.step == step and half.whole}
+    ordered = sorted(buffers, key=lambda buffer: -buffer.index)
+    where = {buffer.slot: buffer for buffer in ordered if buffer.step == step and buffer.whole}
     wanted = sorted(slots)
     if missing := [slot for slot in wanted if slot not in where]:
         raise SnapshotIncomplete("the snapshot is not on this host or was overwritten", step=step, slots=missing)
@@ -86,10 +86,10 @@ def take(client: SmpClient, step: int, halves: Iterable[HalfInfo], slots: Iterab
     return taken
 
 
-def ranks_of(client: SmpClient, held: HalfInfo) -> list[int]:
+def ranks_of(client: ManagerClient, held: BufferInfo) -> list[int]:
     """Return the job's ranks at the time of a snapshot (empty means all). Raises SnapshotError if it is gone."""
-    with client.open(held.slot, held.half) as mapped:
-        table = mapped.half.read(held.step)
+    with client.open(held.slot, held.index) as mapped:
+        table = mapped.buffer.read(held.step)
     extras = [None for entry in table.entries if entry.state == "extra"]
     found: list[int] = blob.decode(unmarked(table.metadata), extras).get("origin", {}).get("ranks", [])
     return found
@@ -101,24 +101,24 @@ def free(taken: Iterable[Taken]) -> None:
         one.free()
 
 
-def _take(client: SmpClient, held: HalfInfo) -> Taken:
-    with client.open(held.slot, held.half) as mapped:
-        half = mapped.half
-        table = half.read(held.step)
-        start, nbytes = HEADER_BYTES, half.word(HeaderWord.DATA_BYTES)
-        if start + nbytes > half.nbytes:
+def _take(client: ManagerClient, held: BufferInfo) -> Taken:
+    with client.open(held.slot, held.index) as mapped:
+        buffer = mapped.buffer
+        table = buffer.read(held.step)
+        start, nbytes = HEADER_BYTES, buffer.word(HeaderWord.DATA_BYTES)
+        if start + nbytes > buffer.nbytes:
             raise SnapshotCorrupt("the data extends beyond the arena", slot=held.slot, step=held.step)
         memory = mmap.mmap(-1, max(nbytes, 1))
         try:
             with memoryview(memory) as ours:
                 for at in range(0, nbytes, _CHUNK_BYTES):
                     stop = min(at + _CHUNK_BYTES, nbytes)
-                    ours[at:stop] = half.memory[start + at : start + stop]
+                    ours[at:stop] = buffer.memory[start + at : start + stop]
                 found = digest_while(ours[:nbytes], lambda: True)
-            sealed = _seal(half, held)
-            half.confirm(table)
+            sealed = _seal(buffer, held)
+            buffer.confirm(table)
             if sealed is not None and found != sealed:
-                client.corrupt(held.slot, held.half, held.step)
+                client.corrupt(held.slot, held.index, held.step)
                 raise SnapshotCorrupt("the data does not match its sealed digest", slot=held.slot, step=held.step)
         except BaseException:
             memory.close()
@@ -126,9 +126,9 @@ def _take(client: SmpClient, held: HalfInfo) -> Taken:
         return Taken(held.slot, table.step, table.entries, unmarked(table.metadata), memory)
 
 
-def _seal(half: Half, held: HalfInfo) -> bytes | None:
+def _seal(buffer: ArenaBuffer, held: BufferInfo) -> bytes | None:
     """Return the digest that the buffer was sealed with, or None if it is not sealed yet."""
-    state, *_ = half.peek()  # read the state first, because the writer stores the digest first
-    if state is HalfState.CORRUPT:
+    state, *_ = buffer.peek()  # read the state first, because the writer stores the digest first
+    if state is BufferState.CORRUPT:
         raise SnapshotCorrupt("the snapshot buffer is marked corrupt", slot=held.slot, step=held.step)
-    return half.sealed_digest() if state is HalfState.SEALED else None
+    return buffer.sealed_digest() if state is BufferState.SEALED else None

@@ -16,7 +16,7 @@ from typing import Final
 
 from holdfast.proto.ids import NO_STEP
 
-from ..memory.client import HalfInfo
+from ..memory.client import BufferInfo
 from ..remote.location import Location, Place
 from ..remote.retry import within
 from ..universal.disk import explained, place_of
@@ -124,12 +124,12 @@ def next_due(last: int, every: int) -> int:
     return (max(last, 0) // every + 1) * every
 
 
-def holdings(halves: Iterable[HalfInfo]) -> dict[int, list[int]]:
+def holdings(buffers: Iterable[BufferInfo]) -> dict[int, list[int]]:
     """Map each slot to the steps of its complete snapshots."""
     found: dict[int, list[int]] = {}
-    for half in halves:
-        if half.slot >= 0 and half.whole and half.step != NO_STEP:
-            found.setdefault(half.slot, []).append(half.step)
+    for buffer in buffers:
+        if buffer.slot >= 0 and buffer.whole and buffer.step != NO_STEP:
+            found.setdefault(buffer.slot, []).append(buffer.step)
     return found
 
 
@@ -144,12 +144,12 @@ def holders(held: Mapping[str, Holdings], slots: Iterable[int], step: int) -> di
     return {slot: next(host for host in sorted(held) if step in held[host].get(slot, ())) for slot in slots}
 
 
-def pick(halves: Iterable[HalfInfo], slots: Collection[int], due: int) -> int | None:
+def pick(buffers: Iterable[BufferInfo], slots: Collection[int], due: int) -> int | None:
     """Return the step to save now, or None. It is the first one at or after `due`, which the ranks retain."""
-    return next((step for step in common([holdings(halves)], slots) if step >= due), None)
+    return next((step for step in common([holdings(buffers)], slots) if step >= due), None)
 
 
-def pick_last(halves: Iterable[HalfInfo], slots: Collection[int], saved: int) -> int | None:
+def pick_last(buffers: Iterable[BufferInfo], slots: Collection[int], saved: int) -> int | None:
     """Return the step to save at the end of the job: the newest, or None if it is already saved."""
-    steps = common([holdings(halves)], slots)
+    steps = common([holdings(buffers)], slots)
     return steps[-1] if steps and steps[-1] > max(saved, 0) else None

@@ -152,14 +152,14 @@ class HostServices:
 
     def environment(self, incarnation: int) -> dict[str, str]:
         """The variables that every rank of this host gets in addition to torchrun's."""
-        return self._environment.variables(incarnation, self.supervisor.starter.coordinator, self.memory)
+        return self._environment.variables(incarnation, self.supervisor.spawner.coordinator, self.memory)
 
     def close_for_new_hosts(self) -> None:
         """Stop everything except HOLDFAST_MEMORY, because the rendezvous changed the hosts of an unprotected job."""
         self._parts.memory.release()
         self.run.host = None  # a signal that arrives from here on stops the job
         self.shutdown.close()
-        self.run.zygote, self.run.saved = None, False
+        self.run.fork_server, self.run.saved = None, False
 
     # ---- the RunningHost interface (any thread) -------------------------------------------------------
 
@@ -247,7 +247,7 @@ class HostServices:
             address=site.address,
             liveness_port=parts.liveness_port.address if parts.liveness_port is not None else "",
             coordinator=daemons.coordinator.address,
-            protector=daemons.protector.address if daemons.protector is not None else "",
+            parity_service=daemons.parity_service.address if daemons.parity_service is not None else "",
             capacity=site.capacity,
             gpus=len(devices.gpus),
             bad_devices=devices.load(),
@@ -269,36 +269,39 @@ class HostServices:
         if self.site.several:
             supervisor.several_hosts(self.run.options.host_lease_s * FENCE_FRACTION)
             supervisor.relay_by(daemons.coordinator.address)
-        if daemons.protector is not None:
-            supervisor.on_topology = daemons.protector.topology
+        if daemons.parity_service is not None:
+            supervisor.on_topology = daemons.parity_service.topology
         supervisor.on_trainer = [daemons.follow]
         supervisor.on_checkpoints = partial(daemons.enable_checkpoints, self._parts.loop)
-        supervisor.held = daemons.smp.held
-        supervisor.starter.on_started, daemons.smp.ranks = daemons.smp.rank_started, supervisor.pids
+        supervisor.held = daemons.manager_socket.held
+        supervisor.spawner.on_started, daemons.manager_socket.ranks = (
+            daemons.manager_socket.rank_started,
+            supervisor.pids,
+        )
         daemons.coordinator.on_moved = self._on_own_coordinator_restarted
 
     def _start_standbys(self, supervisor: Supervisor) -> None:
         options = self.run.options
         if options.standbys and self.site.python:
-            supervisor.starter.pool = StandbyPool(
+            supervisor.spawner.pool = StandbyPool(
                 self._parts.loop,
                 target=options.standbys,
                 preload=options.preload,
                 settings=self.run.settings,
                 argv=self.site.argv,
                 environment={**os.environ},
-                on_ready=self._parts.daemons.smp.rank_started,
+                on_ready=self._parts.daemons.manager_socket.rank_started,
                 on_change=supervisor.on_pool_change,
-                early=self.run.zygote,
+                early=self.run.fork_server,
             )
-            supervisor.starter.pool.start()
+            supervisor.spawner.pool.start()
             if options.warm_standbys:
-                supervisor.starter.warm = WarmStandbys(self._parts.loop, self.session.say)
+                supervisor.spawner.warm = WarmStandbys(self._parts.loop, self.session.say)
             return
         if options.warm_standbys:
             tell("warning: with --numa-binding, warm standbys need OMP_NUM_THREADS to be set")
-        if self.run.zygote is not None:
-            self.run.zygote.close()  # the fork server that was started early is not needed
+        if self.run.fork_server is not None:
+            self.run.fork_server.close()  # the fork server that was started early is not needed
 
     def _start_threads(self) -> None:
         run, parts = self.run, self._parts

@@ -63,8 +63,8 @@ class HostDaemons:
         argv += ["--events", str(self.events), *([] if site.leads else ["--standby"])]
         argv += ["--max-ranks", str(max_ranks)]
         self.coordinator = Coordinator(self._local, (site.leads and options.bind) or join(site.address, 0), argv)
-        self.smp = SnapshotManager(self._local, f"{job}-smp-{label}")
-        self.protector: Protection | None = None
+        self.manager_socket = SnapshotManager(self._local, f"{job}-smp-{label}")
+        self.parity_service: Protection | None = None
         self.saver: SaverProcess | None = None
 
     @property
@@ -90,22 +90,22 @@ class HostDaemons:
         """
         if self.saving.folder is not None:  # first: it may wait for storage, and a manager without a lease soon exits
             self.saver = self.make_saver(self.saving)
-        self.smp.cleanup += cleanup
-        self.smp.child.start()
+        self.manager_socket.cleanup += cleanup
+        self.manager_socket.child.start()
         if self._site.several and self._redundancy != "none":
-            self.protector = Protection(
+            self.parity_service = Protection(
                 self._local,
                 f"{self._local.job}-protect-{self._label}",
-                smp=self.smp.name,
+                manager_socket=self.manager_socket.name,
                 bind=join(self._site.address, 0),
                 on_refused=on_parity_refused,
             )
-        self.smp.child.await_up()
+        self.manager_socket.child.await_up()
         if self.saver is not None:
             self.saver.child.start()
-        if self.protector is not None:
-            self.protector.child.start()
-            self.protector.child.await_up()
+        if self.parity_service is not None:
+            self.parity_service.child.start()
+            self.parity_service.child.await_up()
         self.coordinator.child.await_up()
 
     def watch(self, loop: Loop) -> None:
@@ -123,7 +123,14 @@ class HostDaemons:
         if site.leads and site.several and saving.folder is not None and saving.by_option:
             mark(saving.folder, local.job, local.token)
         host = self._label if site.several else ""
-        return SaverProcess(local, saving, smp=self.smp.name, world_size=site.world_size, events=self.events, host=host)
+        return SaverProcess(
+            local,
+            saving,
+            manager_socket=self.manager_socket.name,
+            world_size=site.world_size,
+            events=self.events,
+            host=host,
+        )
 
     def enable_checkpoints(self, loop: Loop, folder: str, every: int | None, compression: str) -> None:
         """Start a saver for the folder that the script passed to protect(), unless one is running (loop thread)."""
@@ -139,7 +146,7 @@ class HostDaemons:
 
     def follow(self, trainer: int) -> None:
         """Move the saver and the parity service on to the script's next trainer."""
-        for part in (self.saver, self.protector):
+        for part in (self.saver, self.parity_service):
             if part is not None:
                 part.follow(trainer)
 
@@ -162,5 +169,5 @@ class HostDaemons:
             shutil.rmtree(self._local.directory, ignore_errors=True)
 
     def _services(self) -> list[Service]:
-        services = (self.coordinator, self.smp, self.protector, self.saver)
+        services = (self.coordinator, self.manager_socket, self.parity_service, self.saver)
         return [service for service in services if service is not None]

@@ -49,9 +49,9 @@ class RankEnvironment:
         # By default Gloo resolves the host's own name, which may be 127.0.1.1 or, in a one-host job, a public address.
         if (site.several or self.run.local) and GLOO not in os.environ and (interface := interface_of(site.address)):
             variables[GLOO] = interface
-        if daemons.protector is not None:
-            variables[env.PROTECTOR] = daemons.protector.name
-        variables[env.SMP] = daemons.smp.name
+        if daemons.parity_service is not None:
+            variables[env.PARITY_SERVICE] = daemons.parity_service.name
+        variables[env.SNAPSHOT_MANAGER] = daemons.manager_socket.name
         variables[env.SAVER] = str(daemons.saver_page)
         if daemons.saver is not None:
             variables[env.CHECKPOINTS] = str(daemons.saving.folder)

@@ -19,7 +19,7 @@ from ..options import JobOptions
 from ..processes import tell
 from .exit_code import OnDisk
 from .forkserver.import_env import Setting
-from .forkserver.standby_pool import Zygote
+from .forkserver.standby_pool import ForkServer
 from .memory_dir.folder import MemoryFolder
 from .rendezvous.admission import Admission
 from .rendezvous.bootstrap import Bootstrap
@@ -72,7 +72,7 @@ class LocalRun:
     """Whether this is a one-host job that listens on loopback only."""
     ranks_open_store: bool = False
     """Whether the user has asked torch to let rank 0 open the store of `init_process_group`."""
-    zygote: Zygote | None = None
+    fork_server: ForkServer | None = None
     """A fork server that was started before the arguments were parsed."""
     handover: str = ""
     """The socket on which a program may ask for ranks that it would otherwise start itself."""

@@ -100,7 +100,7 @@ def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) ->
     try:
         # Wait for the fork server, even though ranks may be waiting for this host: it is partway through its imports,
         # and a fresh process would start them from the beginning.
-        for standby in host.supervisor.starter.first_standbys(1):
+        for standby in host.supervisor.spawner.first_standbys(1):
             standby.discard()
         host.supervisor.stand_by(_template(arguments, host, (entrypoint, *map(str, argv)), python, config))
         woken, known, since = threading.Event(), False, time.monotonic()

@@ -124,11 +124,11 @@ class HoldfastAgent(LocalElasticAgent):
         if self._protects and NCCL_ERRORS not in os.environ:
             ours[NCCL_ERRORS] = EXIT_WITHOUT_ABORT
         supervisor.attached = False
-        standbys = supervisor.starter.first_standbys(spec.local_world_size) if self._host.site.python else []
+        standbys = supervisor.spawner.first_standbys(spec.local_world_size) if self._host.site.python else []
         with (
             supervisor.locked(),
             torch_compat.extra_environment(ours),
-            _forked(standbys, supervisor.starter.on_started),
+            _forked(standbys, supervisor.spawner.on_started),
         ):
             pids: dict[int, Any] = super()._start_workers(worker_group)
             context = self._pcontext

@@ -20,7 +20,7 @@ from holdfast.proto.inputs.values import size_argument
 
 from .. import goodput_model as goodput
 from ..chaos.schedule import read_events
-from ..goodput_model import Forecast, UnitCosts, Workload
+from ..goodput_model import Forecast, LayerCosts, Workload
 from .values import (
     OneLineParser,
     at_least,
@@ -112,17 +112,17 @@ def _add_costs(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("costs (the defaults were measured on two cores)").add_argument
     add("--measured", metavar="FILE", help="take recovery times and the disk rate from an event record of this job")
     for what, per in (("copy", "rank"), ("encode", "host"), ("network", "host"), ("disk", "host")):
-        text = f"{what} throughput per {per} (default: {getattr(UnitCosts(), f'{what}_rate')})"
+        text = f"{what} throughput per {per} (default: {getattr(LayerCosts(), f'{what}_rate')})"
         add(f"--{what}-rate", type=positive, metavar="GB/S", help=text)
     for what in ("rank", "host"):
         name = f"{what}_recovery_s"
-        text = f"fixed part of the time to recover a {what} (default: {getattr(UnitCosts(), name)}s)"
+        text = f"fixed part of the time to recover a {what} (default: {getattr(LayerCosts(), name)}s)"
         add(f"--{what}-recovery", type=parse_seconds, metavar="TIME", dest=name, help=text)
     text = "fraction of copying and encoding time that is hidden behind training (default: 0)"
     add("--overlap", type=not_negative, metavar="FRACTION", help=text)
 
 
-def _given(arguments: argparse.Namespace, kind: type[Workload | UnitCosts]) -> dict[str, Any]:
+def _given(arguments: argparse.Namespace, kind: type[Workload | LayerCosts]) -> dict[str, Any]:
     return {one.name: value for one in fields(kind) if (value := getattr(arguments, one.name, None)) is not None}
 
 
@@ -146,9 +146,9 @@ def _workload(arguments: argparse.Namespace) -> Workload:
     return work
 
 
-def _costs(arguments: argparse.Namespace, work: Workload) -> UnitCosts:
-    given = _given(arguments, UnitCosts)
-    costs = UnitCosts(**given)
+def _costs(arguments: argparse.Namespace, work: Workload) -> LayerCosts:
+    given = _given(arguments, LayerCosts)
+    costs = LayerCosts(**given)
     if costs.overlap > 1:
         raise ConfigError(f"--overlap must be a fraction from 0 to 1, got {costs.overlap:g}")
     if not arguments.measured:
@@ -164,7 +164,7 @@ def _costs(arguments: argparse.Namespace, work: Workload) -> UnitCosts:
 def _unused(arguments: argparse.Namespace, work: Workload, codes: Sequence[Redundancy]) -> dict[str, str | None]:
     """Return the rules for `refuse_unused`."""
     hosts_fail = work.host_failures or work.rack_failures
-    overridden = {"rank_recovery_s", "host_recovery_s", "disk_rate"} <= _given(arguments, UnitCosts).keys()
+    overridden = {"rank_recovery_s", "host_recovery_s", "disk_rate"} <= _given(arguments, LayerCosts).keys()
     return {
         "--stages --layers": None if work.repair_s else "without --repair",
         "--repair --host-recovery": None if hosts_fail else "without --host-failures or --rack-failures",

@@ -10,7 +10,6 @@ import argparse
 import contextlib
 import json
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict
 from itertools import accumulate, pairwise
 from typing import Any, Final, TypeVar
 
@@ -131,11 +130,14 @@ def _plan_summary(
     full: Sequence[Stage], stages: Sequence[Stage], costs: Costs, speeds: Mapping[int, float], before: float
 ) -> dict[str, Any]:
     seconds = step_seconds(stages, costs, speeds=speeds)
-    edges = pairwise(accumulate((stage.units for stage in stages), initial=0))
+    edges = pairwise(accumulate((stage.layers for stage in stages), initial=0))
     return {
         "step_seconds": seconds,
         "throughput": before / seconds if seconds else 1.0,
-        "stages": [{"first_layer": begin, **asdict(stage)} for (begin, _), stage in zip(edges, stages, strict=True)],
+        "stages": [
+            {"first_layer": begin, "units": stage.layers, "ranks": stage.ranks, "microbatches": stage.microbatches}
+            for (begin, _), stage in zip(edges, stages, strict=True)
+        ],
         "moved_bytes": moved_bytes(full, stages, costs),
     }
 
@@ -239,7 +241,7 @@ def _full(arguments: argparse.Namespace, layers: int, speeds: int) -> tuple[Stag
     _within("layers x microbatches", layers * microbatches, PASSES_MAX)
     _within("layers^2 x (stages + distinct speeds)", layers**2 * (min(stages, layers) + speeds), TABLE_MAX)
     _within("layers^2 x ranks x distinct speeds", layers**2 * ranks * speeds, SEARCH_MAX)
-    return stages_of(grid_plan(units=layers, stages=stages, replicas=replicas, microbatches=microbatches))
+    return stages_of(grid_plan(layers=layers, stages=stages, replicas=replicas, microbatches=microbatches))
 
 
 def _ranks(text: str) -> set[int]:

@@ -474,21 +474,21 @@ def main(argv: Sequence[str] | None = None) -> int:
     ensure_temporary_folder()
     for name in env.OF_RANK if env.AGENT in os.environ else ():  # a rank of another job has started this one
         os.environ.pop(name, None)
-    zygote = run = None
+    fork_server = run = None
     try:
         command = resolve_command(sys.argv[1:] if argv is None else argv)
         argv, handover = command.argv, Handover(command)
         # With a shared store, ranks that torchrun restarts read the dead ranks' addresses and fail with gloo.
         ranks_open_store = os.environ.get(UNSHARED_STORE) == "1"
         os.environ.setdefault(UNSHARED_STORE, "1")
-        zygote = begin_early(argv, os.environ)  # first, so that it imports torch while this process does
+        fork_server = begin_early(argv, os.environ)  # first, so that it imports torch while this process does
         # If the first host is lost, torch's C++ rendezvous code would print a stack trace for every failed request.
         quiet = CPP_LOG not in os.environ
         os.environ.setdefault(CPP_LOG, "ERROR")
         if command.launcher:
             check_conflicts(build_parser(), command)
         arguments, run = parse(argv)
-        run.zygote, run.ranks_open_store = zygote, ranks_open_store
+        run.fork_server, run.ranks_open_store = fork_server, ranks_open_store
         if quiet:
             del os.environ[CPP_LOG]  # torch has read it by now, and the ranks must not inherit it
         with handover.offered(arguments, run):
@@ -502,8 +502,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         return 130  # nothing had started
     finally:
-        if zygote is not None:
-            zygote.close()
+        if fork_server is not None:
+            fork_server.close()
         # srun --kill-on-bad-exit signals all hosts when the first one exits, which must not replace the exit code.
         signal.signal(signal.SIGTERM, signal.SIG_IGN if run is not None and run.host is not None else handler)
         gc.freeze()  # saves half a second of garbage collection over torch's objects at exit

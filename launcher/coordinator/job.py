@@ -263,9 +263,9 @@ class Job:
         fields = {"host": host, "ranks": list(warm.ranks), "private_bytes": warm.private_bytes}
         return [Record({"event": "warm_standbys", **fields})] if warm.ranks else []
 
-    def on_agent_learnt(self, index: int, term: Term, number: int) -> list[Action]:
+    def on_agent_acknowledged(self, index: int, term: Term, number: int) -> list[Action]:
         """An agent has acknowledged the cluster state with this number."""
-        return self.publisher.on_agent_learnt(index, term, number)
+        return self.publisher.on_agent_acknowledged(index, term, number)
 
     def on_agent_failed(self, index: int, reason: str, *, waits: bool = False) -> list[Action]:
         """A host cannot continue, so the job stops."""
@@ -437,7 +437,7 @@ class Job:
         self.recoveries.on_nonfinite(now_ns, rank, report)
         return self._redo_if_due(now_ns)
 
-    def on_staying(self, now_ns: int, rank: int, incarnation: int, message: CanStay | CannotStay) -> list[Action]:
+    def on_keep_report(self, now_ns: int, rank: int, incarnation: int, message: CanStay | CannotStay) -> list[Action]:
         """A rank of a `protect()` script reports whether its process can outlive a generation."""
         if incarnation < self.ranks[rank].incarnation or self._restart.pending:
             return []

@@ -42,13 +42,13 @@ class RankMessage(_message.Message):
     cannot_stay: CannotStay
     def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[Holds, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ...) -> None: ...
 
-class HostSaid(_message.Message):
+class HostMessages(_message.Message):
     __slots__ = ("said",)
     SAID_FIELD_NUMBER: _ClassVar[int]
-    said: _containers.RepeatedCompositeFieldContainer[RankSaid]
-    def __init__(self, said: _Optional[_Iterable[_Union[RankSaid, _Mapping]]] = ...) -> None: ...
+    said: _containers.RepeatedCompositeFieldContainer[RelayedMessage]
+    def __init__(self, said: _Optional[_Iterable[_Union[RelayedMessage, _Mapping]]] = ...) -> None: ...
 
-class RankSaid(_message.Message):
+class RelayedMessage(_message.Message):
     __slots__ = ("line", "message")
     LINE_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
@@ -56,13 +56,13 @@ class RankSaid(_message.Message):
     message: RankMessage
     def __init__(self, line: _Optional[int] = ..., message: _Optional[_Union[RankMessage, _Mapping]] = ...) -> None: ...
 
-class HostTold(_message.Message):
+class HostOrders(_message.Message):
     __slots__ = ("told",)
     TOLD_FIELD_NUMBER: _ClassVar[int]
-    told: _containers.RepeatedCompositeFieldContainer[RankTold]
-    def __init__(self, told: _Optional[_Iterable[_Union[RankTold, _Mapping]]] = ...) -> None: ...
+    told: _containers.RepeatedCompositeFieldContainer[RelayedOrder]
+    def __init__(self, told: _Optional[_Iterable[_Union[RelayedOrder, _Mapping]]] = ...) -> None: ...
 
-class RankTold(_message.Message):
+class RelayedOrder(_message.Message):
     __slots__ = ("lines", "order", "refusal")
     LINES_FIELD_NUMBER: _ClassVar[int]
     ORDER_FIELD_NUMBER: _ClassVar[int]
@@ -97,8 +97,8 @@ class Hello(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., host: _Optional[int] = ..., world_size: _Optional[int] = ..., generation: _Optional[int] = ..., live_step: _Optional[int] = ..., inexact_since: _Optional[int] = ..., trainer: _Optional[int] = ..., together: _Optional[bool] = ...) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("rank", "live_step", "peers", "held", "disk", "ready_step", "told_step", "units", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "recovery", "trainer", "inexact_since", "partitions", "held_under", "before", "stages", "costs", "replicates", "address", "links", "address_since", "last_form", "by_hand", "snapshot_every", "has_initial", "rejected")
-    class UnitsEntry(_message.Message):
+    __slots__ = ("rank", "live_step", "peers", "held", "disk", "ready_step", "reported_step", "layers", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "recovery", "trainer", "inexact_since", "partitions", "held_under", "before", "stages", "costs", "replicates", "address", "links", "address_since", "last_form", "by_hand", "snapshot_every", "has_initial", "rejected")
+    class LayersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -110,16 +110,16 @@ class Join(_message.Message):
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
         key: int
-        value: UnitCost
-        def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[UnitCost, _Mapping]] = ...) -> None: ...
+        value: LayerCost
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[LayerCost, _Mapping]] = ...) -> None: ...
     RANK_FIELD_NUMBER: _ClassVar[int]
     LIVE_STEP_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
     READY_STEP_FIELD_NUMBER: _ClassVar[int]
-    TOLD_STEP_FIELD_NUMBER: _ClassVar[int]
-    UNITS_FIELD_NUMBER: _ClassVar[int]
+    REPORTED_STEP_FIELD_NUMBER: _ClassVar[int]
+    LAYERS_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     PLAN_FIELD_NUMBER: _ClassVar[int]
@@ -150,8 +150,8 @@ class Join(_message.Message):
     held: Slots
     disk: _containers.RepeatedScalarFieldContainer[int]
     ready_step: int
-    told_step: int
-    units: _containers.ScalarMap[int, str]
+    reported_step: int
+    layers: _containers.ScalarMap[int, str]
     generation: int
     incarnation: int
     plan: str
@@ -166,7 +166,7 @@ class Join(_message.Message):
     held_under: int
     before: Earlier
     stages: _containers.RepeatedCompositeFieldContainer[Stage]
-    costs: _containers.MessageMap[int, UnitCost]
+    costs: _containers.MessageMap[int, LayerCost]
     replicates: bool
     address: bytes
     links: _containers.RepeatedScalarFieldContainer[int]
@@ -176,7 +176,7 @@ class Join(_message.Message):
     snapshot_every: int
     has_initial: bool
     rejected: RebuildChoice
-    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., ready_step: _Optional[int] = ..., told_step: _Optional[int] = ..., units: _Optional[_Mapping[int, str]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., recovery: _Optional[str] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, UnitCost]] = ..., replicates: _Optional[bool] = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ..., by_hand: _Optional[str] = ..., snapshot_every: _Optional[int] = ..., has_initial: _Optional[bool] = ..., rejected: _Optional[_Union[RebuildChoice, _Mapping]] = ...) -> None: ...
+    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., ready_step: _Optional[int] = ..., reported_step: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., recovery: _Optional[str] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, LayerCost]] = ..., replicates: _Optional[bool] = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ..., by_hand: _Optional[str] = ..., snapshot_every: _Optional[int] = ..., has_initial: _Optional[bool] = ..., rejected: _Optional[_Union[RebuildChoice, _Mapping]] = ...) -> None: ...
 
 class RebuildChoice(_message.Message):
     __slots__ = ("chosen", "losses", "checkpoint_step", "unmatched", "loss_limit")
@@ -200,14 +200,14 @@ class RebuildChoice(_message.Message):
     def __init__(self, chosen: _Optional[str] = ..., losses: _Optional[_Mapping[str, float]] = ..., checkpoint_step: _Optional[int] = ..., unmatched: _Optional[_Iterable[int]] = ..., loss_limit: _Optional[float] = ...) -> None: ...
 
 class Stage(_message.Message):
-    __slots__ = ("units", "ranks", "microbatches")
-    UNITS_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("layers", "ranks", "microbatches")
+    LAYERS_FIELD_NUMBER: _ClassVar[int]
     RANKS_FIELD_NUMBER: _ClassVar[int]
     MICROBATCHES_FIELD_NUMBER: _ClassVar[int]
-    units: int
+    layers: int
     ranks: _containers.RepeatedScalarFieldContainer[int]
     microbatches: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, units: _Optional[int] = ..., ranks: _Optional[_Iterable[int]] = ..., microbatches: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, layers: _Optional[int] = ..., ranks: _Optional[_Iterable[int]] = ..., microbatches: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Partition(_message.Message):
     __slots__ = ("number", "stages")
@@ -232,7 +232,7 @@ class HeldBefore(_message.Message):
     held: _containers.MessageMap[int, Steps]
     def __init__(self, partition: _Optional[int] = ..., held: _Optional[_Mapping[int, Steps]] = ...) -> None: ...
 
-class UnitCost(_message.Message):
+class LayerCost(_message.Message):
     __slots__ = ("seconds", "nbytes")
     SECONDS_FIELD_NUMBER: _ClassVar[int]
     NBYTES_FIELD_NUMBER: _ClassVar[int]
@@ -308,14 +308,14 @@ class WhereAre(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., who: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Fetched(_message.Message):
-    __slots__ = ("rung", "nbytes", "pieces")
-    RUNG_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("kind", "nbytes", "pieces")
+    KIND_FIELD_NUMBER: _ClassVar[int]
     NBYTES_FIELD_NUMBER: _ClassVar[int]
     PIECES_FIELD_NUMBER: _ClassVar[int]
-    rung: str
+    kind: str
     nbytes: int
     pieces: int
-    def __init__(self, rung: _Optional[str] = ..., nbytes: _Optional[int] = ..., pieces: _Optional[int] = ...) -> None: ...
+    def __init__(self, kind: _Optional[str] = ..., nbytes: _Optional[int] = ..., pieces: _Optional[int] = ...) -> None: ...
 
 class Restored(_message.Message):
     __slots__ = ("generation", "step", "sources", "note", "inexact_since", "restored_ns", "doubt", "choice")
@@ -589,14 +589,14 @@ class Participant(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., host: _Optional[int] = ..., source: _Optional[_Union[Source, _Mapping]] = ...) -> None: ...
 
 class Source(_message.Message):
-    __slots__ = ("rung", "peer", "step")
-    RUNG_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("kind", "peer", "step")
+    KIND_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
-    rung: str
+    kind: str
     peer: int
     step: int
-    def __init__(self, rung: _Optional[str] = ..., peer: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
+    def __init__(self, kind: _Optional[str] = ..., peer: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
 
 class Addresses(_message.Message):
     __slots__ = ("generation", "values")
@@ -636,14 +636,14 @@ class Keep(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., decided: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., sealed: _Optional[int] = ..., protected: _Optional[int] = ..., placement: _Optional[int] = ..., due: _Optional[int] = ..., inexact_since: _Optional[int] = ..., replicas_differ: _Optional[bool] = ...) -> None: ...
 
 class AgentMessage(_message.Message):
-    __slots__ = ("hello", "started", "exited", "beat", "failed", "promised", "learnt", "leaving", "retired", "warm", "stalls")
+    __slots__ = ("hello", "started", "exited", "beat", "failed", "promised", "acknowledged", "leaving", "retired", "warm", "stalls")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     STARTED_FIELD_NUMBER: _ClassVar[int]
     EXITED_FIELD_NUMBER: _ClassVar[int]
     BEAT_FIELD_NUMBER: _ClassVar[int]
     FAILED_FIELD_NUMBER: _ClassVar[int]
     PROMISED_FIELD_NUMBER: _ClassVar[int]
-    LEARNT_FIELD_NUMBER: _ClassVar[int]
+    ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
     RETIRED_FIELD_NUMBER: _ClassVar[int]
     WARM_FIELD_NUMBER: _ClassVar[int]
@@ -654,12 +654,12 @@ class AgentMessage(_message.Message):
     beat: Beat
     failed: AgentFailed
     promised: Promised
-    learnt: Learnt
+    acknowledged: Acknowledged
     leaving: Leaving
     retired: Retired
     warm: WarmRanks
     stalls: Stalls
-    def __init__(self, hello: _Optional[_Union[AgentHello, _Mapping]] = ..., started: _Optional[_Union[RankStarted, _Mapping]] = ..., exited: _Optional[_Union[RankExited, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., failed: _Optional[_Union[AgentFailed, _Mapping]] = ..., promised: _Optional[_Union[Promised, _Mapping]] = ..., learnt: _Optional[_Union[Learnt, _Mapping]] = ..., leaving: _Optional[_Union[Leaving, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., warm: _Optional[_Union[WarmRanks, _Mapping]] = ..., stalls: _Optional[_Union[Stalls, _Mapping]] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[AgentHello, _Mapping]] = ..., started: _Optional[_Union[RankStarted, _Mapping]] = ..., exited: _Optional[_Union[RankExited, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., failed: _Optional[_Union[AgentFailed, _Mapping]] = ..., promised: _Optional[_Union[Promised, _Mapping]] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ..., leaving: _Optional[_Union[Leaving, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., warm: _Optional[_Union[WarmRanks, _Mapping]] = ..., stalls: _Optional[_Union[Stalls, _Mapping]] = ...) -> None: ...
 
 class AgentHello(_message.Message):
     __slots__ = ("host", "ranks", "world_size", "cluster", "promised", "outage_ns")
@@ -678,13 +678,13 @@ class AgentHello(_message.Message):
     def __init__(self, host: _Optional[_Union[Host, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankStarted, _Mapping]]] = ..., world_size: _Optional[int] = ..., cluster: _Optional[_Union[ClusterState, _Mapping]] = ..., promised: _Optional[_Union[Term, _Mapping]] = ..., outage_ns: _Optional[int] = ...) -> None: ...
 
 class Host(_message.Message):
-    __slots__ = ("index", "name", "address", "liveness_port", "coordinator", "protector", "capacity", "domain", "lost", "proven", "drained", "held", "notice", "drained_ranks", "gpus", "device", "bad_devices")
+    __slots__ = ("index", "name", "address", "liveness_port", "coordinator", "parity_service", "capacity", "domain", "lost", "proven", "drained", "held", "notice", "drained_ranks", "gpus", "device", "bad_devices")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     LIVENESS_PORT_FIELD_NUMBER: _ClassVar[int]
     COORDINATOR_FIELD_NUMBER: _ClassVar[int]
-    PROTECTOR_FIELD_NUMBER: _ClassVar[int]
+    PARITY_SERVICE_FIELD_NUMBER: _ClassVar[int]
     CAPACITY_FIELD_NUMBER: _ClassVar[int]
     DOMAIN_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
@@ -701,7 +701,7 @@ class Host(_message.Message):
     address: str
     liveness_port: str
     coordinator: str
-    protector: str
+    parity_service: str
     capacity: int
     domain: str
     lost: str
@@ -713,7 +713,7 @@ class Host(_message.Message):
     gpus: int
     device: str
     bad_devices: _containers.RepeatedCompositeFieldContainer[BadDevice]
-    def __init__(self, index: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., liveness_port: _Optional[str] = ..., coordinator: _Optional[str] = ..., protector: _Optional[str] = ..., capacity: _Optional[int] = ..., domain: _Optional[str] = ..., lost: _Optional[str] = ..., proven: _Optional[bool] = ..., drained: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ..., notice: _Optional[str] = ..., drained_ranks: _Optional[_Iterable[int]] = ..., gpus: _Optional[int] = ..., device: _Optional[str] = ..., bad_devices: _Optional[_Iterable[_Union[BadDevice, _Mapping]]] = ...) -> None: ...
+    def __init__(self, index: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., liveness_port: _Optional[str] = ..., coordinator: _Optional[str] = ..., parity_service: _Optional[str] = ..., capacity: _Optional[int] = ..., domain: _Optional[str] = ..., lost: _Optional[str] = ..., proven: _Optional[bool] = ..., drained: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ..., notice: _Optional[str] = ..., drained_ranks: _Optional[_Iterable[int]] = ..., gpus: _Optional[int] = ..., device: _Optional[str] = ..., bad_devices: _Optional[_Iterable[_Union[BadDevice, _Mapping]]] = ...) -> None: ...
 
 class BadDevice(_message.Message):
     __slots__ = ("device", "place", "rank", "reason", "error", "suspected", "step")
@@ -747,7 +747,7 @@ class Promised(_message.Message):
     term: Term
     def __init__(self, term: _Optional[_Union[Term, _Mapping]] = ...) -> None: ...
 
-class Learnt(_message.Message):
+class Acknowledged(_message.Message):
     __slots__ = ("term", "number")
     TERM_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
@@ -1068,8 +1068,8 @@ class Voters(_message.Message):
     def __init__(self, hosts: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class Topology(_message.Message):
-    __slots__ = ("number", "protectors", "placement")
-    class ProtectorsEntry(_message.Message):
+    __slots__ = ("number", "parity_services", "placement")
+    class ParityServicesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -1077,12 +1077,12 @@ class Topology(_message.Message):
         value: str
         def __init__(self, key: _Optional[int] = ..., value: _Optional[str] = ...) -> None: ...
     NUMBER_FIELD_NUMBER: _ClassVar[int]
-    PROTECTORS_FIELD_NUMBER: _ClassVar[int]
+    PARITY_SERVICES_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     number: int
-    protectors: _containers.ScalarMap[int, str]
+    parity_services: _containers.ScalarMap[int, str]
     placement: Placement
-    def __init__(self, number: _Optional[int] = ..., protectors: _Optional[_Mapping[int, str]] = ..., placement: _Optional[_Union[Placement, _Mapping]] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., parity_services: _Optional[_Mapping[int, str]] = ..., placement: _Optional[_Union[Placement, _Mapping]] = ...) -> None: ...
 
 class Placement(_message.Message):
     __slots__ = ("number", "k", "m", "chunk", "stripes", "slots", "hosts", "warnings")

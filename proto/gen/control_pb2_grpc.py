@@ -41,8 +41,8 @@ class ControlStub:
                 _registered_method=True)
         self.HostSession = channel.stream_stream(
                 '/holdfast.v1.Control/HostSession',
-                request_serializer=holdfast_dot_proto_dot_gen_dot_control__pb2.HostSaid.SerializeToString,
-                response_deserializer=holdfast_dot_proto_dot_gen_dot_control__pb2.HostTold.FromString,
+                request_serializer=holdfast_dot_proto_dot_gen_dot_control__pb2.HostMessages.SerializeToString,
+                response_deserializer=holdfast_dot_proto_dot_gen_dot_control__pb2.HostOrders.FromString,
                 _registered_method=True)
         self.AgentSession = channel.stream_stream(
                 '/holdfast.v1.Control/AgentSession',
@@ -126,8 +126,8 @@ def add_ControlServicer_to_server(servicer, server):
             ),
             'HostSession': grpc.stream_stream_rpc_method_handler(
                     servicer.HostSession,
-                    request_deserializer=holdfast_dot_proto_dot_gen_dot_control__pb2.HostSaid.FromString,
-                    response_serializer=holdfast_dot_proto_dot_gen_dot_control__pb2.HostTold.SerializeToString,
+                    request_deserializer=holdfast_dot_proto_dot_gen_dot_control__pb2.HostMessages.FromString,
+                    response_serializer=holdfast_dot_proto_dot_gen_dot_control__pb2.HostOrders.SerializeToString,
             ),
             'AgentSession': grpc.stream_stream_rpc_method_handler(
                     servicer.AgentSession,
@@ -207,8 +207,8 @@ class Control:
             request_iterator,
             target,
             '/holdfast.v1.Control/HostSession',
-            holdfast_dot_proto_dot_gen_dot_control__pb2.HostSaid.SerializeToString,
-            holdfast_dot_proto_dot_gen_dot_control__pb2.HostTold.FromString,
+            holdfast_dot_proto_dot_gen_dot_control__pb2.HostMessages.SerializeToString,
+            holdfast_dot_proto_dot_gen_dot_control__pb2.HostOrders.FromString,
             options,
             channel_credentials,
             insecure,

@@ -83,7 +83,7 @@ def reroute(
         microbatches = sum(stage.microbatches)
         if not 1 <= len(left) <= microbatches:
             return None
-        found.append(Stage(stage.units, left, _deal(microbatches, left, speeds, least=1)))
+        found.append(Stage(stage.layers, left, _deal(microbatches, left, speeds, least=1)))
     return tuple(found)
 
 
@@ -161,7 +161,7 @@ def _has_room(stages: Sequence[Stage], costs: Costs, room: Mapping[int, int]) ->
 
 def _spans(stages: Sequence[Stage]) -> list[tuple[int, int]]:
     """Layers [begin, end) of each stage."""
-    return list(pairwise(accumulate((stage.units for stage in stages), initial=0)))
+    return list(pairwise(accumulate((stage.layers for stage in stages), initial=0)))
 
 
 def _had(stages: Sequence[Stage]) -> dict[int, tuple[int, int]]:
@@ -192,13 +192,15 @@ def _staffed(
     """The stages of a cut, without idle ranks. Among equal ranks, those that would receive the most state stay idle."""
     microbatches = sum(before[0].microbatches)
     groups = [line[ranks] for _, ranks in cut]
-    need = moved_bytes(before, [Stage(units, group, ()) for (units, _), group in zip(cut, groups, strict=True)], costs)
+    need = moved_bytes(
+        before, [Stage(layers, group, ()) for (layers, _), group in zip(cut, groups, strict=True)], costs
+    )
     stages = []
-    for (units, _), group in zip(cut, groups, strict=True):
+    for (layers, _), group in zip(cut, groups, strict=True):
         ready = sorted(group, key=lambda rank: need.get(rank, 0))
         dealt = dict(zip(ready, _deal(microbatches, ready, speeds, least=0), strict=True))
         used = tuple(rank for rank in group if dealt[rank])
-        stages.append(Stage(units, used, tuple(dealt[rank] for rank in used)))
+        stages.append(Stage(layers, used, tuple(dealt[rank] for rank in used)))
     return tuple(stages)
 
 

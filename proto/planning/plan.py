@@ -40,7 +40,7 @@ class Hop:
     """One visit of a microbatch at a rank: it runs units[0], units[1], ... there, in this order."""
 
     rank: int
-    units: tuple[int, ...]
+    layers: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class Path:
 class Shadow:
     """`rank` holds a copy of layer `unit` without running it."""
 
-    unit: int
+    layer: int
     rank: int
 
 
@@ -63,23 +63,23 @@ class Plan:
     """Layout of one step. `paths[m]` is the path of microbatch m; len(paths) == M."""
 
     world_size: int
-    units: int
+    layers: int
     paths: tuple[Path, ...]
     schedule: ScheduleKind = "1f1b"
     shadows: tuple[Shadow, ...] = ()
 
     def __post_init__(self) -> None:
         for microbatch, path in enumerate(self.paths):
-            visited = sorted(unit for hop in path.hops for unit in hop.units)
-            if visited != list(range(self.units)):
-                raise ValueError(f"path of microbatch {microbatch} visits units {visited}, not 0..{self.units - 1}")
+            visited = sorted(layer for hop in path.hops for layer in hop.layers)
+            if visited != list(range(self.layers)):
+                raise ValueError(f"path of microbatch {microbatch} visits units {visited}, not 0..{self.layers - 1}")
             for hop in path.hops:
                 if not 0 <= hop.rank < self.world_size:
                     raise ValueError(f"path of microbatch {microbatch} names rank {hop.rank} of {self.world_size}")
         if len(set(self.shadows)) < len(self.shadows):
             raise ValueError(f"a shadow is listed twice: {self.shadows}")
         for shadow in self.shadows:
-            workers = self.workers(shadow.unit)
+            workers = self.workers(shadow.layer)
             if not 0 <= shadow.rank < self.world_size or not workers or shadow.rank in workers:
                 raise ValueError(f"invalid {shadow}: of {self.world_size} ranks, {workers} work on that layer")
 
@@ -90,35 +90,35 @@ class Plan:
 
     def worked(self, rank: int) -> tuple[int, ...]:
         """The layers that `rank` runs microbatches through, in ascending order."""
-        return tuple(sorted({u for path in self.paths for hop in path.hops if hop.rank == rank for u in hop.units}))
+        return tuple(sorted({u for path in self.paths for hop in path.hops if hop.rank == rank for u in hop.layers}))
 
     def hosted(self, rank: int) -> tuple[int, ...]:
         """The layers whose state `rank` has, in ascending order: those that it works on or shadows."""
-        shadowed = {shadow.unit for shadow in self.shadows if shadow.rank == rank}
+        shadowed = {shadow.layer for shadow in self.shadows if shadow.rank == rank}
         return tuple(sorted(shadowed.union(self.worked(rank)))) if shadowed else self.worked(rank)
 
-    def workers(self, unit: int) -> tuple[int, ...]:
+    def workers(self, layer: int) -> tuple[int, ...]:
         """The ranks that compute and exchange the gradients of `unit`, in ascending order."""
-        return tuple(sorted({hop.rank for path in self.paths for hop in path.hops if unit in hop.units}))
+        return tuple(sorted({hop.rank for path in self.paths for hop in path.hops if layer in hop.layers}))
 
-    def holders(self, unit: int) -> tuple[int, ...]:
+    def holders(self, layer: int) -> tuple[int, ...]:
         """The ranks with identical copies of the state of `unit`, in ascending order: its workers and its shadows."""
-        return tuple(sorted({*self.workers(unit), *(shadow.rank for shadow in self.shadows if shadow.unit == unit)}))
+        return tuple(sorted({*self.workers(layer), *(shadow.rank for shadow in self.shadows if shadow.layer == layer)}))
 
-    def microbatches_at(self, rank: int, unit: int) -> tuple[int, ...]:
+    def microbatches_at(self, rank: int, layer: int) -> tuple[int, ...]:
         """Microbatches whose gradient of `unit` is computed at `rank`, ascending."""
         return tuple(
-            m for m, path in enumerate(self.paths) if any(hop.rank == rank and unit in hop.units for hop in path.hops)
+            m for m, path in enumerate(self.paths) if any(hop.rank == rank and layer in hop.layers for hop in path.hops)
         )
 
     def digest(self) -> str:
         """SHA-256 of the canonical JSON of this plan, hex. Equal digests mean equal layouts."""
         value = [
             self.world_size,
-            self.units,
+            self.layers,
             self.schedule,
-            [[[hop.rank, list(hop.units)] for hop in path.hops] for path in self.paths],
-            *([[[shadow.unit, shadow.rank] for shadow in self.shadows]] if self.shadows else []),
+            [[[hop.rank, list(hop.layers)] for hop in path.hops] for path in self.paths],
+            *([[[shadow.layer, shadow.rank] for shadow in self.shadows]] if self.shadows else []),
         ]
         return hashlib.sha256(json.dumps(value, separators=(",", ":")).encode()).hexdigest()
 
@@ -127,7 +127,7 @@ class Plan:
 class Stage:
     """Consecutive layers, and the ranks that each host all of them."""
 
-    units: int
+    layers: int
     """Number of layers. They begin where those of the previous stage end."""
     ranks: tuple[int, ...]
     microbatches: tuple[int, ...]
@@ -150,33 +150,33 @@ INITIAL_PARTITION: Final = Partition()
 
 def staged_plan(world_size: int, stages: Sequence[Stage], schedule: ScheduleKind = "1f1b") -> Plan:
     """The plan for these stages. Raises ValueError if a rank has no microbatch, or the stages' totals differ."""
-    edges = [0, *accumulate(stage.units for stage in stages)]
+    edges = [0, *accumulate(stage.layers for stage in stages)]
     blocks = [
         [rank for rank, n in zip(stage.ranks, stage.microbatches, strict=True) for _ in range(n)] for stage in stages
     ]
     if not stages or any(min(stage.microbatches, default=0) < 1 for stage in stages):
         raise ValueError(f"every stage needs ranks, and each of them a microbatch: {stages}")
-    units = [tuple(range(*edge)) for edge in pairwise(edges)]
+    layers = [tuple(range(*edge)) for edge in pairwise(edges)]
     paths: dict[tuple[int, ...], Path] = {}
     found = []
     for ranks in zip(*blocks, strict=True):
         if ranks not in paths:
-            paths[ranks] = Path(tuple(map(Hop, ranks, units)))
+            paths[ranks] = Path(tuple(map(Hop, ranks, layers)))
         found.append(paths[ranks])
     return Plan(world_size, edges[-1], tuple(found), schedule)
 
 
 def stages_of(plan: Plan) -> tuple[Stage, ...]:
     """The stages of a plan; empty if it cannot be expressed as stages, as with differing layer orders or shadows."""
-    cuts = {tuple(hop.units for hop in path.hops) for path in dict.fromkeys(plan.paths)}
+    cuts = {tuple(hop.layers for hop in path.hops) for path in dict.fromkeys(plan.paths)}
     if len(cuts) != 1 or plan.shadows:
         return ()
     (cut,) = cuts
     stages = []
-    for place, units in enumerate(cut):
+    for place, layers in enumerate(cut):
         runs = [(rank, len(list(run))) for rank, run in groupby(path.hops[place].rank for path in plan.paths)]
-        stages.append(Stage(len(units), tuple(rank for rank, _ in runs), tuple(n for _, n in runs)))
-    straight = [unit for units in cut for unit in units] == list(range(plan.units))
+        stages.append(Stage(len(layers), tuple(rank for rank, _ in runs), tuple(n for _, n in runs)))
+    straight = [layer for layers in cut for layer in layers] == list(range(plan.layers))
     return tuple(stages) if straight and all(len(set(s.ranks)) == len(s.ranks) for s in stages) else ()
 
 
@@ -186,7 +186,7 @@ def longest_run(kinds: Sequence[str]) -> tuple[int, ...]:
     A kind identifies the names, shapes and dtypes of a layer's tensors. Blocks are interchangeable: they can be
     reordered, averaged or copied. The layers before and after them, the *edges*, are not.
     """
-    listed = [unit for unit, kind in enumerate(kinds) if kind != NO_STATE]
-    runs = [tuple(run) for _, run in groupby(listed, key=lambda unit: kinds[unit])]
+    listed = [layer for layer, kind in enumerate(kinds) if kind != NO_STATE]
+    runs = [tuple(run) for _, run in groupby(listed, key=lambda layer: kinds[layer])]
     longest: tuple[int, ...] = max(runs, key=len, default=())
     return longest if len(longest) > 1 else ()

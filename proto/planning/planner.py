@@ -127,7 +127,7 @@ def choose_grid(world_size: int, stages: int | None, replicas: int | None) -> tu
 
 def grid_plan(
     *,
-    units: int,
+    layers: int,
     stages: int,
     replicas: int,
     microbatches: int,
@@ -147,32 +147,32 @@ def grid_plan(
         raise ConfigError(f"unknown schedule {schedule!r}: use '1f1b' or 'gpipe'")
     if interleave > 1 and stages == 1:
         raise ConfigError("interleave needs at least 2 stages; add stages or set interleave=1")
-    chunks = _chunks(units, stages * interleave, costs, split)
+    chunks = _chunks(layers, stages * interleave, costs, split)
     paths: list[Path] = []
     for replica, block in enumerate(share(microbatches, replicas)):
         hops = tuple(
             Hop(replica * stages + i % stages, tuple(range(begin, end))) for i, (begin, end) in enumerate(chunks)
         )
         paths += [Path(hops)] * len(block)
-    return Plan(stages * replicas, units, tuple(paths), schedule)
+    return Plan(stages * replicas, layers, tuple(paths), schedule)
 
 
 def _chunks(
-    units: int, chunks: int, costs: Sequence[float] | None, split: Sequence[int] | None
+    layers: int, chunks: int, costs: Sequence[float] | None, split: Sequence[int] | None
 ) -> tuple[tuple[int, int], ...]:
     """Cut the layers as requested, with a specific error for each kind of invalid request."""
     if split is not None and costs is not None:
         raise ConfigError("costs and split both specify how to cut the layers: pass only one of them")
-    if costs is not None and len(costs) != units:
-        raise ConfigError(f"{len(costs)} costs for {units} layers: pass one cost per layer")
+    if costs is not None and len(costs) != layers:
+        raise ConfigError(f"{len(costs)} costs for {layers} layers: pass one cost per layer")
     if split is None:
-        return partition(costs if costs is not None else [1.0] * units, chunks)
+        return partition(costs if costs is not None else [1.0] * layers, chunks)
     if len(split) != chunks:
         raise ConfigError(f"split has {len(split)} parts, but the plan has {chunks}", split=tuple(split))
     if min(split) < 1:
         raise ConfigError("split leaves a part without layers", split=tuple(split))
-    if sum(split) != units:
-        raise ConfigError(f"split adds up to {sum(split)} layers, the model has {units}", split=tuple(split))
+    if sum(split) != layers:
+        raise ConfigError(f"split adds up to {sum(split)} layers, the model has {layers}", split=tuple(split))
     return tuple(pairwise(accumulate(split, initial=0)))
 
 

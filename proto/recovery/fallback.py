@@ -33,7 +33,7 @@ from ..ids import NO_STEP
 from ..messages import Join, Source
 from ..planning.plan import NO_STATE
 from .choice import RebuildChoice
-from .neighbours import UnitLayout, plan_rebuild
+from .neighbours import LayerLayout, plan_rebuild
 from .resume_step import (
     Impossible,
     Reachable,
@@ -87,24 +87,24 @@ def _exactly(reports: Sequence[Join], step: int, reachable: Reachable) -> Resume
 
 def stages(reports: Sequence[Join]) -> dict[int, int]:
     """Rank -> number of its stage."""
-    return stage_numbers({report.rank: tuple(report.units) for report in reports})
+    return stage_numbers({report.rank: tuple(report.layers) for report in reports})
 
 
 def stage_numbers(hosted: Mapping[int, Sequence[int]]) -> dict[int, int]:
     """Rank -> number of its stage. Ranks that host the same layers form one stage."""
-    ordered = {rank: tuple(sorted(units)) for rank, units in hosted.items()}
-    numbers = {units: number for number, units in enumerate(sorted({*ordered.values()}))}
-    return {rank: numbers[units] for rank, units in ordered.items()}
+    ordered = {rank: tuple(sorted(layers)) for rank, layers in hosted.items()}
+    numbers = {layers: number for number, layers in enumerate(sorted({*ordered.values()}))}
+    return {rank: numbers[layers] for rank, layers in ordered.items()}
 
 
 def announce(sources: Mapping[int, Source], numbers: Mapping[int, int], step: int) -> str:
     """Describe the inexact sources of a generation for the operator; empty if all are exact."""
     lines: dict[str, None] = {}
     for rank, source in sorted(sources.items(), key=lambda item: (numbers[item[0]], item[0])):
-        if source.rung == "stale":
+        if source.kind == "stale":
             age = step - source.step
             text = f"stage {numbers[rank]} went back alone to step {source.step} ({age} step{'s' * (age != 1)} old)"
-        elif source.rung == "neighbours":
+        elif source.kind == "neighbours":
             text = RebuildChoice().line(numbers[rank])
         else:
             continue
@@ -112,23 +112,23 @@ def announce(sources: Mapping[int, Source], numbers: Mapping[int, int], step: in
     return "; ".join(lines)
 
 
-def layout_of(reports: Sequence[Join]) -> UnitLayout:
+def layout_of(reports: Sequence[Join]) -> LayerLayout:
     """The layout of all layers, assembled from the ranks' reports."""
     kinds: dict[int, str] = {}
     ranks: dict[int, list[int]] = {}
     for report in reports:
-        kinds |= report.units
-        for unit in report.units:
-            ranks.setdefault(unit, []).append(report.rank)
-    units = range(max(kinds, default=-1) + 1)
-    holders = tuple(tuple(sorted(ranks.get(unit, ()))) for unit in units)
-    return UnitLayout(tuple(kinds.get(unit, NO_STATE) for unit in units), holders)
+        kinds |= report.layers
+        for layer in report.layers:
+            ranks.setdefault(layer, []).append(report.rank)
+    layers = range(max(kinds, default=-1) + 1)
+    holders = tuple(tuple(sorted(ranks.get(layer, ()))) for layer in layers)
+    return LayerLayout(tuple(kinds.get(layer, NO_STATE) for layer in layers), holders)
 
 
 def _present(reports: Sequence[Join], newest: int) -> int:
     """The newest applied step, or the one before if some ranks have it only ready and none has the barrier result."""
     ready = any(report.ready_step == newest for report in reports)
-    told = any(report.live_step == newest == report.told_step for report in reports)
+    told = any(report.live_step == newest == report.reported_step for report in reports)
     return newest - 1 if ready and not told else newest
 
 
@@ -141,7 +141,7 @@ def _with_ready(decision: Resume, reports: Sequence[Join]) -> Resume:
     """Change the source to "ready" for ranks that have yet to apply the resume step."""
     live = {report.rank: report.live_step for report in reports}
     sources = {
-        rank: Source("ready") if source.rung == "live" and live[rank] != decision.step else source
+        rank: Source("ready") if source.kind == "live" and live[rank] != decision.step else source
         for rank, source in decision.sources.items()
     }
     return replace(decision, sources=sources)
@@ -190,5 +190,5 @@ def _older(report: Join, step: int, held: Mapping[int, frozenset[int]]) -> int:
     return max((older for older in common if older < step), default=NO_STEP)
 
 
-def _layers(units: Sequence[int]) -> str:
-    return f"layer{'s' if len(units) > 1 else ''} {', '.join(map(str, units))}"
+def _layers(layers: Sequence[int]) -> str:
+    return f"layer{'s' if len(layers) > 1 else ''} {', '.join(map(str, layers))}"

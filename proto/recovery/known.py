@@ -33,19 +33,19 @@ def plan_routes(
     def quality(rank: int, name: str) -> tuple[int, int]:
         if name not in inexact.get(rank, ()):
             return 0, rank in inexact
-        return (1, -sources[rank].step) if sources[rank].rung == "stale" else (2, 0)
+        return (1, -sources[rank].step) if sources[rank].kind == "stale" else (2, 0)
 
     routes: Routes = {}
     for taker, names in inexact.items():
         for name in sorted(names):
-            places = [(rank, other) for other in copies.get(name, (name,)) for rank in holders[unit_of(other)]]
-            giver, best = min(places, key=lambda place: (quality(*place), unit_of(place[1]), place))
-            same_snapshot = sources[taker].rung == "stale" and quality(giver, best) == quality(taker, name)
+            places = [(rank, other) for other in copies.get(name, (name,)) for rank in holders[layer_of(other)]]
+            giver, best = min(places, key=lambda place: (quality(*place), layer_of(place[1]), place))
+            same_snapshot = sources[taker].kind == "stale" and quality(giver, best) == quality(taker, name)
             if giver != taker and not same_snapshot:
                 routes.setdefault((giver, taker), {})[name] = best
     return dict(sorted(routes.items()))
 
 
-def unit_of(name: str) -> int:
+def layer_of(name: str) -> int:
     """Return the layer of a tensor that is named "LAYER.PATH"."""
     return int(name.partition(".")[0])

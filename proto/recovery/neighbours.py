@@ -89,8 +89,8 @@ class NeighbourOptions:
 class Copy:
     """`unit` is copied from `from_unit` on `from_rank`. If `exact`, it is the same layer, with its optimizer state."""
 
-    unit: int
-    from_unit: int
+    layer: int
+    from_layer: int
     from_rank: int
     exact: bool
 
@@ -99,7 +99,7 @@ class Copy:
 class Addend:
     """One term of an average: layer `unit` on `rank`, times `weight`."""
 
-    unit: int
+    layer: int
     rank: int
     weight: float
 
@@ -108,7 +108,7 @@ class Addend:
 class Average:
     """`unit` becomes the sum of its terms, divided by the sum of their weights."""
 
-    unit: int
+    layer: int
     terms: tuple[Addend, ...]
 
 
@@ -124,7 +124,7 @@ class RebuildPlan:
 
 
 @dataclass(frozen=True, slots=True)
-class UnitLayout:
+class LayerLayout:
     """The kind and the hosting ranks of each layer. Layers of one kind have tensors of the same names and shapes."""
 
     kinds: tuple[str, ...]
@@ -138,7 +138,7 @@ class UnitLayout:
     @property
     def segments(self) -> tuple[tuple[int, ...], ...]:
         """The blocks, grouped by the ranks that host them: one segment per stage, or per chunk with interleaving."""
-        return tuple(tuple(run) for _, run in groupby(self.blocks, key=lambda unit: self.holders[unit]))
+        return tuple(tuple(run) for _, run in groupby(self.blocks, key=lambda layer: self.holders[layer]))
 
     def hosted(self, rank: int) -> tuple[int, ...]:
         """The layers with state that `rank` hosts."""
@@ -146,7 +146,7 @@ class UnitLayout:
 
 
 def plan_rebuild(
-    layout: UnitLayout,
+    layout: LayerLayout,
     rank: int,
     live: Collection[int],
     norms: Mapping[int, float],
@@ -167,7 +167,7 @@ class _Planner:
 
     def __init__(
         self,
-        layout: UnitLayout,
+        layout: LayerLayout,
         live: frozenset[int],
         norms: Mapping[int, float],
         options: NeighbourOptions,
@@ -179,26 +179,26 @@ class _Planner:
         self._norms = norms
         self._options = options
         self._swapped = swapped and options.partners == "copy"
-        self._depth = {unit: depth for depth, unit in enumerate(layout.blocks)}
+        self._depth = {layer: depth for depth, layer in enumerate(layout.blocks)}
         self._there = [self._holder(segment[0]) is not None for segment in self._segments]
 
-    def plan(self, units: Sequence[int]) -> RebuildPlan:
+    def plan(self, layers: Sequence[int]) -> RebuildPlan:
         recipes: dict[int, Recipe] = {}
-        for unit in units:
-            holder = self._holder(unit)
+        for layer in layers:
+            holder = self._holder(layer)
             if holder is not None:
-                recipes[unit] = Copy(unit, unit, holder, exact=True)
+                recipes[layer] = Copy(layer, layer, holder, exact=True)
         for index, segment in enumerate(self._segments):
-            if segment[0] in units and segment[0] not in recipes:
-                recipes |= {recipe.unit: recipe for recipe in self._segment(index)}
-        missing = tuple(unit for unit in units if unit not in recipes)
-        return RebuildPlan(tuple(recipes[unit] for unit in sorted(recipes)), missing)
+            if segment[0] in layers and segment[0] not in recipes:
+                recipes |= {recipe.layer: recipe for recipe in self._segment(index)}
+        missing = tuple(layer for layer in layers if layer not in recipes)
+        return RebuildPlan(tuple(recipes[layer] for layer in sorted(recipes)), missing)
 
-    def _holder(self, unit: int) -> int | None:
-        return min((rank for rank in self._layout.holders[unit] if rank in self._live), default=None)
+    def _holder(self, layer: int) -> int | None:
+        return min((rank for rank in self._layout.holders[layer] if rank in self._live), default=None)
 
-    def _source(self, unit: int) -> int:
-        holder = self._holder(unit)
+    def _source(self, layer: int) -> int:
+        holder = self._holder(layer)
         assert holder is not None
         return holder
 
@@ -219,25 +219,25 @@ class _Planner:
         beside = (left, right) == (index - 1, index + 1)
         if beside and len(before) == len(mine) == len(after):
             pairs = zip(mine, before, after, strict=True)
-            return [self._average(unit, ((a, weights[0]), (b, weights[1]))) for unit, a, b in pairs]
+            return [self._average(layer, ((a, weights[0]), (b, weights[1]))) for layer, a, b in pairs]
         return self._interpolated(mine, before[-1], after[0], weights)
 
     def _copies(self, mine: Sequence[int], theirs: Sequence[int]) -> list[Recipe]:
         """Copy layer j from layer j, or from the layer at the same relative depth if the stages differ in length."""
-        pairs = [(unit, theirs[j * len(theirs) // len(mine)]) for j, unit in enumerate(mine)]
-        return [Copy(unit, other, self._source(other), exact=False) for unit, other in pairs]
+        pairs = [(layer, theirs[j * len(theirs) // len(mine)]) for j, layer in enumerate(mine)]
+        return [Copy(layer, other, self._source(other), exact=False) for layer, other in pairs]
 
     def _interpolated(self, mine: Sequence[int], below: int, above: int, weights: tuple[float, float]) -> list[Recipe]:
         """Interpolate by depth, so that the nearer layer counts more. With one layer per stage, this is the average."""
         start, end = self._depth[below], self._depth[above]
         recipes: list[Recipe] = []
-        for unit in mine:
-            share = (self._depth[unit] - start) / (end - start)
-            recipes.append(self._average(unit, ((below, weights[0] * (1 - share)), (above, weights[1] * share))))
+        for layer in mine:
+            share = (self._depth[layer] - start) / (end - start)
+            recipes.append(self._average(layer, ((below, weights[0] * (1 - share)), (above, weights[1] * share))))
         return recipes
 
-    def _average(self, unit: int, terms: Sequence[tuple[int, float]]) -> Average:
-        return Average(unit, tuple(Addend(other, self._source(other), weight) for other, weight in terms))
+    def _average(self, layer: int, terms: Sequence[tuple[int, float]]) -> Average:
+        return Average(layer, tuple(Addend(other, self._source(other), weight) for other, weight in terms))
 
     def _weights(self, left: int, right: int) -> tuple[float, float]:
         found = [self._norm(index) for index in (left, right)]
@@ -248,7 +248,7 @@ class _Planner:
 
     def _norm(self, index: int) -> float | None:
         """The gradient norm of a stage's blocks, or None if it is unknown."""
-        norms = [self._norms.get(unit) for unit in self._segments[index]]
+        norms = [self._norms.get(layer) for layer in self._segments[index]]
         if any(norm is None for norm in norms):
             return None
         return float(sum(norm**2 for norm in norms if norm is not None) ** 0.5)
@@ -269,7 +269,7 @@ def describe(recipes: Sequence[Recipe]) -> str:
             shares = " and ".join(f"{term.weight / total:.3f} of rank {term.rank}" for term in recipe.terms)
             parts.append(f"averaged from {shares}")
         elif recipe.exact:
-            parts.append(f"layer {recipe.unit} taken from rank {recipe.from_rank}")
+            parts.append(f"layer {recipe.layer} taken from rank {recipe.from_rank}")
         else:
             parts.append(f"copied from rank {recipe.from_rank}")
     return ", ".join(dict.fromkeys(parts))

@@ -36,30 +36,30 @@ SAME = "holdfast_same"
 """An attribute that holds the same marker object on all copies of one tied Parameter (tied_weights.py)."""
 
 
-def build_unit(layer: LayerSpec, unit: int, seed: int, device: torch.device, *, filled: bool = True) -> nn.Module:
+def build_layer(layer: LayerSpec, index: int, seed: int, device: torch.device, *, filled: bool = True) -> nn.Module:
     """Return a layer's module on `device`. A layer function runs with the RNG seeded from (seed, unit).
 
     If `filled` is false, the parameters may be uninitialised.
     """
-    made = layer if isinstance(layer, nn.Module) else make_layer(layer, unit, seed, device, filled=filled)
+    made = layer if isinstance(layer, nn.Module) else make_layer(layer, index, seed, device, filled=filled)
     return made.to(device)
 
 
 def make_layer(
-    layer: Callable[[], nn.Module], unit: int, seed: int, device: torch.device, *, filled: bool = True
+    layer: Callable[[], nn.Module], index: int, seed: int, device: torch.device, *, filled: bool = True
 ) -> nn.Module:
     """Call a layer function, without moving the result to `device`. Raises ConfigError."""
-    with rng.seeded(device, rng.key(seed, 0x1A7E5, unit)):
+    with rng.seeded(device, rng.key(seed, 0x1A7E5, index)):
         try:
             module = layer() if filled else unfilled(layer, device)
         except (RuntimeError, ValueError, TypeError) as error:
             if is_device_error(error):
                 raise
-            raise ConfigError(f"layer {unit} cannot be built: {one_line(error)}") from error
+            raise ConfigError(f"layer {index} cannot be built: {one_line(error)}") from error
     if module is None and not filled:
-        return make_layer(layer, unit, seed, device)
+        return make_layer(layer, index, seed, device)
     if not isinstance(module, nn.Module):
-        raise ConfigError(f"layer {unit} is neither a module nor a function that returns one", got=type(module))
+        raise ConfigError(f"layer {index} is neither a module nor a function that returns one", got=type(module))
     return module
 
 
@@ -68,10 +68,10 @@ def check_layers(layers: Sequence[Any]) -> list[LayerSpec]:
     if not isinstance(layers, Iterable):
         raise ConfigError(f"layers must be a list of modules, or of functions that return one; got {type(layers)}")
     listed = list(layers)
-    for unit, layer in enumerate(listed):
+    for index, layer in enumerate(listed):
         if not isinstance(layer, nn.Module) and not callable(layer):
             raise ConfigError(
-                f"layers[{unit}] is a {type(layer).__qualname__}; pass nn.Modules or functions that return one"
+                f"layers[{index}] is a {type(layer).__qualname__}; pass nn.Modules or functions that return one"
             )
     return listed
 
@@ -124,23 +124,23 @@ class ModelState:
         """`same` maps a tied parameter to the local one whose memory it shares. Only the latter is optimised."""
         self._master_weights = master_weights
         self.modules = dict(sorted(modules.items()))
-        for unit, module in self.modules.items():
-            _check_trainable(unit, module)
+        for layer, module in self.modules.items():
+            _check_trainable(layer, module)
         self._own = {
-            f"{unit}.{path}": part
-            for unit, module in self.modules.items()
+            f"{layer}.{path}": part
+            for layer, module in self.modules.items()
             for path, part in module.named_modules()
             if type(part).get_extra_state is not nn.Module.get_extra_state
         }
         """Modules that define get_extra_state()."""
         self.parameters: dict[Key, nn.Parameter] = {
-            (unit, name): parameter
-            for unit, module in self.modules.items()
+            (layer, name): parameter
+            for layer, module in self.modules.items()
             for name, parameter in module.named_parameters()
             if parameter.requires_grad
         }
-        self.by_unit: dict[int, list[nn.Parameter]] = {
-            unit: [p for (u, _), p in self.parameters.items() if u == unit] for unit in self.modules
+        self.by_layer: dict[int, list[nn.Parameter]] = {
+            layer: [p for (u, _), p in self.parameters.items() if u == layer] for layer in self.modules
         }
         self.by_design: dict[str, bool] = {}
         """The tensors of all ranks that were not finite when training started (snapshot/finite.py)."""
@@ -151,8 +151,8 @@ class ModelState:
         """The name of a tied weight, trained or frozen -> the name of the local one whose memory it shares."""
         self.trained = {key: self.parameters[self._same.get(key, key)] for key in self.parameters}
         names: dict[nn.Parameter, str] = {}
-        for (unit, name), parameter in self.trained.items():
-            names.setdefault(parameter, name if hasattr(modules[unit], "block_prefix") else f"{unit}.{name}")
+        for (layer, name), parameter in self.trained.items():
+            names.setdefault(parameter, name if hasattr(modules[layer], "block_prefix") else f"{layer}.{name}")
         with masters.in_float32(names if master_weights else ()):  # some optimizers create their state at once
             self.optimizer = _make_optimizer(optimizer, NamedParameters(names))
         self._kept = self._optimizer_state()
@@ -191,13 +191,13 @@ class ModelState:
     def entries(self) -> list[Entry]:
         """Return every tensor of the state, in a fixed order."""
         found = []
-        for unit, module in self.modules.items():
+        for layer, module in self.modules.items():
             for name, parameter in module.named_parameters():
-                full, frozen = f"{unit}.{name}", not parameter.requires_grad
+                full, frozen = f"{layer}.{name}", not parameter.requires_grad
                 found.append(Entry(full, "weight", parameter.detach(), frozen=frozen, shared=full in self.shared))
                 if not frozen and self._kept is not None:
                     found += self._kept.entries(full)
-            found += [Entry(f"{unit}.{name}", "buffer", buffer, early=True) for name, buffer in _persistent(module)]
+            found += [Entry(f"{layer}.{name}", "buffer", buffer, early=True) for name, buffer in _persistent(module)]
         return found
 
     def _entry(self, name: str, state: str, tensor: torch.Tensor) -> Entry:
@@ -205,8 +205,8 @@ class ModelState:
         region = self.region(name, state)
         if region is None:
             return Entry(name, state, tensor, shared=name in self.shared)
-        unit, _, path = name.partition(".")
-        return Entry(name, state, tensor, whole=tuple(self.parameters[int(unit), path].shape), start=region[0])
+        layer, _, path = name.partition(".")
+        return Entry(name, state, tensor, whole=tuple(self.parameters[int(layer), path].shape), start=region[0])
 
     def region(self, name: str, state: str) -> tuple[int, int] | None:
         """Return this rank's element range of an optimizer state tensor, or None if it is not sharded."""
@@ -217,7 +217,7 @@ class ModelState:
         found = self._kept.future_entries(at_most=at_most) if self._kept is not None else []
         if not self._master_weights:
             return found
-        found += [self._entry(f"{unit}.{name}", MASTER, self.trained[unit, name]) for unit, name in self.masters()]
+        found += [self._entry(f"{layer}.{name}", MASTER, self.trained[layer, name]) for layer, name in self.masters()]
         return [replace(one, tensor=masters.widened(one.tensor.new_empty(())).expand_as(one.tensor)) for one in found]
 
     def check_movable(self) -> None:
@@ -266,12 +266,12 @@ class ModelState:
         Raises ConfigError if a tensor is missing, which means that the snapshot comes from a different model.
         """
         with torch.no_grad():
-            for unit, module in self.modules.items():
+            for layer, module in self.modules.items():
                 for name, parameter in module.named_parameters():
-                    if f"{unit}.{name}" not in self.shared:
-                        parameter.copy_(needed(tensors, f"{unit}.{name}", "weight"))
+                    if f"{layer}.{name}" not in self.shared:
+                        parameter.copy_(needed(tensors, f"{layer}.{name}", "weight"))
                 for name, buffer in _persistent(module):
-                    kept = needed(tensors, f"{unit}.{name}", "buffer")
+                    kept = needed(tensors, f"{layer}.{name}", "buffer")
                     if buffer.shape != kept.shape:  # observers of quantization-aware training resize theirs
                         buffer.data = buffer.new_empty(kept.shape)
                     buffer.copy_(kept)
@@ -327,13 +327,13 @@ class ModelState:
             value = value.reshape(-1)[slice(*region)]
         masters.start_master(self.optimizer, self.trained[key], value)
 
-    def buffers(self, unit: int) -> list[torch.Tensor]:
+    def buffers(self, layer: int) -> list[torch.Tensor]:
         """Return a layer's persistent buffers, which a forward pass may modify."""
-        return [buffer for _, buffer in _persistent(self.modules[unit])]
+        return [buffer for _, buffer in _persistent(self.modules[layer])]
 
-    def keys(self, units: Iterable[int]) -> list[tuple[int, str]]:
+    def keys(self, layers: Iterable[int]) -> list[tuple[int, str]]:
         """Return the keys of these layers' trainable parameters, in order."""
-        wanted = set(units)
+        wanted = set(layers)
         return [key for key in self.parameters if key[0] in wanted]
 
     @property
@@ -342,14 +342,16 @@ class ModelState:
         return float(self.optimizer.param_groups[0]["lr"]) if self.optimizer is not None else float("nan")
 
 
-def _check_trainable(unit: int, module: nn.Module) -> None:
+def _check_trainable(layer: int, module: nn.Module) -> None:
     if any(is_lazy(p) for p in [*module.parameters(), *module.buffers()]):
         raise ConfigError(
-            f"layer {unit} ({type(module).__name__}) has lazy parameters: specify its sizes, so that a "
+            f"layer {layer} ({type(module).__name__}) has lazy parameters: specify its sizes, so that a "
             "replacement process can build it without data"
         )
     if any(_sparse(part) for part in module.modules()):
-        raise ConfigError(f"layer {unit} ({type(module).__name__}) has an embedding with sparse=True: use sparse=False")
+        raise ConfigError(
+            f"layer {layer} ({type(module).__name__}) has an embedding with sparse=True: use sparse=False"
+        )
 
 
 def _make_optimizer(

@@ -25,7 +25,7 @@ from torch import nn
 
 from holdfast.proto.errors import ConfigError
 
-from .state import SAME, Key, LayerSpec, build_unit, make_layer, one_line
+from .state import SAME, Key, LayerSpec, build_layer, make_layer, one_line
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -37,7 +37,7 @@ class Tie:
     @property
     def names(self) -> list[str]:
         """The places as state tensor names: "LAYER.PATH"."""
-        return [f"{unit}.{name}" for unit, name in self.places]
+        return [f"{layer}.{name}" for layer, name in self.places]
 
 
 # ---- finding ties -----------------------------------------------------------------------------------------------
@@ -51,14 +51,14 @@ def find_ties(layers: Sequence[LayerSpec], modules: Mapping[int, nn.Module]) -> 
     """
     found: list[tuple[Key, ...]] = []
     owners: dict[int, Key] = {}
-    for unit, layer in enumerate(layers):
-        source = modules.get(unit, layer)
+    for index, layer in enumerate(layers):
+        source = modules.get(index, layer)
         declared = getattr(layer, "holdfast_ties", None) or getattr(source, "holdfast_ties", None) or {}
-        found += [((int(other), str(there)), (unit, name)) for name, (other, there) in declared.items()]
+        found += [((int(other), str(there)), (index, name)) for name, (other, there) in declared.items()]
         if isinstance(layer, nn.Module):
             for name, parameter in layer.named_parameters():
                 one = id(getattr(parameter, SAME, parameter))  # an earlier trainer may have separated them
-                found.append((owners.setdefault(one, (unit, name)), (unit, name)))
+                found.append((owners.setdefault(one, (index, name)), (index, name)))
     return join_ties(found)
 
 
@@ -78,7 +78,7 @@ def agree(reports: Iterable[Iterable[Sequence[str]]], trained: Iterable[Iterable
     """
     split = [[name.partition(".") for name in names] for found in reports for names in found]
     known, ties = {name for names in trained for name in names}, []
-    for tie in join_ties([(int(unit), path) for unit, _, path in names] for names in split):
+    for tie in join_ties([(int(layer), path) for layer, _, path in names] for names in split):
         frozen, moving = (sorted(name for name in tie.names if (name in known) is there) for there in (False, True))
         if frozen and moving:
             raise ConfigError(f"{moving[0]} and {frozen[0]} are one parameter, but requires_grad is set for one only")
@@ -100,25 +100,25 @@ def separate(layers: Sequence[LayerSpec], modules: dict[int, nn.Module]) -> None
             that calls only one of the functions could not detect that tie.
     """
     taken: dict[int, int] = {}
-    for unit, module in sorted(modules.items()):
+    for layer, module in sorted(modules.items()):
         shared = {id(part) for part in _parts(module)} & taken.keys()
-        made = [u for u in (unit, *(taken[part] for part in shared)) if not isinstance(layers[u], nn.Module)]
+        made = [u for u in (layer, *(taken[part] for part in shared)) if not isinstance(layers[u], nn.Module)]
         if shared and made:
-            raise _not_made(made[0], unit, min(taken[part] for part in shared))
+            raise _not_made(made[0], layer, min(taken[part] for part in shared))
         if shared:
             try:
-                modules[unit] = _separated(module, shared)
+                modules[layer] = _separated(module, shared)
             except (RuntimeError, TypeError, ValueError) as error:
                 raise ConfigError(
-                    f"layer {unit} shares a module with an earlier layer, and it cannot be copied: {one_line(error)}"
+                    f"layer {layer} shares a module with an earlier layer, and it cannot be copied: {one_line(error)}"
                 ) from error
-        taken |= dict.fromkeys([id(part) for part in _parts(modules[unit])], unit)
+        taken |= dict.fromkeys([id(part) for part in _parts(modules[layer])], layer)
 
 
 def reunite(ties: Iterable[Tie], modules: Mapping[int, nn.Module]) -> None:
     """Undo separate() for Parameters, so that any remaining place has the object that the script may refer to."""
     for tie in ties:
-        here = [(modules[unit], path) for unit, path in tie.places if unit in modules]
+        here = [(modules[layer], path) for layer, path in tie.places if layer in modules]
         for module, path in here[1:]:
             first, own = here[0][0].get_parameter(here[0][1]), module.get_parameter(path)
             if getattr(own, SAME, own) is getattr(first, SAME, first):
@@ -149,15 +149,15 @@ def reject_hidden_ties(
     functions were called. The other layers are built, once each, only if a function returned one of those Parameters or
     something that another module also contains.
     """
-    made = {unit: module for unit, module in modules.items() if not isinstance(layers[unit], nn.Module)}
-    given = {id(p): unit for unit, module in made.items() for p in module.parameters() if p.requires_grad}
+    made = {index: module for index, module in modules.items() if not isinstance(layers[index], nn.Module)}
+    given = {id(p): index for index, module in made.items() for p in module.parameters() if p.requires_grad}
     if not given or (given.keys().isdisjoint(before) and not _in_others(made.values(), given)):
         return
-    for unit, layer in enumerate(layers):
-        if unit not in modules:
-            other = layer if isinstance(layer, nn.Module) else make_layer(layer, unit, seed, torch.device("cpu"))
+    for index, layer in enumerate(layers):
+        if index not in modules:
+            other = layer if isinstance(layer, nn.Module) else make_layer(layer, index, seed, torch.device("cpu"))
             for maker in {given[id(parameter)] for parameter in other.parameters() if id(parameter) in given}:
-                raise _not_made(maker, max(unit, maker), min(unit, maker))
+                raise _not_made(maker, max(index, maker), min(index, maker))
 
 
 def _in_others(made: Iterable[nn.Module], given: Collection[int]) -> bool:
@@ -220,7 +220,7 @@ def equalise(
     """
     same: dict[Key, Key] = {}
     built: dict[int, nn.Module] = {}
-    build = partial(build_unit, seed=seed, device=device, filled=filled)
+    build = partial(build_layer, seed=seed, device=device, filled=filled)
     for tie in ties:
         first, here = tie.places[0], [place for place in tie.places if place[0] in modules]
         if not here:

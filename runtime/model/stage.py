@@ -70,7 +70,7 @@ class StageForward(Recording):
         self._began = time.perf_counter()
         self._laid_out: dict[str, Any] = {}
         self._forwards = {path: _forward_of(block) for path, block in parts.blocks.items()}
-        self._copies = {id(own): known for unit in owned.values() for known, own in unit.items() if id(own) != known}
+        self._copies = {id(own): known for layer in owned.values() for known, own in layer.items() if id(own) != known}
         self._tied = set(self._copies.values())
         self._places = [
             (module._parameters, key, parameter)
@@ -83,7 +83,7 @@ class StageForward(Recording):
             self.received = dict(zip(trace.live[span.first], inputs[1:], strict=True))
 
     @property
-    def unit(self) -> int:
+    def active_layer(self) -> int:
         """The layer whose weights are in use."""
         return self.span.order[self.layer]
 
@@ -128,19 +128,19 @@ class StageForward(Recording):
         if position > self.first:
             self._hand_over(position)
             if self.span.watch is not None:
-                self.span.watch(self.unit, tuple(self.values.values()))
+                self.span.watch(self.active_layer, tuple(self.values.values()))
             self._stop_clock()
         if position > self.span.last:
             raise LeaveForward
         self.layer, self._began = position, time.perf_counter()
         if position >= self.first:
-            own = self._owned[self.unit]
+            own = self._owned[self.active_layer]
             for registered, key, parameter in self._places:
                 registered[key] = own.get(id(parameter), parameter)
-        self.span.seed(self.unit)
+        self.span.seed(self.active_layer)
 
     def _stop_clock(self) -> None:
-        self.seconds[self.unit] = time.perf_counter() - self._began
+        self.seconds[self.active_layer] = time.perf_counter() - self._began
 
     def _hand_over(self, position: int) -> None:
         """Retain exactly the tensors that would cross a stage boundary before `position`."""
@@ -158,14 +158,14 @@ class StageForward(Recording):
         """Enter the next layer, and run or skip its block."""
         self._expect(f"block {path}")
         self._enter(self.layer + 1)
-        unit, own = self.unit, self.trace.calls[self.unit - 1]
+        layer, own = self.active_layer, self.trace.calls[self.active_layer - 1]
         block, seed = self._forwards[own], self.span.seed
         # The model's own activation checkpoint would recompute the block without seeding it. The block therefore gets a
         # seeded inner checkpoint, which leaves the model's checkpoint nothing to recompute.
         nested = checkpoint_region() is not None
 
         def recomputed(*given: Any, **named: Any) -> Any:
-            same_again = partial(_seeded, partial(block, **named), partial(seed, unit))
+            same_again = partial(_seeded, partial(block, **named), partial(seed, layer))
             contexts = partial(_recomputation_contexts, self.parts.inner[own])
             with saved_tensors_hooks(torch.Tensor.detach, _unchanged) if nested else nullcontext():
                 return checkpoint(
@@ -179,7 +179,7 @@ class StageForward(Recording):
         if self.layer == len(self.trace.calls):
             self._enter(self.layer + 1)
         else:
-            self.span.seed(unit, 1)  # random numbers drawn after a block must not depend on whether the block ran here
+            self.span.seed(layer, 1)  # random numbers drawn after a block must not depend on whether the block ran here
         return result
 
     # ---- operations ---------------------------------------------------------------------------------
@@ -213,7 +213,7 @@ class StageForward(Recording):
             if (found := self.values.get(key := self.keys[known])) is None:
                 name = self.trace.operations[int(key.partition(":")[0])]
                 self.refuse(f"layer {self.layer} uses a result of {name}, unlike for the first microbatch; {_ADVICE}")
-        elif known in self.parts.parameter_names and (found := self._owned[self.unit].get(known)) is None:
+        elif known in self.parts.parameter_names and (found := self._owned[self.active_layer].get(known)) is None:
             name = self.parts.parameter_names[known]
             self.refuse(f"layer {self.layer} uses {name}, unlike for the first microbatch; {_ADVICE}")
         assert found is not None

@@ -99,14 +99,14 @@ class GradientReducer:
             accumulate: Number of consecutive microbatches that form one leaf.
             apart: By layer, the indices of parameters for which each replica needs only its ZeRO-1 shard.
         """
-        self._sizes = {unit: len(parameters[unit]) for unit in plan.worked(rank)}
+        self._sizes = {layer: len(parameters[layer]) for layer in plan.worked(rank)}
         self._entries: list[_Entry] = []
-        for units in _together(plan, rank):
-            holders, leaf_of = _holders(plan, rank, units[0], exact=exact, accumulate=accumulate)
-            cuts = _parts(parameters, units, len(holders.ranks), apart or {})
-            for slots in _buckets(parameters, units):
+        for layers in _together(plan, rank):
+            holders, leaf_of = _holders(plan, rank, layers[0], exact=exact, accumulate=accumulate)
+            cuts = _parts(parameters, layers, len(holders.ranks), apart or {})
+            for slots in _buckets(parameters, layers):
                 slots.sort(key=cuts.__contains__)
-                bucket = Bucket([parameters[unit][place] for unit, place in slots])
+                bucket = Bucket([parameters[layer][place] for layer, place in slots])
                 ranges = {slot: cuts[slot] for slot in slots if slot in cuts}
                 exchange = Exchange(bucket, holders, rank, [*ranges.values()]) if len(holders.ranks) > 1 else None
                 own = {slot: parts[holders.ranks.index(rank)] for slot, parts in ranges.items()}
@@ -133,9 +133,9 @@ class GradientReducer:
             )
 
     @contextmanager
-    def collecting(self, microbatch: int, units: Collection[int]) -> Iterator[None]:
+    def collecting(self, microbatch: int, layers: Collection[int]) -> Iterator[None]:
         """Wrap one microbatch's backward pass through these layers, and collect their parameters' gradients."""
-        entries = [entry for entry in self._entries if entry.slots[0][0] in units]
+        entries = [entry for entry in self._entries if entry.slots[0][0] in layers]
         seen: list[list[int]] = [[] for _ in entries]
         taken: set[int] = set()
 
@@ -219,7 +219,7 @@ class GradientReducer:
         assert self._transport is not None and not any(entry.expected.total() for entry in self._entries)
         reducing, self._reducing = self._reducing, None
         reduced = reducing.result() if reducing else self._reduce(self._transport, self._ready, self._scratch)
-        totals: dict[int, Values] = {unit: [None] * size for unit, size in self._sizes.items()}
+        totals: dict[int, Values] = {layer: [None] * size for layer, size in self._sizes.items()}
         for entry in self._entries:
             total = reduced.get(id(entry)) or tree_total(entry.bucket.nodes, entry.holders.leaves, Buffer.merge)
             for slot, view, present in zip(entry.slots, total.views, total.present, strict=True):
@@ -237,36 +237,38 @@ class GradientReducer:
 
 
 def _with_layers(entry: _Entry, gradients: Sequence[torch.Tensor | None]) -> list[tuple[int, torch.Tensor | None]]:
-    return [(unit, gradient) for (unit, _), gradient in zip(entry.slots, gradients, strict=True)]
+    return [(layer, gradient) for (layer, _), gradient in zip(entry.slots, gradients, strict=True)]
 
 
 def _together(plan: Plan, rank: int) -> list[list[int]]:
     """Group this rank's layers, last first, into runs that every microbatch visits in one hop."""
-    hops = [{unit: at for at, hop in enumerate(path.hops) for unit in hop.units} for path in dict.fromkeys(plan.paths)]
-    runs = groupby(reversed(range(plan.units)), key=lambda unit: [hop_of[unit] for hop_of in hops])
+    hops = [
+        {layer: at for at, hop in enumerate(path.hops) for layer in hop.layers} for path in dict.fromkeys(plan.paths)
+    ]
+    runs = groupby(reversed(range(plan.layers)), key=lambda layer: [hop_of[layer] for hop_of in hops])
     worked = set(plan.worked(rank))
-    return [units for _, run in runs if (units := list(run))[0] in worked]
+    return [layers for _, run in runs if (layers := list(run))[0] in worked]
 
 
-def _holders(plan: Plan, rank: int, unit: int, *, exact: bool, accumulate: int) -> tuple[Holders, dict[int, int]]:
+def _holders(plan: Plan, rank: int, layer: int, *, exact: bool, accumulate: int) -> tuple[Holders, dict[int, int]]:
     """The holders of a layer, and the leaf of each microbatch that `rank` runs through it."""
-    ranks = plan.workers(unit)
+    ranks = plan.workers(layer)
     leaves = {
-        holder: {m: m // accumulate if exact else index for m in plan.microbatches_at(holder, unit)}
+        holder: {m: m // accumulate if exact else index for m in plan.microbatches_at(holder, layer)}
         for index, holder in enumerate(ranks)
     }
     nodes = tuple(maximal_nodes({*leaves[holder].values()}) for holder in ranks)
     return Holders(ranks, nodes, plan.microbatches // accumulate if exact else len(ranks)), leaves[rank]
 
 
-def _buckets(parameters: Parameters, units: Sequence[int]) -> list[list[Slot]]:
+def _buckets(parameters: Parameters, layers: Sequence[int]) -> list[list[Slot]]:
     """Group the parameters into buckets of one dtype, in the order in which a backward pass usually reaches them."""
     closed: list[list[Slot]] = []
     filling: dict[torch.dtype, list[Slot]] = {}
     nbytes: Counter[torch.dtype] = Counter()
-    for unit in units:
-        for place, parameter in reversed(list(enumerate(parameters[unit]))):
-            filling.setdefault(parameter.dtype, []).append((unit, place))
+    for layer in layers:
+        for place, parameter in reversed(list(enumerate(parameters[layer]))):
+            filling.setdefault(parameter.dtype, []).append((layer, place))
             nbytes[parameter.dtype] += parameter.nbytes
             if nbytes[parameter.dtype] >= BUCKET_BYTES:
                 closed.append(filling.pop(parameter.dtype))
@@ -275,12 +277,12 @@ def _buckets(parameters: Parameters, units: Sequence[int]) -> list[list[Slot]]:
 
 
 def _parts(
-    parameters: Parameters, units: Sequence[int], holders: int, apart: Mapping[int, Collection[int]]
+    parameters: Parameters, layers: Sequence[int], holders: int, apart: Mapping[int, Collection[int]]
 ) -> dict[Slot, tuple[Range, ...]]:
     """Return each holder's shard of the parameters in `apart`, matching zero1.py."""
     found: dict[Slot, tuple[Range, ...]] = {}
-    for unit in (unit for unit in units if apart.get(unit)):
-        places = [place for place, parameter in enumerate(parameters[unit]) if parameter.is_contiguous()]
-        cuts = shard_layer([parameters[unit][place].numel() for place in places], holders, unit)
-        found |= {(unit, place): cut for place, cut in zip(places, cuts, strict=True) if place in apart[unit]}
+    for layer in (layer for layer in layers if apart.get(layer)):
+        places = [place for place, parameter in enumerate(parameters[layer]) if parameter.is_contiguous()]
+        cuts = shard_layer([parameters[layer][place].numel() for place in places], holders, layer)
+        found |= {(layer, place): cut for place, cut in zip(places, cuts, strict=True) if place in apart[layer]}
     return found

@@ -34,10 +34,10 @@ Key = tuple[int, str]
 
 
 @dataclass(frozen=True, slots=True)
-class _Unit:
+class _Layer:
     """A layer's sharded weights, as byte views of the parameters' own memory."""
 
-    unit: int
+    layer: int
     me: int
     holders: tuple[int, ...]
     parts: tuple[tuple[torch.Tensor, ...], ...]
@@ -59,19 +59,19 @@ class Shards:
     def __init__(self, rank: int, parameters: Mapping[Key, nn.Parameter], cuts: Mapping[Key, _Cut]) -> None:
         self._own = {key: cut.ranges[cut.holders.index(rank)] for key, cut in cuts.items()}
         self._elements = {key: parameters[key].numel() for key in cuts}
-        self._by_name = {f"{unit}.{name}": own for (unit, name), own in self._own.items()}
+        self._by_name = {f"{layer}.{name}": own for (layer, name), own in self._own.items()}
         self.apart: frozenset[Key] = frozenset()
         """Large parameters for which this rank receives only its own shard of the gradient, as a flat tensor."""
         self._elementwise: frozenset[str] = frozenset()
-        self._units: list[_Unit] = []
-        for unit in sorted({unit for unit, _ in cuts}):
-            keys = [key for key in cuts if key[0] == unit]
+        self._layers: list[_Layer] = []
+        for layer in sorted({layer for layer, _ in cuts}):
+            keys = [key for key in cuts if key[0] == layer]
             holders = cuts[keys[0]].holders
             flat = {key: parameters[key].detach().view(-1) for key in keys}
             parts = tuple(
                 tuple(_bytes(flat[key], cuts[key].ranges[index]) for key in keys) for index in range(len(holders))
             )
-            self._units.append(_Unit(unit, holders.index(rank), holders, parts))
+            self._layers.append(_Layer(layer, holders.index(rank), holders, parts))
 
     def take_over(
         self, optimizer: torch.optim.Optimizer, parameters: Mapping[Key, nn.Parameter], *, proven: bool, masters: bool
@@ -117,13 +117,13 @@ class Shards:
         Layers are exchanged in order, and all messages of a layer are posted before any is awaited, so this cannot
         deadlock. One layer's transfer overlaps the copying of the previous one. `between` is called between layers.
         """
-        under_way: tuple[_Unit, _Swap] | None = None
-        for unit in self._units:
-            swap = _start(group, unit)
+        under_way: tuple[_Layer, _Swap] | None = None
+        for layer in self._layers:
+            swap = _start(group, layer)
             if under_way is not None:
                 _end(group, *under_way)
                 between()
-            under_way = unit, swap
+            under_way = layer, swap
         if under_way is not None:
             _end(group, *under_way)
 
@@ -137,11 +137,11 @@ class _Cut:
 def make_shards(plan: Plan, rank: int, parameters: Mapping[Key, nn.Parameter]) -> Shards | None:
     """Return the shards of `rank`, or None if it has no replicated trainable parameters. Shadows are not sharded."""
     cuts: dict[Key, _Cut] = {}
-    for unit in plan.worked(rank):
-        holders = plan.workers(unit)
-        keys = [key for key, parameter in parameters.items() if key[0] == unit and parameter.is_contiguous()]
+    for layer in plan.worked(rank):
+        holders = plan.workers(layer)
+        keys = [key for key, parameter in parameters.items() if key[0] == layer and parameter.is_contiguous()]
         if len(holders) > 1 and keys:
-            ranges = shard_layer([parameters[key].numel() for key in keys], len(holders), first=unit)
+            ranges = shard_layer([parameters[key].numel() for key in keys], len(holders), first=layer)
             cuts |= {key: _Cut(holders, parts) for key, parts in zip(keys, ranges, strict=True)}
     return Shards(rank, parameters, cuts) if cuts else None
 
@@ -150,18 +150,18 @@ def _bytes(flat: torch.Tensor, part: Range) -> torch.Tensor:
     return flat[part[0] : part[1]].view(torch.uint8)
 
 
-def _start(group: Group, unit: _Unit) -> _Swap:
-    outgoing = torch.cat(unit.parts[unit.me])
-    others = [index for index in range(len(unit.holders)) if index != unit.me]
-    sizes = {index: sum(part.numel() for part in unit.parts[index]) for index in others}
+def _start(group: Group, layer: _Layer) -> _Swap:
+    outgoing = torch.cat(layer.parts[layer.me])
+    others = [index for index in range(len(layer.holders)) if index != layer.me]
+    sizes = {index: sum(part.numel() for part in layer.parts[index]) for index in others}
     incoming = {i: torch.empty(size, dtype=torch.uint8, device=outgoing.device) for i, size in sizes.items()}
-    work = group.tensors.all_gather(outgoing, {unit.holders[index]: buffer for index, buffer in incoming.items()})
+    work = group.tensors.all_gather(outgoing, {layer.holders[index]: buffer for index, buffer in incoming.items()})
     return _Swap(work, outgoing, incoming)
 
 
-def _end(group: Group, unit: _Unit, swap: _Swap) -> None:
+def _end(group: Group, layer: _Layer, swap: _Swap) -> None:
     group.wait(swap.work)
     for index, buffer in swap.incoming.items():
-        parts = unit.parts[index]
+        parts = layer.parts[index]
         for part, data in zip(parts, buffer.split([part.numel() for part in parts]), strict=True):
             part.copy_(data)

@@ -77,35 +77,35 @@ class Evidence:
 
     def tied(self, gradients: Iterable[tuple[int, torch.Tensor | None]]) -> None:
         """Record the gradients of the occurrences of tied parameters, each with its layer."""
-        for index, (unit, gradient) in enumerate(gradients):
-            self._checksums += [((Checked.TIED, -1, unit, index), _total(real)) for real in _reals([gradient])]
+        for index, (layer, gradient) in enumerate(gradients):
+            self._checksums += [((Checked.TIED, -1, layer, index), _total(real)) for real in _reals([gradient])]
 
     def final(self, squares: Iterable[tuple[int, float]]) -> None:
         """Record the squared norms that this rank contributes to the barrier, each with its layer."""
-        self._checksums += [((Checked.FINAL, -1, unit, index), value) for index, (unit, value) in enumerate(squares)]
+        self._checksums += [((Checked.FINAL, -1, layer, index), value) for index, (layer, value) in enumerate(squares)]
 
-    def layer_output(self, microbatch: int, unit: int, tensors: Sequence[torch.Tensor]) -> None:
+    def layer_output(self, microbatch: int, layer: int, tensors: Sequence[torch.Tensor]) -> None:
         """Observe the outputs of a layer, and later their gradients."""
         if self._injector.may_corrupt:
             own = [tensor for tensor in tensors if not isinstance(tensor._base, nn.Parameter)]
-            self._inject("forward", microbatch, [(unit, tensor) for tensor in own if tensor.grad_fn is not None])
+            self._inject("forward", microbatch, [(layer, tensor) for tensor in own if tensor.grad_fn is not None])
         for tensor in tensors if self._detailed else ():
             # An attention mask may be infinite by design.
             judged = tensor if tensor.requires_grad else torch.where(tensor.isnan(), math.nan, 0.0)
-            self._measure((Measured.OUTPUT, microbatch, unit), judged)
+            self._measure((Measured.OUTPUT, microbatch, layer), judged)
             if tensor.grad_fn is not None:
-                tensor.register_hook(partial(self._measure, (Measured.OUTPUT_GRADIENT, microbatch, unit)))
+                tensor.register_hook(partial(self._measure, (Measured.OUTPUT_GRADIENT, microbatch, layer)))
 
-    def loss(self, microbatch: int, unit: int, value: torch.Tensor) -> None:
+    def loss(self, microbatch: int, layer: int, value: torch.Tensor) -> None:
         """Observe a microbatch's loss, which follows layer `unit`."""
-        self._inject("forward", microbatch, [(unit, value)])
-        self._measure((Measured.LOSS, microbatch, unit), value)
+        self._inject("forward", microbatch, [(layer, value)])
+        self._measure((Measured.LOSS, microbatch, layer), value)
 
     def weight_gradients(self, microbatch: int, gradients: LayerValues) -> None:
         """Observe one microbatch's gradients of some parameters."""
         self._inject("backward", microbatch, gradients)
-        for unit, gradient in gradients:
-            self._measure((Measured.WEIGHT_GRADIENT, microbatch, unit), gradient)
+        for layer, gradient in gradients:
+            self._measure((Measured.WEIGHT_GRADIENT, microbatch, layer), gradient)
 
     def summed(self, gradients: LayerValues) -> None:
         """Observe this rank's sum of some gradients over its microbatches."""
@@ -128,9 +128,9 @@ class Evidence:
             self._details += [(key, real.abs().max()) for real in _reals([tensor])]
 
     def _inject(self, point: str, microbatch: int, tensors: LayerValues) -> None:
-        for unit, tensor in tensors if self._injector.may_corrupt else ():
+        for layer, tensor in tensors if self._injector.may_corrupt else ():
             for real in _reals([tensor]):
-                if (kind := self._injector.corruption(point, self._step, microbatch, unit)) is not None:
+                if (kind := self._injector.corruption(point, self._step, microbatch, layer)) is not None:
                     return corrupt(kind, real)
 
 

@@ -51,7 +51,7 @@ LOSS = -1
 class Collector(Protocol):
     """Takes the parameters' gradients after each backward pass, like a GradientReducer."""
 
-    def collecting(self, microbatch: int, units: Collection[int]) -> AbstractContextManager[None]:
+    def collecting(self, microbatch: int, layers: Collection[int]) -> AbstractContextManager[None]:
         """Wrap one microbatch's backward pass through these layers."""
 
 
@@ -123,7 +123,7 @@ class Executor:
         self._metrics = metrics
         self._model = model
         here = [hop for path in plan.paths for hop in path.hops if hop.rank == rank]
-        self._visits = Counter(unit for hop in here for unit in hop.units)
+        self._visits = Counter(layer for hop in here for layer in hop.layers)
         self._seconds: dict[int, float] = {}
         self._latest: dict[int, float] = {}
         self._unread: LayerTimer | None = None
@@ -145,14 +145,14 @@ class Executor:
     def _read_timer(self) -> None:
         if self._unread is not None and (totals := self._unread.seconds()) is not None:
             self._unread = None
-            for unit, visits in self._visits.items():
-                self._latest[unit] = spent = totals[unit] / visits
-                self._seconds[unit] = min(spent, self._seconds.get(unit, spent))
+            for layer, visits in self._visits.items():
+                self._latest[layer] = spent = totals[layer] / visits
+                self._seconds[layer] = min(spent, self._seconds.get(layer, spent))
 
     @property
     def busy_s(self) -> float:
         """Seconds that the latest step spent computing layers."""
-        return sum(seconds * self._visits[unit] for unit, seconds in self.latest.items())
+        return sum(seconds * self._visits[layer] for layer, seconds in self.latest.items())
 
     def attach(self, group: Group) -> None:
         """Use `group` from now on."""
@@ -315,7 +315,7 @@ class _Run:
             crossed = tuple(_crossed(t) if t.requires_grad else t for t in inputs)
             outputs, loss = (self.layers_forward if x._model is None else self.model_forward)(action, crossed)
         if self.watcher is not None and loss is not None:
-            self.watcher.loss(microbatch, hops[-1].units[-1], loss)
+            self.watcher.loss(microbatch, hops[-1].layers[-1], loss)
         if self.evidence is not None:
             self.evidence.checksum(Checked.FORWARD, microbatch, action.hop, outputs if loss is None else (loss,))
         if self.train:
@@ -350,10 +350,10 @@ class _Run:
     def layers_forward(self, action: Action, tensors: Tensors) -> tuple[Tensors, torch.Tensor | None]:
         """Run a hop of a list of layers. Returns its outputs, and the loss if it is the last hop."""
         hops = self.x._plan.paths[action.microbatch].hops
-        for unit in hops[action.hop].units:
-            tensors = tuple(map(as_if_transferred, self.unit_forward(unit, tensors, action.microbatch)))
+        for layer in hops[action.hop].layers:
+            tensors = tuple(map(as_if_transferred, self.layer_forward(layer, tensors, action.microbatch)))
             if self.watcher is not None:
-                self.watcher.layer_output(action.microbatch, unit, tensors)
+                self.watcher.layer_output(action.microbatch, layer, tensors)
         return tensors, self.loss(tensors, action.microbatch) if action.hop == len(hops) - 1 else None
 
     def model_forward(self, action: Action, inputs: Tensors) -> tuple[Tensors, torch.Tensor | None]:
@@ -361,9 +361,9 @@ class _Run:
         x, microbatch = self.x, action.microbatch
         assert x._model is not None
         hops = x._plan.paths[microbatch].hops
-        first = sum(len(hop.units) for hop in hops[: action.hop])
+        first = sum(len(hop.layers) for hop in hops[: action.hop])
         seed = partial(_seed, x._device, x._numerics.seed, self.step, microbatch)
-        order, last = [unit for hop in hops for unit in hop.units], first + len(hops[action.hop].units) - 1
+        order, last = [layer for hop in hops for layer in hop.layers], first + len(hops[action.hop].layers) - 1
         watch = partial(self.watcher.layer_output, microbatch) if self.watcher is not None else None
         span = StageSpan(order, first, last, seed, x._numerics.checkpoint_activations, watch)
         batch, began = self.batch(microbatch), self.timer.now()
@@ -371,7 +371,7 @@ class _Run:
         if x._device.type == "cpu":
             self.timer.measured(seconds)
         else:  # The model's own times are those of launching the kernels.
-            self.timer.forward({unit: x._model.trace.costs[unit] for unit in seconds}, began)
+            self.timer.forward({layer: x._model.trace.costs[layer] for layer in seconds}, began)
         return outputs, None if scored is None else self.record(microbatch, scored.loss, scored.target, scored.metrics)
 
     def batch(self, microbatch: int) -> tuple[Any, Any]:
@@ -383,13 +383,13 @@ class _Run:
         self.x._lease.renew(Phase.FORWARD if self.train else Phase.VALIDATE)
         return batch
 
-    def unit_forward(self, unit: int, inputs: Tensors, microbatch: int) -> Tensors:
+    def layer_forward(self, index: int, inputs: Tensors, microbatch: int) -> Tensors:
         """Run one layer, with the RNG seeded for this step, microbatch and layer."""
         x = self.x
-        module, before, began = x._modules[unit], _origins(inputs), self.timer.now()
+        module, before, began = x._modules[index], _origins(inputs), self.timer.now()
 
         def seeded(*given: torch.Tensor) -> Any:
-            _seed(x._device, x._numerics.seed, self.step, microbatch, unit)
+            _seed(x._device, x._numerics.seed, self.step, microbatch, index)
             return module(*given)
 
         try:
@@ -398,20 +398,20 @@ class _Run:
             else:
                 outputs = seeded(*inputs)
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
-            if unit in x._proven or _is_device_error(error):
-                error.add_note(f"in layer {unit} ({type(module).__name__}), step {self.step}, microbatch {microbatch}")
+            if index in x._proven or _is_device_error(error):
+                error.add_note(f"in layer {index} ({type(module).__name__}), step {self.step}, microbatch {microbatch}")
                 raise
             shapes = _shapes(inputs)
-            origin = f"the output of layer {unit - 1}" if unit else "the dataset's input"
+            origin = f"the output of layer {index - 1}" if index else "the dataset's input"
             raise ConfigError(
-                f"layer {unit} ({type(module).__name__}) failed on {origin} ({shapes}): {_one_line(error)}"
+                f"layer {index} ({type(module).__name__}) failed on {origin} ({shapes}): {_one_line(error)}"
             ) from None
-        layer = f"layer {unit} ({type(module).__name__})"
+        layer = f"layer {index} ({type(module).__name__})"
         tensors = _tensors(outputs, layer)
-        if unit not in x._proven and self.training_mode and before == _origins(inputs):
+        if index not in x._proven and self.training_mode and before == _origins(inputs):
             _check_registered(layer, tensors, before, module.parameters())
-        x._proven.add(unit)
-        self.timer.forward({unit: 1.0}, began)
+        x._proven.add(index)
+        self.timer.forward({index: 1.0}, began)
         return tensors
 
     def loss(self, outputs: Tensors, microbatch: int) -> torch.Tensor:
@@ -464,14 +464,14 @@ class _Run:
         x._injector.at("backward", self.step, microbatch)
         held, began = self.held.pop((microbatch, action.hop)), self.timer.now()
         assert self.reducer is not None
-        with self.reducer.collecting(microbatch, hops[action.hop].units):
+        with self.reducer.collecting(microbatch, hops[action.hop].layers):
             if held.loss is None:
                 tracked = [t for t in held.outputs if t.requires_grad]
                 used = [(t, g) for t, g in zip(tracked, gradients, strict=True) if g is not None]
                 torch.autograd.backward([t for t, _ in used], [g for _, g in used])
             elif held.loss.requires_grad:  # a loss may return a constant for a microbatch whose count is 0
                 held.loss.backward(torch.full_like(held.loss, self.loss_scale) if self.loss_scale != 1.0 else None)
-        self.timer.backward(hops[action.hop].units, began)
+        self.timer.backward(hops[action.hop].layers, began)
         if action.hop > 0:
             inputs = tuple(t for t in held.inputs if t.requires_grad)
             outgoing = tuple(t.grad for t in inputs)

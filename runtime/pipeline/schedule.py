@@ -48,7 +48,7 @@ EXTRA_IN_FLIGHT = (0, 1, 2, 3, 4)
 """In-flight allowances that the greedy planner tries beyond a rank's depth: more memory for less idle time."""
 WORTH_MEMORY = 1.03
 """The planner picks the schedule with the least memory within 3% of the fastest, since further memory gains little."""
-WOVEN_MAX = 1.1
+INTERLEAVED_MAX = 1.1
 """The greedy planner is used if a swapped schedule is longer than this multiple of plain 1F1B."""
 
 
@@ -87,7 +87,7 @@ def make_schedule(
     *,
     forward_cost: float = 1.0,
     backward_cost: float = 2.0,
-    unit_costs: Sequence[float] | None = None,
+    layer_costs: Sequence[float] | None = None,
     in_flight: Mapping[int, int] | None = None,
 ) -> Schedule:
     """Order all actions of a step.
@@ -96,7 +96,7 @@ def make_schedule(
     passed. `in_flight` limits the forwards in flight by rank. Limited ranks, and the ranks that share microbatches with
     them, use the greedy planner. A limit that would deadlock is exceeded, so check peak_in_flight.
     """
-    work = _Work.of(plan, forward_cost, backward_cost, unit_costs)
+    work = _Work.of(plan, forward_cost, backward_cost, layer_costs)
     limits = dict(in_flight or {})
     if limits and plan.schedule == "gpipe":
         raise ConfigError("gpipe keeps every forward in flight: in_flight cannot be given")
@@ -111,8 +111,8 @@ def make_schedule(
         elif rounds is not None and not ranks & limits.keys():
             orders.update(_classical(work, *rounds, microbatches))
         else:
-            woven = None if ranks & limits.keys() else _woven(work, len(ranks), microbatches)
-            orders.update(woven or _least_memory(work, microbatches, limits))
+            interleaved = None if ranks & limits.keys() else _interleaved(work, len(ranks), microbatches)
+            orders.update(interleaved or _least_memory(work, microbatches, limits))
     starts, ends = _replay(work, orders)
     ranks_done = tuple(_rank_schedule(work, orders[rank], starts, ends) for rank in range(plan.world_size))
     return Schedule(ranks_done, max(ends.values(), default=0) * work.tick)
@@ -138,12 +138,12 @@ class _Work:
     tick: float
 
     @staticmethod
-    def of(plan: Plan, forward: float, backward: float, units: Sequence[float] | None) -> _Work:
+    def of(plan: Plan, forward: float, backward: float, layers: Sequence[float] | None) -> _Work:
         """Number the visits, and convert costs to ticks."""
-        if units is not None and len(units) != plan.units:
-            raise ConfigError(f"{len(units)} unit costs for {plan.units} units: one each is needed")
+        if layers is not None and len(layers) != plan.layers:
+            raise ConfigError(f"{len(layers)} unit costs for {plan.layers} units: one each is needed")
         visits = [(m, h, hop) for m, path in enumerate(plan.paths) for h, hop in enumerate(path.hops)]
-        weights = [1.0 if units is None else sum(units[unit] for unit in hop.units) for _, _, hop in visits]
+        weights = [1.0 if layers is None else sum(layers[layer] for layer in hop.layers) for _, _, hop in visits]
         costs = [weight * cost for weight in weights for cost in (forward, backward)]
         ticks = to_ticks(costs)
         dearest = max(range(len(ticks)), key=ticks.__getitem__, default=None)
@@ -248,7 +248,7 @@ def _classical(
     return orders
 
 
-def _woven(work: _Work, ranks: int, microbatches: Sequence[int]) -> dict[int, list[int]] | None:
+def _interleaved(work: _Work, ranks: int, microbatches: Sequence[int]) -> dict[int, list[int]] | None:
     """Return the schedule for swapped stages, or None if it does not apply to these paths or is too long."""
     spans = {m: range(work.first[m], work.first[m + 1]) for m in microbatches}
     forwards = sorted(work.ticks[2 * visit] for visits in spans.values() for visit in visits)
@@ -257,12 +257,12 @@ def _woven(work: _Work, ranks: int, microbatches: Sequence[int]) -> dict[int, li
     # The threshold is half the median, so that a stage that merely has fewer layers is not treated as free.
     brief = forwards[len(forwards) // 2] / 2
     chains = {m: tuple(Stop(work.rank[v], work.ticks[2 * v] < brief) for v in visits) for m, visits in spans.items()}
-    woven = weave(chains)
-    if woven is None or woven.length > WOVEN_MAX * TURN * (len(microbatches) + ranks - 1):
+    interleaved = weave(chains)
+    if interleaved is None or interleaved.length > INTERLEAVED_MAX * TURN * (len(microbatches) + ranks - 1):
         return None
     return {
         rank: [2 * (work.first[m] + hop) + backward for m, hop, backward in order]
-        for rank, order in woven.orders.items()
+        for rank, order in interleaved.orders.items()
     }
 
 

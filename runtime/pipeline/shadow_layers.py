@@ -31,7 +31,7 @@ Gradients = dict[tuple[int, str], torch.Tensor | None]
 class Link:
     """A transfer of layer `unit` from the rank that computes it (`source`) to a rank with a copy (`target`)."""
 
-    unit: int
+    layer: int
     source: int
     target: int
 
@@ -41,9 +41,9 @@ def plan_links(plan: Plan) -> tuple[Link, ...]:
     served: dict[int, int] = {}
     links = []
     for shadow in sorted(plan.shadows):
-        workers, turn = plan.workers(shadow.unit), served.get(shadow.unit, 0)
-        served[shadow.unit] = turn + 1
-        links.append(Link(shadow.unit, workers[turn % len(workers)], shadow.rank))
+        workers, turn = plan.workers(shadow.layer), served.get(shadow.layer, 0)
+        served[shadow.layer] = turn + 1
+        links.append(Link(shadow.layer, workers[turn % len(workers)], shadow.rank))
     return tuple(links)
 
 
@@ -53,13 +53,13 @@ class Shadows:
     def __init__(self, plan: Plan, rank: int, state: ModelState) -> None:
         self._links = plan_links(plan)
         self._state = state
-        self.units = {link.unit for link in self._links if rank in (link.source, link.target)}
+        self.layers = {link.layer for link in self._links if rank in (link.source, link.target)}
         """The layers that this rank sends or receives."""
 
     def start(self, group: Group) -> None:
         """Synchronise weights and buffers before the first step: the script's modules may differ between processes."""
-        kept = {unit: list(self._state.modules[unit].parameters()) for unit in self.units}
-        self._hand_tensors(group, {unit: [*kept[unit], *self._state.buffers(unit)] for unit in self.units})
+        kept = {layer: list(self._state.modules[layer].parameters()) for layer in self.layers}
+        self._hand_tensors(group, {layer: [*kept[layer], *self._state.buffers(layer)] for layer in self.layers})
 
     def hand_on(self, group: Group, gradients: Gradients) -> None:
         """Transfer the final gradients and the current buffers. Received gradients are stored in `gradients`.
@@ -67,25 +67,25 @@ class Shadows:
         A missing gradient is sent as zeros with a flag, so that message sizes are known in advance. Raises Fenced or
         PeerLost.
         """
-        if not self.units:
+        if not self.layers:
             return
         crossing: dict[int, list[torch.Tensor]] = {}
-        keys = {unit: [key for key in gradients if key[0] == unit] for unit in self.units}
-        for unit in self.units:
-            given = [(parameter, gradients[key]) for key in keys[unit] for parameter in [self._state.parameters[key]]]
+        keys = {layer: [key for key in gradients if key[0] == layer] for layer in self.layers}
+        for layer in self.layers:
+            given = [(parameter, gradients[key]) for key in keys[layer] for parameter in [self._state.parameters[key]]]
             if given:
                 there = torch.tensor([g is not None for _, g in given], dtype=torch.uint8)
                 values = [torch.zeros_like(parameter) if g is None else g for parameter, g in given]
-                crossing[unit] = [there, *values]
-        for unit, (there, *values) in cross(group, self._links, crossing).items():
-            flagged = zip(keys[unit], values, there.tolist(), strict=True)
+                crossing[layer] = [there, *values]
+        for layer, (there, *values) in cross(group, self._links, crossing).items():
+            flagged = zip(keys[layer], values, there.tolist(), strict=True)
             gradients.update({key: value if flag else None for key, value, flag in flagged})
-        self._hand_tensors(group, {unit: self._state.buffers(unit) for unit in self.units})
+        self._hand_tensors(group, {layer: self._state.buffers(layer) for layer in self.layers})
 
     def _hand_tensors(self, group: Group, tensors: Mapping[int, Sequence[torch.Tensor]]) -> None:
         with torch.no_grad():
-            for unit, values in cross(group, self._links, tensors).items():
-                for tensor, value in zip(tensors[unit], values, strict=True):
+            for layer, values in cross(group, self._links, tensors).items():
+                for tensor, value in zip(tensors[layer], values, strict=True):
                     tensor.copy_(value)
 
 
@@ -100,8 +100,8 @@ def cross(
     held: list[torch.Tensor] = []
     received: dict[int, list[torch.Tensor]] = {}
     for index, link in enumerate(links):
-        at, own = index * _TENSORS_MAX, tensors.get(link.unit, ())
-        assert len(own) < _TENSORS_MAX, f"unit {link.unit} has {len(own)} tensors"
+        at, own = index * _TENSORS_MAX, tensors.get(link.layer, ())
+        assert len(own) < _TENSORS_MAX, f"unit {link.layer} has {len(own)} tensors"
         if group.rank == link.source:
             sent = [tensor.detach().contiguous() for tensor in own]
             works += [
@@ -117,7 +117,7 @@ def cross(
                 for i, tensor in enumerate(fresh)
                 if tensor.numel()
             ]
-            received[link.unit] = fresh
+            received[link.layer] = fresh
     for work in works:
         group.wait(work)
     return received

@@ -26,7 +26,7 @@ from holdfast.proto.recovery.neighbours import STAGES_MIN
 
 def swapped_plan(
     *,
-    units: int,
+    layers: int,
     blocks: Sequence[int],
     stages: int,
     replicas: int,
@@ -38,52 +38,52 @@ def swapped_plan(
     """Return the swapped plan for `replicas` pipelines. Blocks are spread evenly unless `split` is passed."""
     _check(stages, blocks, microbatches // max(replicas, 1))
     begin, end = blocks[0], blocks[-1] + 1
-    split = swap_split(units, blocks, stages, split)
+    split = swap_split(layers, blocks, stages, split)
     chain = grid_plan(
-        units=units, stages=stages, replicas=replicas, microbatches=microbatches, schedule=schedule, split=split
+        layers=layers, stages=stages, replicas=replicas, microbatches=microbatches, schedule=schedule, split=split
     )
     hops = chain.paths[0].hops
-    if hops[0].units[-1] < begin or hops[1].units[0] < begin:
+    if hops[0].layers[-1] < begin or hops[1].layers[0] < begin:
         raise ConfigError(f"swapped stages: the first stage needs layers {begin - 1} and {begin}", split=split)
-    if hops[-1].units[0] >= end or hops[-2].units[-1] >= end:
+    if hops[-1].layers[0] >= end or hops[-2].layers[-1] >= end:
         raise ConfigError(f"swapped stages: the last stage needs layers {end - 1} and {end}", split=split)
     ways = {path: _swapped(path, begin, end) for path in dict.fromkeys(chain.paths)}
     kept: tuple[Shadow, ...] = ()
     if shadows:
         kept = tuple(
-            Shadow(unit, rank)
+            Shadow(layer, rank)
             for path in ways
-            for rank, edge in ((path.hops[1].rank, range(begin)), (path.hops[-2].rank, range(end, units)))
-            for unit in edge
+            for rank, edge in ((path.hops[1].rank, range(begin)), (path.hops[-2].rank, range(end, layers)))
+            for layer in edge
         )
     paths = tuple(ways[path] if number % 2 else path for number, path in enumerate(chain.paths))
-    return Plan(chain.world_size, units, paths, schedule, kept)
+    return Plan(chain.world_size, layers, paths, schedule, kept)
 
 
 def alone(plan: Plan) -> Plan:
     """Return a single-rank plan with the same layer order for each microbatch. It is the bit-exact reference."""
     paths = {
-        path: Path((Hop(0, tuple(unit for hop in path.hops for unit in hop.units)),))
+        path: Path((Hop(0, tuple(layer for hop in path.hops for layer in hop.layers)),))
         for path in dict.fromkeys(plan.paths)
     }
-    return Plan(1, plan.units, tuple(paths[path] for path in plan.paths), plan.schedule)
+    return Plan(1, plan.layers, tuple(paths[path] for path in plan.paths), plan.schedule)
 
 
-def swap_costs(units: int, blocks: Sequence[int]) -> tuple[float, ...]:
+def swap_costs(layers: int, blocks: Sequence[int]) -> tuple[float, ...]:
     """Estimate layer costs in advance: 1 for a block, and 0 for other layers so that they fit anywhere."""
     alike = set(blocks)
-    return tuple(1.0 if unit in alike else 0.0 for unit in range(units))
+    return tuple(1.0 if layer in alike else 0.0 for layer in range(layers))
 
 
-def swap_split(units: int, blocks: Sequence[int], stages: int, split: Sequence[int] | None = None) -> tuple[int, ...]:
+def swap_split(layers: int, blocks: Sequence[int], stages: int, split: Sequence[int] | None = None) -> tuple[int, ...]:
     """Return the layers per stage: `split`, or else equal shares of the blocks, with the other layers at the ends."""
     if split is not None:
         return tuple(split)
     begin, end = blocks[0], blocks[-1] + 1
-    cuts = partition(swap_costs(units, blocks)[begin:end], stages)
+    cuts = partition(swap_costs(layers, blocks)[begin:end], stages)
     sizes = [high - low for low, high in cuts]
     sizes[0] += begin
-    sizes[-1] += units - end
+    sizes[-1] += layers - end
     return tuple(sizes)
 
 
@@ -103,12 +103,12 @@ def _swapped(path: Path, begin: int, end: int) -> Path:
     """Return the swapped version of a chain whose blocks are layers begin..end-1."""
     first, second, *inner, before, last = path.hops
     hops = (
-        Hop(first.rank, tuple(unit for unit in first.units if unit < begin)),
+        Hop(first.rank, tuple(layer for layer in first.layers if layer < begin)),
         second,
-        Hop(first.rank, tuple(unit for unit in first.units if unit >= begin)),
+        Hop(first.rank, tuple(layer for layer in first.layers if layer >= begin)),
         *inner,
-        Hop(last.rank, tuple(unit for unit in last.units if unit < end)),
+        Hop(last.rank, tuple(layer for layer in last.layers if layer < end)),
         before,
-        Hop(last.rank, tuple(unit for unit in last.units if unit >= end)),
+        Hop(last.rank, tuple(layer for layer in last.layers if layer >= end)),
     )
-    return Path(tuple(hop for hop in hops if hop.units))
+    return Path(tuple(hop for hop in hops if hop.layers))

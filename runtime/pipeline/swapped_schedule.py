@@ -49,14 +49,14 @@ Placed = tuple[int, bool, int, bool, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Woven:
+class Interleaving:
     """Each rank's list of (microbatch, hop, backward), and the schedule's length on the grid."""
 
     orders: Mapping[int, Sequence[tuple[int, int, bool]]]
     length: int
 
 
-def weave(chains: Mapping[int, Chain]) -> Woven | None:
+def weave(chains: Mapping[int, Chain]) -> Interleaving | None:
     """Schedule these microbatches in ascending order. Returns None unless they visit the same ranks in two orders."""
     joints = _joints(list(dict.fromkeys(chains.values())))
     if joints is None:
@@ -79,7 +79,7 @@ def weave(chains: Mapping[int, Chain]) -> Woven | None:
             placed[rank].append((key, (microbatch, hop, backward)))
             length = max(length, start + at + takes)
     orders = {rank: [action for _, action in sorted(items)] for rank, items in placed.items()}
-    return Woven(orders, length) if _in_order(chains, orders) else None
+    return Interleaving(orders, length) if _in_order(chains, orders) else None
 
 
 def _joints(ways: Sequence[Chain]) -> list[int] | None:

@@ -62,13 +62,13 @@ class TiedGradients:
         """Post a step's receives. Later stages finish first, so their gradients arrive during this rank's backward."""
         together: dict[tuple[int, ...], list[Tie]] = {}
         for tie in ties:
-            together.setdefault(tuple(unit for unit, _ in tie.places), []).append(tie)
+            together.setdefault(tuple(layer for layer, _ in tie.places), []).append(tie)
         self._group, self._routes = group, []
-        for index, (units, tied) in enumerate(sorted(together.items())):
-            keys = [[tie.places[position] for tie in tied] for position in range(len(units))]
+        for index, (layers, tied) in enumerate(sorted(together.items())):
+            keys = [[tie.places[position] for tie in tied] for position in range(len(layers))]
             like = next(([parameters[key] for key in place] for place in keys if place[0] in parameters), [])
-            route = _Route(keys, [plan.workers(unit) for unit in units], like, {})
-            for position in reversed(range(len(units) - 1)):
+            route = _Route(keys, [plan.workers(layer) for layer in layers], like, {})
+            for position in reversed(range(len(layers) - 1)):
                 source = _sources(route.holders[position + 1], route.holders[position]).get(group.rank)
                 if source is not None:
                     for key in keys[position]:

@@ -49,7 +49,7 @@ from .guard.guard import Guard
 from .restart.import_reporter import ImportReporter
 from .restart.keeper import RankKeeper
 from .snapshot.checkpointing import CheckpointRequest
-from .snapshot.external_launcher import Foreign, connect
+from .snapshot.external_launcher import ExternalLauncher, connect
 from .snapshot.resume_sources import ResumeSources
 from .snapshot.sequence import Turn
 from .snapshot.snapshots import ScriptSnapshots
@@ -182,7 +182,7 @@ class ProtectedLoop:
         self._guard.detach()
         self._snapshots.leave()
 
-    def _connect(self, disk: CheckpointRequest) -> Foreign | None:
+    def _connect(self, disk: CheckpointRequest) -> ExternalLauncher | None:
         """Configure checkpoints, and connect to the other ranks if there is no agent. Raises ConfigError."""
         session = self._session
         given, session.identity = session.identity, disk.applied_to(session.identity)
@@ -259,7 +259,7 @@ class ProtectedLoop:
         if self._first:
             self.notify(f"epoch {epoch} has no batch left: the loop body does not run, so only run.memory is restored")
         if epoch + 1 < self._epoch_count:
-            self._snapshots.fence()  # The code after the epoch may change the state.
+            self._snapshots.wait_before_update()  # The code after the epoch may change the state.
         else:
             self._guard.ends()
             self._snapshots.complete()
@@ -321,7 +321,7 @@ class ProtectedLoop:
     def wait_for_copy(self, *_: Any) -> None:
         """Wait until the snapshot copy is complete, because an optimizer is about to change the state."""
         self._updated, self._unhooked = True, 0
-        self._snapshots.fence()
+        self._snapshots.wait_before_update()
         self.keeper.check()
         self._guard.updating(self._batches)
         if self._first and not self._announces_start:
@@ -433,10 +433,12 @@ class ProtectedLoop:
         state.outside.look()
         self._count_unhooked()
         if keep:
-            snapshots.fence()  # Normally already copied, unless no optimizer has stepped since.
+            snapshots.wait_before_update()  # Normally already copied, unless no optimizer has stepped since.
         self._guard.committing(loss, self._batches, updated=keep)
         if keep:
-            session.lease.owe(True)  # Before the step is reported, so that observers wait for its copy.
+            session.lease.set_snapshot_pending(
+                True
+            )  # Before the step is reported, so that observers wait for its copy.
         state.step, state.born = state.step + 1, session.generation
         now = time.monotonic()
         session.lease.committed(state.step, loss, now - self._began, 0, session.trainer)
@@ -447,7 +449,7 @@ class ProtectedLoop:
             session.guarded(lambda: snapshots.begin(state.step))
             self._updated = not self.copy_hooks
             if snapshots.settled:
-                session.lease.owe(False)
+                session.lease.set_snapshot_pending(False)
         if self._tracer is not None:
             self._tracer.committed(loss, self.end)
         state.gradients.next_step()
@@ -588,8 +590,10 @@ class ProtectedLoop:
         self._snapshots.resume_from_step(formed.resume_step, formed.kept.number)
         self._snapshots.suspect_step = formed.suspect_step
         self._guard.entered(formed)
-        rungs = {source.rung for source in sources}
-        self.source = next((rung for rung in ("disk", "parity") if rung in rungs), "memory" if self.step else "fresh")
+        source_kinds = {source.kind for source in sources}
+        self.source = next(
+            (kind for kind in ("disk", "parity") if kind in source_kinds), "memory" if self.step else "fresh"
+        )
         note, ranks = "", self._session.identity.world_size
         if formed.partition.number and self._ranks_before != ranks:
             note = f"the world size is now {ranks}, so batches, random numbers and sums of gradients differ"

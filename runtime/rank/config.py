@@ -18,13 +18,13 @@ class Identity:
     job: str
     token: str
     agent: str
-    smp: str
+    manager_socket: str
     coordinator: str
     faults: str
     snapshots: bool
     host: int = 0
     address: str = "127.0.0.1"
-    protector: str = ""
+    parity_service: str = ""
     saver: str = ""
     checkpoints: str = ""
     resume: str = ""

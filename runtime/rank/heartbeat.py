@@ -94,7 +94,7 @@ class Lease:
         self.page.set(Word.SNAPSHOT_STEP, step + 1)
         self.page.set(Word.SKIPPED, skipped)
 
-    def owe(self, owed: bool) -> None:
+    def set_snapshot_pending(self, owed: bool) -> None:
         """Record whether a step that others may have seen is still not fully copied."""
         self.page.set(Word.OWED, int(owed))
 

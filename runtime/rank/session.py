@@ -57,7 +57,7 @@ from ..comm.endpoint import Endpoint
 from ..comm.group import Group
 from ..device.backend import device_count
 from ..state.forgotten import UPDATES
-from ..state.untracked import Outside
+from ..state.untracked import UntrackedState
 from . import excepthook, ownership
 from .client import AgentLink, Member
 from .config import Identity
@@ -115,13 +115,13 @@ def identity_from_environment(*, together: bool = False) -> Identity:
         job=get(env.JOB, ""),
         token=get(env.TOKEN, ""),
         agent=agent,
-        smp=get(env.SMP, ""),
+        manager_socket=get(env.SNAPSHOT_MANAGER, ""),
         coordinator=get(env.COORDINATOR, ""),
         faults=get(env.FAULTS, ""),
         snapshots=get(env.SNAPSHOTS, "on") != "off",
         host=int(get(env.HOST, "0")),
         address=get(env.ADDRESS, "127.0.0.1"),
-        protector=get(env.PROTECTOR, ""),
+        parity_service=get(env.PARITY_SERVICE, ""),
         saver=get(env.SAVER, ""),
         checkpoints=get(env.CHECKPOINTS, ""),
         resume=get(env.RESUME, ""),
@@ -383,7 +383,7 @@ class Session:
         if self._member is not None:
             self._member.restored(Restored(self.generation, step, (), note, step + 1))
 
-    def look_for_forgotten(self, outside: Outside, objects: Iterable[object], step: int, advice: str) -> None:
+    def look_for_forgotten(self, outside: UntrackedState, objects: Iterable[object], step: int, advice: str) -> None:
         """After the update of `step`, warn about modules that change but are not among the snapshotted `objects`."""
         if found := outside.forgotten(objects):
             line = f"{', '.join(found)} changes in every step, but a failure would reset it: {advice}"

@@ -137,7 +137,7 @@ class Checkpoints:
             ConfigError: The job's starting checkpoint is damaged, so there is no other source.
         """
         step = formed.resume_step
-        if formed.sources[self._session.identity.rank].rung != "disk":
+        if formed.sources[self._session.identity.rank].kind != "disk":
             return []
         path = self._path_of(step)
         try:
@@ -187,8 +187,8 @@ class Checkpoints:
         """Check that a job's checkpoint matches this model. Raises a one-line ConfigError."""
         own, where, report = self._owner.metadata(), old.where, ResumeReport()
         origin = own["origin"]
-        if old.units != origin["units"]:
-            raise ConfigError(f"{where} has {old.units} layers, but the script's model has {origin['units']}")
+        if old.layers != origin["units"]:
+            raise ConfigError(f"{where} has {old.layers} layers, but the script's model has {origin['units']}")
         ours = {(entry.name, entry.state): entry for entry in self._owner.entries() if entry.state in MODEL_STATES}
         for (name, state), entry in ours.items():
             its_own = _own(checkpoint, old, own, name, state) if entry.whole is None else None

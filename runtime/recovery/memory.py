@@ -24,9 +24,9 @@ from typing import Any
 
 import torch
 
-from holdfast.ckpt.memory.client import HalfInfo, SmpClient
+from holdfast.ckpt.memory.client import BufferInfo, ManagerClient
 from holdfast.ckpt.memory.digest import RunningDigest
-from holdfast.ckpt.memory.memfd import MappedHalf
+from holdfast.ckpt.memory.memfd import MappedBuffer
 from holdfast.ckpt.memory.table import HEADER_BYTES, ArenaEntry
 from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.ckpt.pieces import Piece
@@ -62,29 +62,29 @@ class Memory:
         SnapshotIncomplete or SnapshotCorrupt if the chosen snapshot is missing or damaged.
         """
         step, owner, source = formed.resume_step, self._owner, formed.sources[self._slot]
-        rung: str = source.rung
-        if rung in ("live", "ready"):
+        kind: str = source.kind
+        if kind in ("live", "ready"):
             if owner.step != step:
                 raise SnapshotIncomplete("the live state is from a different step", step=step, live=owner.step)
-            return [Fetched(rung)]
-        if rung not in ("snapshot", "parity", "stale"):
+            return [Fetched(kind)]
+        if kind not in ("snapshot", "parity", "stale"):
             return []
-        kept = source.step if rung == "stale" else step
-        if rung in ("parity", "stale"):
+        kept = source.step if kind == "stale" else step
+        if kind in ("parity", "stale"):
             made = self._rebuild(kept, formed.kept, owner.keepers(formed.kept))
-            rung = made if rung == "parity" else rung
+            kind = made if kind == "parity" else kind
         with ExitStack() as opened:
             try:
                 since_ns = time.monotonic_ns()
-                halves, tensors, metadata = self._read(kept, formed.kept.number, opened)
+                buffers, tensors, metadata = self._read(kept, formed.kept.number, opened)
                 try:
                     owner.load(step, tensors, over(metadata))
                 finally:  # if load() fails because of damaged data, the damage is the error to report
-                    self._verify_loaded(halves, since_ns)
+                    self._verify_loaded(buffers, since_ns)
             except SnapshotError:
                 owner.forget()  # the state may now mix two steps
                 raise
-        return [Fetched(rung, tensors.nbytes, len(tensors))]
+        return [Fetched(kind, tensors.nbytes, len(tensors))]
 
     def fill(self, step: int, wished: Mapping[str, torch.Tensor]) -> list[str]:
         """Fill named weights and buffers from any rank's snapshot of `step`. Returns the names not found here."""
@@ -94,8 +94,8 @@ class Memory:
         try:
             with ExitStack() as opened:
                 partition = self._owner.partition
-                halves = [self._open(slot, half, step, opened) for slot, half in self._where(step, partition)]
-                pieces = Pieces(half.with_tied_names() for half in halves)
+                buffers = [self._open(slot, buffer, step, opened) for slot, buffer in self._where(step, partition)]
+                pieces = Pieces(buffer.with_tied_names() for buffer in buffers)
                 for name, state in pieces.names():
                     if name in wished and state in MODEL_STATES:
                         for keeper, _, _ in pieces.parts(name, state, None):
@@ -113,28 +113,30 @@ class Memory:
         if not slots:
             return "", []
         here = {*slots} <= dict(self._where(step, partition)).keys()
-        rung = "snapshot" if here else self._rebuild(step, formed.kept, sorted(slots))
-        halves = [self._open(slot, half, step, opened) for slot, half in self._where(step, partition) if slot in slots]
-        for half in halves:
-            half.verify()
-        if lost := {*slots} - {half.slot for half in halves}:
+        kind = "snapshot" if here else self._rebuild(step, formed.kept, sorted(slots))
+        buffers = [
+            self._open(slot, buffer, step, opened) for slot, buffer in self._where(step, partition) if slot in slots
+        ]
+        for buffer in buffers:
+            buffer.verify()
+        if lost := {*slots} - {buffer.slot for buffer in buffers}:
             raise SnapshotIncomplete("no complete snapshot", step=step, slot=min(lost))
-        return rung, [half.with_tied_names() for half in halves]
+        return kind, [buffer.with_tied_names() for buffer in buffers]
 
     def _rebuild(self, step: int, before: Partition, slots: Iterable[int]) -> str:
         """Bring these ranks' snapshots into this host's memory. Returns "parity" if any was decoded, else "remote"."""
-        rung, here = "remote", dict(self._where(step, before.number))
+        kind, here = "remote", dict(self._where(step, before.number))
         for peer in slots:
             if peer in here:
                 continue
             self._session.lease.renew(Phase.WAITING)  # waits for other hosts; a fence interrupts it
             rebuilt = self._snapshots.redundancy.rebuild(peer, step, before.number, self._snapshots.host_bytes)
             log.info("slot %d after step %d rebuilt in %.3f s: %s", peer, step, rebuilt.seconds, rebuilt.source)
-            rung = "parity" if rebuilt.source == "parity" else rung
+            kind = "parity" if rebuilt.source == "parity" else kind
             if peer == self._slot:
-                self._snapshots.rebuilt(rebuilt.half, step, before.number)
+                self._snapshots.rebuilt(rebuilt.index, step, before.number)
         self._session.lease.renew(Phase.RECOVERING)
-        return rung
+        return kind
 
     def _read(
         self, step: int, partition: int, opened: ExitStack
@@ -142,31 +144,31 @@ class Memory:
         """Return the buffers used, the tensors and the metadata of `step`. Unsplit tensors are views of the arenas."""
         owner, where = self._owner, dict(self._where(step, partition))
         peers, mark = owner.peers(), mark_of(owner)
-        halves = [self._open(slot, where[slot], step, opened) for slot in peers if slot in where]
-        if len(halves) == len(peers) and all(half.table.plan_digest == mark for half in halves):
-            pieces = Pieces(halves)
+        buffers = [self._open(slot, where[slot], step, opened) for slot in peers if slot in where]
+        if len(buffers) == len(peers) and all(buffer.table.plan_digest == mark for buffer in buffers):
+            pieces = Pieces(buffers)
             wished = pieces.names()
-            metadata = next(half for half in halves if half.slot == self._slot).metadata(pieces.copy)
+            metadata = next(buffer for buffer in buffers if buffer.slot == self._slot).metadata(pieces.copy)
         else:
-            halves += [self._open(slot, half, step, opened) for slot, half in where.items() if slot not in peers]
-            halves = [half.with_tied_names() for half in halves if half.table.plan_digest != mark]
-            if not halves:
+            buffers += [self._open(slot, buffer, step, opened) for slot, buffer in where.items() if slot not in peers]
+            buffers = [buffer.with_tied_names() for buffer in buffers if buffer.table.plan_digest != mark]
+            if not buffers:
                 lost = next(slot for slot in peers if slot not in where)
                 raise SnapshotIncomplete("no complete snapshot", step=step, slot=lost)
-            old, own = old_of(halves, "this host's memory"), owner.metadata()
+            old, own = old_of(buffers, "this host's memory"), owner.metadata()
             # Each replica has its own module buffers, so prefer the same replica number if the count is unchanged.
-            halves.sort(key=lambda half: (old.of_another_replica(half.slot, own["origin"]), half.slot))
-            pieces = Pieces(halves)
+            buffers.sort(key=lambda buffer: (old.of_another_replica(buffer.slot, own["origin"]), buffer.slot))
+            pieces = Pieces(buffers)
             wished, metadata = wanted(owner.entries(), own, old), compose(owner, old, pieces.copy)
         regions = {key: owner.region(*key, pieces.shape(*key)) for key in wished}
-        return halves, _LazyTensors(pieces, regions, partial(self._session.lease.renew, Phase.RECOVERING)), metadata
+        return buffers, _LazyTensors(pieces, regions, partial(self._session.lease.renew, Phase.RECOVERING)), metadata
 
     def _where(self, step: int, partition: int) -> list[tuple[int, int]]:
         """Return (slot, buffer index) for each of this host's snapshots of that step and partition."""
         found: dict[int, int] = {}
-        for half in self._snapshots.connect().list():  # ordered, so a main buffer is preferred to a spare
-            if _kept(half, step) and half.partition == partition:
-                found.setdefault(half.slot, half.half)
+        for buffer in self._snapshots.connect().list():  # ordered, so a main buffer is preferred to a spare
+            if _kept(buffer, step) and buffer.partition == partition:
+                found.setdefault(buffer.slot, buffer.index)
         return list(found.items())
 
     def _open(self, slot: int, index: int, step: int, opened: ExitStack) -> Snapshot:
@@ -176,24 +178,24 @@ class Memory:
         self._session.lease.renew(Phase.RECOVERING)
         return Snapshot(mapped, step, client, digests=slot == self._slot)
 
-    def _verify_loaded(self, halves: Sequence[Snapshot], since_ns: int) -> None:
+    def _verify_loaded(self, buffers: Sequence[Snapshot], since_ns: int) -> None:
         """Verify every snapshot that was read from. This rank's own comes first: other ranks rely on its result."""
         self._session.lease.renew(Phase.WAITING)
         try:
-            for half in sorted(halves, key=lambda half: half.slot != self._slot):
-                if half.was_read:
-                    half.verify(since_ns)
+            for buffer in sorted(buffers, key=lambda buffer: buffer.slot != self._slot):
+                if buffer.was_read:
+                    buffer.verify(since_ns)
         except PeerLost:
             self._owner.forget()  # without the manager, what was loaded stays unverified
             raise
         finally:
             self._session.lease.renew(Phase.RECOVERING)
-        for half in halves:
-            half.confirm()
+        for buffer in buffers:
+            buffer.confirm()
 
 
-def _kept(half: HalfInfo, step: int) -> bool:
-    return half.step == step and half.whole and half.slot != PARITY_SLOT
+def _kept(buffer: BufferInfo, step: int) -> bool:
+    return buffer.step == step and buffer.whole and buffer.slot != PARITY_SLOT
 
 
 class _LazyTensors(Mapping[tuple[str, str], torch.Tensor]):
@@ -220,13 +222,13 @@ class _LazyTensors(Mapping[tuple[str, str], torch.Tensor]):
 class Snapshot(Keeper):
     """A snapshot buffer that is being read. Do not train on its tensors before verify() returns."""
 
-    def __init__(self, mapped: MappedHalf, step: int, client: SmpClient, *, digests: bool) -> None:
+    def __init__(self, mapped: MappedBuffer, step: int, client: ManagerClient, *, digests: bool) -> None:
         """With `digests`, this process digests the data as it is read. Otherwise verify() asks the manager."""
-        self.mapped, self.table = mapped, mapped.half.read(step)
+        self.mapped, self.table = mapped, mapped.buffer.read(step)
         super().__init__(mapped.slot, self.table.entries, self.table.metadata)
         self.was_read = False
         self._client = client
-        self._running = RunningDigest(mapped.half.data()) if digests else None
+        self._running = RunningDigest(mapped.buffer.data()) if digests else None
         self._verified = self._extra_verified = False
 
     def with_tied_names(self) -> Snapshot:
@@ -246,24 +248,24 @@ class Snapshot(Keeper):
         if self._running is None:
             self._client.verify(*where, time.monotonic_ns() if since_ns is None else since_ns)
         else:
-            self._check(partial(self.mapped.half.verify, self._running.digest))
+            self._check(partial(self.mapped.buffer.verify, self._running.digest))
             self._client.verified(*where)
         self._verified = True
 
     def confirm(self) -> None:
         """Raise SnapshotIncomplete if it was overwritten meanwhile."""
-        self.mapped.half.confirm(self.table)
+        self.mapped.buffer.confirm(self.table)
 
     def elements(self, piece: Piece, part: Piece) -> torch.Tensor:
         """See Keeper."""
         assert isinstance(piece, ArenaEntry)
         if piece.state == "extra" and not self._extra_verified:
-            self._check(partial(self.mapped.half.verify_extra, self.table))
+            self._check(partial(self.mapped.buffer.verify_extra, self.table))
             self._extra_verified = True
         self.was_read = True
         if self._running is not None:
             self._running.add(piece.offset - HEADER_BYTES, piece.offset - HEADER_BYTES + piece.nbytes)
-        flat = tensor_of(self.mapped.half.view(piece), piece.dtype, (piece.stop - piece.start,))
+        flat = tensor_of(self.mapped.buffer.view(piece), piece.dtype, (piece.stop - piece.start,))
         return flat[part.start - piece.start : part.stop - piece.start]
 
     def _check(self, check: Callable[[], None]) -> None:

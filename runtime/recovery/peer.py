@@ -39,10 +39,10 @@ def transfer_state(owner: StateOwner, group: Group, formed: Form) -> list[Fetche
     """Send and receive state as the Form specifies. Raises Fenced or PeerLost."""
     source = formed.sources[group.rank]
     for rank, other in sorted(formed.sources.items()):
-        if other.rung == "peer" and other.peer == group.rank:
+        if other.kind == "peer" and other.peer == group.rank:
             entries = [(entry.name, entry.state, entry.tensor) for entry in owner.entries()]
             send_parcel(group, rank, owner.metadata(), entries)
-    if source.rung != "peer":
+    if source.kind != "peer":
         return []
     parcel = receive_parcel(group, source.peer)
     owner.load(formed.resume_step, parcel.tensors, parcel.metadata)

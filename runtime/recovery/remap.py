@@ -78,7 +78,7 @@ class Old:
         return next(iter(self.slots.values()))["origin"]
 
     @property
-    def units(self) -> int:
+    def layers(self) -> int:
         """Number of layers in the model."""
         return int(self.first["units"])
 
@@ -192,7 +192,7 @@ def _lossy(old: Old, hosted: Collection[str]) -> InexactHistory:
     """Return since when the old run was inexact, and which of the hosted layers it had rebuilt."""
     found = [meta["lossy"] for meta in old.slots.values() if "lossy" in meta]
     since = min((lossy["since"] for lossy in found if lossy["since"]), default=0)
-    rebuilt = {unit: step for lossy in found for unit, step in lossy["rebuilt"].items() if unit in hosted}
+    rebuilt = {layer: step for lossy in found for layer, step in lossy["rebuilt"].items() if layer in hosted}
     return {"since": since, "rebuilt": rebuilt}
 
 

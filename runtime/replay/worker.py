@@ -81,7 +81,18 @@ class Replay:
         record = request.trainers[trainer - 1] if trainer <= len(request.trainers) else TrainerRecord()
         resume = f"{record.start}:{record.checkpoint}" if record.checkpoint else ""
         identity = Identity(
-            0, 0, 1, 0, job="", token="", agent="", smp="", coordinator="", faults="", snapshots=False, resume=resume
+            0,
+            0,
+            1,
+            0,
+            job="",
+            token="",
+            agent="",
+            manager_socket="",
+            coordinator="",
+            faults="",
+            snapshots=False,
+            resume=resume,
         )
         page = LeasePage(memoryview(mmap.mmap(-1, PAGE_BYTES)))
         observer = _PassObserver(0, (), page)
@@ -166,7 +177,7 @@ class ReplayWorker(Worker):
         title = "first NaN" if len(self._search.found) > 1 else "first non-finite tensor"
         print(f"{title}: {found.what}\n  {found.shape}: {found.nans} NaN, {found.infinities} infinite")
         if found.microbatch >= 0:
-            samples = list(self.engine.feed.source.samples(self._replay.request.step, found.microbatch))
+            samples = list(self.engine.prefetcher.source.samples(self._replay.request.step, found.microbatch))
             print(f"  microbatch {found.microbatch}, samples {samples or 'unknown (the data has no indices)'}")
         if self._replay.request.debug:
             print("`tensor` is that tensor; `up` leads to the frames that computed it")

@@ -15,9 +15,9 @@ from typing import Any, Final
 
 import torch
 
-from holdfast.ckpt.memory.arena import HEADER_BYTES, ArenaEntry, HalfState
+from holdfast.ckpt.memory.arena import HEADER_BYTES, ArenaEntry, BufferState
 from holdfast.ckpt.memory.digest import DIGEST_BLOCK_BYTES, NO_PREFIX, Prefix, block_sum, digest_from
-from holdfast.ckpt.memory.memfd import MappedHalf
+from holdfast.ckpt.memory.memfd import MappedBuffer
 from holdfast.ckpt.util.madvise import populate
 from holdfast.proto.errors import SnapshotError
 from holdfast.proto.ids import NO_STEP
@@ -44,7 +44,7 @@ class CopyJob:
     """The result of mark_of() for the owner."""
     replicas: dict[int, list[Entry]]
     """Each holder's share of the replicated state. Empty if this rank does not compute its parity."""
-    half: int = -1
+    buffer: int = -1
     protected: int = NO_STEP
     sealed: int = NO_STEP
     changed: Callable[[], Collection[str]] = tuple
@@ -71,7 +71,7 @@ class _FrozenCopy:
 class SnapshotBuffer:
     """Owns `mapped`. One thread at a time."""
 
-    def __init__(self, mapped: MappedHalf, device: Device) -> None:
+    def __init__(self, mapped: MappedBuffer, device: Device) -> None:
         self.mapped = mapped
         self._device = device
         self._views: tuple[object, list[torch.Tensor]] = None, []
@@ -83,26 +83,26 @@ class SnapshotBuffer:
         """Unmap the buffer. The manager keeps its content."""
         self._views = None, []
         if self._locked:
-            self._device.unlock(self.mapped.half.memory)
+            self._device.unlock(self.mapped.buffer.memory)
         self.mapped.close()
 
     def write(self, job: CopyJob, incarnation: int, tracker: WriteTracker, midway: Callable[[], None]) -> None:
         """Copy the job's state: FILLING, bytes, COPIED. `midway` is a point for fault injection."""
-        half = self.mapped.half
+        buffer = self.mapped.buffer
         if self._fill < 0:
-            populate(half.memory, 0, half.nbytes)
+            populate(buffer.memory, 0, buffer.nbytes)
         if not self._locked:  # Page-locking is slow. Here it overlaps a step instead of delaying a recovery.
-            self._device.lock(half.memory)
+            self._device.lock(buffer.memory)
             self._locked = True
-        intact = half.peek()[2] == self._fill and not half.judged(self._fill, HalfState.CORRUPT)
+        intact = buffer.peek()[2] == self._fill and not buffer.judged(self._fill, BufferState.CORRUPT)
         count, version = tracker.look(_frozen_tensors(job.entries))
-        placed = half.begin(job.step, job.plan, incarnation, [arena_entry(one) for one in job.entries], job.metadata)
-        fill, frozen = half.peek()[2], self._frozen
+        placed = buffer.begin(job.step, job.plan, incarnation, [arena_entry(one) for one in job.entries], job.metadata)
+        fill, frozen = buffer.peek()[2], self._frozen
         same = intact and frozen is not None and (frozen.entries, frozen.version) == (placed[:count], version)
         if frozen and not (same and self._scrub(frozen, (fill - frozen.fill) % SCRUB_FILLS)):
             frozen = None
         if job.replicas or (count and not frozen):
-            clear_gaps(half, placed)
+            clear_gaps(buffer, placed)
         first = count if frozen else 0
         sources = [entry.tensor for entry in job.entries]
         targets = self._targets(placed, [source.shape for source in sources])
@@ -113,10 +113,10 @@ class SnapshotBuffer:
         if names := job.changed():
             raise SnapshotError(f"{min(names)} changed while step {job.step} was copied; later steps clone it first")
         if frozen:
-            half.data()[frozen.prefix.blocks * DIGEST_BLOCK_BYTES :][: len(frozen.rest)] = frozen.rest
+            buffer.data()[frozen.prefix.blocks * DIGEST_BLOCK_BYTES :][: len(frozen.rest)] = frozen.rest
         elif count:
             frozen = self._digested(placed[:count], version, fill)
-        half.finish(frozen.prefix if frozen else NO_PREFIX)
+        buffer.finish(frozen.prefix if frozen else NO_PREFIX)
         self._frozen, self._fill = frozen, fill
 
     def _copy(self, targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], mark: Any) -> None:
@@ -124,7 +124,7 @@ class SnapshotBuffer:
         self._device.copy_to_host([targets[index] for index in filled], [sources[index] for index in filled], mark)
 
     def _digested(self, entries: tuple[ArenaEntry, ...], version: int, fill: int) -> _FrozenCopy:
-        data = self.mapped.half.data()[: entries[-1].offset + entries[-1].nbytes - HEADER_BYTES]
+        data = self.mapped.buffer.data()[: entries[-1].offset + entries[-1].nbytes - HEADER_BYTES]
         blocks = data.nbytes // DIGEST_BLOCK_BYTES
         slices = tuple(block_sum(data, range(index, blocks, SCRUB_FILLS)) for index in range(SCRUB_FILLS))
         prefix = Prefix(blocks, digest_from(sum(slices)))
@@ -133,13 +133,13 @@ class SnapshotBuffer:
     def _scrub(self, frozen: _FrozenCopy, index: int) -> bool:
         """Whether one slice of the frozen weights is still what was copied."""
         blocks = range(index, frozen.prefix.blocks, SCRUB_FILLS)
-        return block_sum(self.mapped.half.data(), blocks) == frozen.slices[index]
+        return block_sum(self.mapped.buffer.data(), blocks) == frozen.slices[index]
 
     def _targets(self, placed: Sequence[ArenaEntry], shapes: list[torch.Size]) -> list[torch.Tensor]:
         """Tensors over the entries. They are cached, because making them takes the GIL from training."""
         if self._views[0] != (placed, shapes):
-            half = self.mapped.half
-            made = [tensor_of(half.view(one), one.dtype, shape) for one, shape in zip(placed, shapes, strict=True)]
+            buffer = self.mapped.buffer
+            made = [tensor_of(buffer.view(one), one.dtype, shape) for one, shape in zip(placed, shapes, strict=True)]
             self._views = (placed, shapes), made
         return self._views[1]
 

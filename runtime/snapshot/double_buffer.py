@@ -40,12 +40,14 @@ SILENT_NS: Final = 3_000_000_000
 def choose(steps: Sequence[int], step: int, durability: Durability, *, must: bool = False) -> int | None:
     """Return the buffer for a snapshot of `step`, or None to skip it. `must`: recovery or the job's end needs it."""
     if durability.placement:
-        half = choose_protected_half(steps, step, sealed=durability.sealed, protected=durability.protected, must=must)
+        buffer = choose_protected_buffer(
+            steps, step, sealed=durability.sealed, protected=durability.protected, must=must
+        )
     else:
-        half = choose_half(steps, durability.sealed)
-    if half is None or must or steps[half] == NO_STEP:
-        return half
-    return None if steps[half] == reserved(steps, durability) else half
+        buffer = choose_buffer(steps, durability.sealed)
+    if buffer is None or must or steps[buffer] == NO_STEP:
+        return buffer
+    return None if steps[buffer] == reserved(steps, durability) else buffer
 
 
 def choose_spare(spares: Mapping[int, int], durability: Durability) -> int | None:
@@ -69,7 +71,7 @@ def former(held: Sequence[tuple[int, int]], now: int, resumed: tuple[int, int], 
         return None
     if resumed[1] != now:
         return held.index(resumed) if resumed in held else None
-    others = [(step, half) for half, (step, under) in enumerate(held) if under != now and step != NO_STEP]
+    others = [(step, buffer) for buffer, (step, under) in enumerate(held) if under != now and step != NO_STEP]
     return min(others)[1] if others else None
 
 
@@ -78,13 +80,13 @@ def patient(*, beat_age_ns: int, held_ns: int, nbytes: int = 0) -> bool:
     return beat_age_ns <= SILENT_NS and held_ns <= HOLD_NS + allowance_s(nbytes) * 1e9
 
 
-def choose_half(steps: Sequence[int], keep: int) -> int:
+def choose_buffer(steps: Sequence[int], keep: int) -> int:
     """Return the buffer to overwrite: the older one, unless it holds `keep`, the newest step that all ranks hold."""
-    free = [half for half, step in enumerate(steps) if step == NO_STEP or step != keep]
-    return min(free, key=lambda half: steps[half])
+    free = [buffer for buffer, step in enumerate(steps) if step == NO_STEP or step != keep]
+    return min(free, key=lambda buffer: steps[buffer])
 
 
-def choose_protected_half(
+def choose_protected_buffer(
     steps: Sequence[int], step: int, *, sealed: int, protected: int, must: bool = False
 ) -> int | None:
     """Return the buffer for a snapshot of `step` in a job with parity, or None to skip it.
@@ -92,8 +94,8 @@ def choose_protected_half(
     `must` is set for the resume step and the last step, which may overwrite a snapshot that has no parity.
     """
     kept = needed(steps, step, sealed=sealed, protected=protected, must=must)
-    free = [half for half, held in enumerate(steps) if held not in kept]
-    return min(free, key=lambda half: steps[half]) if free else None
+    free = [buffer for buffer, held in enumerate(steps) if held not in kept]
+    return min(free, key=lambda buffer: steps[buffer]) if free else None
 
 
 class SaverReservation:

@@ -14,9 +14,9 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
-from holdfast.ckpt.memory.client import SmpClient
+from holdfast.ckpt.memory.client import ManagerClient
 from holdfast.ckpt.memory.deadlines import allowance_s
-from holdfast.ckpt.parity.client import NO_DUTY, PARITY_SLOT, ProtectedPage, ProtectorClient, Rebuilt
+from holdfast.ckpt.parity.client import NO_DUTY, PARITY_SLOT, ParityServiceClient, ProtectedPage, Rebuilt
 from holdfast.ckpt.parity.replica_delivery import Delivery, Image, ParityWork
 from holdfast.ckpt.parity.seal_record import SealRecord
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError
@@ -44,9 +44,9 @@ class ParityClient:
 
     def __init__(self, identity: Identity) -> None:
         self._identity = identity
-        self._client: ProtectorClient | None = None
+        self._client: ParityServiceClient | None = None
         self._page: ProtectedPage | None = None
-        self._rebuilding: ProtectorClient | None = None
+        self._rebuilding: ParityServiceClient | None = None
         self._delivery: Delivery | None = None
         self._missed = False
         self._alarms = 0
@@ -56,7 +56,7 @@ class ParityClient:
 
     def protected(self) -> tuple[int, int]:
         """Return the (placement, step) that this host has protected, or (0, NO_STEP)."""
-        if not self._identity.protector:
+        if not self._identity.parity_service:
             return 0, NO_STEP
         try:
             if self._client is not None and self._client.is_lost:  # a dead service's page never changes again
@@ -77,7 +77,7 @@ class ParityClient:
 
     def keep(self, step: int) -> bool:
         """Retain the parity of `step`, protected on all hosts, until a newer step is. False if not delivered."""
-        if not self._identity.protector:
+        if not self._identity.parity_service:
             return False
         if step == NO_STEP:
             return True
@@ -90,7 +90,7 @@ class ParityClient:
 
     def announce(self, slot: int, step: int) -> ParityWork | None:
         """Announce a snapshot of `step` in `slot`. Returns the parity that this rank can compute for its host."""
-        if not self._identity.protector or not self.placement:
+        if not self._identity.parity_service or not self.placement:
             return None
         try:
             if self._delivery is None:
@@ -115,7 +115,7 @@ class ParityClient:
 
         `host_bytes` is the size of a host's snapshots. Raises SnapshotIncomplete if too few shards are left.
         """
-        if not self._identity.protector:
+        if not self._identity.parity_service:
             raise SnapshotError("this host has no parity service", slot=slot, step=step)
         try:
             self._rebuilding = self._connected()
@@ -140,11 +140,11 @@ class ParityClient:
             self._alarms = alarms
             log.error("%s", self._alarm)
 
-    def _connected(self) -> ProtectorClient:
+    def _connected(self) -> ParityServiceClient:
         if self._client is None:
             identity = self._identity
-            self._client = ProtectorClient(
-                identity.protector, job=identity.job, token=identity.token, role="rank", timeout_s=2.0
+            self._client = ParityServiceClient(
+                identity.parity_service, job=identity.job, token=identity.token, role="rank", timeout_s=2.0
             )
             self._missed = False
         return self._client
@@ -161,15 +161,15 @@ class ParityClient:
         self._client, self._page, self._delivery, self._alarms = None, None, None, 0
 
 
-def held_parity(client: SmpClient) -> tuple[HeldParity, ...]:
+def held_parity(client: ManagerClient) -> tuple[HeldParity, ...]:
     """Return the complete parity that a host's snapshot manager holds."""
     held: dict[tuple[int, int, int, int], list[int]] = {}
-    for half in client.list():
-        if half.slot != PARITY_SLOT or not half.whole:
+    for buffer in client.list():
+        if buffer.slot != PARITY_SLOT or not buffer.whole:
             continue
         try:
-            with client.open(half.slot, half.half) as mapped:
-                table = mapped.half.read()
+            with client.open(buffer.slot, buffer.index) as mapped:
+                table = mapped.buffer.read()
         except SnapshotError as error:
             log.warning("cannot read stored parity: %s", error)
             continue

@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 
-from holdfast.ckpt.memory.arena import ArenaEntry, Half
+from holdfast.ckpt.memory.arena import ArenaBuffer, ArenaEntry
 from holdfast.ckpt.memory.table import ALIGN_BYTES, HEADER_BYTES, aligned, layout
 from holdfast.ckpt.pieces import assign_owners
 
@@ -46,12 +46,12 @@ def marked(metadata: Any, *, replicated: bool) -> Any:
     return {"replicated": True, "blob": metadata} if replicated else metadata
 
 
-def clear_gaps(half: Half, placed: Sequence[ArenaEntry]) -> None:
+def clear_gaps(buffer: ArenaBuffer, placed: Sequence[ArenaEntry]) -> None:
     """Zero the padding after each entry.
 
     Bytes left by another layout, such as a step without optimizer state, are not state but would be in the image.
     """
-    memory = half.memory
+    memory = buffer.memory
     for entry in placed:
         end = entry.offset + entry.nbytes
         if gap := -end % ALIGN_BYTES:

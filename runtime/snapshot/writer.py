@@ -33,9 +33,9 @@ from typing import Any, Final
 import torch
 
 from holdfast.ckpt.memory import metadata as blob
-from holdfast.ckpt.memory.arena import HALVES, SPARES, arena_bytes
+from holdfast.ckpt.memory.arena import BUFFERS, SPARES, arena_bytes
 from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
-from holdfast.ckpt.memory.client import HalfInfo, SmpClient
+from holdfast.ckpt.memory.client import BufferInfo, ManagerClient
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.ckpt.parity.replica_delivery import ParityWork
@@ -53,7 +53,7 @@ from ..rank.session import Session
 from ..state.owner import Entry, StateOwner, mark_of
 from ..state.tensor_views import DTYPES, arena_entry, as_cpu, whole_sizes
 from .buffer import CopyJob, SnapshotBuffer
-from .double_buffer import SaverReservation, choose, choose_half, choose_spare, former
+from .double_buffer import SaverReservation, choose, choose_buffer, choose_spare, former
 from .parity_client import ParityClient, held_parity
 from .replica_shards import images_of, marked, shares
 
@@ -89,12 +89,12 @@ class Snapshots:
         self._slot = identity.rank
         self.every = identity.snapshot_every or every
         self._sparse = identity.snapshot_every > 0
-        self.enabled = identity.snapshots and bool(identity.smp)
+        self.enabled = identity.snapshots and bool(identity.manager_socket)
         self.durability = Durability()
         """The result of the last barrier."""
         self.admits: Callable[[CopyJob], bool] = lambda job: True
         """Whether a state may become a snapshot. The copy thread asks before it touches a buffer."""
-        self._client: SmpClient | None = None
+        self._client: ManagerClient | None = None
         self._buffers: dict[int, SnapshotBuffer] = {}  # halves and spares
         self._tracker = WriteTracker()
         self._spares = dict.fromkeys(SPARES, NO_STEP)  # the step in each spare, except those that got no memory
@@ -126,12 +126,12 @@ class Snapshots:
     def steps(self) -> list[int]:
         """Return each buffer's complete step under the current partition, or NO_STEP. Call after fence()."""
         now = self._owner.partition
-        return [step if self._under[half] == now else NO_STEP for half, step in self._steps.items()]
+        return [step if self._under[buffer] == now else NO_STEP for buffer, step in self._steps.items()]
 
     def _reported_steps(self) -> list[int]:
         """Like steps(), but with steps overwritten by a stop: other hosts must retain them to decode this host's."""
         with self._gate:
-            return [self._given_up.get(half, step) for half, step in enumerate(self.steps())]
+            return [self._given_up.get(buffer, step) for buffer, step in enumerate(self.steps())]
 
     def holdings(self) -> Holdings:
         """Return what this rank reports at the barrier."""
@@ -152,14 +152,14 @@ class Snapshots:
         self.saver.tell(self._slot, self.steps(), self.durability)
         if not self.enabled or (step % self.every and not must):
             return
-        half = choose(self.steps(), step, self.durability, must=must)
-        half = 1 - half if half is not None and half == self._former else half
-        if half is None:
-            self._put_off(job := self._job(step))
+        buffer = choose(self.steps(), step, self.durability, must=must)
+        buffer = 1 - buffer if buffer is not None and buffer == self._former else buffer
+        if buffer is None:
+            self._defer(job := self._job(step))
             if not self._start_spare(job):
                 self._count_skipped()
             return
-        self._start(half, self._job(step))
+        self._start(buffer, self._job(step))
 
     def _start_spare(self, job: CopyJob) -> bool:
         """Start a copy into a spare buffer if parity is what keeps both halves busy. Returns whether it did."""
@@ -172,7 +172,7 @@ class Snapshots:
         self.skipped += 1
         self._session.lease.snapshot(max([*self.steps(), *self._spares.values()]), self.skipped)
 
-    def _put_off(self, job: CopyJob) -> None:
+    def _defer(self, job: CopyJob) -> None:
         self._waiting, self._session.lease.on_hold = job, self._stopped
 
     def _stopped(self) -> None:
@@ -180,9 +180,9 @@ class Snapshots:
         with self._gate:
             job, sealed = self._waiting, self.durability.sealed
             if job is not None and NO_STEP < sealed == max(steps := self._reported_steps()):
-                half = choose_half(steps, sealed)
-                self._given_up[half] = steps[half]
-                self._start(half, job)
+                buffer = choose_buffer(steps, sealed)
+                self._given_up[buffer] = steps[buffer]
+                self._start(buffer, job)
                 self._waiting = None
 
     def _leave_out(self) -> bool:
@@ -190,14 +190,14 @@ class Snapshots:
         with self._gate:
             job, self._waiting = self._waiting, None
         if job is not None:
-            self._session.lease.owe(False)
+            self._session.lease.set_snapshot_pending(False)
         return job is not None
 
     @property
     def settled(self) -> bool:
         """Whether no copy is in progress or waiting."""
         with self._gate:
-            return self._waiting is None and self.whole(0)
+            return self._waiting is None and self.wait_for_copy(0)
 
     def _job(self, step: int) -> CopyJob:
         """Describe the copy of the live state after `step`. Tensors that may change soon are cloned now."""
@@ -208,12 +208,12 @@ class Snapshots:
         whole = [entry for share in split.values() for entry in share]
         return CopyJob(step, entries, meta, self._device.mark(), mark_of(self._owner), replicas, whole=whole)
 
-    def _start(self, half: int, job: CopyJob) -> None:
+    def _start(self, buffer: int, job: CopyJob) -> None:
         """Queue a copy into buffer `half`, whose content is no longer needed."""
         with self._gate:
-            self._record(half, NO_STEP)
-            self._under[half] = self._owner.partition
-            self._queue(replace(job, half=half, protected=self.durability.protected, sealed=self.durability.sealed))
+            self._record(buffer, NO_STEP)
+            self._under[buffer] = self._owner.partition
+            self._queue(replace(job, buffer=buffer, protected=self.durability.protected, sealed=self.durability.sealed))
 
     def _queue(self, job: CopyJob) -> None:
         """Pass a job to the copy thread, which only calls `admits` if it has no buffer. The caller holds `_gate`."""
@@ -223,17 +223,17 @@ class Snapshots:
 
     def _reusable_steps(self) -> dict[int, int]:
         """Return the step in each main buffer, except the one retained from the former partition."""
-        return {half: step for half, step in enumerate(self.steps()) if half != self._former}
+        return {buffer: step for buffer, step in enumerate(self.steps()) if buffer != self._former}
 
-    def _start_waiting(self, half: int) -> None:
+    def _start_waiting(self, buffer: int) -> None:
         """Start the copy that is waiting for a buffer. The caller holds `_gate`."""
         job, self._waiting = self._waiting, None
         assert job is not None
-        self._start(half, job)
+        self._start(buffer, job)
 
     def _record(self, index: int, step: int) -> None:
         """Note which step a half or a spare holds."""
-        if index in HALVES:
+        if index in BUFFERS:
             self._steps[index] = step
         elif index in self._spares:
             self._spares[index] = step
@@ -242,7 +242,7 @@ class Snapshots:
         """Clear this buffer so that no rank restores from it."""
         self._record(index, NO_STEP)
         if index in self._buffers:
-            self._buffers[index].mapped.half.clear()
+            self._buffers[index].mapped.buffer.clear()
 
     def _discard_step(self, step: int) -> None:
         """Clear every buffer that holds `step`."""
@@ -262,14 +262,14 @@ class Snapshots:
                 raise ConfigError(f"cannot snapshot {entry.name}: dtype {entry.tensor.dtype} is not supported")
         return entries, marked(meta, replicated=len(split) > 1), split
 
-    def whole(self, timeout_s: float | None = None) -> bool:
+    def wait_for_copy(self, timeout_s: float | None = None) -> bool:
         """Wait up to `timeout_s` for the copy in progress, and return whether it is complete."""
         return self._idle.wait(timeout_s)
 
-    def fence(self) -> None:
+    def wait_before_update(self) -> None:
         """Before the live state changes, wait for the copy in progress and stop all other readers of the state."""
         self._leave_out()
-        self.whole()
+        self.wait_for_copy()
         self.redundancy.let_go()
 
     # ---- the copy thread ----------------------------------------------------------------------------
@@ -278,14 +278,14 @@ class Snapshots:
         while (job := self._jobs.get()) is not None:
             work = None
             try:
-                work = self._copy(job) if self.admits(job) and job.half >= 0 else None
+                work = self._copy(job) if self.admits(job) and job.buffer >= 0 else None
             except Exception as error:  # after any error, training continues unprotected, with a warning
                 self.skipped += 1
                 log.warning("snapshot skipped: %s", error)
                 self._reconnect()
             finally:
-                if job.half in HALVES:  # a stopped job waits until its last step is in a main buffer
-                    self._session.lease.owe(False)
+                if job.buffer in BUFFERS:  # a stopped job waits until its last step is in a main buffer
+                    self._session.lease.set_snapshot_pending(False)
                 with self._gate:
                     self._copies -= 1
                     if not self._copies:
@@ -303,23 +303,23 @@ class Snapshots:
 
     def _copy(self, job: CopyJob) -> ParityWork | None:
         """Fill a half or a spare. Returns the parity to compute next."""
-        delivered = job.half in HALVES and self.redundancy.keep(job.protected)
+        delivered = job.buffer in BUFFERS and self.redundancy.keep(job.protected)
         work = self.redundancy.announce(self._slot, job.step) if delivered and job.replicas else None
         for spare, step in list(self._spares.items()):
             if NO_STEP < step <= job.sealed:
                 self._buffer(spare, 1)
                 self._discard(spare)
         try:
-            buffer = self._buffer(job.half, arena_bytes([arena_entry(entry) for entry in job.entries], job.metadata))
+            buffer = self._buffer(job.buffer, arena_bytes([arena_entry(entry) for entry in job.entries], job.metadata))
         except SnapshotError as error:
-            if job.half in HALVES:
+            if job.buffer in BUFFERS:
                 raise
-            self._give_up_spare(job.half, error)
+            self._give_up_spare(job.buffer, error)
             return None
         midway = partial(self._session.injector.at, "snapshot", job.step)
         buffer.write(job, self._session.identity.incarnation, self._tracker, midway)
-        self.connect().copied(self._slot, job.half, job.step)
-        self._record(job.half, job.step)
+        self.connect().copied(self._slot, job.buffer, job.step)
+        self._record(job.buffer, job.step)
         self._session.lease.snapshot(job.step, self.skipped)
         return work
 
@@ -346,15 +346,15 @@ class Snapshots:
 
     # ---- the manager --------------------------------------------------------------------------------
 
-    def connect(self) -> SmpClient:
+    def connect(self) -> ManagerClient:
         """Return the connection to the manager. A restarted one is first offered the buffers. Raises PeerLost."""
         if self._client is not None and not self._client.is_lost:
             return self._client
         self._disconnect()
         identity = self._session.identity
         who = {"rank": identity.rank, "incarnation": identity.incarnation, "trainer": self._session.trainer}
-        client = self._client = SmpClient(
-            identity.smp, job=identity.job, token=identity.token, role="rank", timeout_s=_TIMEOUT_S, **who
+        client = self._client = ManagerClient(
+            identity.manager_socket, job=identity.job, token=identity.token, role="rank", timeout_s=_TIMEOUT_S, **who
         )
         for index, buffer in list(self._buffers.items()):
             # Offer empty buffers too: a buffer that the manager does not have must not be written to.
@@ -392,10 +392,10 @@ class Snapshots:
             self._allocate()
             return
         with contextlib.suppress(PeerLost):  # reported when the memory is allocated
-            self.connect().expect(self._slot, self._whole()[1])
+            self.connect().expect(self._slot, self._sizes()[1])
 
     def _allocate(self) -> None:
-        nbytes = self._whole()[1]
+        nbytes = self._sizes()[1]
         try:
             client = self.connect()
             if self._deferred:
@@ -403,9 +403,9 @@ class Snapshots:
                 if line := client.admit(parity=bool(self.redundancy.placement), report=True):
                     print(f"holdfast: {line}", file=sys.stderr, flush=True)
             # A smaller buffer from another plan holds the state to resume from. It grows when it is overwritten.
-            smaller = {half.half for half in client.list() if self._own(half) and half.nbytes < nbytes}
-            for half in sorted(self._steps.keys() - self._buffers.keys() - smaller):
-                self._buffer(half, nbytes)
+            smaller = {buffer.index for buffer in client.list() if self._own(buffer) and buffer.nbytes < nbytes}
+            for buffer in sorted(self._steps.keys() - self._buffers.keys() - smaller):
+                self._buffer(buffer, nbytes)
             self.host_bytes = client.held_bytes()
         except SnapshotError as error:
             raise ConfigError(f"{error}; {NO_ROOM_ADVICE}") from None
@@ -414,8 +414,8 @@ class Snapshots:
         if self._deferred:
             self._session.lease.renew(Phase.RECOVERING)
 
-    def _own(self, half: HalfInfo) -> bool:
-        return half.slot == self._slot and half.whole
+    def _own(self, buffer: BufferInfo) -> bool:
+        return buffer.slot == self._slot and buffer.whole
 
     def finish(self, group: Group, step: int) -> None:
         """Wait until all ranks hold a complete snapshot of `step`, with parity if the job has it. Collective.
@@ -425,7 +425,7 @@ class Snapshots:
         self._leave_out()
         for _ in range(TRIES):
             self._session.lease.renew(Phase.WAITING)
-            self.whole()
+            self.wait_for_copy()
             self._exchange_holdings(group)
             if self.durability.sealed == step or not self.enabled:
                 self._await_parity(group, step)
@@ -460,13 +460,13 @@ class Snapshots:
         try:
             with self.connect() as client:
                 last = max(self._steps.values())
-                unneeded = [half for half, step in self._steps.items() if step != last]
-                for half in unneeded + [spare for spare in SPARES if self._spares.get(spare, NO_STEP) <= last]:
-                    client.drop(self._slot, half)
+                unneeded = [buffer for buffer, step in self._steps.items() if step != last]
+                for buffer in unneeded + [spare for spare in SPARES if self._spares.get(spare, NO_STEP) <= last]:
+                    client.drop(self._slot, buffer)
         except (PeerLost, SnapshotError) as error:
             log.warning("the snapshot manager is unavailable: %s", error)
-        for half in list(self._buffers):
-            self._unmap(half)
+        for buffer in list(self._buffers):
+            self._unmap(buffer)
         self._tracker = WriteTracker()  # releases the tracked tensors
 
     # ---- a generation -------------------------------------------------------------------------------
@@ -482,18 +482,18 @@ class Snapshots:
             self._reconnect()
             return {self._owner.partition: {self._slot: frozenset(self.steps()) - {NO_STEP}}}
         held: dict[int, dict[int, frozenset[int]]] = {}
-        self._steps, self._spares = dict.fromkeys(HALVES, NO_STEP), dict.fromkeys(SPARES, NO_STEP)
-        for half in sorted(listed, key=lambda half: half.partition):
-            if half.whole and half.slot != PARITY_SLOT:
-                slots = held.setdefault(half.partition, {})
-                slots[half.slot] = slots.get(half.slot, frozenset()) | {half.step}
-                if half.slot == self._slot:
-                    self.rebuilt(half.half, half.step, half.partition)
+        self._steps, self._spares = dict.fromkeys(BUFFERS, NO_STEP), dict.fromkeys(SPARES, NO_STEP)
+        for buffer in sorted(listed, key=lambda buffer: buffer.partition):
+            if buffer.whole and buffer.slot != PARITY_SLOT:
+                slots = held.setdefault(buffer.partition, {})
+                slots[buffer.slot] = slots.get(buffer.slot, frozenset()) | {buffer.step}
+                if buffer.slot == self._slot:
+                    self.rebuilt(buffer.index, buffer.step, buffer.partition)
         return held
 
     def held_parity(self) -> tuple[HeldParity, ...]:
         """Return the parity that this host holds."""
-        if not self.enabled or not self._session.identity.protector:
+        if not self.enabled or not self._session.identity.parity_service:
             return ()
         try:
             return held_parity(self.connect())
@@ -503,22 +503,22 @@ class Snapshots:
 
     def image_bytes(self) -> int:
         """Return the snapshot bytes that parity covers once the optimizer has its state, or 0 without parity."""
-        if not self.enabled or not self._session.identity.protector:
+        if not self.enabled or not self._session.identity.parity_service:
             return 0
         if self._image_bytes is None:
-            self._image_bytes = self._whole(at_most=True)[0]
+            self._image_bytes = self._sizes(at_most=True)[0]
         return self._image_bytes
 
-    def _whole(self, *, at_most: bool = False) -> tuple[int, int]:
+    def _sizes(self, *, at_most: bool = False) -> tuple[int, int]:
         """Return the image and arena sizes after the first step. `at_most` is for parity, whose size cannot grow."""
         entries, meta, split = self._captured()
         future = [entry for entry in self._owner.future_entries(at_most=at_most) if not entry.shared]
         return whole_sizes(entries, future, meta, replicated=len(split) > 1)
 
-    def rebuilt(self, half: int, step: int, partition: int) -> None:
+    def rebuilt(self, buffer: int, step: int, partition: int) -> None:
         """Record that this rank's snapshot was rebuilt into buffer `half` from other hosts' data."""
-        self._record(half, step)
-        self._under[half] = partition
+        self._record(buffer, step)
+        self._under[buffer] = partition
 
     def invalidate_size(self) -> None:
         """Invalidate the cached snapshot size after repartitioning."""
@@ -542,27 +542,27 @@ class Snapshots:
         """
         self._prepare(step)
         self.durability = Durability.of(holdings, self.redundancy.placement)
-        halves = [(self._steps[half], self._under[half]) for half in (0, 1)]
-        self._former = former(halves, self._owner.partition, (step, before), self.durability.sealed)
+        buffers = [(self._steps[buffer], self._under[buffer]) for buffer in (0, 1)]
+        self._former = former(buffers, self._owner.partition, (step, before), self.durability.sealed)
         # Between snapshots, steps may have been computed from another rank's non-finite state, which is now undone.
         repeats = self._session.identity.recovery == "exact" and is_repeatable(self._device.device) and self.every == 1
-        for half in self._forget_after(step):
+        for buffer in self._forget_after(step):
             if not repeats:
-                self._discard(half)  # the recomputed step may differ
+                self._discard(buffer)  # the recomputed step may differ
         if self.enabled and before == self._owner.partition and step not in self.steps():
             self.begin(step, must=not self._sparse)
 
     def _forget_after(self, step: int) -> list[int]:
         """Stop counting main buffers newer than `step`, whose steps will be recomputed. Returns those buffers."""
-        newer = [half for half, held in self._steps.items() if held > step]
-        for half in newer:
-            self._record(half, NO_STEP)
+        newer = [buffer for buffer, held in self._steps.items() if held > step]
+        for buffer in newer:
+            self._record(buffer, NO_STEP)
         return newer
 
     def _retain_former(self, step: int, partition: int) -> None:
         """Reload the buffer table from the manager, and retain the snapshot of `step` under an earlier partition."""
-        for half in list(self._buffers):
-            self._unmap(half)  # any rank of this host may have had it refilled, with a different size
+        for buffer in list(self._buffers):
+            self._unmap(buffer)  # any rank of this host may have had it refilled, with a different size
         self.held()
         self._former = next((h for h in self._steps if (self._steps[h], self._under[h]) == (step, partition)), None)
 

@@ -35,7 +35,7 @@ ZERO_COUNTERS: Final = ("applied_pre_backward_ref_cnt", "ds_grads_remaining")
 _IGNORED: Final = frozenset((*vars(nn.Module()), *ZERO_COUNTERS))
 
 
-class Outside:
+class UntrackedState:
     """Tracks the state of one rank's modules that is outside their snapshots."""
 
     def __init__(self, modules: Mapping[Any, nn.Module]) -> None:
@@ -59,7 +59,7 @@ class Outside:
         """Check the modules after a step. Does nothing after the first few calls."""
         if self._looks >= LOOKS:
             return
-        now = {key: value for unit, module in self._modules.items() for key, value in _remembered(unit, module)}
+        now = {key: value for layer, module in self._modules.items() for key, value in _remembered(layer, module)}
         changed = {key for key, value in now.items() if key in self._last and _differs(self._last[key], value)}
         self._moving = changed if self._looks < 2 else self._moving & changed
         self._looks, self._last = self._looks + 1, now
@@ -73,13 +73,13 @@ class Outside:
                 "; ".join(found),
             )
 
-    def _named(self, unit: int | str, path: str, name: str) -> str:
-        kind = type(self._modules[unit].get_submodule(path)).__name__
-        where = f"layer {unit}" if isinstance(unit, int) else unit
+    def _named(self, layer: int | str, path: str, name: str) -> str:
+        kind = type(self._modules[layer].get_submodule(path)).__name__
+        where = f"layer {layer}" if isinstance(layer, int) else layer
         return f"{where}: {name} of {path} ({kind})" if path else f"{where}: {name} ({kind})"
 
 
-def _remembered(unit: int, module: nn.Module) -> Iterator[tuple[tuple[int, str, str], Any]]:
+def _remembered(layer: int, module: nn.Module) -> Iterator[tuple[tuple[int, str, str], Any]]:
     for path, part in module.named_modules():
         if type(part).get_extra_state is not nn.Module.get_extra_state:
             continue  # the module declares its own state
@@ -87,7 +87,7 @@ def _remembered(unit: int, module: nn.Module) -> Iterator[tuple[tuple[int, str, 
             continue  # metrics only feed logs
         for name, value in vars(part).items():
             if name not in _IGNORED and (type(value) in (int, float) or isinstance(value, torch.Tensor)):
-                yield (unit, path, name), _version(value)
+                yield (layer, path, name), _version(value)
         for name in part._non_persistent_buffers_set:
             buffer = part._buffers.get(name)
             if isinstance(version := _version(buffer), tuple) and buffer is not None:
@@ -95,7 +95,7 @@ def _remembered(unit: int, module: nn.Module) -> Iterator[tuple[tuple[int, str, 
                     version = (id(buffer), 0)
                 with contextlib.suppress(RuntimeError):  # torch cannot sum float8, quantized or meta tensors
                     version += (buffer.shape, repr(buffer.detach().sum().item()))
-            yield (unit, path, name), version
+            yield (layer, path, name), version
 
 
 def _version(value: Any) -> Any:

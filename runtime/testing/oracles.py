@@ -27,7 +27,7 @@ def lost_slots(placement: Placement, lost_hosts: Collection[int]) -> tuple[int, 
 
 def every_plan(full: tuple[Stage, ...], members: frozenset[int]) -> Iterator[tuple[Stage, ...]]:
     """Yield every layer partition for every assignment of ranks to stages, with microbatches shared evenly."""
-    layers, microbatches = sum(stage.units for stage in full), sum(full[0].microbatches)
+    layers, microbatches = sum(stage.layers for stage in full), sum(full[0].microbatches)
     for stages in range(1, min(layers, len(members)) + 1):
         cuts = [tuple(pairwise((0, *cut, layers))) for cut in combinations(range(1, layers), stages - 1)]
         for places in product(range(stages), repeat=len(members)):

@@ -22,9 +22,9 @@ from typing import Any, ClassVar
 
 from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.arena import ArenaEntry, arena_bytes
-from holdfast.ckpt.memory.client import MappedHalf, SmpClient
+from holdfast.ckpt.memory.client import ManagerClient, MappedBuffer
 from holdfast.ckpt.memory.table import ALIGN_BYTES, HEADER_BYTES, aligned, layout
-from holdfast.ckpt.parity.client import ProtectedPage, ProtectorClient
+from holdfast.ckpt.parity.client import ParityServiceClient, ProtectedPage
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement, Redundancy, SlotInfo
 from holdfast.proto.errors import PeerLost
@@ -80,42 +80,52 @@ class ParityHost:
     """Starts the parity service."""
 
     number: int
-    smp: str = ""
+    manager_socket: str = ""
     control: str = ""
     address: str = ""
     manager: subprocess.Popen[bytes] | None = None
-    protector: subprocess.Popen[bytes] | None = None
-    writer: SmpClient | None = None
-    halves: dict[tuple[int, int], MappedHalf] = field(default_factory=dict)
+    parity_service: subprocess.Popen[bytes] | None = None
+    writer: ManagerClient | None = None
+    buffers: dict[tuple[int, int], MappedBuffer] = field(default_factory=dict)
 
     def start(self) -> None:
         """Start both services on new socket names."""
         name = f"holdfast-test-{secrets.token_hex(8)}"
-        self.smp, self.control = f"{name}-smp", f"{name}-protect"
-        command = [sys.executable, "-m", "holdfast.ckpt.memory.manager", "--socket", self.smp, "--job", JOB]
+        self.manager_socket, self.control = f"{name}-smp", f"{name}-protect"
+        command = [sys.executable, "-m", "holdfast.ckpt.memory.manager", "--socket", self.manager_socket, "--job", JOB]
         command += ["--ttl", "60", "--token-env", "TEST_TOKEN"]
         self.manager = subprocess.Popen(
             command, env={**os.environ, **ENVIRONMENT}, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
-        clients: list[SmpClient] = []
+        clients: list[ManagerClient] = []
 
         def answers() -> bool:
             with contextlib.suppress(PeerLost):
-                clients.append(SmpClient(self.smp, job=JOB, token=TOKEN, role="rank", timeout_s=DEADLINE_S))
+                clients.append(
+                    ManagerClient(self.manager_socket, job=JOB, token=TOKEN, role="rank", timeout_s=DEADLINE_S)
+                )
             return bool(clients)
 
         wait_for(answers, "the snapshot manager is not listening")
         self.writer = clients[0]
-        self.start_protector()
+        self.start_parity_service()
 
-    def start_protector(self) -> None:
+    def start_parity_service(self) -> None:
         """Start only the parity service."""
         reading, writing = os.pipe()
-        command = [sys.executable, "-m", "holdfast.ckpt.parity", "--smp", self.smp, "--control", self.control]
+        command = [
+            sys.executable,
+            "-m",
+            "holdfast.ckpt.parity",
+            "--manager-socket",
+            self.manager_socket,
+            "--control",
+            self.control,
+        ]
         command += ["--job", JOB, "--bind", "127.0.0.1:0", "--token-env", "TEST_TOKEN", "--news-fd", "1"]
         command += ["--nice", "0"]
         quiet = None if os.environ.get("PROTECT_LOG") else subprocess.DEVNULL
-        self.protector = type(self).popen(
+        self.parity_service = type(self).popen(
             command, env={**os.environ, **ENVIRONMENT}, stdin=subprocess.DEVNULL, stderr=quiet, stdout=writing
         )
         os.close(writing)
@@ -127,14 +137,14 @@ class ParityHost:
 
     def kill(self) -> None:
         """Simulate the loss of the host by killing both services."""
-        for process in (self.protector, self.manager):
+        for process in (self.parity_service, self.manager):
             if process is not None:
                 process.kill()
                 process.wait(DEADLINE_S)
-        self.manager = self.protector = None
-        for mapped in self.halves.values():
+        self.manager = self.parity_service = None
+        for mapped in self.buffers.values():
             mapped.close()
-        self.halves.clear()
+        self.buffers.clear()
         if self.writer is not None:
             self.writer.close()
             self.writer = None
@@ -144,9 +154,9 @@ class ParityHost:
         """Whether the services were started and have not been killed."""
         return self.manager is not None
 
-    def client(self, role: str = "admin", timeout_s: float = DEADLINE_S) -> ProtectorClient:
+    def client(self, role: str = "admin", timeout_s: float = DEADLINE_S) -> ParityServiceClient:
         """Connect to the parity service."""
-        return ProtectorClient(self.control, job=JOB, token=TOKEN, role=role, timeout_s=timeout_s)
+        return ParityServiceClient(self.control, job=JOB, token=TOKEN, role=role, timeout_s=timeout_s)
 
     def status(self) -> dict[str, Any]:
         """Return the parity service's status."""
@@ -156,7 +166,7 @@ class ParityHost:
     def states(self) -> dict[tuple[int, int], tuple[str, int]]:
         """Return the state and step of each snapshot buffer, by slot and buffer index."""
         assert self.writer is not None
-        return {(half.slot, half.half): (half.state, half.step) for half in self.writer.list()}
+        return {(buffer.slot, buffer.index): (buffer.state, buffer.step) for buffer in self.writer.list()}
 
 
 class ParityCluster:
@@ -209,28 +219,28 @@ class ParityCluster:
             host = self.hosts[self.home[slot]]
             if not host.alive:
                 continue
-            half = self.turn.get(slot, 0)
-            self.turn[slot] = 1 - half
-            self.fill(host, slot, half, step)
+            buffer = self.turn.get(slot, 0)
+            self.turn[slot] = 1 - buffer
+            self.fill(host, slot, buffer, step)
             if tell:
                 assert host.writer is not None
-                host.writer.copied(slot, half, step)
+                host.writer.copied(slot, buffer, step)
 
     def content(self, slot: int, step: int) -> list[bytes]:
         """Return the bytes of each entry that this cluster writes for a slot and step."""
         return content(self.seed, slot, step, self.sizes[slot])
 
-    def fill(self, host: ParityHost, slot: int, half: int, step: int) -> MappedHalf:
+    def fill(self, host: ParityHost, slot: int, buffer: int, step: int) -> MappedBuffer:
         """Write one snapshot buffer as a rank would."""
         assert host.writer is not None
         entries, meta = entries_of(slot, self.sizes[slot]), metadata(slot, step, replicated=self.replicated)
-        mapped = host.halves.get((slot, half))
+        mapped = host.buffers.get((slot, buffer))
         if mapped is None:
-            mapped = host.halves[slot, half] = host.writer.arena(slot, half, arena_bytes(entries, meta))
-        placed = mapped.half.begin(step, PLAN, 3, entries, meta)
+            mapped = host.buffers[slot, buffer] = host.writer.arena(slot, buffer, arena_bytes(entries, meta))
+        placed = mapped.buffer.begin(step, PLAN, 3, entries, meta)
         for entry, data in zip(placed, self.content(slot, step), strict=True):
-            mapped.half.view(entry)[:] = data
-        mapped.half.finish()
+            mapped.buffer.view(entry)[:] = data
+        mapped.buffer.finish()
         return mapped
 
     def wait_protected(self, step: int, deadline_s: float = DEADLINE_S) -> None:
@@ -253,17 +263,17 @@ class ParityCluster:
                 errors = {host.number: host.status()["errors"] for host in self.live()}
                 raise AssertionError(f"{error}: {words} {errors}") from None
 
-    def check(self, host: ParityHost, slot: int, half: int, step: int) -> None:
+    def check(self, host: ParityHost, slot: int, buffer: int, step: int) -> None:
         """Assert that `host` holds a sealed snapshot of `slot` at `step` with the expected bytes."""
         assert host.writer is not None
-        with host.writer.open(slot, half) as mapped:
-            table = mapped.half.read(step, PLAN)
-            mapped.half.verify()
+        with host.writer.open(slot, buffer) as mapped:
+            table = mapped.buffer.read(step, PLAN)
+            mapped.buffer.verify()
             assert table.metadata == metadata(slot, step, replicated=self.replicated)
             assert table.incarnation == 3
-            found = [bytes(mapped.half.view(entry)) for entry in table.entries]
+            found = [bytes(mapped.buffer.view(entry)) for entry in table.entries]
         assert found == self.content(slot, step)
-        assert host.states()[slot, half] == ("SEALED", step)
+        assert host.states()[slot, buffer] == ("SEALED", step)
 
     def close(self) -> None:
         """Kill all services."""

@@ -23,7 +23,7 @@ from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Pace, UnitCost
+from holdfast.proto.messages import LayerCost, Pace
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Plan, Stage, stages_of
 from holdfast.proto.recovery.durability import Holdings
 
@@ -50,7 +50,7 @@ from ..rank.config import Identity
 from ..rank.fault_injection import Injector
 from ..rank.heartbeat import Lease
 from ..state.owner import Entry, Tensors
-from ..state.untracked import Outside
+from ..state.untracked import UntrackedState
 from .config import TrainerConfig
 from .counted_norms import counted_here
 from .guard.redo import Halted, Redo
@@ -60,7 +60,7 @@ from .layout import Layout
 from .loop_memory import LoopMemory
 from .loss_scaler import LossScaler
 from .lr_overrides import OptimizerOverrides
-from .prefetch import Feed
+from .prefetch import Prefetcher
 from .recovery.inexact import Boosts, Lossy
 from .recovery.roll_forward import Gradients, PendingStep, RollForward
 from .resume_checks import check_position, check_settings, settings
@@ -94,7 +94,7 @@ class Engine:
         ranks = identity.world_size
         layout = Layout.of(config, self.layers, ranks, identity.recovery) if config.model is None else None
         # Fork the data loader workers before the device is initialized.
-        self.feed = Feed(config, layout.training() if layout is not None else None, self.rank)
+        self.prefetcher = Prefetcher(config, layout.training() if layout is not None else None, self.rank)
         self._validation = Validation(config, layout, self.rank, lease) if config.validation is not None else None
         self.device = choose_device(config.device, identity.local_rank)
         lease.watch(self.device.device)
@@ -130,7 +130,7 @@ class Engine:
 
     def _split_model(self) -> Layout:
         identity = self._identity
-        with self.feed.sample() as sample:
+        with self.prefetcher.sample() as sample:
             self.model = model = SplitModel(self.config, self.device.device, sample)
         self.layers = [*model.layers]
         layout = Layout.of(self.config, self.layers, identity.world_size, identity.recovery, model.trace.costs)
@@ -144,26 +144,26 @@ class Engine:
         first = not identity.incarnation and self.division is INITIAL_PARTITION
         self.state = self._builder.build(self.plan.hosted(self.rank), filled=filled, first=first)
         self.ties, self._filled = self._builder.ties, filled
-        self.outside = Outside(self.state.modules if self.model is None else {"the model": self.model.module})
+        self.outside = UntrackedState(self.state.modules if self.model is None else {"the model": self.model.module})
         if config.zero:
             self.state.shard(self.plan, self.rank, proven=identity.incarnation > 0)
         self.adjustments.watch(self.state)
-        boosts = Boosts(self.state.optimizer, self.state.by_unit, config.neighbours, lambda: self.step)
+        boosts = Boosts(self.state.optimizer, self.state.by_layer, config.neighbours, lambda: self.step)
         self.lossy = Lossy(identity.recovery, boosts, clipped=config.neighbours.clip == "after")
 
     def _lay_out(self) -> None:
         """Rebuild everything that depends on the plan and the hosted layers."""
         self.plan_digest = bytes.fromhex(self.plan.digest())
-        self.feed.follow(self.plan, self.rank)
-        self.feed.source.names = parameters_of(self.state.modules.get(0)) if self.model is None else None
+        self.prefetcher.follow(self.plan, self.rank)
+        self.prefetcher.source.names = parameters_of(self.state.modules.get(0)) if self.model is None else None
         self._worked = self.state.keys(self.plan.worked(self.rank))
         self.shadows = Shadows(self.plan, self.rank, self.state)
         self._reducer = self._make_reducer({})
         # Repartitioned stages differ in length, and a schedule that ignores this makes them wait.
-        costs = self.layout.costs if not self.division.stages else (1.0,) * self.plan.units
+        costs = self.layout.costs if not self.division.stages else (1.0,) * self.plan.layers
         self._executor = self.make_executor(self.plan, costs)
         if self._validation is not None:
-            self._validation.prepare(self.layout, self.division, self.feed.source.names, self.make_executor)
+            self._validation.prepare(self.layout, self.division, self.prefetcher.source.names, self.make_executor)
         origin = origin_of(self.config, self.plan, self.rank, self.state, self.ties, self.compute_identity)
         self._origin = cast("PlanOrigin", origin)
         if self.partition:
@@ -202,7 +202,7 @@ class Engine:
         return GradientReducer(
             self.plan,
             self.rank,
-            self.state.by_unit,
+            self.state.by_layer,
             apart=apart,
             exact=self.config.exact,
             accumulate=self.config.accumulate,
@@ -214,7 +214,7 @@ class Engine:
             plan = replace(plan, world_size=self.rank + 1)
         return Executor(
             plan=plan,
-            schedule=make_schedule(plan, unit_costs=costs).ranks[self.rank],
+            schedule=make_schedule(plan, layer_costs=costs).ranks[self.rank],
             rank=self.rank,
             modules=self.state.modules,
             loss=self.config.loss,
@@ -233,10 +233,10 @@ class Engine:
         shards, state = self.state.shards, self.state
         if shards is None:
             return
-        keys = [key for key in self._worked if key[0] not in self.shadows.units and f"{key[0]}.{key[1]}" not in whole]
+        keys = [key for key in self._worked if key[0] not in self.shadows.layers and f"{key[0]}.{key[1]}" not in whole]
         shards.take_parts(keys)
-        units = self.plan.worked(self.rank)
-        apart = {unit: {i for i, key in enumerate(state.keys([unit])) if key in shards.apart} for unit in units}
+        layers = self.plan.worked(self.rank)
+        apart = {layer: {i for i, key in enumerate(state.keys([layer])) if key in shards.apart} for layer in layers}
         self._reducer = self._make_reducer(apart)
 
     def signature(self) -> str:
@@ -283,8 +283,8 @@ class Engine:
         if self._validation is not None:
             self._validation.attach(group)
         self._lease.renew(Phase.USER)
-        data = self.feed.tell(self.step)
-        names = [f"{unit}.{name}" for unit, name in self._worked]
+        data = self.prefetcher.tell(self.step)
+        names = [f"{layer}.{name}" for layer, name in self._worked]
         layers: dict[str, Any] = {"names": names, "gate": self.gate()}
         layers |= {"outside": self.outside.names, "by_hand": self.adjustments.tell(self.step)}
         layers |= {"ties": [tie.names for tie in self.ties], "groups": settings(self.state.groups())}
@@ -300,11 +300,11 @@ class Engine:
         self._trained_ties = agree([row["ties"] for row in stages], [row["names"] for row in stages])
         tied = {name for tie in self._trained_ties for name in tie.names}
         self._take_parts(whole=tied)
-        self.lossy.boosts.exempt(p for (unit, name), p in self.state.trained.items() if f"{unit}.{name}" in tied)
+        self.lossy.boosts.exempt(p for (layer, name), p in self.state.trained.items() if f"{layer}.{name}" in tied)
         self._counted = counted_here(self.plan, self.rank, self.state, self._trained_ties)
         check_position({rank: row["gate"] for rank, row in reports.items()})
         check_settings({rank: row["groups"] for rank, row in reports.items()}, self._trained_ties)
-        other = self.feed.agree(self.step, {rank: data for rank, (data, _) in own.items()})
+        other = self.prefetcher.agree(self.step, {rank: data for rank, (data, _) in own.items()})
         by_hand, groups = ([one for row in stages for one in row[key]] for key in ("by_hand", "groups"))
         by_hand += [one for text in left for one in json.loads(text)]
         forgotten = ", ".join(sorted({name for row in stages for name in row["outside"]}))
@@ -329,7 +329,7 @@ class Engine:
         """
         step = self.step + 1
         self._lease.renew(Phase.USER)  # reading data runs user code
-        self.feed.begin(step, self.group)
+        self.prefetcher.begin(step, self.group)
         before = self._before = Undo(self.state, self.device.device)
         self.adjustments.begin(step)
         try:
@@ -354,7 +354,7 @@ class Engine:
         group, step, self._final = self.group, self.step + 1, None
         self._reducer.begin(group.tensors.shares(), evidence)
         self._tied.begin(group, self.plan, self._trained_ties, self.state.parameters)
-        source, scale = self.feed.source, self.scaler.scale
+        source, scale = self.prefetcher.source, self.scaler.scale
         outcome = self._executor.run(step, source, self._reducer, loss_scale=scale, evidence=evidence)
         gradients = self._final = self._exchange(group, step, evidence)
         return self._gather(group, step, outcome, gradients, ready(), evidence), gradients
@@ -375,7 +375,7 @@ class Engine:
         self._lease.renew(Phase.WAITING)
         totals = self._reducer.finish()
         gradients: Gradients = dict.fromkeys(self.state.parameters)
-        flat = [gradient for unit in sorted(totals) for gradient in totals[unit]]
+        flat = [gradient for layer in sorted(totals) for gradient in totals[layer]]
         gradients.update(zip(self._worked, flat, strict=True))
         if evidence is not None:
             evidence.tied((key[0], gradients.get(key)) for tie in self._trained_ties for key in tie.places)
@@ -390,7 +390,7 @@ class Engine:
     ) -> BarrierResult:
         """Run the step's barrier, which combines losses, data digests, gradient norms and snapshot holdings."""
         self._lease.renew(Phase.EXCHANGE)
-        losses, digests = outcome.losses, self.feed.source.digests(step)
+        losses, digests = outcome.losses, self.prefetcher.source.digests(step)
         # A shadow's norm may differ from its worker's in the last bits, because strides set the order of the sum.
         measured = [key for key in self._worked if self.lossy.allowed or key in self._counted]
         present = [(key, g) for key in measured if (g := gradients[key]) is not None]
@@ -404,7 +404,7 @@ class Engine:
             self.rank,
             rate,
             math.inf if math.isnan(rate) else self.rank,
-            DataRead.of(digests, self.plan, self.rank, every_hop=self.feed.every_hop),
+            DataRead.of(digests, self.plan, self.rank, every_hop=self.prefetcher.every_hop),
             exact(float(value) for value, _ in losses.values()),
             exact(float(count) for _, count in losses.values()),
             exact(map(float, (outcome.tokens[microbatch] for microbatch in losses))),
@@ -489,7 +489,7 @@ class Engine:
     def leave(self) -> None:
         """Stop the gradient reducer and close the data sources after training."""
         self._reducer.abort()
-        for user in (self.feed, self._validation):
+        for user in (self.prefetcher, self._validation):
             if user is not None:
                 user.source.close()
 
@@ -501,7 +501,7 @@ class Engine:
 
     def kinds(self) -> dict[int, str]:
         """Map each hosted layer to its kind. Layers of one kind have the same tensor names, shapes and dtypes."""
-        return {unit: kind_of(module) for unit, module in self.state.modules.items()}
+        return {layer: kind_of(module) for layer, module in self.state.modules.items()}
 
     def forget(self) -> None:
         """Mark the state as invalid for training, because it mixes two steps or is about to."""
@@ -519,13 +519,13 @@ class Engine:
         """Number of the current partition."""
         return self.division.number
 
-    def costs(self) -> dict[int, UnitCost]:
+    def costs(self) -> dict[int, LayerCost]:
         """Return the time and memory cost of the layers that this rank runs."""
         nbytes = dict.fromkeys(self.plan.worked(self.rank), 0)
         for entry in self.entries():
-            unit = int(entry.name.partition(".")[0])
-            nbytes[unit] = nbytes.get(unit, 0) + entry.tensor.nbytes
-        return {unit: UnitCost(self._executor.seconds.get(unit, 0.0), size) for unit, size in nbytes.items()}
+            layer = int(entry.name.partition(".")[0])
+            nbytes[layer] = nbytes.get(layer, 0) + entry.tensor.nbytes
+        return {layer: LayerCost(self._executor.seconds.get(layer, 0.0), size) for layer, size in nbytes.items()}
 
     def pace(self, generation: int, step_s: float) -> Pace:
         """Return the timings of the last step, which took `step_s` seconds."""
@@ -567,7 +567,7 @@ class Engine:
             **_topics(self.state.metadata()),
             "report": asdict(self.report) if self.report is not None else None,
             "scaler": self.scaler.state_dict(),
-            **_topics(self.feed.metadata(self.step)),
+            **_topics(self.prefetcher.metadata(self.step)),
             "rng": rng.capture(self.device.device),
             "outside": self.outside.names,
             "by_hand": self.adjustments.newest,
@@ -587,7 +587,7 @@ class Engine:
         self.adjustments.captured()
         self.adjustments.newest = saved.get("by_hand", NO_STEP)
         self.scaler.load_state_dict(saved["scaler"])
-        self.feed.load(step, metadata)
+        self.prefetcher.load(step, metadata)
         rng.restore(saved["rng"], self.device.device)
         self.outside.names = sorted({*self.outside.names, *saved.get("outside", ())})
         self.roll_forward.forget()

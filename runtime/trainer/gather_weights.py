@@ -54,9 +54,9 @@ class WeightGatherer:
     def attach(self, group: Group) -> None:
         """Start serving a new generation. Call it after this rank's state is restored."""
         plan, source = self._engine.plan, dict[str, int]()
-        for unit, layer in enumerate(self._model.layers):
+        for index, layer in enumerate(self._model.layers):
             for name in layer.state_dict(keep_vars=True):
-                source.setdefault(name, plan.workers(unit)[0])
+                source.setdefault(name, plan.workers(index)[0])
         self._names = {rank: [name for name in source if source[name] == rank] for rank in sorted({*source.values()})}
         with self._changed:
             self._group, self._serving, self.asks = group, None, group.rank == group.ranks[0]
@@ -109,9 +109,9 @@ class WeightGatherer:
     def recall(self, memory: Memory) -> Collected:
         """Like collect(), after the other ranks have exited: read whatever the snapshots on this host contain."""
         places: dict[str, str] = {}
-        for unit, layer in enumerate(self._model.layers):
-            for name in tensors_of(layer) if unit not in self._engine.state.modules else ():
-                places.setdefault(name, f"{unit}.{name}")
+        for index, layer in enumerate(self._model.layers):
+            for name in tensors_of(layer) if index not in self._engine.state.modules else ():
+                places.setdefault(name, f"{index}.{name}")
         like = {name: tensor for layer in self._model.layers for name, tensor in tensors_of(layer).items()}
         targets = {places[name]: torch.empty(like[name].shape, dtype=like[name].dtype) for name in places}
         lost = {*memory.fill(self._engine.step, targets)}

@@ -10,7 +10,7 @@ from torch import nn
 
 from holdfast.proto.planning.plan import Plan
 
-from ..layers.state import LayerSpec, ModelState, build_unit, resting
+from ..layers.state import LayerSpec, ModelState, build_layer, resting
 from ..layers.tied_weights import Tie, equalise, find_ties, living, reject_hidden_ties, reunite, separate
 from ..model.split import SplitModel
 from ..state.owner import Entry
@@ -43,9 +43,9 @@ class LayerBuilder:
         config, layers, device, kept = self._config, self._layers, self._device, self._kept
         if self._model is not None:
             self._model.host(hosted, filled=filled)
-        makes = any(not isinstance(layers[unit], nn.Module) for unit in hosted)
+        makes = any(not isinstance(layers[layer], nn.Module) for layer in hosted)
         before = {id(parameter) for parameter in living(nn.Parameter)} if makes and first else None
-        modules = {u: build_unit(kept.get(u, layers[u]), u, config.seed, device, filled=filled) for u in hosted}
+        modules = {u: build_layer(kept.get(u, layers[u]), u, config.seed, device, filled=filled) for u in hosted}
         if before is not None:
             reject_hidden_ties(layers, modules, before, config.seed)
         self.ties, self._kept = find_ties(layers, modules), {}
@@ -64,15 +64,15 @@ class LayerBuilder:
 
     def let_go(self, state: ModelState, staying: Collection[int], *, rebuild: bool) -> None:
         """Free device memory for other layers. Unless `rebuild` is set, layers in `staying` are not built again."""
-        tied = {unit for tie in self.ties for unit, _ in tie.places}  # may share memory with a layer that leaves
+        tied = {layer for tie in self.ties for layer, _ in tie.places}  # may share memory with a layer that leaves
         if state.optimizer is not None:
             state.optimizer.state.clear()
         reunite(self.ties, state.modules)
-        for unit in state.modules.keys() - staying if self._model is None else ():
+        for layer in state.modules.keys() - staying if self._model is None else ():
             # the script may own the module, even if a function returned it, and the layer may return to this rank
-            state.modules[unit].to("cpu")
-        made = {unit for unit in staying if not isinstance(self._layers[unit], nn.Module)} - tied
-        self._kept = {unit: module for unit, module in state.modules.items() if unit in made and not rebuild}
+            state.modules[layer].to("cpu")
+        made = {layer for layer in staying if not isinstance(self._layers[layer], nn.Module)} - tied
+        self._kept = {layer: module for layer, module in state.modules.items() if layer in made and not rebuild}
 
 
 def setup_of(state: ModelState, model: SplitModel | None) -> ScriptSetup:
@@ -96,7 +96,7 @@ def origin_of(
     return {
         "world_size": plan.world_size,
         "ranks": [],
-        "units": plan.units,
+        "units": plan.layers,
         "hosted": list(worked),
         "replica": plan.workers(worked[0]).index(rank) if worked else 0,
         "replicas": len(plan.workers(0)),

@@ -27,7 +27,7 @@ from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Plan, lon
 from holdfast.proto.planning.planner import choose_grid, grid_plan, share
 from holdfast.proto.recovery.fallback import Mode
 
-from ..layers.state import LayerSpec, build_unit, kind_of
+from ..layers.state import LayerSpec, build_layer, kind_of
 from ..pipeline.swapped_plan import alone, swap_costs, swap_split, swapped_plan
 from .config import TrainerConfig
 
@@ -37,7 +37,7 @@ class Layout:
     """The arrangement of a job's layers over pipeline stages and replicas."""
 
     config: TrainerConfig
-    units: int
+    layers: int
     stages: int
     replicas: int
     swap: bool = False
@@ -92,7 +92,7 @@ class Layout:
         if not self.swap:
             return self._chain(self.config.step_microbatches // self.config.accumulate, self.config.split)
         plan = swapped_plan(
-            units=self.units,
+            layers=self.layers,
             blocks=self.blocks,
             stages=self.stages,
             replicas=self.replicas,
@@ -116,17 +116,17 @@ class Layout:
         microbatches = max(microbatches, self.replicas)
         if not self.swap:
             return self._chain(microbatches, self.config.split)
-        plan = self._chain(microbatches, swap_split(self.units, self.blocks, self.stages, self.config.split))
+        plan = self._chain(microbatches, swap_split(self.layers, self.blocks, self.stages, self.config.split))
         return alone(plan) if self.single else plan
 
     @property
     def costs(self) -> tuple[float, ...] | None:
         """Layer costs for scheduling the training plan; None means equal costs."""
-        return swap_costs(self.units, self.blocks) if self.swap and not self.single else None
+        return swap_costs(self.layers, self.blocks) if self.swap and not self.single else None
 
     def _chain(self, microbatches: int, split: Sequence[int] | None) -> Plan:
         return grid_plan(
-            units=self.units,
+            layers=self.layers,
             stages=self.stages,
             replicas=self.replicas,
             microbatches=microbatches,
@@ -137,21 +137,23 @@ class Layout:
         )
 
 
-def _given(blocks: tuple[int, int], units: int) -> tuple[int, ...]:
+def _given(blocks: tuple[int, int], layers: int) -> tuple[int, ...]:
     first, last = blocks
-    if not 0 <= first < last < units:
-        raise ConfigError(f"blocks must be two ascending layer indices, got {first} and {last} for {units} layers")
+    if not 0 <= first < last < layers:
+        raise ConfigError(f"blocks must be two ascending layer indices, got {first} and {last} for {layers} layers")
     return tuple(range(first, last + 1))
 
 
 def kinds_of(layers: Sequence[LayerSpec]) -> list[str]:
     """Return kind_of() for every layer, hosted or not. A function that is listed several times is called once."""
     known: dict[int, str] = {}
-    for unit, layer in enumerate(layers):
+    for index, layer in enumerate(layers):
         if id(layer) not in known:
             # Existing modules are not moved to the CPU.
             made = (
-                layer if isinstance(layer, nn.Module) else build_unit(layer, unit, 0, torch.device("cpu"), filled=False)
+                layer
+                if isinstance(layer, nn.Module)
+                else build_layer(layer, index, 0, torch.device("cpu"), filled=False)
             )
             known[id(layer)] = kind_of(made)
     return [known[id(layer)] for layer in layers]

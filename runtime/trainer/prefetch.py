@@ -37,7 +37,7 @@ from .config import TrainerConfig
 log = logging.getLogger(__name__)
 
 
-class Feed:
+class Prefetcher:
     """One rank's training data across steps and generations. Main thread only."""
 
     def __init__(self, config: TrainerConfig, plan: Plan | None, rank: int) -> None:

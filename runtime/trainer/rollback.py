@@ -33,7 +33,7 @@ class Undo:
         registered: list[Any] = [kept for part in parts for kept in (part._parameters, part._buffers) if kept]
         self._places = [(kept, dict(kept)) for kept in registered]
         self._weights = [(weight, weight.data) for module in state.modules.values() for weight in module.parameters()]
-        self._buffers = [(buffer, buffer.clone()) for unit in state.modules for buffer in state.buffers(unit)]
+        self._buffers = [(buffer, buffer.clone()) for layer in state.modules for buffer in state.buffers(layer)]
         # A state_dict may refer to values that its object continues to modify.
         self._user = {name: copy.deepcopy(value.state_dict()) for name, value in state.user.items()}
         self._extra = copy.deepcopy(state.extra())

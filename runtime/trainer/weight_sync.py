@@ -36,7 +36,9 @@ def elsewhere(engine: Engine) -> dict[int, nn.Module]:
     """Return the layers that exist in this process as the script's modules, but are trained on other ranks."""
     hosted = set(engine.plan.hosted(engine.rank))
     return {
-        unit: layer for unit, layer in enumerate(engine.layers) if isinstance(layer, nn.Module) and unit not in hosted
+        index: layer
+        for index, layer in enumerate(engine.layers)
+        if isinstance(layer, nn.Module) and index not in hosted
     }
 
 
@@ -49,29 +51,31 @@ def sync_initial_weights(engine: Engine, group: Group) -> None:
     modules = {**elsewhere(engine), **engine.state.modules}
     tied = {place for tie in engine.ties for place in tie.places[1:]}
     given = {
-        unit: {name: tensor for name, tensor in tensors_of(modules[unit]).items() if (unit, name) not in tied}
-        for unit, layer in enumerate(engine.layers)
+        index: {name: tensor for name, tensor in tensors_of(modules[index]).items() if (index, name) not in tied}
+        for index, layer in enumerate(engine.layers)
         if isinstance(layer, nn.Module)
     }
-    own = {str(unit): (kind_of(modules[unit]), digest_of_tensors(tensors.values())) for unit, tensors in given.items()}
+    own = {
+        str(index): (kind_of(modules[index]), digest_of_tensors(tensors.values())) for index, tensors in given.items()
+    }
     reports = group.allgather_bytes(json.dumps([engine.begun, own]).encode())
     rows = {rank: json.loads(row) for rank, row in reports.items()}
     first = next((rank for rank, (begun, _) in rows.items() if not begun), None)
     if first is None:
         return
-    for unit in range(engine.plan.units):
-        found = {rank: row.get(str(unit), ("", "")) for rank, (_, row) in rows.items()}
-        worker = engine.plan.workers(unit)[0]
+    for index in range(engine.plan.layers):
+        found = {rank: row.get(str(index), ("", "")) for rank, (_, row) in rows.items()}
+        worker = engine.plan.workers(index)[0]
         # A script may use placeholder modules for the layers of other ranks.
         source = first if found[first][0] == found[worker][0] else worker
         kind, digest = found[source]
         takers = [rank for rank, other in found.items() if other[0] == kind and other[1] != digest]
-        _transfer(engine, group, [Link(unit, source, taker) for taker in takers if kind], given.get(unit, {}))
+        _transfer(engine, group, [Link(index, source, taker) for taker in takers if kind], given.get(index, {}))
     for tie in engine.ties:
-        unit, name = tie.places[0]
-        for other, there in tie.places[1:] if unit in given else ():
+        index, name = tie.places[0]
+        for other, there in tie.places[1:] if index in given else ():
             if other in engine.state.modules:
-                modules[other].get_parameter(there).detach().copy_(modules[unit].get_parameter(name).detach())
+                modules[other].get_parameter(there).detach().copy_(modules[index].get_parameter(name).detach())
 
 
 def digest_of_tensors(tensors: Iterable[torch.Tensor]) -> str:
@@ -87,8 +91,8 @@ def digest_of_tensors(tensors: Iterable[torch.Tensor]) -> str:
 def _transfer(engine: Engine, group: Group, links: Sequence[Link], tensors: Mapping[str, torch.Tensor]) -> None:
     """Copy one layer's tensors from the source to the target of each link."""
     if engine.rank in {end for link in links for end in (link.source, link.target)}:
-        found = cross(group, links, {links[0].unit: [tensor.detach() for tensor in tensors.values()]})
-        for tensor, value in zip(tensors.values(), found.get(links[0].unit, ()), strict=False):
+        found = cross(group, links, {links[0].layer: [tensor.detach() for tensor in tensors.values()]})
+        for tensor, value in zip(tensors.values(), found.get(links[0].layer, ()), strict=False):
             tensor.detach().copy_(value)
 
 
@@ -97,15 +101,15 @@ def spread(engine: Engine, group: Group) -> None:
     plan = engine.plan
     modules = {**elsewhere(engine), **engine.state.modules}
     mine = {
-        str(unit): kind_of(modules[unit]) for unit, layer in enumerate(engine.layers) if isinstance(layer, nn.Module)
+        str(index): kind_of(modules[index]) for index, layer in enumerate(engine.layers) if isinstance(layer, nn.Module)
     }
     kinds = {rank: json.loads(row) for rank, row in group.allgather_bytes(json.dumps(mine).encode()).items()}
-    for unit in range(plan.units):
-        source = plan.workers(unit)[0]
-        kind = kinds[source].get(str(unit))
-        takers = [to for to in group.ranks if to not in plan.holders(unit) and kinds[to].get(str(unit)) == kind]
-        links = [Link(unit, source, taker) for taker in takers if kind]
-        _transfer(engine, group, links, tensors_of(modules[unit]) if unit in modules else {})
+    for index in range(plan.layers):
+        source = plan.workers(index)[0]
+        kind = kinds[source].get(str(index))
+        takers = [to for to in group.ranks if to not in plan.holders(index) and kinds[to].get(str(index)) == kind]
+        links = [Link(index, source, taker) for taker in takers if kind]
+        _transfer(engine, group, links, tensors_of(modules[index]) if index in modules else {})
 
 
 def tensors_of(module: nn.Module) -> dict[str, torch.Tensor]:
@@ -116,8 +120,8 @@ def tensors_of(module: nn.Module) -> dict[str, torch.Tensor]:
 def recall(engine: Engine, memory: Memory) -> None:
     """Like spread(), after the other ranks have exited: read this host's snapshots of the last step."""
     targets = {
-        f"{unit}.{name}": tensor
-        for unit, module in elsewhere(engine).items()
+        f"{layer}.{name}": tensor
+        for layer, module in elsewhere(engine).items()
         for name, tensor in tensors_of(module).items()
     }
     if lost := sorted({int(name.partition(".")[0]) for name in memory.fill(engine.step, targets)}):

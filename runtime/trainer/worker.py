@@ -110,7 +110,7 @@ class Worker:
         except Halted as halted:
             self._halt(halted.redone)
         seconds = time.monotonic() - started
-        lease.owe(True)
+        lease.set_snapshot_pending(True)
         engine.apply(gathered, gradients)
         step, first, before = engine.step, self._first, snapshots.durability
         snapshots.heard(gathered.holdings)
@@ -124,7 +124,7 @@ class Worker:
         if (pace := self._pace.add(engine.pace(session.generation, seconds), seconds)) and pace.seconds:
             session.pace(pace)
         lease.renew(Phase.USER)
-        for kept in (engine.feed, engine.loop):
+        for kept in (engine.prefetcher, engine.loop):
             kept.forget(durability.reached() if snapshots.enabled else step - 2)
         if self.gatherer is not None:
             self.gatherer.publish()
@@ -133,11 +133,11 @@ class Worker:
             kept_objects = (*engine.state.modules.values(), *engine.state.user.values(), engine.loop)
             session.look_for_forgotten(engine.outside, kept_objects, step, "keep its tensors in trainer.memory")
         try:
-            engine.feed.begin(step + 1, engine.group)
+            engine.prefetcher.begin(step + 1, engine.group)
         finally:  # The step is already reported, so snapshot it even if prefetching fails.
             snapshots.begin(step)
         if snapshots.settled:
-            lease.owe(False)
+            lease.set_snapshot_pending(False)
         if self.tracer is not None:
             self.tracer.committed(gathered.loss)
         self._check_skips()
@@ -163,7 +163,7 @@ class Worker:
         """Wait until the optimizer may modify the state: any migration and the previous snapshot are complete."""
         self.settle()
         self.session.lease.renew(Phase.SNAPSHOT)  # bounded by the snapshot manager's own timeouts
-        self.snapshots.fence()
+        self.snapshots.wait_before_update()
         # An update that no snapshot has checked may be why a step is redone. The pass itself has changed the buffers.
         self._state_check.check(scan=redo, buffers=False)
         self.session.injector.at("commit", self.step + 1)
@@ -227,7 +227,7 @@ class Worker:
     def report(self) -> Join:
         """Wait for the snapshot in progress, then return this rank's request to join a generation."""
         engine, snapshots, lossy = self.engine, self.snapshots, self.engine.lossy
-        snapshots.fence()
+        snapshots.wait_before_update()
         if (migration := self._migration) is not None:
             self._migration = None
             migration.end()
@@ -243,8 +243,8 @@ class Worker:
             held=held.pop(under, {}),
             disk=frozenset(self.checkpoints.steps()),
             ready_step=engine.roll_forward.ready_step,
-            told_step=engine.roll_forward.told_step,
-            units=engine.kinds() if lossy.allowed else {},
+            reported_step=engine.roll_forward.reported_step,
+            layers=engine.kinds() if lossy.allowed else {},
             plan=engine.signature() + self.session.transport_note,
             compute=engine.compute_identity,
             until=self.until,
@@ -292,7 +292,7 @@ class Worker:
         if self._migration is not None:
             self._migration.start()
         restored, inexact = choose_weights(engine, candidates, formed, restored)
-        if from_disk := any(source.rung == "disk" for source in formed.sources.values()):
+        if from_disk := any(source.kind == "disk" for source in formed.sources.values()):
             self.checkpoints.log_report(group)
         if engine.step == 0:
             if engine.model is None:
@@ -304,15 +304,15 @@ class Worker:
                 is_first = not (engine.begun or session.identity.incarnation or engine.rank)
                 check_swap(engine, session.lease, warns=is_first)
         if engine.step == 0 or from_disk:
-            self._state_check.starts(group, from_disk=formed.sources[engine.rank].rung == "disk")
+            self._state_check.starts(group, from_disk=formed.sources[engine.rank].kind == "disk")
         if self.gatherer is not None:
             self.gatherer.attach(group)
         engine.begun = self._first = True
         self._pace = PaceWindow()
-        session.lease.owe(True)  # other ranks may already have reported this step
+        session.lease.set_snapshot_pending(True)  # other ranks may already have reported this step
         snapshots.resumed(engine.step, holdings, formed.kept.number)
         if snapshots.settled:
-            session.lease.owe(False)
+            session.lease.set_snapshot_pending(False)
         session.announced = "; ".join(filter(None, (inexact, ahead)))
         note = "; ".join(filter(None, (restored.note, ahead)))
         return replace(restored, note=note, inexact_since=engine.lossy.since)

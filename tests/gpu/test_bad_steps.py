@@ -11,7 +11,7 @@ from holdfast.runtime.snapshot.finite import Scanner
 from holdfast.runtime.state.owner import Entry
 
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
-from support.threaded_job import Crew, Faults, assert_equal
+from support.threaded_job import Faults, ThreadedJob, assert_equal
 
 
 @pytest.fixture(autouse=True)
@@ -20,14 +20,14 @@ def default_algorithms():
     torch.use_deterministic_algorithms(False)
 
 
-def crew(replicas, **changed):
+def threaded(replicas, **changed):
     arguments = {
         "layers": [lambda: nn.Embedding(WORDS, DIM), Block],
         "loss": nn.functional.mse_loss,
         "optimizer": lambda parameters: torch.optim.AdamW(parameters, lr=0.01),
         "data": Pairs(words=True),
     }
-    return Crew(replicas, "exact", replicas=replicas, microbatch_size=2, microbatches=2, **arguments | changed)
+    return ThreadedJob(replicas, "exact", replicas=replicas, microbatch_size=2, microbatches=2, **arguments | changed)
 
 
 def redos(job):
@@ -35,31 +35,31 @@ def redos(job):
 
 
 def test_a_transient_fault_is_redone_and_one_that_repeats_is_tried_on_another_replica(host, device_type):
-    job, alone = crew(2, smp=host.smp), crew(1)
+    job, alone = threaded(2, manager_socket=host.manager_socket), threaded(1)
     job.train(2, ["rank=1,step=1,at=forward:1,kind=nan", "rank=0,step=2,at=backward:0,kind=flip"])
     alone.train(2)
     assert job.engines[0].device.device.type == device_type
     assert redos(job) == [(1, "transient", 1), (2, "transient", 0)]
     assert_equal(job, alone)
-    job = crew(2, loss=lambda output, target: output.sum() * math.nan, skip_nonfinite=True)
+    job = threaded(2, loss=lambda output, target: output.sum() * math.nan, skip_nonfinite=True)
     job.train(1)
     assert redos(job) == [(1, "data", -1)]
 
 
 def test_the_guard_copies_nothing_to_the_host_in_a_healthy_step(sim):
-    job = crew(1)
+    job = threaded(1)
     job.train(1)
     engine, holdings = job.engines[0], job.workers[0].snapshots.holdings
     start = sim.bytes_to_host()
     engine.attempt(holdings, None)
     unguarded = sim.bytes_to_host() - start
-    engine.feed.source.rewind()
+    engine.prefetcher.source.rewind()
     engine.compute(holdings)
     assert sim.bytes_to_host() - start == 2 * unguarded > 0
 
 
 def test_neither_checksums_nor_the_scan_wait_for_the_kernels_of_the_next_step(sim):
-    job, ran = crew(1), []
+    job, ran = threaded(1), []
     device = job.engines[0].device
     weight = torch.ones(4, device=device.device)
     with sim.lag(60_000):

@@ -20,7 +20,7 @@ from holdfast.runtime.comm.data_plane import SocketPlane
 from support.network import Network
 from support.protected import Host
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
-from support.threaded_job import Crew, assert_equal
+from support.threaded_job import ThreadedJob, assert_equal
 
 
 @pytest.fixture(autouse=True)
@@ -53,7 +53,7 @@ def arguments(**layout: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("layout", "rung"),
+    ("layout", "kind"),
     [
         ({"stages": 2, "replicas": 2}, "peer"),
         ({"stages": 1, "replicas": 2, "zero": 1}, "snapshot"),
@@ -62,21 +62,25 @@ def arguments(**layout: Any) -> dict[str, Any]:
     ids=["stages and replicas", "ZeRO-1", "shadows"],
 )
 def test_ranks_on_an_accelerator_recover_with_the_same_bits_as_a_single_rank(
-    layout: dict[str, Any], rung: str, host: Host, device_type: str
+    layout: dict[str, Any], kind: str, host: Host, device_type: str
 ) -> None:
-    alone = Crew(1, "exact", **arguments(**({"stages": 4, "swap": True} if "swap" in layout else {})))
+    alone = ThreadedJob(1, "exact", **arguments(**({"stages": 4, "swap": True} if "swap" in layout else {})))
     alone.train(3)
-    smp = host.smp if rung == "snapshot" else ""
-    crew = Crew(layout["stages"] * layout.get("replicas", 1), "exact", smp=smp, **arguments(**layout))
-    crew.train(9, ["rank=1,step=2,at=exchange"])
-    crew.leave()  # the copy of step 1 may still be in progress
-    assert crew.recover().step == 1  # type: ignore[union-attr]
-    assert [source.rung for source in crew.restored[1].sources] == [rung]
-    crew.train(3)
-    assert crew.losses == alone.losses
-    assert all(tensor.device.type == device_type for one in crew.engines for tensor in one.state.parameters.values())
+    manager_socket = host.manager_socket if kind == "snapshot" else ""
+    threaded = ThreadedJob(
+        layout["stages"] * layout.get("replicas", 1), "exact", manager_socket=manager_socket, **arguments(**layout)
+    )
+    threaded.train(9, ["rank=1,step=2,at=exchange"])
+    threaded.leave()  # the copy of step 1 may still be in progress
+    assert threaded.recover().step == 1  # type: ignore[union-attr]
+    assert [source.kind for source in threaded.restored[1].sources] == [kind]
+    threaded.train(3)
+    assert threaded.losses == alone.losses
+    assert all(
+        tensor.device.type == device_type for one in threaded.engines for tensor in one.state.parameters.values()
+    )
     if "zero" not in layout:
-        assert_equal(crew, alone)
+        assert_equal(threaded, alone)
 
 
 @pytest.mark.parametrize("size", [3, 1 << 20])
@@ -103,22 +107,22 @@ def test_tensors_of_an_accelerator_cross_between_ranks_by_host_memory(size: int,
 
 
 def test_an_exact_trainer_turns_on_deterministic_kernels_without_filling_new_memory() -> None:
-    crew = Crew(1, "exact", **arguments())
+    threaded = ThreadedJob(1, "exact", **arguments())
     assert torch.are_deterministic_algorithms_enabled()
     assert not torch.utils.deterministic.fill_uninitialized_memory
     assert os.environ["CUBLAS_WORKSPACE_CONFIG"]
-    assert "deterministic True" in crew.engines[0].compute_identity
-    assert "threads" not in crew.engines[0].compute_identity
+    assert "deterministic True" in threaded.engines[0].compute_identity
+    assert "threads" not in threaded.engines[0].compute_identity
 
 
 @pytest.mark.parametrize("warn_only", [False, True], ids=["exact=False", "warn_only"])
 def test_a_recovery_without_deterministic_kernels_is_not_reported_as_exact(warn_only: bool) -> None:
     torch.use_deterministic_algorithms(warn_only, warn_only=warn_only)
-    crew = Crew(2, "exact", **arguments(stages=1, replicas=2, exact=warn_only))
-    assert not crew.restored[0].note
-    crew.train(9, ["rank=1,step=2,at=exchange"])
-    crew.recover()
-    for restored in crew.restored.values():
+    threaded = ThreadedJob(2, "exact", **arguments(stages=1, replicas=2, exact=warn_only))
+    assert not threaded.restored[0].note
+    threaded.train(9, ["rank=1,step=2,at=exchange"])
+    threaded.recover()
+    for restored in threaded.restored.values():
         assert "deterministic algorithms are off" in restored.note
         assert restored.inexact_since == 2
 
@@ -130,23 +134,23 @@ class Scatters(Block):
 
 
 def test_an_operator_without_a_deterministic_kernel_is_named_with_the_ways_out() -> None:
-    crew = Crew(1, "exact", **arguments(layers=[lambda: nn.Embedding(WORDS, DIM), Scatters]))
+    threaded = ThreadedJob(1, "exact", **arguments(layers=[lambda: nn.Embedding(WORDS, DIM), Scatters]))
     with pytest.raises(ConfigError, match=r"put_ does not have a deterministic implementation\. .*warn_only=True"):
-        crew.train(1)
+        threaded.train(1)
 
 
 def test_a_replacement_gets_loop_memory_and_a_tensor_lr_on_the_device(host: Host, device_type: str) -> None:
     def optimizer(parameters: Any) -> torch.optim.Optimizer:
         return torch.optim.SGD(parameters, lr=torch.tensor(0.5, device=device_type))
 
-    crew = Crew(2, "exact", smp=host.smp, **arguments(stages=2, optimizer=optimizer))
-    loop = crew.engines[1].loop
+    threaded = ThreadedJob(2, "exact", manager_socket=host.manager_socket, **arguments(stages=2, optimizer=optimizer))
+    loop = threaded.engines[1].loop
     loop.values().update(there=torch.ones(2, device=device_type), here=torch.ones(2))
     loop.capture(1)
-    crew.train(9, ["rank=1,step=2,at=exchange"])
-    crew.leave()  # the copy of step 1 may still be in progress
-    crew.recover()
-    engine = crew.engines[1]
+    threaded.train(9, ["rank=1,step=2,at=exchange"])
+    threaded.leave()  # the copy of step 1 may still be in progress
+    threaded.recover()
+    engine = threaded.engines[1]
     assert engine.loop is not loop
     memory = engine.loop.values()
     engine.loop.restore(1)

@@ -13,10 +13,10 @@ MODULES = (
 )
 LEARN = """
 import sys
-from holdfast.launcher.agent.forkserver import learnt_imports, server
+from holdfast.launcher.agent.forkserver import recorded_imports, server
 
 server.preload([])
-excluded = learnt_imports.import_learnt(learnt_imports.Imported(tuple(sys.argv[1:]), {}, ()), ())
+excluded = recorded_imports.import_recorded(recorded_imports.Imported(tuple(sys.argv[1:]), {}, ()), ())
 assert not excluded, excluded
 assert all(name in sys.modules for name in sys.argv[1:])
 """

@@ -210,7 +210,7 @@ def wait_job(code: str, chosen: list[tuple[int, ...]], step_s: float, expected: 
         if len(recoveries) < len(result["lost"]):
             result["wrong"].append(f"{len(recoveries)} recoveries for {len(result['lost'])} losses")
         result["recoveries"] = len(recoveries)
-        result["sources"] = sorted({rung for one in recoveries for rung in one["sources"]})
+        result["sources"] = sorted({kind for one in recoveries for kind in one["sources"]})
         result["exact"] = all(one["exact"] for one in recoveries)
         result["restore_ms"] = [one["restore_ms"] for one in recoveries]
     clock.job_s = time.monotonic() - began - losing
@@ -285,7 +285,7 @@ def check_resumed(ended: HostsEnded, expected: Ended) -> dict[str, Any]:
         "exact": all(one["exact"] for one in recoveries),
         "back_s": [round(one["total_ms"] / 1e3, 2) for one in recoveries],
         "restore_ms": [one["restore_ms"] for one in recoveries],
-        "sources": sorted({rung for one in recoveries for rung in one["sources"]}),
+        "sources": sorted({kind for one in recoveries for kind in one["sources"]}),
     }
 
 

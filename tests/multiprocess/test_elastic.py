@@ -184,5 +184,5 @@ def test_a_slow_rank_is_reported_and_given_less_work(
     same(run, undisturbed)
     assert 1 in [event["rank"] for event in run.events if event["event"] == "straggler"], run.err
     assert formed(run), run.err
-    work = [units * dealt[ranks.index(1)] for one in formed(run) for units, ranks, dealt in one if 1 in ranks]
+    work = [layers * dealt[ranks.index(1)] for one in formed(run) for layers, ranks, dealt in one if 1 in ranks]
     assert min(work) <= 8 * 8 / 3 / 2, run.err

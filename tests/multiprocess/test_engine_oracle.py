@@ -60,7 +60,7 @@ def ours(rank: Rank, plan_arguments: dict[str, Any], exact: bool, checkpoint: bo
     from holdfast.proto.lease import PAGE_BYTES, LeasePage
     from holdfast.proto.planning.planner import grid_plan
     from holdfast.runtime.comm.shares import SocketShares
-    from holdfast.runtime.layers.state import build_unit
+    from holdfast.runtime.layers.state import build_layer
     from holdfast.runtime.parallel.grad_reducer import GradientReducer
     from holdfast.runtime.pipeline.executor import Executor, Numerics
     from holdfast.runtime.pipeline.schedule import make_schedule
@@ -69,9 +69,9 @@ def ours(rank: Rank, plan_arguments: dict[str, Any], exact: bool, checkpoint: bo
 
     torch.set_num_threads(1)
     layers = make_layers()
-    plan = grid_plan(units=len(layers), **plan_arguments)
+    plan = grid_plan(layers=len(layers), **plan_arguments)
     device = torch.device("cpu")
-    modules = {u: build_unit(layers[u], u, 0, device) for u in plan.hosted(rank.rank)}
+    modules = {u: build_layer(layers[u], u, 0, device) for u in plan.hosted(rank.rank)}
     x, y = batch(plan.microbatches)
 
     class Fixed:
@@ -98,10 +98,10 @@ def ours(rank: Rank, plan_arguments: dict[str, Any], exact: bool, checkpoint: bo
         executor.run(number, Fixed(), reducer)
         totals = reducer.finish()
         again = {}
-        for unit, values in totals.items():
-            for p, gradient in zip(parameters[unit], values, strict=True):
+        for layer, values in totals.items():
+            for p, gradient in zip(parameters[layer], values, strict=True):
                 p.grad = gradient
-            again |= {f"{unit}.{i}": d for i, d in enumerate(digest(parameters[unit]))}
+            again |= {f"{layer}.{i}": d for i, d in enumerate(digest(parameters[layer]))}
         for p in (p for ps in parameters.values() for p in ps):
             p.grad = None
         assert not found or found == again
@@ -115,12 +115,12 @@ def theirs(rank: Rank, microbatches: int, gpipe: bool) -> dict[str, str]:
     from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGPipe
 
     from holdfast.proto.planning.planner import grid_plan
-    from holdfast.runtime.layers.state import build_unit
+    from holdfast.runtime.layers.state import build_layer
 
     torch.set_num_threads(1)
     layers = make_layers()
-    plan = grid_plan(units=len(layers), stages=rank.world_size, replicas=1, microbatches=microbatches)
-    modules = {u: build_unit(layers[u], u, 0, torch.device("cpu")) for u in plan.hosted(rank.rank)}
+    plan = grid_plan(layers=len(layers), stages=rank.world_size, replicas=1, microbatches=microbatches)
+    modules = {u: build_layer(layers[u], u, 0, torch.device("cpu")) for u in plan.hosted(rank.rank)}
     stage = torch.nn.Sequential(*modules.values())
     pipe = PipelineStage(stage, rank.rank, rank.world_size, torch.device("cpu"), group=rank.torch_group())
     made = ScheduleGPipe if gpipe else Schedule1F1B

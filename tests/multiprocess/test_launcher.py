@@ -337,8 +337,8 @@ def test_a_killed_coordinator_is_restarted_and_the_ranks_learn_its_address(job: 
 def test_a_killed_fork_server_is_replaced_and_costs_only_the_warm_start(job: Job) -> None:
     job.start("--nproc-per-node", "1", *HELD)
     job.await_ups((0, 0))
-    zygote = next(pid for pid, command in job.processes().items() if command.startswith("holdfast zygote"))
-    os.kill(zygote, signal.SIGKILL)
+    fork_server = next(pid for pid, command in job.processes().items() if command.startswith("holdfast zygote"))
+    os.kill(fork_server, signal.SIGKILL)
     os.kill(job.ups()[0, 0], signal.SIGKILL)
     job.await_ups((0, 1))
     job.release()

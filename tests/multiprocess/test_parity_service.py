@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from holdfast.ckpt.ipc.handshake import MAGIC, NONCE_BYTES, PROOF_BYTES, Key, connect
-from holdfast.ckpt.parity.client import NO_DUTY, PARITY_SLOT, ProtectorClient
+from holdfast.ckpt.parity.client import NO_DUTY, PARITY_SLOT, ParityServiceClient
 from holdfast.ckpt.parity.options import BLOCK_BYTES
 from holdfast.ckpt.parity.placement.place import decodable
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, SnapshotError, SnapshotIncomplete
@@ -43,8 +43,8 @@ def forget(made: Cluster, host: Host, slot: int) -> None:
     assert host.writer is not None
     for info in host.writer.list():
         if info.slot == slot:
-            with host.writer.arena(slot, info.half, 1) as mapped:
-                mapped.half.begin(0, bytes(32), 0, (), None)
+            with host.writer.arena(slot, info.index, 1) as mapped:
+                mapped.buffer.begin(0, bytes(32), 0, (), None)
 
 
 def pretend_lost(made: Cluster, lost: Sequence[int], host: Host) -> None:
@@ -62,7 +62,7 @@ def rebuild_all(made: Cluster, lost: Sequence[int], host: Host, step: int) -> li
         if home in lost:
             with host.client() as client:
                 rebuilt = client.rebuild(slot, step, deadline_s=DEADLINE_S)
-            made.check(host, slot, rebuilt.half, step)
+            made.check(host, slot, rebuilt.index, step)
             found.append(rebuilt.source)
     return found
 
@@ -126,7 +126,7 @@ def test_an_empty_replacement_rebuilds_from_what_the_other_hosts_report() -> Non
         made.tell(None, hosts=[2])
         with made.hosts[2].client() as client:
             rebuilt = client.rebuild(2, 1, halves=[1])
-            assert (rebuilt.half, rebuilt.source) == (1, "parity")
+            assert (rebuilt.index, rebuilt.source) == (1, "parity")
             assert client.rebuild(2, 1).source == "held"
         made.check(made.hosts[2], 2, 1, 1)
 
@@ -141,14 +141,14 @@ def test_a_live_holder_is_copied_and_parity_takes_over_where_the_copy_stopped() 
         made.check(made.hosts[0], 1, 0, 1)
         forget(made, made.hosts[0], 1)
         # Corrupt a byte of the holder's last block, so that the copy stops exactly there.
-        mapped = made.hosts[1].halves[1, 0]
-        entry = mapped.half.read(1).entries[1]
-        mapped.half.view(entry)[-1] ^= 4
+        mapped = made.hosts[1].buffers[1, 0]
+        entry = mapped.buffer.read(1).entries[1]
+        mapped.buffer.view(entry)[-1] ^= 4
         with made.hosts[0].client() as client:
             rebuilt = client.rebuild(1, 1)
         assert rebuilt.source == "parity"
         assert "host 1 slot 1" in rebuilt.shards
-        made.check(made.hosts[0], 1, rebuilt.half, 1)
+        made.check(made.hosts[0], 1, rebuilt.index, 1)
 
 
 def test_state_whose_extra_differs_between_replicas_keeps_its_tail() -> None:
@@ -219,30 +219,30 @@ def test_an_encoder_killed_in_the_middle_is_replaced_and_the_step_is_protected_a
     with cluster(sizes(3, most=8_000_000), 3) as made:
         made.tell(made.place((2, 1)))
         made.write(1)
-        protector = made.hosts[0].protector
-        assert protector is not None
+        parity_service = made.hosts[0].parity_service
+        assert parity_service is not None
         wait_for(lambda: made.hosts[0].states().get((PARITY_SLOT, 0), ("EMPTY",))[0] != "EMPTY", "it does not encode")
-        protector.kill()
-        protector.wait(DEADLINE_S)
+        parity_service.kill()
+        parity_service.wait(DEADLINE_S)
         assert made.hosts[0].states()[PARITY_SLOT, 0][0] in ("FILLING", "COPIED", "SEALED")
-        made.hosts[0].start_protector()
+        made.hosts[0].start_parity_service()
         made.tell(made.placement)
         made.wait_protected(1)
         made.hosts[1].kill()
         assert rebuild_all(made, [1], made.hosts[2], 1) == ["parity"]
 
 
-def test_parity_outlives_the_protector_that_made_it() -> None:
+def test_parity_outlives_the_parity_service_that_made_it() -> None:
     with cluster(sizes(3), 3) as made:
         placement = made.place((2, 1))
         made.tell(placement)
         made.write(1)
         made.wait_protected(1)
         for host in made.hosts:
-            assert host.protector is not None
-            host.protector.kill()
-            host.protector.wait(DEADLINE_S)
-            host.start_protector()
+            assert host.parity_service is not None
+            host.parity_service.kill()
+            host.parity_service.wait(DEADLINE_S)
+            host.start_parity_service()
         # The new protectors are not sent the placement. It is stored next to the parity.
         made.tell(None)
         made.hosts[0].kill()
@@ -268,7 +268,7 @@ def test_a_source_that_dies_or_hangs_during_a_rebuild_is_replaced(how: signal.Si
         thread = threading.Thread(target=rebuild)
         thread.start()
         wait_for(lambda: any(slot == 0 for slot, _ in made.hosts[1].states()), "the rebuild does not begin")
-        victim = made.hosts[2].protector
+        victim = made.hosts[2].parity_service
         assert victim is not None
         victim.send_signal(how)
         thread.join(DEADLINE_S)
@@ -300,7 +300,7 @@ def test_old_parity_serves_until_the_new_one_is_everywhere() -> None:
         for host in made.hosts:
             with host.client() as client:
                 client.keep(1)
-        stopped = made.hosts[4].protector
+        stopped = made.hosts[4].parity_service
         assert stopped is not None
         stopped.send_signal(signal.SIGSTOP)
         new = made.place((3, 1))
@@ -332,8 +332,10 @@ def test_after_a_loss_the_survivors_rebuild_parity_and_tolerate_the_next_loss() 
             made.wait_protected(1)
         for slot in made.sizes:
             host = made.hosts[made.home[slot]]
-            half = next(half for (s, half), state in host.states().items() if s == slot and state == ("SEALED", 1))
-            made.check(host, slot, half, 1)
+            buffer = next(
+                buffer for (s, buffer), state in host.states().items() if s == slot and state == ("SEALED", 1)
+            )
+            made.check(host, slot, buffer, 1)
 
 
 def test_ranks_that_never_pause_are_protected_when_they_do_and_nothing_torn_is_sealed() -> None:
@@ -381,7 +383,7 @@ def test_a_host_without_parity_does_not_hold_up_the_others() -> None:
         assert any(not placement.parity_on(host.number) for host in made.hosts) or len(placement.stripes) > 2
 
 
-def test_the_page_is_reset_when_its_protector_exits() -> None:
+def test_the_page_is_reset_when_its_parity_service_exits() -> None:
     with cluster(sizes(2, most=100_000), 2) as made:
         made.tell(made.place((1, 1)))
         made.write(1)
@@ -389,15 +391,15 @@ def test_the_page_is_reset_when_its_protector_exits() -> None:
         with made.hosts[0].client() as client, client.page() as page:
             assert page.read() == (1, 1)
             client.bye()
-            protector = made.hosts[0].protector
-            assert protector is not None
-            assert protector.wait(DEADLINE_S) == 0
+            parity_service = made.hosts[0].parity_service
+            assert parity_service is not None
+            assert parity_service.wait(DEADLINE_S) == 0
             assert page.read() == (-1, -1)
         second = made.hosts[1]
         assert second.manager is not None
-        assert second.protector is not None
+        assert second.parity_service is not None
         second.manager.kill()
-        assert second.protector.wait(DEADLINE_S) == 0, "without a manager there is nothing to protect"
+        assert second.parity_service.wait(DEADLINE_S) == 0, "without a manager there is nothing to protect"
 
 
 def test_status_says_what_is_protected_and_why_not() -> None:
@@ -448,7 +450,7 @@ def test_parity_takes_what_was_planned_and_100_steps_leave_no_descriptor() -> No
         made.wait_protected(1)
 
         def descriptors() -> list[int]:
-            pids = [process.pid for host in made.hosts for process in (host.protector, host.manager) if process]
+            pids = [process.pid for host in made.hosts for process in (host.parity_service, host.manager) if process]
             return [len(os.listdir(f"/proc/{pid}/fd")) for pid in pids]
 
         for step in range(2, 8):
@@ -574,7 +576,9 @@ def test_the_control_socket_requires_the_token_the_job_and_a_role(lone: Cluster)
     name = lone.hosts[0].control
     for values in ({"token": "no"}, {"job": "no"}, {"role": "protector"}):
         with pytest.raises(ConfigError):
-            ProtectorClient(name, **{"job": JOB, "token": TOKEN, "role": "agent", "timeout_s": DEADLINE_S, **values})
+            ParityServiceClient(
+                name, **{"job": JOB, "token": TOKEN, "role": "agent", "timeout_s": DEADLINE_S, **values}
+            )
     with lone.hosts[0].client("rank") as rank:
         rank.keep(3)
         with pytest.raises(PeerLost):

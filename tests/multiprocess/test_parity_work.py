@@ -18,7 +18,7 @@ def rebuild_and_check(made: Cluster, lost: list[int], step: int) -> None:
     survivor = made.live()[0]
     for slot in lost:
         with survivor.client() as client:
-            made.check(survivor, slot, client.rebuild(slot, step).half, step)
+            made.check(survivor, slot, client.rebuild(slot, step).index, step)
 
 
 def test_parity_of_unchanged_leading_blocks_is_not_computed_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -60,4 +60,4 @@ def test_a_step_in_spares_is_not_encoded_but_can_be_copied_to_another_host() -> 
         made.wait_protected(1)
         assert [(host.status()["protected"], host.status()["newest"]) for host in made.hosts] == [(1, 1)] * 2
         with made.hosts[0].client() as client:
-            made.check(made.hosts[0], 1, client.rebuild(1, 2).half, 2)
+            made.check(made.hosts[0], 1, client.rebuild(1, 2).index, 2)

@@ -79,7 +79,7 @@ def strike(job: LoopbackJob, host: int, what: str, number: signal.Signals) -> No
 
 @pytest.mark.slow("two hosts lose their services one after the other, then a host; and an unbroken run")
 @pytest.mark.parametrize("kind", ["trainer", pytest.param("protect", marks=pytest.mark.long)])
-def test_a_host_may_be_lost_after_managers_and_protectors_were(kind: str, tmp_path: Path) -> None:
+def test_a_host_may_be_lost_after_managers_and_parity_services_were(kind: str, tmp_path: Path) -> None:
     with LoopbackJob(tmp_path, 2) as job:
         start(job, kind)
         strike(job, 0, "manager", signal.SIGKILL)
@@ -105,7 +105,7 @@ def test_a_host_may_be_lost_after_managers_and_protectors_were(kind: str, tmp_pa
 
 @pytest.mark.long
 @pytest.mark.slow("protection is missing for 20 s")
-def test_a_job_warns_while_its_protector_keeps_dying_and_reports_when_parity_is_back(tmp_path: Path) -> None:
+def test_a_job_warns_while_its_parity_service_keeps_dying_and_reports_when_parity_is_back(tmp_path: Path) -> None:
     with LoopbackJob(tmp_path, 2) as job:
         start(job, "protect")
 

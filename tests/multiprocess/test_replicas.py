@@ -30,7 +30,7 @@ class PatientHost(Host):
     @staticmethod
     def popen(command: list[str], **options: Any) -> warm.Popen:
         python, _, _, *arguments = command  # python -m MODULE
-        return warm.Popen([python, str(SCRIPTS / "patient_protector.py"), *arguments], **options)
+        return warm.Popen([python, str(SCRIPTS / "patient_parity_service.py"), *arguments], **options)
 
 
 class PatientReplicated(Replicated):
@@ -63,11 +63,11 @@ def total(made: Cluster, counter: str) -> int:
 def parity_of(host: Host, step: int) -> dict[str, bytes]:
     """Every parity chunk that a host holds of a step."""
     assert host.writer is not None
-    for (slot, half), (state, at) in host.states().items():
+    for (slot, buffer), (state, at) in host.states().items():
         if slot == PARITY_SLOT and (state, at) == ("SEALED", step):
-            with host.writer.open(slot, half) as mapped:
-                table = mapped.half.read(step)
-                return {e.name: bytes(mapped.half.view(e)) for e in table.entries if e.state == "parity"}
+            with host.writer.open(slot, buffer) as mapped:
+                table = mapped.buffer.read(step)
+                return {e.name: bytes(mapped.buffer.view(e)) for e in table.entries if e.state == "parity"}
     raise AssertionError(f"no parity of step {step}: {host.states()}")
 
 
@@ -131,10 +131,10 @@ def test_parity_computed_by_replicas_rebuilds_every_lost_host(start: Any, code: 
             with survivor.client() as client:
                 rebuilt = client.rebuild(slot, 3, deadline_s=DEADLINE_S)
             assert rebuilt.source == "parity"
-            made.check(survivor, slot, rebuilt.half, 3)
+            made.check(survivor, slot, rebuilt.index, 3)
             assert survivor.writer is not None
-            with survivor.writer.arena(slot, rebuilt.half, 1) as mapped:
-                mapped.half.begin(0, bytes(32), 0, (), None)
+            with survivor.writer.arena(slot, rebuilt.index, 1) as mapped:
+                mapped.buffer.begin(0, bytes(32), 0, (), None)
 
 
 def test_a_replica_that_differs_in_one_bit_is_reported_and_its_step_is_never_protected(start: Any) -> None:
@@ -190,7 +190,7 @@ def test_a_rank_that_stops_delivering_is_replaced_by_the_network(start: Any) -> 
     with made.hosts[1].client() as client:
         rebuilt = client.rebuild(0, 1, deadline_s=DEADLINE_S)
     assert rebuilt.source == "parity"
-    made.check(made.hosts[1], 0, rebuilt.half, 1)
+    made.check(made.hosts[1], 0, rebuilt.index, 1)
 
 
 def test_the_next_update_waits_for_the_block_that_is_read_and_the_network_brings_the_rest(start: Any) -> None:

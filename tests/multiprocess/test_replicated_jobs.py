@@ -24,8 +24,8 @@ WIDTH = 300  # 6.5 MB of state: images of several blocks
 TOKEN = "0123456789abcdef" * 2  # a secret of this form is the job's token
 ASK = """
 import json, sys
-from holdfast.ckpt.parity.client import ProtectorClient
-with ProtectorClient(sys.argv[1], job=sys.argv[2], token=sys.argv[3], role="admin") as client:
+from holdfast.ckpt.parity.client import ParityServiceClient
+with ParityServiceClient(sys.argv[1], job=sys.argv[2], token=sys.argv[3], role="admin") as client:
     print(json.dumps(client.status()))
 """
 

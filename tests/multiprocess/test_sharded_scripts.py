@@ -33,16 +33,16 @@ ALL = [[0, 1, 2, 3]] * 4
 def test_four_ranks_state_is_the_gathered_one_on_any_number_of_ranks(
     host: Host, tmp_path: Path, mesh: list[int], peers: list[list[int]], others: dict[int, list[int]]
 ) -> None:
-    kept = run_ranks(f"{SCRIPT}:train", 4, {"mesh": mesh, "smp": host.smp}, popen=warm.Popen)
+    kept = run_ranks(f"{SCRIPT}:train", 4, {"mesh": mesh, "manager_socket": host.manager_socket}, popen=warm.Popen)
     assert [rank["peers"] for rank in kept] == peers
     expected = kept[0]["state"]
     assert all(rank["state"] == expected for rank in kept)
     assert len(expected) == 8 + 6 * 3 + 1
-    save(host.smp, 3, 4, tmp_path)
+    save(host.manager_socket, 3, 4, tmp_path)
     for world_size, other in others.items():
-        arguments = {"mesh": other, "smp": host.smp, "folder": str(tmp_path)}
+        arguments = {"mesh": other, "manager_socket": host.manager_socket, "folder": str(tmp_path)}
         for found in run_ranks(f"{SCRIPT}:restore", world_size, arguments, popen=warm.Popen):
-            assert found == [{"state": expected, "rungs": [rung], "step": 3} for rung in ("snapshot", "disk")]
+            assert found == [{"state": expected, "rungs": [kind], "step": 3} for kind in ("snapshot", "disk")]
 
 
 LAYOUTS = SCRIPT.with_name("layouts.py")
@@ -66,13 +66,13 @@ def stored(folder: Path) -> dict[str, str]:
 def test_tensor_parallel_and_partitioned_state_is_restored_in_any_layout(
     host: Host, tmp_path: Path, layout: str, others: list[str]
 ) -> None:
-    kept = run_ranks(f"{LAYOUTS}:train", 4, {"layout": layout, "smp": host.smp}, popen=warm.Popen)
+    kept = run_ranks(f"{LAYOUTS}:train", 4, {"layout": layout, "manager_socket": host.manager_socket}, popen=warm.Popen)
     expected = kept[0]["state"]
     assert len(expected) == 6 * 4 + 1
     assert len({rank["plan"] for rank in kept}) == 1
-    save(host.smp, 3, 4, tmp_path)
+    save(host.manager_socket, 3, 4, tmp_path)
     assert stored(tmp_path) == {key: value for key, value in expected.items() if key.endswith("@weight")}
-    arguments = {"layouts": others, "smp": host.smp, "folder": str(tmp_path)}
+    arguments = {"layouts": others, "manager_socket": host.manager_socket, "folder": str(tmp_path)}
     for before, found in zip(kept, run_ranks(f"{LAYOUTS}:restore", 4, arguments, popen=warm.Popen), strict=True):
         assert [way["local"] for way in found[layout]] == [before["local"]] * 2
         assert {other: [way["state"] for way in found[other]] for other in others} == dict.fromkeys(
@@ -83,8 +83,13 @@ def test_tensor_parallel_and_partitioned_state_is_restored_in_any_layout(
 @pytest.mark.slow("four ranks start twice")
 @pytest.mark.long
 def test_replicas_of_a_shard_that_have_drifted_apart_each_get_their_own_back(host: Host, tmp_path: Path) -> None:
-    kept = run_ranks(f"{LAYOUTS}:train", 4, {"layout": "2x2", "smp": host.smp, "drifts": True}, popen=warm.Popen)
-    save(host.smp, 3, 4, tmp_path)
-    arguments = {"layouts": ["2x2"], "smp": host.smp, "folder": str(tmp_path)}
+    kept = run_ranks(
+        f"{LAYOUTS}:train",
+        4,
+        {"layout": "2x2", "manager_socket": host.manager_socket, "drifts": True},
+        popen=warm.Popen,
+    )
+    save(host.manager_socket, 3, 4, tmp_path)
+    arguments = {"layouts": ["2x2"], "manager_socket": host.manager_socket, "folder": str(tmp_path)}
     for before, found in zip(kept, run_ranks(f"{LAYOUTS}:restore", 4, arguments, popen=warm.Popen), strict=True):
         assert [way["local"] for way in found["2x2"]] == [before["local"]] * 2

@@ -26,8 +26,8 @@ import pytest
 
 from holdfast.ckpt.ipc.rpc import Channel
 from holdfast.ckpt.ipc.sockets import readable
-from holdfast.ckpt.memory.arena import ArenaEntry, Half, HalfState, arena_bytes
-from holdfast.ckpt.memory.client import LIMITS, HalfInfo, MappedHalf, SmpClient
+from holdfast.ckpt.memory.arena import ArenaBuffer, ArenaEntry, BufferState, arena_bytes
+from holdfast.ckpt.memory.client import LIMITS, BufferInfo, ManagerClient, MappedBuffer
 from holdfast.ckpt.memory.memfd import create
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 from holdfast.proto.linux import ProcessHandle, memory_file
@@ -45,7 +45,7 @@ NBYTES = arena_bytes(ENTRIES, META)
 
 
 @dataclass
-class Smp:
+class ManagerProcess:
     """A manager process under test."""
 
     name: str
@@ -75,16 +75,16 @@ class Smp:
         environment = {**os.environ, "TEST_TOKEN": TOKEN, "PYTHONSAFEPATH": "1"}
         return subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, **options)
 
-    def client(self, role: str = "rank", **options: Any) -> SmpClient:
+    def client(self, role: str = "rank", **options: Any) -> ManagerClient:
         options = {"job": JOB, "token": TOKEN, "rank": 0, "timeout_s": DEADLINE_S, **options}
-        return SmpClient(self.name, role=role, **options)
+        return ManagerClient(self.name, role=role, **options)
 
     def kill(self) -> None:
         """Send SIGKILL, whatever state the process is in."""
         self.process.kill()
         self.process.wait(DEADLINE_S)
 
-    def fds(self, client: SmpClient) -> int:
+    def fds(self, client: ManagerClient) -> int:
         """The manager's descriptors, once `client` is its only client and all earlier requests are complete."""
         wait_for(lambda: client.stats()["connections"] == {"rank": 1}, "other connections end")
         return len(os.listdir(f"/proc/{self.process.pid}/fd"))
@@ -97,8 +97,8 @@ def patient_clients(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def smp(tmp_path: Path) -> Iterator[Smp]:
-    manager = Smp(f"holdfast-test-{secrets.token_hex(8)}", ttl_s=60.0, cleanup=[])
+def manager(tmp_path: Path) -> Iterator[ManagerProcess]:
+    manager = ManagerProcess(f"holdfast-test-{secrets.token_hex(8)}", ttl_s=60.0, cleanup=[])
     try:
         manager.start()
         yield manager
@@ -106,31 +106,31 @@ def smp(tmp_path: Path) -> Iterator[Smp]:
         manager.kill()
 
 
-def write(mapped: MappedHalf, step: int) -> None:
-    for entry in mapped.half.begin(step, PLAN, 0, ENTRIES, META):
-        mapped.half.view(entry)[:] = bytes([step % 251]) * entry.nbytes
-    mapped.half.finish()
+def write(mapped: MappedBuffer, step: int) -> None:
+    for entry in mapped.buffer.begin(step, PLAN, 0, ENTRIES, META):
+        mapped.buffer.view(entry)[:] = bytes([step % 251]) * entry.nbytes
+    mapped.buffer.finish()
 
 
-def store(client: SmpClient, slot: int, half: int, step: int) -> MappedHalf:
-    mapped = client.arena(slot, half, NBYTES)
+def store(client: ManagerClient, slot: int, buffer: int, step: int) -> MappedBuffer:
+    mapped = client.arena(slot, buffer, NBYTES)
     write(mapped, step)
-    client.copied(slot, half, step)
+    client.copied(slot, buffer, step)
     return mapped
 
 
-def check(client: SmpClient, slot: int, half: int, step: int) -> None:
+def check(client: ManagerClient, slot: int, buffer: int, step: int) -> None:
     """Assert that a reader finds a complete snapshot of `step`."""
-    with client.open(slot, half) as mapped:
-        table = mapped.half.read(step, PLAN)
-        mapped.half.verify()
+    with client.open(slot, buffer) as mapped:
+        table = mapped.buffer.read(step, PLAN)
+        mapped.buffer.verify()
         assert table.metadata == META
         for entry in table.entries:
-            assert mapped.half.view(entry) == bytes([step]) * entry.nbytes
+            assert mapped.buffer.view(entry) == bytes([step]) * entry.nbytes
 
 
-def states(client: SmpClient) -> dict[tuple[int, int], tuple[str, int]]:
-    return {(half.slot, half.half): (half.state, half.step) for half in client.list()}
+def states(client: ManagerClient) -> dict[tuple[int, int], tuple[str, int]]:
+    return {(buffer.slot, buffer.index): (buffer.state, buffer.step) for buffer in client.list()}
 
 
 def wait_for(condition: Callable[[], bool], what: str) -> None:
@@ -145,9 +145,9 @@ def wait_for(condition: Callable[[], bool], what: str) -> None:
 RANK = """
 import os, sys
 from holdfast.ckpt.memory.arena import ArenaEntry, arena_bytes
-from holdfast.ckpt.memory.client import SmpClient
+from holdfast.ckpt.memory.client import ManagerClient
 name, job, token, slot, *steps = sys.argv[1:]
-client = SmpClient(name, job=job, token=token, role="rank", rank=int(slot), timeout_s=20.0)
+client = ManagerClient(name, job=job, token=token, role="rank", rank=int(slot), timeout_s=20.0)
 entries = [ArenaEntry("w", state, "F32", (1000,), 0, 1000) for state in ("weight", "exp_avg")]
 for number, word in enumerate(steps):
     step, _, torn = word.partition("-")
@@ -165,9 +165,9 @@ sys.stdin.read()
 
 
 @contextlib.contextmanager
-def rank(smp: Smp, slot: int, *steps: str, script: str = RANK) -> Iterator[subprocess.Popen[bytes]]:
+def rank(manager: ManagerProcess, slot: int, *steps: str, script: str = RANK) -> Iterator[subprocess.Popen[bytes]]:
     """Start a rank that stores steps: "4", "5-torn" (killed while copying) or "5-untold" (killed before reporting)."""
-    command = [sys.executable, "-c", script, smp.name, JOB, TOKEN, str(slot), *steps]
+    command = [sys.executable, "-c", script, manager.name, JOB, TOKEN, str(slot), *steps]
     environment = {**os.environ, "PYTHONSAFEPATH": "1"}
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment) as process:
@@ -183,39 +183,39 @@ def rank(smp: Smp, slot: int, *steps: str, script: str = RANK) -> Iterator[subpr
 # ---- ranks that die -------------------------------------------------------------------------------------
 
 
-def test_a_writer_killed_in_the_middle_of_a_copy_leaves_the_other_buffer_readable(smp: Smp) -> None:
-    with rank(smp, 3, "4", "5-torn"):
+def test_a_writer_killed_in_the_middle_of_a_copy_leaves_the_other_buffer_readable(manager: ManagerProcess) -> None:
+    with rank(manager, 3, "4", "5-torn"):
         pass
-    with smp.client() as client:
+    with manager.client() as client:
         assert states(client)[3, 1] == ("FILLING", 5)
         with pytest.raises(SnapshotIncomplete, match="FILLING"):
             client.open(3, 1)
         check(client, 3, 0, 4)
 
 
-def test_a_copy_is_retained_although_its_writer_died_before_reporting_it(smp: Smp) -> None:
-    with rank(smp, 0, "4", "5-untold"):
+def test_a_copy_is_retained_although_its_writer_died_before_reporting_it(manager: ManagerProcess) -> None:
+    with rank(manager, 0, "4", "5-untold"):
         pass
-    with smp.client() as client:
+    with manager.client() as client:
         assert states(client)[0, 1] == ("COPIED", 5)
         check(client, 0, 1, 5)
         assert states(client)[0, 1] == ("SEALED", 5)
 
 
-def test_arenas_survive_the_death_of_every_rank(smp: Smp) -> None:
-    with rank(smp, 0, "6", "7"), rank(smp, 1, "6", "7"):
+def test_arenas_survive_the_death_of_every_rank(manager: ManagerProcess) -> None:
+    with rank(manager, 0, "6", "7"), rank(manager, 1, "6", "7"):
         pass
-    with smp.client() as client:
+    with manager.client() as client:
         wait_for(lambda: client.stats()["connections"] == {"rank": 1}, "the dead ranks' connections end")
         for slot in (0, 1):
-            for half in (0, 1):
-                check(client, slot, half, 6 + half)
+            for buffer in (0, 1):
+                check(client, slot, buffer, 6 + buffer)
 
 
-def test_a_replacement_continues_writing_in_the_dead_ranks_memory(smp: Smp) -> None:
-    with rank(smp, 0, "6", "7-torn"):
+def test_a_replacement_continues_writing_in_the_dead_ranks_memory(manager: ManagerProcess) -> None:
+    with rank(manager, 0, "6", "7-torn"):
         pass
-    with smp.client(incarnation=1) as client:
+    with manager.client(incarnation=1) as client:
         with store(client, 0, 1, 8):
             check(client, 0, 0, 6)
             check(client, 0, 1, 8)
@@ -225,8 +225,8 @@ def test_a_replacement_continues_writing_in_the_dead_ranks_memory(smp: Smp) -> N
 RACER = """
 import sys
 from holdfast.ckpt.memory.arena import ArenaEntry, arena_bytes
-from holdfast.ckpt.memory.client import SmpClient
-client = SmpClient(sys.argv[1], job=sys.argv[2], token=sys.argv[3], role="rank", rank=0, timeout_s=20.0)
+from holdfast.ckpt.memory.client import ManagerClient
+client = ManagerClient(sys.argv[1], job=sys.argv[2], token=sys.argv[3], role="rank", rank=0, timeout_s=20.0)
 entries = [ArenaEntry(str(i), "weight", "U8", (100_000,), 0, 100_000) for i in range(8)]
 mapped = client.arena(0, 0, arena_bytes(entries, None))
 step = 0
@@ -241,20 +241,20 @@ while True:
 """
 
 
-def test_a_reader_racing_with_a_writer_gets_one_complete_step_or_an_error(smp: Smp) -> None:
-    def read_one(client: SmpClient) -> str:
+def test_a_reader_racing_with_a_writer_gets_one_complete_step_or_an_error(manager: ManagerProcess) -> None:
+    def read_one(client: ManagerClient) -> str:
         try:
             with client.open(0, 0) as mapped:
-                table = mapped.half.read()
-                data = b"".join(bytes(mapped.half.view(entry)) for entry in table.entries)
-                mapped.half.confirm(table)
+                table = mapped.buffer.read()
+                data = b"".join(bytes(mapped.buffer.view(entry)) for entry in table.entries)
+                mapped.buffer.confirm(table)
         except SnapshotIncomplete:
             return "told"
         return "whole" if data == bytes([table.step % 251]) * 800_000 else f"torn: {table.step} {set(data)}"
 
     outcomes: list[str] = []
     deadline = time.monotonic() + DEADLINE_S
-    with smp.client() as client, rank(smp, 0, script=RACER):
+    with manager.client() as client, rank(manager, 0, script=RACER):
         while outcomes.count("whole") < 20 or outcomes.count("told") < 20:
             outcomes.append(read_one(client))
             assert time.monotonic() < deadline, outcomes
@@ -265,13 +265,13 @@ def test_a_reader_racing_with_a_writer_gets_one_complete_step_or_an_error(smp: S
 # ---- readers --------------------------------------------------------------------------------------------
 
 
-def test_a_byte_flipped_after_the_seal_is_found_and_never_offered_again(smp: Smp) -> None:
-    with smp.client() as client, store(client, 0, 0, 4) as mapped:
+def test_a_byte_flipped_after_the_seal_is_found_and_never_offered_again(manager: ManagerProcess) -> None:
+    with manager.client() as client, store(client, 0, 0, 4) as mapped:
         check(client, 0, 0, 4)
-        entry = mapped.half.read(4).entries[1]
-        mapped.half.view(entry)[17] ^= 1
+        entry = mapped.buffer.read(4).entries[1]
+        mapped.buffer.view(entry)[17] ^= 1
         with client.open(0, 0) as reader, pytest.raises(SnapshotCorrupt, match="data does not match its sealed digest"):
-            reader.half.verify()
+            reader.buffer.verify()
         assert client.corrupt(0, 0, 4)
         assert states(client)[0, 0] == ("CORRUPT", 4)
         with pytest.raises(SnapshotCorrupt, match="marked corrupt"):
@@ -282,86 +282,92 @@ def test_a_byte_flipped_after_the_seal_is_found_and_never_offered_again(smp: Smp
         check(client, 0, 0, 6)
 
 
-def test_a_reader_that_is_wrong_about_corruption_destroys_nothing(smp: Smp) -> None:
-    with smp.client() as client, store(client, 0, 0, 4):
+def test_a_reader_that_is_wrong_about_corruption_destroys_nothing(manager: ManagerProcess) -> None:
+    with manager.client() as client, store(client, 0, 0, 4):
         check(client, 0, 0, 4)
         assert not client.corrupt(0, 0, 4)
         assert not client.corrupt(0, 0, 3)
         check(client, 0, 0, 4)
 
 
-def test_a_copy_that_the_manager_does_not_hold_is_refused(smp: Smp) -> None:
-    with smp.client() as client, store(client, 0, 0, 4) as mapped:
+def test_a_copy_that_the_manager_does_not_hold_is_refused(manager: ManagerProcess) -> None:
+    with manager.client() as client, store(client, 0, 0, 4) as mapped:
         with pytest.raises(SnapshotIncomplete, match="no such snapshot buffer"):
             client.copied(0, 1, 4)
         with pytest.raises(SnapshotIncomplete, match="does not hold the reported step"):
             client.copied(0, 0, 5)
-        mapped.half.begin(5, PLAN, 0, ENTRIES, META)
+        mapped.buffer.begin(5, PLAN, 0, ENTRIES, META)
         with pytest.raises(SnapshotIncomplete, match="state=FILLING"):
             client.copied(0, 0, 5)
         with pytest.raises(SnapshotIncomplete, match="no such snapshot buffer"):
             client.open(9, 0)
 
 
-def test_only_a_protector_can_seal_a_buffer_with_the_digest_that_it_computed(smp: Smp) -> None:
-    with smp.client() as client, smp.client("protector") as protector, client.arena(0, 0, NBYTES) as mapped:
-        protector.list()  # the manager counts a connection only after it has answered the hello
+def test_only_a_parity_service_can_seal_a_buffer_with_the_digest_that_it_computed(manager: ManagerProcess) -> None:
+    with (
+        manager.client() as client,
+        manager.client("protector") as parity_service,
+        client.arena(0, 0, NBYTES) as mapped,
+    ):
+        parity_service.list()  # the manager counts a connection only after it has answered the hello
         write(mapped, 4)
         client.copied(0, 0, 4)
         assert states(client) == {(0, 0): ("COPIED", 4)}, "the protector digests it, and nobody else"
-        judged = mapped.half.judge()
+        judged = mapped.buffer.judge()
         assert judged is not None
         memory, (fill, digest) = mapped.memory_number, judged
         assert isinstance(digest, bytes)
-        assert not protector.seal(0, 0, memory, fill + 1, digest)
-        assert protector.seal(0, 0, memory, fill, digest)
-        assert not protector.seal(0, 0, memory, fill, bytes(16)), "once: a second digest would hide what changed since"
+        assert not parity_service.seal(0, 0, memory, fill + 1, digest)
+        assert parity_service.seal(0, 0, memory, fill, digest)
+        assert not parity_service.seal(0, 0, memory, fill, bytes(16)), (
+            "once: a second digest would hide what changed since"
+        )
         assert states(client) == {(0, 0): ("SEALED", 4)}
         check(client, 0, 0, 4)
         assert client.stats()["digested_bytes"] == 0
-        mapped.half.begin(5, PLAN, 0, ENTRIES, META)
-        assert not protector.seal(0, 0, memory, fill + 1, digest)
+        mapped.buffer.begin(5, PLAN, 0, ENTRIES, META)
+        assert not parity_service.seal(0, 0, memory, fill + 1, digest)
         write(mapped, 5)
-        assert protector.seal(0, 0, memory, fill + 2, digest)  # a digest of other bytes, which any reader detects
+        assert parity_service.seal(0, 0, memory, fill + 2, digest)  # a digest of other bytes, which any reader detects
         with client.open(0, 0) as opened, pytest.raises(SnapshotCorrupt, match="data does not match its sealed digest"):
-            opened.half.verify()
+            opened.buffer.verify()
         write(mapped, 6)
         with pytest.raises(PeerLost):
-            protector.seal(0, 0, memory, fill + 3, b"short")
+            parity_service.seal(0, 0, memory, fill + 3, b"short")
         with pytest.raises(PeerLost):
-            smp.client().seal(0, 0, memory, fill + 3, digest)
+            manager.client().seal(0, 0, memory, fill + 3, digest)
         assert states(client) == {(0, 0): ("COPIED", 6)}
         assert client.stats()["violations"] == 2
 
 
-def test_a_digest_of_memory_that_was_replaced_meanwhile_seals_nothing(smp: Smp) -> None:
-    with smp.client() as client, smp.client("protector") as protector, client.arena(0, 0, NBYTES) as small:
+def test_a_digest_of_memory_that_was_replaced_meanwhile_seals_nothing(manager: ManagerProcess) -> None:
+    with manager.client() as client, manager.client("protector") as parity_service, client.arena(0, 0, NBYTES) as small:
         write(small, 4)
-        judged = small.half.judge()
+        judged = small.buffer.judge()
         assert judged is not None
         with client.arena(0, 0, 4 * NBYTES) as bigger:
             write(bigger, 5)
-            assert bigger.half.holds(judged[0]), "each memory counts its own fills"
+            assert bigger.buffer.holds(judged[0]), "each memory counts its own fills"
             with pytest.raises(SnapshotIncomplete, match="replaced"):
-                protector.seal(0, 0, small.memory_number, *judged)  # type: ignore[arg-type]
+                parity_service.seal(0, 0, small.memory_number, *judged)  # type: ignore[arg-type]
         check(client, 0, 0, 5)
 
 
-def test_a_bigger_arena_replaces_a_smaller_one_and_readers_keep_what_they_opened(smp: Smp) -> None:
-    with smp.client() as client:
+def test_a_bigger_arena_replaces_a_smaller_one_and_readers_keep_what_they_opened(manager: ManagerProcess) -> None:
+    with manager.client() as client:
         store(client, 0, 0, 4).close()
         with client.open(0, 0) as reader, client.arena(0, 0, 4 * NBYTES) as bigger:
             assert bigger.nbytes >= 4 * NBYTES
             assert states(client)[0, 0] == ("EMPTY", 0)
-            reader.half.read(4)
-            reader.half.verify()
+            reader.buffer.read(4)
+            reader.buffer.verify()
         assert client.stats()["nbytes"] == bigger.nbytes
         with client.arena(0, 0, NBYTES) as same:
             assert same.nbytes == bigger.nbytes
 
 
-def test_too_little_memory_gives_an_error_with_the_sizes_and_allocates_nothing(smp: Smp) -> None:
-    with smp.client() as client:
+def test_too_little_memory_gives_an_error_with_the_sizes_and_allocates_nothing(manager: ManagerProcess) -> None:
+    with manager.client() as client:
         with pytest.raises(SnapshotError, match=r"not enough memory .*needed_bytes=1125899906842624") as caught:
             client.arena(0, 0, 1 << 50)
         assert caught.value.fields["available_bytes"] > 0
@@ -373,23 +379,23 @@ def test_too_little_memory_gives_an_error_with_the_sizes_and_allocates_nothing(s
 # ---- a manager that dies --------------------------------------------------------------------------------
 
 
-def test_ranks_offer_their_arenas_to_the_next_manager(smp: Smp) -> None:
-    with smp.client() as client:
+def test_ranks_offer_their_arenas_to_the_next_manager(manager: ManagerProcess) -> None:
+    with manager.client() as client:
         old, new = store(client, 0, 0, 4), store(client, 0, 1, 5)
         check(client, 0, 1, 5)
         torn = client.arena(1, 0, NBYTES)
-        torn.half.begin(5, PLAN, 0, ENTRIES, META)
-        smp.kill()
+        torn.buffer.begin(5, PLAN, 0, ENTRIES, META)
+        manager.kill()
         with pytest.raises(PeerLost):
             client.copied(0, 1, 5)
         with pytest.raises(PeerLost, match="closed"):
             client.list()
-    smp.start()
-    with smp.client() as client:
+    manager.start()
+    with manager.client() as client:
         assert client.list() == ()
-        for slot, half, mapped in ((0, 0, old), (0, 1, new), (1, 0, torn)):
-            assert client.adopt(slot, half, mapped)
-            assert client.adopt(slot, half, mapped)
+        for slot, buffer, mapped in ((0, 0, old), (0, 1, new), (1, 0, torn)):
+            assert client.adopt(slot, buffer, mapped)
+            assert client.adopt(slot, buffer, mapped)
         assert client.stats()["adopted"] == 3
         check(client, 0, 0, 4)
         check(client, 0, 1, 5)
@@ -401,8 +407,8 @@ def test_ranks_offer_their_arenas_to_the_next_manager(smp: Smp) -> None:
             mapped.close()
 
 
-def test_an_older_step_never_replaces_a_newer_one(smp: Smp) -> None:
-    with smp.client() as client, smp.client() as other:
+def test_an_older_step_never_replaces_a_newer_one(manager: ManagerProcess) -> None:
+    with manager.client() as client, manager.client() as other:
         older = store(client, 0, 0, 4)
         newer = client.arena(0, 0, 2 * NBYTES)
         write(newer, 6)
@@ -416,24 +422,24 @@ def test_an_older_step_never_replaces_a_newer_one(smp: Smp) -> None:
         check(other, 0, 1, 6)
 
 
-def _offer(fd: int) -> MappedHalf:
-    mapped = MappedHalf(fd, JOB, slot=0, index=0)
-    mapped.half.format()
+def _offer(fd: int) -> MappedBuffer:
+    mapped = MappedBuffer(fd, JOB, slot=0, index=0)
+    mapped.buffer.format()
     return mapped
 
 
-def test_memory_that_is_not_a_valid_arena_is_not_adopted(smp: Smp, tmp_path: Path) -> None:
+def test_memory_that_is_not_a_valid_arena_is_not_adopted(manager: ManagerProcess, tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(bytes(8192))
     loose = memory_file("loose", 8192)
-    with smp.client() as client:
+    with manager.client() as client:
         for fd in (os.open(path, os.O_RDWR), loose):
             with _offer(fd) as mapped, pytest.raises(SnapshotCorrupt, match="not sealed against shrinking"):
                 client.adopt(0, 0, mapped)
-        with MappedHalf(create(8192), JOB, slot=0, index=0) as mapped:
+        with MappedBuffer(create(8192), JOB, slot=0, index=0) as mapped:
             with pytest.raises(SnapshotCorrupt, match="not a snapshot buffer"):
                 client.adopt(0, 0, mapped)
-            Half(memoryview(mapped.half._bytes), "another job").format()
+            ArenaBuffer(memoryview(mapped.buffer._bytes), "another job").format()
             with pytest.raises(SnapshotCorrupt, match="another job"):
                 client.adopt(0, 0, mapped)
         closed = _offer(create(8192))
@@ -444,18 +450,18 @@ def test_memory_that_is_not_a_valid_arena_is_not_adopted(smp: Smp, tmp_path: Pat
 
 
 @pytest.mark.parametrize("offset", [48, 56, 64, 72])
-def test_hostile_lengths_are_refused_by_the_manager_and_by_the_reader(smp: Smp, offset: int) -> None:
+def test_hostile_lengths_are_refused_by_the_manager_and_by_the_reader(manager: ManagerProcess, offset: int) -> None:
     hostile = struct.pack("<Q", 2**64 - 4096)
-    with smp.client() as client:
+    with manager.client() as client:
         mapped = client.arena(0, 0, NBYTES)
         write(mapped, 4)
-        mapped.half._bytes[offset : offset + 8] = hostile
+        mapped.buffer._bytes[offset : offset + 8] = hostile
         client.copied(0, 0, 4)
         with pytest.raises(SnapshotCorrupt, match="marked corrupt"):
             client.open(0, 0)
         with _offer(create(NBYTES)) as offered:
             write(offered, 9)
-            offered.half._bytes[offset : offset + 8] = hostile
+            offered.buffer._bytes[offset : offset + 8] = hostile
             with pytest.raises(SnapshotCorrupt, match="is outside the snapshot buffer"):
                 client.adopt(0, 0, offered)
         store(client, 0, 0, 5).close()
@@ -466,24 +472,26 @@ def test_hostile_lengths_are_refused_by_the_manager_and_by_the_reader(smp: Smp, 
 
 
 @pytest.fixture
-def short(tmp_path: Path) -> Iterator[Callable[[float], Smp]]:
+def short(tmp_path: Path) -> Iterator[Callable[[float], ManagerProcess]]:
     """Start managers that have files to clean up."""
-    started: list[Smp] = []
+    started: list[ManagerProcess] = []
 
-    def start(ttl_s: float) -> Smp:
+    def start(ttl_s: float) -> ManagerProcess:
         directory, file, keep = tmp_path / "run", tmp_path / "registry.json", tmp_path / "keep"
         (directory / "inner").mkdir(parents=True)
         (directory / "inner" / "log").write_text("x")
         keep.mkdir()
         (directory / "link").symlink_to(keep)
         file.write_text("{}")
-        started.append(Smp(f"holdfast-test-{secrets.token_hex(8)}", ttl_s, [directory, file, tmp_path / "absent"]))
+        started.append(
+            ManagerProcess(f"holdfast-test-{secrets.token_hex(8)}", ttl_s, [directory, file, tmp_path / "absent"])
+        )
         started[-1].start()
         return started[-1]
 
     yield start
-    for smp in started:
-        smp.kill()
+    for manager in started:
+        manager.kill()
 
 
 def left(tmp_path: Path) -> list[str]:
@@ -491,61 +499,65 @@ def left(tmp_path: Path) -> list[str]:
 
 
 def test_without_a_lease_the_manager_exits_and_removes_the_given_paths(
-    tmp_path: Path, short: Callable[[float], Smp]
+    tmp_path: Path, short: Callable[[float], ManagerProcess]
 ) -> None:
-    smp = short(2.0)
+    manager = short(2.0)
     # Hold a lease while the rank starts, which may take arbitrarily long.
-    with smp.client("standby"), rank(smp, 0, "4") as process:
-        admin = smp.client("admin")
-        assert smp.process.poll() is None
+    with manager.client("standby"), rank(manager, 0, "4") as process:
+        admin = manager.client("admin")
+        assert manager.process.poll() is None
         process.kill()
-    assert smp.process.wait(DEADLINE_S) == 0
+    assert manager.process.wait(DEADLINE_S) == 0
     assert left(tmp_path) == ["keep"]
     with pytest.raises(PeerLost):
         admin.list()
 
 
-def test_a_lease_keeps_the_manager_beyond_its_ttl(short: Callable[[float], Smp]) -> None:
-    smp = short(2.0)  # the TTL runs from the manager's start, before the test can connect
-    with smp.client("standby"), pytest.raises(subprocess.TimeoutExpired):
-        smp.process.wait(3.0)
-    assert smp.process.wait(DEADLINE_S) == 0
+def test_a_lease_keeps_the_manager_beyond_its_ttl(short: Callable[[float], ManagerProcess]) -> None:
+    manager = short(2.0)  # the TTL runs from the manager's start, before the test can connect
+    with manager.client("standby"), pytest.raises(subprocess.TimeoutExpired):
+        manager.process.wait(3.0)
+    assert manager.process.wait(DEADLINE_S) == 0
 
 
 @pytest.mark.parametrize("how", ["bye", "term"])
-def test_a_goodbye_and_sigterm_end_it_at_once(tmp_path: Path, short: Callable[[float], Smp], how: str) -> None:
-    smp = short(60.0)
-    with smp.client("agent") as agent, smp.client() as client, store(client, 0, 0, 4):
+def test_a_goodbye_and_sigterm_end_it_at_once(
+    tmp_path: Path, short: Callable[[float], ManagerProcess], how: str
+) -> None:
+    manager = short(60.0)
+    with manager.client("agent") as agent, manager.client() as client, store(client, 0, 0, 4):
         if how == "bye":
             agent.bye()
         else:
-            smp.process.terminate()
-        assert smp.process.wait(DEADLINE_S) == 0
+            manager.process.terminate()
+        assert manager.process.wait(DEADLINE_S) == 0
     assert left(tmp_path) == ["keep"]
 
 
-def test_ctrl_c_and_a_hangup_do_not_end_it(smp: Smp) -> None:
-    with smp.client() as client:
+def test_ctrl_c_and_a_hangup_do_not_end_it(manager: ManagerProcess) -> None:
+    with manager.client() as client:
         for number in (signal.SIGINT, signal.SIGHUP):
-            smp.process.send_signal(number)
+            manager.process.send_signal(number)
         assert client.list() == ()
-        assert os.getsid(smp.process.pid) == smp.process.pid
+        assert os.getsid(manager.process.pid) == manager.process.pid
 
 
-def test_a_second_manager_exits_with_3_and_touches_nothing(tmp_path: Path, short: Callable[[float], Smp]) -> None:
-    smp = short(60.0)
-    second = smp.spawn(stderr=subprocess.PIPE)
+def test_a_second_manager_exits_with_3_and_touches_nothing(
+    tmp_path: Path, short: Callable[[float], ManagerProcess]
+) -> None:
+    manager = short(60.0)
+    second = manager.spawn(stderr=subprocess.PIPE)
     _, errors = second.communicate(timeout=DEADLINE_S)
     assert second.returncode == 3
-    assert errors.decode() == f"holdfast: error: another snapshot manager is already using the socket {smp.name}\n"
+    assert errors.decode() == f"holdfast: error: another snapshot manager is already using the socket {manager.name}\n"
     assert left(tmp_path) == ["keep", "registry.json", "run"]
-    smp.client("agent").bye()
-    assert smp.process.wait(DEADLINE_S) == 0
+    manager.client("agent").bye()
+    assert manager.process.wait(DEADLINE_S) == 0
 
 
 @pytest.mark.parametrize(("ttl_s", "name"), [(-1.0, "x"), (float("nan"), "x"), (1.0, "x" * 200)])
 def test_bad_arguments_are_one_line_and_exit_2(ttl_s: float, name: str) -> None:
-    process = Smp(name, ttl_s, []).spawn(stderr=subprocess.PIPE)
+    process = ManagerProcess(name, ttl_s, []).spawn(stderr=subprocess.PIPE)
     _, errors = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 2
     assert errors.startswith(b"holdfast: error: ")
@@ -555,25 +567,25 @@ def test_bad_arguments_are_one_line_and_exit_2(ttl_s: float, name: str) -> None:
 # ---- unauthorized and malformed clients -----------------------------------------------------------------
 
 
-def test_a_wrong_token_job_or_role_is_refused(smp: Smp) -> None:
+def test_a_wrong_token_job_or_role_is_refused(manager: ManagerProcess) -> None:
     with pytest.raises(ConfigError, match="wrong job token"):
-        smp.client(token="guess")
+        manager.client(token="guess")
     with pytest.raises(ConfigError, match="wrong job token"):
-        smp.client(token="\ud800")
+        manager.client(token="\ud800")
     with pytest.raises(ConfigError, match="another job"):
-        smp.client(job="job-2")
+        manager.client(job="job-2")
     with pytest.raises(ConfigError, match="unknown role"):
-        smp.client("king")
-    with smp.client() as client:
+        manager.client("king")
+    with manager.client() as client:
         wait_for(lambda: client.stats()["connections"] == {"rank": 1}, "no refused client is counted")
 
 
-def test_only_an_agent_ends_the_job_and_only_ranks_have_arenas(smp: Smp) -> None:
+def test_only_an_agent_ends_the_job_and_only_ranks_have_arenas(manager: ManagerProcess) -> None:
     with pytest.raises(PeerLost):
-        smp.client("rank").bye()
+        manager.client("rank").bye()
     with pytest.raises(PeerLost):
-        smp.client("agent").arena(0, 0, NBYTES)
-    with smp.client() as client:
+        manager.client("agent").arena(0, 0, NBYTES)
+    with manager.client() as client:
         assert client.stats()["violations"] == 2
 
 
@@ -581,14 +593,14 @@ def frame(body: bytes) -> bytes:
     return struct.pack("!II", len(body), 0) + body
 
 
-def raw(smp: Smp, *, hello: bool = True) -> socket.socket:
+def raw(manager: ManagerProcess, *, hello: bool = True) -> socket.socket:
     sock = socket.socket(socket.AF_UNIX)
     sock.settimeout(DEADLINE_S)
-    sock.connect(f"\0{smp.name}")
+    sock.connect(f"\0{manager.name}")
     if hello:
         who = {"op": "hello", "role": "rank", "trainer": 0, "token": TOKEN, "job": JOB}
         sock.sendall(frame(json.dumps(who).encode()))
-        assert Channel(sock, DEADLINE_S).receive()[0]["pid"] == smp.process.pid
+        assert Channel(sock, DEADLINE_S).receive()[0]["pid"] == manager.process.pid
     return sock
 
 
@@ -625,16 +637,16 @@ BAD = [
 
 
 @pytest.mark.parametrize("number", range(len(BAD)))
-def test_a_bad_message_ends_its_own_connection_only(smp: Smp, number: int) -> None:
-    with smp.client() as bystander:
+def test_a_bad_message_ends_its_own_connection_only(manager: ManagerProcess, number: int) -> None:
+    with manager.client() as bystander:
         for hello in (True, False):
-            sock = raw(smp, hello=hello)
+            sock = raw(manager, hello=hello)
             sock.sendall(BAD[number])
             assert ended(sock)
         assert bystander.stats()["violations"] == 2
 
 
-def test_random_bytes_never_crash_the_manager(smp: Smp) -> None:
+def test_random_bytes_never_crash_the_manager(manager: ManagerProcess) -> None:
     chance = random.Random(7)
     words = [
         b'{"x":1',
@@ -647,32 +659,32 @@ def test_random_bytes_never_crash_the_manager(smp: Smp) -> None:
         frame(b'{"op":"stats"}'),
     ]
     for _ in range(60):
-        sock = raw(smp, hello=chance.random() < 0.8)
+        sock = raw(manager, hello=chance.random() < 0.8)
         body = b"".join(chance.choices(words, k=chance.randrange(1, 12)))
         with contextlib.suppress(OSError):
             sock.sendall(frame(body) if chance.random() < 0.7 else body)
         sock.close()
-    with smp.client() as client:
+    with manager.client() as client:
         assert client.list() == ()
 
 
-def test_unexpected_descriptors_are_closed(smp: Smp) -> None:
-    with smp.client() as client:
-        before = smp.fds(client)
+def test_unexpected_descriptors_are_closed(manager: ManagerProcess) -> None:
+    with manager.client() as client:
+        before = manager.fds(client)
         for count in (1, 4, 5, 50):
-            sock = raw(smp)
+            sock = raw(manager)
             with contextlib.suppress(OSError):
                 socket.send_fds(sock, [frame(b'{"op":"list"}')], [sock.fileno()] * count)
                 socket.send_fds(sock, [frame(b'{"op":"nonsense"}')], [sock.fileno()] * count)
             ended(sock)
-        assert smp.fds(client) <= before, "an earlier connection may have ended meanwhile"
+        assert manager.fds(client) <= before, "an earlier connection may have ended meanwhile"
 
 
-def test_a_client_that_does_not_read_its_answers_is_cut_off(smp: Smp) -> None:
-    sock = raw(smp)
+def test_a_client_that_does_not_read_its_answers_is_cut_off(manager: ManagerProcess) -> None:
+    sock = raw(manager)
     sock.setblocking(False)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-    with smp.client() as client:
+    with manager.client() as client:
         request, data = frame(b'{"op":"stats"}'), memoryview(b"")
 
         def cut() -> bool:
@@ -695,67 +707,67 @@ def test_a_client_that_does_not_read_its_answers_is_cut_off(smp: Smp) -> None:
 # ---- nothing leaks, nothing hangs -----------------------------------------------------------------------
 
 
-def test_descriptors_stay_flat_over_200_openings(smp: Smp) -> None:
-    with smp.client() as client, store(client, 0, 0, 4):
+def test_descriptors_stay_flat_over_200_openings(manager: ManagerProcess) -> None:
+    with manager.client() as client, store(client, 0, 0, 4):
         check(client, 0, 0, 4)
-        ours, theirs = len(os.listdir("/proc/self/fd")), smp.fds(client)
+        ours, theirs = len(os.listdir("/proc/self/fd")), manager.fds(client)
         for number in range(200):
             client.open(0, 0).close()
             client.arena(0, 0, NBYTES).close()
             if number % 10 == 0:
-                smp.client().close()
+                manager.client().close()
         assert len(os.listdir("/proc/self/fd")) <= ours, "an earlier test's descriptor may have been collected"
-        assert smp.fds(client) == theirs
+        assert manager.fds(client) == theirs
 
 
-def test_arenas_that_grow_leave_no_descriptor_behind(smp: Smp) -> None:
-    with smp.client() as client:
+def test_arenas_that_grow_leave_no_descriptor_behind(manager: ManagerProcess) -> None:
+    with manager.client() as client:
         store(client, 0, 0, 1).close()
         check(client, 0, 0, 1)
         assert not client.corrupt(0, 0, 1)
-        theirs = smp.fds(client)
+        theirs = manager.fds(client)
         for factor in range(2, 12):
             client.arena(0, 0, factor * NBYTES).close()
-        assert smp.fds(client) == theirs
+        assert manager.fds(client) == theirs
         assert client.stats()["created"] == 11
 
 
-def stop(smp: Smp) -> None:
+def stop(manager: ManagerProcess) -> None:
     """Stop the process. All of its threads are suspended when this returns."""
-    smp.process.send_signal(signal.SIGSTOP)
-    os.waitid(os.P_PID, smp.process.pid, os.WSTOPPED | os.WNOWAIT)
+    manager.process.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, manager.process.pid, os.WSTOPPED | os.WNOWAIT)
 
 
-def test_a_call_ends_by_its_deadline_although_the_manager_is_stopped(smp: Smp) -> None:
-    client = smp.client()
+def test_a_call_ends_by_its_deadline_although_the_manager_is_stopped(manager: ManagerProcess) -> None:
+    client = manager.client()
     client._quick_s = 0.3
-    stop(smp)
+    stop(manager)
     try:
         with pytest.raises(PeerLost, match="no answer in time"):
             client.list()
         with pytest.raises(PeerLost, match="no answer in time"):
-            smp.client(timeout_s=0.3)
+            manager.client(timeout_s=0.3)
     finally:
-        smp.process.send_signal(signal.SIGCONT)
+        manager.process.send_signal(signal.SIGCONT)
     with pytest.raises(PeerLost, match="closed"):
         client.list()
-    smp.client().close()
+    manager.client().close()
 
 
-def test_a_call_that_takes_work_may_take_longer_than_one_that_does_not(smp: Smp) -> None:
-    with smp.client() as client:
+def test_a_call_that_takes_work_may_take_longer_than_one_that_does_not(manager: ManagerProcess) -> None:
+    with manager.client() as client:
         client._quick_s = 0.2
-        stop(smp)
-        timer = threading.Timer(0.5, smp.process.send_signal, [signal.SIGCONT])
+        stop(manager)
+        timer = threading.Timer(0.5, manager.process.send_signal, [signal.SIGCONT])
         timer.start()
         with pytest.raises(SnapshotIncomplete, match="no such snapshot buffer"):
             client.open(0, 0)
         timer.join(DEADLINE_S)
 
 
-def test_closing_wakes_a_call_in_another_thread(smp: Smp) -> None:
-    client = smp.client()
-    stop(smp)
+def test_closing_wakes_a_call_in_another_thread(manager: ManagerProcess) -> None:
+    client = manager.client()
+    stop(manager)
     caught: list[BaseException] = []
 
     def call() -> None:
@@ -771,12 +783,12 @@ def test_closing_wakes_a_call_in_another_thread(smp: Smp) -> None:
         client.close()
         thread.join(DEADLINE_S)
     finally:
-        smp.process.send_signal(signal.SIGCONT)
+        manager.process.send_signal(signal.SIGCONT)
     assert len(caught) == 1
 
 
-def test_calls_from_many_threads_get_their_own_answers(smp: Smp) -> None:
-    with smp.client() as client:
+def test_calls_from_many_threads_get_their_own_answers(manager: ManagerProcess) -> None:
+    with manager.client() as client:
         for slot in range(4):
             store(client, slot, 0, slot).close()
         failures: list[BaseException] = []
@@ -796,15 +808,15 @@ def test_calls_from_many_threads_get_their_own_answers(smp: Smp) -> None:
         assert failures == []
 
 
-def test_the_list_is_complete_for_a_host_with_many_ranks(smp: Smp) -> None:
-    with smp.client() as client:
+def test_the_list_is_complete_for_a_host_with_many_ranks(manager: ManagerProcess) -> None:
+    with manager.client() as client:
         for slot in range(64):
-            for half in (0, 1):
-                client.arena(slot, half, 8192).close()
-        halves = client.list()
-    assert [(h.slot, h.half) for h in halves] == [(slot, half) for slot in range(64) for half in (0, 1)]
-    assert halves[0] == HalfInfo(slot=0, half=0, step=0, state=HalfState.EMPTY.name, nbytes=8192)
-    assert len(json.dumps([[h.slot, h.half] for h in halves])) < LIMITS.header_bytes
+            for buffer in (0, 1):
+                client.arena(slot, buffer, 8192).close()
+        buffers = client.list()
+    assert [(h.slot, h.index) for h in buffers] == [(slot, buffer) for slot in range(64) for buffer in (0, 1)]
+    assert buffers[0] == BufferInfo(slot=0, half=0, step=0, state=BufferState.EMPTY.name, nbytes=8192)
+    assert len(json.dumps([[h.slot, h.index] for h in buffers])) < LIMITS.header_bytes
 
 
 def test_the_manager_needs_no_torch_and_no_numpy() -> None:

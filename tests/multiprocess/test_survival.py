@@ -17,7 +17,7 @@ from typing import Any
 import psutil
 import pytest
 
-from holdfast.ckpt.memory.client import SmpClient
+from holdfast.ckpt.memory.client import ManagerClient
 from holdfast.ckpt.saver.step_selection import common, holdings
 from holdfast.launcher import job_registry as registry
 from holdfast.proto.errors import PeerLost
@@ -144,8 +144,8 @@ class Live:
         (process,) = [p for p in self.members() if "holdfast.ckpt.memory.manager" in " ".join(p.cmdline())]
         return process, " ".join(process.cmdline()).partition("--socket")[2].split()[0]
 
-    def connect(self, socket: str) -> SmpClient:
-        return SmpClient(socket, job=self.name, token=registry.find(self.name).token, role="rank")
+    def connect(self, socket: str) -> ManagerClient:
+        return ManagerClient(socket, job=self.name, token=registry.find(self.name).token, role="rank")
 
     def end(self) -> None:
         self.process.terminate()

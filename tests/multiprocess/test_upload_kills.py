@@ -27,7 +27,7 @@ from holdfast.ckpt.universal.tools.verify import verify
 from holdfast.ckpt.universal.write.object_commit import attempt_of
 
 from support import object_store
-from support.fake_manager import Shelf, origin
+from support.fake_manager import FakeManager, origin
 from support.object_store import Seaweed, download
 
 seaweed = object_store.seaweed
@@ -43,17 +43,17 @@ def weights(step: int) -> Any:
 
 def save(folder: Location, page: Path, step: int) -> bool:
     """Run a saver that retains one checkpoint, and writes `step` as its job's last."""
-    shelf = Shelf()
+    fake_manager = FakeManager()
     tensors = {("0.w", "weight"): weights(step), ("0.b", "buffer"): weights(step)[:9]}
-    shelf.fill(0, 0, step, tensors, groups=[], scalars={}, origin=origin(hosted=[0], generation=1))
+    fake_manager.fill(0, 0, step, tensors, groups=[], scalars={}, origin=origin(hosted=[0], generation=1))
     options = Options(folder=folder, every=1, keep=1, keep_best=0, world_size=1, start=-1, job="j")
-    connect: Any = shelf.connect
+    connect: Any = fake_manager.connect
     saver = Saver(connect, SaverPage(page), options, lambda _: None)
     saver.stop()
     try:
         return saver.run()
     finally:
-        shelf.free()
+        fake_manager.free()
 
 
 def save_with_a_kill(folder: Location, page: Path, step: int, victim: int | None, rng: random.Random) -> int:

@@ -22,7 +22,7 @@ def jobs(draw: st.DrawFn, ranks_max: int, layers_max: int, microbatches_max: int
     replicas = draw(st.integers(1, min(ranks_max // stages, microbatches_max)))
     layers = draw(st.integers(stages, layers_max))
     microbatches = draw(st.integers(replicas, microbatches_max))
-    full = stages_of(grid_plan(units=layers, stages=stages, replicas=replicas, microbatches=microbatches))
+    full = stages_of(grid_plan(layers=layers, stages=stages, replicas=replicas, microbatches=microbatches))
     members = draw(st.sets(st.integers(0, ranks_max - 1), min_size=1, max_size=ranks_max))
     seconds = draw(st.lists(st.sampled_from((1.0, 1.0, 1.0, 0.0, 0.1, 7.0)), min_size=layers, max_size=layers))
     nbytes = draw(st.lists(st.sampled_from((1, 1, 1, 0, 9)), min_size=layers, max_size=layers))
@@ -33,7 +33,7 @@ def check(plan: tuple[Stage, ...], full: tuple[Stage, ...], members: frozenset[i
     """Assert that the plan is valid, uses only `members`, and covers all layers and microbatches."""
     made = staged_plan(max(members) + 1, plan)
     assert stages_of(made) == plan
-    assert (made.units, made.microbatches) == (sum(stage.units for stage in full), sum(full[0].microbatches))
+    assert (made.layers, made.microbatches) == (sum(stage.layers for stage in full), sum(full[0].microbatches))
     assert {rank for stage in plan for rank in stage.ranks} <= members
 
 

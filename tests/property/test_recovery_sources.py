@@ -22,10 +22,10 @@ def jobs(draw: st.DrawFn) -> list[Join]:
     reports = []
     for rank in range(stages * replicas):
         stage = rank % stages
-        units = {stage + 1: "block"}
+        layers = {stage + 1: "block"}
         if edges:
-            units |= {0: "embedding"} if stage == 0 or (shadows and stage == 1) else {}
-            units |= {stages + 1: "head"} if stage == stages - 1 or (shadows and stage == stages - 2) else {}
+            layers |= {0: "embedding"} if stage == 0 or (shadows and stage == 1) else {}
+            layers |= {stages + 1: "head"} if stage == stages - 1 or (shadows and stage == stages - 2) else {}
         state = draw(st.sampled_from(["applied", "ready", "before", "dead"]))
         live = {"applied": step, "dead": -1}.get(state, step - 1)
         ready = step if state == "ready" else -1
@@ -33,7 +33,7 @@ def jobs(draw: st.DrawFn) -> list[Join]:
         peers = tuple(range(stage, stages * replicas, stages))
         kept = held if draw(st.booleans()) else {rank: held[rank]}
         disk = draw(st.sampled_from([frozenset(), frozenset({max(0, step - 3)}), frozenset({step})]))
-        reports.append(Join(rank, live, peers, kept, disk, ready, told, units))
+        reports.append(Join(rank, live, peers, kept, disk, ready, told, layers))
     return reports
 
 
@@ -43,10 +43,10 @@ def everywhere(reports: list[Join], slot: int) -> frozenset[int]:
 
 # Both replicas of the second stage are lost, and the checkpoint of the present step can be read on one host only.
 ONE_SEES_THE_DISK = [
-    Join(0, 2, (0, 2), {}, units={0: "block"}),
-    Join(1, -1, (1, 3), {1: frozenset({1})}, frozenset({2}), units={1: "block"}),
-    Join(2, 2, (0, 2), {}, units={0: "block"}),
-    Join(3, -1, (1, 3), {3: frozenset({1})}, units={1: "block"}),
+    Join(0, 2, (0, 2), {}, layers={0: "block"}),
+    Join(1, -1, (1, 3), {1: frozenset({1})}, frozenset({2}), layers={1: "block"}),
+    Join(2, 2, (0, 2), {}, layers={0: "block"}),
+    Join(3, -1, (1, 3), {3: frozenset({1})}, layers={1: "block"}),
 ]
 
 
@@ -56,7 +56,7 @@ ONE_SEES_THE_DISK = [
 def test_replicas_resume_from_the_same_state(reports: list[Join], mode: str) -> None:
     decision = decide(mode, reports)
     if isinstance(decision, Resume) and not decision.fresh:
-        state = {rank: one if one.rung in INEXACT else "exact" for rank, one in decision.sources.items()}
+        state = {rank: one if one.kind in INEXACT else "exact" for rank, one in decision.sources.items()}
         assert [one.rank for one in reports if len({state[peer] for peer in one.peers}) > 1] == []
 
 
@@ -70,15 +70,15 @@ def test_every_chosen_source_is_available(reports: list[Join], mode: str) -> Non
         assert all(report.live_step < 0 for report in reports)
         return
     by_rank = {report.rank: report for report in reports}
-    usable = {r for r, s in decision.sources.items() if s.rung in ("live", "ready")}
+    usable = {r for r, s in decision.sources.items() if s.kind in ("live", "ready")}
     for rank, source in decision.sources.items():
         mine = by_rank[rank]
-        match source.rung:
+        match source.kind:
             case "live":
                 assert mine.live_step == decision.step
             case "ready":
                 assert mine.ready_step == decision.step
-                assert any(r.live_step == r.told_step == decision.step for r in reports), (
+                assert any(r.live_step == r.reported_step == decision.step for r in reports), (
                     "some rank must be able to report the step"
                 )
             case "peer":
@@ -99,7 +99,7 @@ def test_every_chosen_source_is_available(reports: list[Join], mode: str) -> Non
                 for recipe in plan.recipes:
                     ranks = [t.rank for t in recipe.terms] if isinstance(recipe, Average) else [recipe.from_rank]
                     assert set(ranks) <= usable
-                    assert not isinstance(recipe, Copy) or recipe.exact == (recipe.unit == recipe.from_unit)
+                    assert not isinstance(recipe, Copy) or recipe.exact == (recipe.layer == recipe.from_layer)
 
 
 @given(jobs(), st.sampled_from(MODES))
@@ -107,9 +107,9 @@ def test_recovery_is_exact_if_an_exact_source_has_the_step(reports: list[Join], 
     decision = decide(mode, reports)
     if not isinstance(decision, Resume) or decision.fresh:
         return
-    usable = {r for r, s in decision.sources.items() if s.rung in ("live", "ready")}
+    usable = {r for r, s in decision.sources.items() if s.kind in ("live", "ready")}
     for report in reports:
-        if decision.sources[report.rank].rung in INEXACT:
+        if decision.sources[report.rank].kind in INEXACT:
             assert mode != "exact"
             assert not usable & set(report.peers)
             assert not all(decision.step in everywhere(reports, peer) for peer in report.peers)

@@ -49,7 +49,7 @@ def grids(draw: st.DrawFn) -> Plan:
     interleave = draw(st.integers(1, 3)) if stages > 1 else 1
     split = draw(st.lists(st.integers(1, 3), min_size=stages * interleave, max_size=stages * interleave))
     return grid_plan(
-        units=sum(split),
+        layers=sum(split),
         stages=stages,
         replicas=replicas,
         microbatches=draw(st.integers(replicas, 14)),
@@ -75,15 +75,15 @@ def uneven_replicas(draw: st.DrawFn) -> Plan:
 @st.composite
 def any_paths(draw: st.DrawFn) -> Plan:
     """Any valid plan: layers in any order, and ranks that are visited repeatedly, consecutively or never."""
-    world_size, units = draw(st.integers(1, 5)), draw(st.integers(1, 6))
+    world_size, layers = draw(st.integers(1, 5)), draw(st.integers(1, 6))
     ways: list[Path] = []
     for _ in range(draw(st.integers(1, 4))):
-        order = draw(st.permutations(range(units)))
-        cuts = sorted(draw(st.sets(st.integers(1, max(1, units - 1)), max_size=units - 1)) - {units})
-        spans = pairwise([0, *cuts, units])
+        order = draw(st.permutations(range(layers)))
+        cuts = sorted(draw(st.sets(st.integers(1, max(1, layers - 1)), max_size=layers - 1)) - {layers})
+        spans = pairwise([0, *cuts, layers])
         ways.append(Path(tuple(Hop(draw(st.integers(0, world_size - 1)), tuple(order[b:e])) for b, e in spans)))
     paths = draw(st.lists(st.sampled_from(ways), min_size=1, max_size=10))
-    return Plan(world_size, units, tuple(paths), draw(st.sampled_from(["1f1b", "gpipe"])))
+    return Plan(world_size, layers, tuple(paths), draw(st.sampled_from(["1f1b", "gpipe"])))
 
 
 @st.composite
@@ -91,7 +91,7 @@ def checkfree_plus(draw: st.DrawFn) -> Plan:
     stages, replicas = draw(st.integers(4, 8)), draw(st.integers(1, 2))
     before, blocks, after = draw(st.integers(0, 2)), draw(st.integers(stages, 2 * stages)), draw(st.integers(0, 2))
     return swapped_plan(
-        units=before + blocks + after,
+        layers=before + blocks + after,
         blocks=range(before, before + blocks),
         stages=stages,
         replicas=replicas,
@@ -110,12 +110,12 @@ def asked(draw: st.DrawFn) -> tuple[Plan, Schedule]:
     """A plan with the schedule for random costs, and for some random limits."""
     plan = draw(plans)
     limits = draw(st.dictionaries(st.integers(0, plan.world_size - 1), st.integers(1, 5), max_size=3))
-    costs = draw(st.none() | st.lists(st.floats(0, 9), min_size=plan.units, max_size=plan.units))
+    costs = draw(st.none() | st.lists(st.floats(0, 9), min_size=plan.layers, max_size=plan.layers))
     schedule = make_schedule(
         plan,
         forward_cost=draw(st.sampled_from([1.0, 0.0, 0.3, 5.0])),
         backward_cost=draw(st.sampled_from([2.0, 0.0, 0.7])),
-        unit_costs=costs,
+        layer_costs=costs,
         in_flight=limits if plan.schedule == "1f1b" else None,
     )
     return plan, schedule
@@ -198,7 +198,7 @@ def test_a_send_is_reaped_at_the_first_action_that_starts_after_it_was_consumed(
 @thorough
 @given(plans)
 def test_every_rank_computes_the_same_schedule_from_its_own_copy_of_the_plan(plan: Plan) -> None:
-    copies = tuple(Path(tuple(Hop(hop.rank, hop.units) for hop in path.hops)) for path in plan.paths)
+    copies = tuple(Path(tuple(Hop(hop.rank, hop.layers) for hop in path.hops)) for path in plan.paths)
     assert make_schedule(replace(plan, paths=copies)) == make_schedule(plan)
 
 
@@ -223,7 +223,7 @@ def test_validation_may_leave_all_backwards_out(plan: Plan) -> None:
 def test_a_chain_runs_classical_1f1b_in_each_replica_by_itself(
     stages: int, each: int, replicas: int, backward_cost: float
 ) -> None:
-    plan = grid_plan(units=stages, stages=stages, replicas=replicas, microbatches=each * replicas)
+    plan = grid_plan(layers=stages, stages=stages, replicas=replicas, microbatches=each * replicas)
     schedule = make_schedule(plan, backward_cost=backward_cost)
     for rank in range(plan.world_size):
         replica, stage = divmod(rank, stages)
@@ -240,13 +240,13 @@ def test_a_chain_runs_classical_1f1b_in_each_replica_by_itself(
 @thorough
 @given(st.integers(1, 8), st.integers(1, 20), st.integers(1, 3))
 def test_a_chain_takes_as_long_as_the_textbook_says(stages: int, microbatches: int, replicas: int) -> None:
-    plan = grid_plan(units=stages, stages=stages, replicas=replicas, microbatches=microbatches * replicas)
+    plan = grid_plan(layers=stages, stages=stages, replicas=replicas, microbatches=microbatches * replicas)
     assert make_schedule(plan).makespan == (microbatches + stages - 1) * 3
     assert make_schedule(replace(plan, schedule="gpipe")).makespan == (microbatches + stages - 1) * 3
 
 
 def test_1f1b_of_four_stages_as_it_is_drawn() -> None:
-    schedule = make_schedule(grid_plan(units=4, stages=4, replicas=1, microbatches=6))
+    schedule = make_schedule(grid_plan(layers=4, stages=4, replicas=1, microbatches=6))
     assert [words(schedule, rank) for rank in range(4)] == [
         "F0 F1 F2 F3 B0 F4 B1 F5 B2 B3 B4 B5",
         "F0 F1 F2 B0 F3 B1 F4 B2 F5 B3 B4 B5",
@@ -267,7 +267,7 @@ def test_neighbouring_hops_on_one_rank_run_as_one_stage() -> None:
 @given(st.integers(2, 6), st.integers(2, 4), st.integers(1, 4))
 def test_full_groups_run_megatrons_interleaved_order_in_its_time(stages: int, rounds: int, groups: int) -> None:
     microbatches = groups * stages
-    plan = grid_plan(units=stages * rounds, stages=stages, replicas=1, microbatches=microbatches, interleave=rounds)
+    plan = grid_plan(layers=stages * rounds, stages=stages, replicas=1, microbatches=microbatches, interleave=rounds)
     schedule = make_schedule(plan)
     total = microbatches * rounds
 
@@ -290,7 +290,7 @@ def test_full_groups_run_megatrons_interleaved_order_in_its_time(stages: int, ro
 @thorough
 @given(st.integers(2, 6), st.integers(2, 4), st.integers(1, 16))
 def test_a_group_that_is_not_full_costs_no_more_than_a_full_one(stages: int, rounds: int, microbatches: int) -> None:
-    plan = grid_plan(units=stages * rounds, stages=stages, replicas=1, microbatches=microbatches, interleave=rounds)
+    plan = grid_plan(layers=stages * rounds, stages=stages, replicas=1, microbatches=microbatches, interleave=rounds)
     schedule = make_schedule(plan)
     check(plan, schedule)
     padded = -(-microbatches // stages) * stages
@@ -300,7 +300,7 @@ def test_a_group_that_is_not_full_costs_no_more_than_a_full_one(stages: int, rou
 @thorough
 @given(st.integers(1, 6), st.integers(1, 8))
 def test_gpipe_runs_all_forwards_then_all_backwards_both_ascending(stages: int, microbatches: int) -> None:
-    plan = grid_plan(units=stages, stages=stages, replicas=1, microbatches=microbatches, schedule="gpipe")
+    plan = grid_plan(layers=stages, stages=stages, replicas=1, microbatches=microbatches, schedule="gpipe")
     schedule = make_schedule(plan)
     order = [f"{kind}{m}" for kind in "FB" for m in range(microbatches)]
     for rank in range(stages):
@@ -322,7 +322,7 @@ def test_gpipe_never_mixes_forwards_and_backwards_at_a_rank(plan: Plan) -> None:
 @thorough
 @given(st.integers(2, 7), st.integers(1, 16), st.data())
 def test_a_limit_in_flight_is_kept_on_every_chain(stages: int, microbatches: int, data: st.DataObject) -> None:
-    plan = grid_plan(units=stages, stages=stages, replicas=1, microbatches=microbatches)
+    plan = grid_plan(layers=stages, stages=stages, replicas=1, microbatches=microbatches)
     limits = data.draw(st.dictionaries(st.integers(0, stages - 1), st.integers(1, 4), min_size=1))
     schedule = make_schedule(plan, in_flight=limits)
     check(plan, schedule)
@@ -332,13 +332,13 @@ def test_a_limit_in_flight_is_kept_on_every_chain(stages: int, microbatches: int
 @thorough
 @given(st.integers(1, 7), st.integers(1, 16))
 def test_the_greedy_order_under_classical_limits_is_the_classical_order(stages: int, microbatches: int) -> None:
-    plan = grid_plan(units=stages, stages=stages, replicas=1, microbatches=microbatches)
+    plan = grid_plan(layers=stages, stages=stages, replicas=1, microbatches=microbatches)
     limits = {rank: stages - rank for rank in range(stages)}
     assert make_schedule(plan, in_flight=limits) == make_schedule(plan)
 
 
 def test_a_limit_on_one_replica_leaves_the_other_classical() -> None:
-    plan = grid_plan(units=3, stages=3, replicas=2, microbatches=12)
+    plan = grid_plan(layers=3, stages=3, replicas=2, microbatches=12)
     free, limited = make_schedule(plan), make_schedule(plan, in_flight={3: 1})
     assert limited.ranks[:3] == free.ranks[:3]
     assert limited.ranks[3].peak_in_flight == 1
@@ -380,11 +380,11 @@ def test_swapped_halves_of_four_as_a_trace() -> None:
 # ---- the woven orders
 
 
-def woven(stages: int, microbatches: int, replicas: int = 1) -> tuple[Plan, tuple[float, ...]]:
+def interleaved(stages: int, microbatches: int, replicas: int = 1) -> tuple[Plan, tuple[float, ...]]:
     """A CheckFree+ plan with one block per stage, and the costs of its layers."""
     blocks = range(1, stages + 1)
     plan = swapped_plan(
-        units=stages + 2, blocks=blocks, stages=stages, replicas=replicas, microbatches=microbatches * replicas
+        layers=stages + 2, blocks=blocks, stages=stages, replicas=replicas, microbatches=microbatches * replicas
     )
     return plan, swap_costs(stages + 2, blocks)
 
@@ -396,14 +396,14 @@ def woven(stages: int, microbatches: int, replicas: int = 1) -> tuple[Plan, tupl
 def test_swapped_stages_cost_at_most_a_twentieth_over_1f1b_with_two_more_in_flight(
     stages: int, microbatches: int, replicas: int
 ) -> None:
-    plan, costs = woven(stages, microbatches, replicas)
-    schedule = make_schedule(plan, unit_costs=costs)
+    plan, costs = interleaved(stages, microbatches, replicas)
+    schedule = make_schedule(plan, layer_costs=costs)
     check(plan, schedule)
     assert schedule.makespan <= 1.0501 * 3 * (microbatches + stages - 1)
     edges = {0, stages + 1}
     for mine in schedule.ranks:
         held = accumulate(
-            (1 if a.kind == "F" else -1) * (not edges.issuperset(plan.paths[a.microbatch].hops[a.hop].units))
+            (1 if a.kind == "F" else -1) * (not edges.issuperset(plan.paths[a.microbatch].hops[a.hop].layers))
             for a in mine.actions
         )
         assert max(held) <= stages + 2
@@ -415,24 +415,24 @@ def test_swapped_stages_cost_at_most_a_twentieth_over_1f1b_with_two_more_in_flig
 def test_the_woven_order_stays_efficient_when_actual_costs_differ(
     stages: int, backward_cost: float, head: float
 ) -> None:
-    plan, costs = woven(stages, 16)
-    chain = grid_plan(units=stages + 2, stages=stages, replicas=1, microbatches=16, split=[2, *[1] * (stages - 2), 2])
+    plan, costs = interleaved(stages, 16)
+    chain = grid_plan(layers=stages + 2, stages=stages, replicas=1, microbatches=16, split=[2, *[1] * (stages - 2), 2])
     true = [0.02, *[1.0] * stages, head]
 
     def takes(which: Plan) -> float:
         def cost(action: Action) -> float:
-            units = which.paths[action.microbatch].hops[action.hop].units
-            return sum(true[unit] for unit in units) * (backward_cost if action.kind == "B" else 1.0)
+            layers = which.paths[action.microbatch].hops[action.hop].layers
+            return sum(true[layer] for layer in layers) * (backward_cost if action.kind == "B" else 1.0)
 
-        times = clock(which, make_schedule(which, unit_costs=costs), cost)
+        times = clock(which, make_schedule(which, layer_costs=costs), cost)
         return max(end for _, end in times.values())
 
     assert takes(plan) <= 1.05 * takes(chain)
 
 
 def test_four_swapped_stages_as_a_trace() -> None:
-    plan, costs = woven(4, 4)
-    schedule = make_schedule(plan, unit_costs=costs)
+    plan, costs = interleaved(4, 4)
+    schedule = make_schedule(plan, layer_costs=costs)
     assert [" ".join(map(str, mine.actions)) for mine in schedule.ranks] == [
         "F1.0 F0.0 F1.2 F3.0 F2.0 F3.2 B1.2 B0.0 B1.0 B3.2 B2.0 B3.0",
         "F1.1 F0.1 F3.1 F2.1 B0.1 B1.1 B2.1 B3.1",
@@ -447,7 +447,7 @@ def test_four_swapped_stages_as_a_trace() -> None:
 def test_any_two_orders_of_the_same_ranks_weave_into_a_sound_schedule_or_none(
     a: list[int], b: list[int], turns: list[bool]
 ) -> None:
-    ways = [Path(tuple(Hop(rank, (unit,)) for unit, rank in enumerate(order))) for order in (a, b)]
+    ways = [Path(tuple(Hop(rank, (layer,)) for layer, rank in enumerate(order))) for order in (a, b)]
     plan = Plan(5, 5, tuple(ways[turn] for turn in turns))
     check(plan, make_schedule(plan))
     made = weave({m: tuple(Stop(hop.rank) for hop in path.hops) for m, path in enumerate(plan.paths)})
@@ -464,7 +464,7 @@ def test_weave_requires_exactly_two_orders_of_the_same_ranks(ways: list[str]) ->
 
 
 def test_an_interleaved_plan_under_limits_is_near_the_time_of_megatrons() -> None:
-    plan = grid_plan(units=8, stages=4, replicas=1, microbatches=8, interleave=2)
+    plan = grid_plan(layers=8, stages=4, replicas=1, microbatches=8, interleave=2)
     limits = {0: 12, 1: 10, 2: 8, 3: 6}
     schedule = make_schedule(plan, in_flight=limits)
     check(plan, schedule)
@@ -473,7 +473,7 @@ def test_an_interleaved_plan_under_limits_is_near_the_time_of_megatrons() -> Non
 
 
 def test_a_dead_ranks_microbatches_can_go_through_its_peer() -> None:
-    plan = grid_plan(units=4, stages=4, replicas=2, microbatches=8)
+    plan = grid_plan(layers=4, stages=4, replicas=2, microbatches=8)
     around = Path(tuple(replace(hop, rank=5) if hop.rank == 1 else hop for hop in plan.paths[0].hops))
     rerouted = replace(plan, paths=(around,) * 4 + plan.paths[4:])
     schedule = make_schedule(rerouted)
@@ -483,23 +483,23 @@ def test_a_dead_ranks_microbatches_can_go_through_its_peer() -> None:
     assert schedule.makespan <= 1.3 * make_schedule(plan).makespan
 
 
-@pytest.mark.parametrize(("units", "ranks"), [((3, 5), (1, 2)), ((1, 8), (1, 8)), ((9, 5, 9), (2, 1, 2))])
-def test_a_rank_that_feeds_several_keeps_all_of_them_busy(units: tuple[int, ...], ranks: tuple[int, ...]) -> None:
+@pytest.mark.parametrize(("layers", "ranks"), [((3, 5), (1, 2)), ((1, 8), (1, 8)), ((9, 5, 9), (2, 1, 2))])
+def test_a_rank_that_feeds_several_keeps_all_of_them_busy(layers: tuple[int, ...], ranks: tuple[int, ...]) -> None:
     first = [0, *accumulate(ranks)]
     stages = [
         Stage(n, tuple(range(begin, end)), (32 // (end - begin),) * (end - begin))
-        for n, (begin, end) in zip(units, pairwise(first), strict=True)
+        for n, (begin, end) in zip(layers, pairwise(first), strict=True)
     ]
     plan = staged_plan(first[-1], stages)
-    schedule = make_schedule(plan, unit_costs=[1.0] * plan.units)
+    schedule = make_schedule(plan, layer_costs=[1.0] * plan.layers)
     check(plan, schedule)
-    busiest = max(n * stage.microbatches[0] for n, stage in zip(units, stages, strict=True))
-    assert schedule.makespan <= 1.05 * 3 * (busiest + sum(units))
+    busiest = max(n * stage.microbatches[0] for n, stage in zip(layers, stages, strict=True))
+    assert schedule.makespan <= 1.05 * 3 * (busiest + sum(layers))
 
 
-def test_costs_of_units_shape_the_schedule_and_its_makespan() -> None:
-    plan = grid_plan(units=3, stages=2, replicas=1, microbatches=1, split=[2, 1])
-    assert make_schedule(plan, unit_costs=[1, 2, 4]).makespan == (3 + 4) * 3
+def test_costs_of_layers_shape_the_schedule_and_its_makespan() -> None:
+    plan = grid_plan(layers=3, stages=2, replicas=1, microbatches=1, split=[2, 1])
+    assert make_schedule(plan, layer_costs=[1, 2, 4]).makespan == (3 + 4) * 3
     assert make_schedule(plan, forward_cost=0, backward_cost=0).makespan == 0
 
 
@@ -516,18 +516,18 @@ def test_a_plan_without_work_has_an_empty_schedule() -> None:
     [
         ({"in_flight": {0: 0}}, "in_flight needs ranks of the plan and at least 1 [rank=0 limit=0]"),
         ({"in_flight": {9: 2}}, "in_flight needs ranks of the plan and at least 1 [rank=9 limit=2]"),
-        ({"unit_costs": [1.0]}, "1 unit costs for 2 units: one each is needed"),
+        ({"layer_costs": [1.0]}, "1 unit costs for 2 units: one each is needed"),
         ({"forward_cost": -1.0}, "a cost must be a finite number, at least 0"),
     ],
 )
 def test_invalid_schedule_options_are_rejected_with_a_clear_error(wrong: dict[str, object], sentence: str) -> None:
     with pytest.raises(ConfigError) as refused:
-        make_schedule(grid_plan(units=2, stages=2, replicas=1, microbatches=2), **wrong)  # type: ignore[arg-type]
+        make_schedule(grid_plan(layers=2, stages=2, replicas=1, microbatches=2), **wrong)  # type: ignore[arg-type]
     assert sentence in str(refused.value)
 
 
 def test_gpipe_refuses_a_limit_that_it_could_not_keep() -> None:
-    plan = grid_plan(units=2, stages=2, replicas=1, microbatches=2, schedule="gpipe")
+    plan = grid_plan(layers=2, stages=2, replicas=1, microbatches=2, schedule="gpipe")
     with pytest.raises(ConfigError, match="gpipe keeps every forward in flight"):
         make_schedule(plan, in_flight={0: 1})
 
@@ -535,7 +535,7 @@ def test_gpipe_refuses_a_limit_that_it_could_not_keep() -> None:
 # ---- check() rejects invalid schedules
 
 
-PLAN = grid_plan(units=4, stages=4, replicas=1, microbatches=6)
+PLAN = grid_plan(layers=4, stages=4, replicas=1, microbatches=6)
 GOOD = make_schedule(PLAN)
 
 

@@ -298,13 +298,13 @@ def found(make_scenario: Callable[[int], Scenario], chosen: range) -> bool:
     return False
 
 
-def older_half(steps: list[int], step: int, kept: Durability, *, must: bool = False) -> int:
+def older_buffer(steps: list[int], step: int, kept: Durability, *, must: bool = False) -> int:
     return steps.index(min(steps))
 
 
 def older_parity(kept: list[Any], keep: int, everywhere: object) -> int:
-    empty = {0, 1} - {one.half for one in kept}
-    return min(empty) if empty else int(min(kept, key=lambda one: one.step).half)
+    empty = {0, 1} - {one.buffer for one in kept}
+    return min(empty) if empty else int(min(kept, key=lambda one: one.step).buffer)
 
 
 def smallest_of_the_newest(rows: Any, placement: int, before: Durability | None = None) -> Durability:
@@ -330,7 +330,7 @@ def by_number(cluster: Any, asking: Any) -> Any:
 
 
 def now_only(book: Any) -> Any:
-    return {index: host.protector for index, host in book.live().items()}
+    return {index: host.parity_service for index, host in book.live().items()}
 
 
 def anybody(voters: Any, heard: Any, dead: Any) -> bool:
@@ -346,8 +346,8 @@ def who_leads(rule: Any) -> list[tuple[Any, str, Any]]:
 
 
 MUTANTS: dict[str, tuple[Callable[[int], Scenario], list[tuple[Any, str, Any]]]] = {
-    "the older buffer is overwritten, protected or not": (promised, [(process_module, "choose", older_half)]),
-    "the older parity is overwritten, kept or not": (promised, [(machine_module, "choose_half", older_parity)]),
+    "the older buffer is overwritten, protected or not": (promised, [(process_module, "choose", older_buffer)]),
+    "the older parity is overwritten, kept or not": (promised, [(machine_module, "choose_buffer", older_parity)]),
     "protected is the smallest of the newest steps": (
         promised_uneven,
         [(Durability, "of", staticmethod(smallest_of_the_newest))],
@@ -357,12 +357,12 @@ MUTANTS: dict[str, tuple[Callable[[int], Scenario], list[tuple[Any, str, Any]]]]
     "shards of any step will do": (anything, [(parity_placement, "decodable", any_step_will_do)]),
     "ranks act on an unacknowledged membership": (
         apart,
-        [(JointQuorum, "waits", lambda *_: False), (JointQuorum, "is_learnt", lambda *_: True)],
+        [(JointQuorum, "waits", lambda *_: False), (JointQuorum, "is_acknowledged", lambda *_: True)],
     ),
     "only the newest members are asked": (apart, [(quorum_module, "configurations", the_newest_alone)]),
     "a fenced host discounts dead hosts": (orphan, [(quorum_module, "may_elect", the_fenced_speak_for_the_dead)]),
     "a fenced host has no vote": (silent, [(quorum_module, "_numbers", by_number)]),
-    "parity is asked for under new numbers": (silent_and_dead, [(HostBook, "protectors", now_only)]),
+    "parity is asked for under new numbers": (silent_and_dead, [(HostBook, "parity_services", now_only)]),
 }
 
 

@@ -20,7 +20,7 @@ from holdfast.launcher.coordinator.state.membership import State
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Fence, Form, Hello, Join, RankExited, StopJob
 from holdfast.proto.recovery.durability import newest_common
-from holdfast.runtime.snapshot.double_buffer import choose_half
+from holdfast.runtime.snapshot.double_buffer import choose_buffer
 
 from support.variants import sample_size
 
@@ -58,7 +58,7 @@ class World:
         self.chance = random.Random(self.seed)
         self.coordinator = Job(self.size)
         self.processes = {rank: Process(0) for rank in range(self.size)}
-        self.halves: dict[int, list[int]] = {rank: [NO_STEP, NO_STEP] for rank in range(self.size)}
+        self.buffers: dict[int, list[int]] = {rank: [NO_STEP, NO_STEP] for rank in range(self.size)}
         self.arrived: dict[tuple[int, int], dict[int, list[int]]] = {}
         self.forms: list[Form] = []
         self.stopped: StopJob | None = None
@@ -151,7 +151,7 @@ class World:
             self.soon(lambda: self.join(process, rank, generation))
             return
         process.waiting_for, process.generation = generation, 0
-        held = {slot: frozenset(s for s in steps if s != NO_STEP) for slot, steps in self.halves.items()}
+        held = {slot: frozenset(s for s in steps if s != NO_STEP) for slot, steps in self.buffers.items()}
         joined = Join(rank, process.live, (rank,), held, incarnation=process.incarnation, until=UNTIL)
         self.soon(
             lambda: (
@@ -162,9 +162,9 @@ class World:
     def check_form(self, form: Form) -> None:
         for rank in form.ranks:
             source = form.sources[rank]
-            live = source.rung == "live" and self.processes[rank].live == form.resume_step
-            fails = source.rung == "parity" or not self.processes[rank].alive  # see formed()
-            assert live or form.resume_step in self.halves[rank] or fails, (
+            live = source.kind == "live" and self.processes[rank].live == form.resume_step
+            fails = source.kind == "parity" or not self.processes[rank].alive  # see formed()
+            assert live or form.resume_step in self.buffers[rank] or fails, (
                 f"seed {self.seed}: rank {rank} cannot reach step {form.resume_step}"
             )
         if len(self.forms) > 1:
@@ -173,11 +173,11 @@ class World:
     def formed(self, process: Process, rank: int, form: Form) -> None:
         if process.target != form.generation or process.waiting_for != form.generation:
             return
-        if form.sources[rank].rung == "parity":  # only another rank's report had it, from before it was overwritten
+        if form.sources[rank].kind == "parity":  # only another rank's report had it, from before it was overwritten
             self.kill(rank)
             return
         if process.live != form.resume_step:
-            assert form.resume_step in self.halves[rank], f"seed {self.seed}: restore of rank {rank} found nothing"
+            assert form.resume_step in self.buffers[rank], f"seed {self.seed}: restore of rank {rank} found nothing"
         process.live, process.generation, process.waiting_for = form.resume_step, form.generation, 0
         if form.solo:
             process.done = True
@@ -188,15 +188,15 @@ class World:
     def gate(self, process: Process, rank: int, generation: int) -> None:
         """The first barrier of a generation: exchange steps, drop newer ones, and snapshot a missing one."""
         at = self.arrived.setdefault((generation, NO_STEP), {})
-        at[rank] = list(self.halves[rank])
+        at[rank] = list(self.buffers[rank])
         if len(at) < self.size:
             return
 
         def passed(process: Process, rank: int) -> None:
             if process.generation != generation or process.target != generation:
                 return
-            self.halves[rank] = [s if s <= process.live else NO_STEP for s in self.halves[rank]]
-            if process.live not in self.halves[rank]:
+            self.buffers[rank] = [s if s <= process.live else NO_STEP for s in self.buffers[rank]]
+            if process.live not in self.buffers[rank]:
                 self.snapshot(process, rank, newest_common(list(at.values())))
             self.step(process, rank, generation)
 
@@ -211,7 +211,7 @@ class World:
                 self.soon(arrive)  # wait for the snapshot copy before the barrier
                 return
             at = self.arrived.setdefault((generation, process.live), {})
-            at[rank] = list(self.halves[rank])
+            at[rank] = list(self.buffers[rank])
             if len(at) == self.size:
                 for other in at:
                     self.to_rank(other, lambda p, r: self.commit(p, r, generation, newest_common(list(at.values()))))
@@ -222,7 +222,7 @@ class World:
         if process.generation != generation or process.target != generation:
             return  # fenced before it saw the barrier: this rank did not apply
         if process.live == UNTIL and keep != UNTIL:
-            if UNTIL not in self.halves[rank]:
+            if UNTIL not in self.buffers[rank]:
                 self.snapshot(process, rank, keep)  # no rank leaves before all have snapshotted the last state
             self.step(process, rank, generation)
             return
@@ -235,14 +235,14 @@ class World:
         self.step(process, rank, generation)
 
     def snapshot(self, process: Process, rank: int, keep: int) -> None:
-        halves = self.halves[rank]
-        half = choose_half(halves, keep)
-        step, halves[half] = process.live, NO_STEP
+        buffers = self.buffers[rank]
+        buffer = choose_buffer(buffers, keep)
+        step, buffers[buffer] = process.live, NO_STEP
         process.copying = step
 
         def whole() -> None:
             if process.alive:
-                halves[half], process.copying = step, NO_STEP
+                buffers[buffer], process.copying = step, NO_STEP
 
         if keep != NO_STEP and self.chance.random() < 0.03:
             process.copying = NO_STEP  # the manager is away: this snapshot is skipped
@@ -282,15 +282,15 @@ def _fails(seed: int) -> bool:
 @pytest.mark.parametrize(
     "rule",
     [
-        lambda halves, keep: 0,  # one buffer, overwritten in place
-        lambda halves, keep: halves.index(min(halves)),  # the older one, whatever the others hold
-        lambda halves, keep: halves.index(max(halves)),
+        lambda buffers, keep: 0,  # one buffer, overwritten in place
+        lambda buffers, keep: buffers.index(min(buffers)),  # the older one, whatever the others hold
+        lambda buffers, keep: buffers.index(max(buffers)),
     ],
 )
 def test_the_simulation_detects_a_wrong_choice_of_the_buffer_to_overwrite(
     rule: Callable[[list[int], int], int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sys.modules[__name__], "choose_half", rule)
+    monkeypatch.setattr(sys.modules[__name__], "choose_buffer", rule)
     assert any(_fails(seed) for seed in range(400))
 
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.coordinator.state.actions import Action, Record, Tell
+from holdfast.launcher.coordinator.state.actions import Action, Publish, Record
 from holdfast.launcher.messages import ClusterState, Host, Topology
 from holdfast.proto.messages import (
     HeldParity,
@@ -34,19 +34,19 @@ def event(actions: list[Action], name: str) -> dict[str, object]:
 def host(index: int, *, capacity: int = 1, name: str = "") -> Host:
     name = name or f"host{index}"
     return Host(
-        index, name, liveness_port=f"{name}:1", coordinator=f"{name}:2", protector=f"{name}:3", capacity=capacity
+        index, name, liveness_port=f"{name}:1", coordinator=f"{name}:2", parity_service=f"{name}:3", capacity=capacity
     )
 
 
 def published_state(actions: list[Action]) -> ClusterState:
-    tell = of(Tell, actions)[-1]
-    assert isinstance(tell, Tell)
+    tell = of(Publish, actions)[-1]
+    assert isinstance(tell, Publish)
     return tell.cluster
 
 
 def topology_of(actions: list[Action], me: int) -> Topology:
-    tell = of(Tell, actions)[-1]
-    assert isinstance(tell, Tell)
+    tell = of(Publish, actions)[-1]
+    assert isinstance(tell, Publish)
     assert me in tell.hosts
     return tell.topology
 
@@ -97,13 +97,13 @@ class Cluster:
             for placement in placements
             for stripe, index in placement.parity_on(slot.host)
         )
-        units = {} if self.recovery == "exact" else {self.stage_of.get(rank, rank): "kind"}
+        layers = {} if self.recovery == "exact" else {self.stage_of.get(rank, rank): "kind"}
         return Join(
             rank,
             live,
             (rank,),
             self.held.get(slot.host, {}),
-            units=units,
+            layers=layers,
             incarnation=slot.incarnation,
             until=UNTIL,
             image_bytes=IMAGE,
@@ -121,7 +121,7 @@ class Cluster:
         """Let the connected agents acknowledge the newest cluster state."""
         actions: list[Action] = []
         for index in [i for i, known in self.job.book.all.items() if known.connected and i not in but]:
-            actions += self.job.on_agent_learnt(index, self.job.term, self.job.publisher.number)
+            actions += self.job.on_agent_acknowledged(index, self.job.term, self.job.publisher.number)
         return actions
 
     def kill(self, index: int) -> list[Action]:
@@ -170,10 +170,10 @@ class Paced(Cluster):
         for _ in range(times):
             begin, generation = 0, job.membership.generation
             for stage in job.partitioner.stages(job.partitioner.now):
-                units, begin = range(begin, begin + stage.units), begin + stage.units
+                layers, begin = range(begin, begin + stage.layers), begin + stage.layers
                 for rank in stage.ranks:
                     actions += job.on_pace(
-                        self.now_ns, rank, Pace(generation, dict.fromkeys(units, seconds[rank]), 0.9)
+                        self.now_ns, rank, Pace(generation, dict.fromkeys(layers, seconds[rank]), 0.9)
                     )
             while job.membership.generation > generation:
                 generation = job.membership.generation

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 
-class Post:
+class FakeNetwork:
     """Carries messages between its groups and counts their bytes."""
 
     def __init__(self) -> None:
@@ -21,7 +21,7 @@ class Post:
 
 
 class _Group:
-    def __init__(self, post: Post, rank: int) -> None:
+    def __init__(self, post: FakeNetwork, rank: int) -> None:
         self.post, self.rank, self.tensors = post, rank, self
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> None:

@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 
 from holdfast.ckpt.memory import metadata as blob
-from holdfast.ckpt.memory.arena import ArenaEntry, HalfState, arena_bytes
-from holdfast.ckpt.memory.client import HalfInfo
-from holdfast.ckpt.memory.memfd import MappedHalf, create, read_only
+from holdfast.ckpt.memory.arena import ArenaEntry, BufferState, arena_bytes
+from holdfast.ckpt.memory.client import BufferInfo
+from holdfast.ckpt.memory.memfd import MappedBuffer, create, read_only
 from holdfast.proto.errors import PeerLost
 
 JOB = "job"
@@ -45,28 +45,32 @@ def origin(**changed: Any) -> dict[str, Any]:
     }
 
 
-class Shelf:
-    """Replaces SmpClient. While `lost` is set, connect(), list() and watch() raise PeerLost."""
+class FakeManager:
+    """Replaces ManagerClient. While `lost` is set, connect(), list() and watch() raise PeerLost."""
 
     def __init__(self) -> None:
         self.lost = False
         self.opened = 0
         self.accused: list[tuple[int, int, int]] = []
-        self._held: dict[tuple[int, int], MappedHalf] = {}
+        self._held: dict[tuple[int, int], MappedBuffer] = {}
 
-    def fill(self, slot: int, half: int, step: int, tensors: Tensors, parts: Parts | None = None, **meta: Any) -> None:
+    def fill(
+        self, slot: int, buffer: int, step: int, tensors: Tensors, parts: Parts | None = None, **meta: Any
+    ) -> None:
         """Copy and seal a snapshot, as a rank and its manager do.
 
         `parts` gives the full shape and the first element or the selection for each tensor that is a shard.
         """
-        self.copy(slot, half, step, tensors, parts, **meta)
-        arena = self._held[slot, half].half
+        self.copy(slot, buffer, step, tensors, parts, **meta)
+        arena = self._held[slot, buffer].buffer
         judged = arena.judge()
         assert judged is not None
         assert isinstance(judged[1], bytes)
         arena.seal(judged[0], judged[1])
 
-    def copy(self, slot: int, half: int, step: int, tensors: Tensors, parts: Parts | None = None, **meta: Any) -> None:
+    def copy(
+        self, slot: int, buffer: int, step: int, tensors: Tensors, parts: Parts | None = None, **meta: Any
+    ) -> None:
         """Copy a snapshot as a rank does, without sealing it."""
         generators = np.arange(4, dtype=np.uint8) + slot
         value = {
@@ -87,21 +91,21 @@ class Shelf:
             start, selection = (start, None) if isinstance(start, int) else (0, start)
             place = shape, start, start + array.size
             entries.append(ArenaEntry(name, state, DTYPES[array.dtype.name], *place, selection=selection))
-        mapped = self._held.get((slot, half))
+        mapped = self._held.get((slot, buffer))
         if mapped is None:
-            mapped = MappedHalf(create(arena_bytes(entries, encoded) + (1 << 16)), JOB, slot=slot, index=half)
-            mapped.half.format()
-            self._held[slot, half] = mapped
-        for entry, (_, array) in zip(mapped.half.begin(step, bytes(32), 0, entries, encoded), listed, strict=True):
-            mapped.half.view(entry)[:] = array.tobytes()
-        mapped.half.finish()
+            mapped = MappedBuffer(create(arena_bytes(entries, encoded) + (1 << 16)), JOB, slot=slot, index=buffer)
+            mapped.buffer.format()
+            self._held[slot, buffer] = mapped
+        for entry, (_, array) in zip(mapped.buffer.begin(step, bytes(32), 0, entries, encoded), listed, strict=True):
+            mapped.buffer.view(entry)[:] = array.tobytes()
+        mapped.buffer.finish()
 
-    def half(self, slot: int, half: int) -> MappedHalf:
-        return self._held[slot, half]
+    def buffer(self, slot: int, buffer: int) -> MappedBuffer:
+        return self._held[slot, buffer]
 
     # ---- what the saver calls -------------------------------------------------------------------------
 
-    def connect(self) -> Shelf:
+    def connect(self) -> FakeManager:
         if self.lost:
             raise PeerLost("no snapshot manager")
         return self
@@ -109,26 +113,26 @@ class Shelf:
     def held_bytes(self) -> int:
         return sum(mapped.nbytes for mapped in self._held.values())
 
-    def list(self) -> tuple[HalfInfo, ...]:
+    def list(self) -> tuple[BufferInfo, ...]:
         if self.lost:
             raise PeerLost("lost the snapshot manager")
         rows = []
-        for (slot, half), mapped in sorted(self._held.items()):
-            state, step, fill, _ = mapped.half.peek()
-            rows.append(HalfInfo(slot, half, step, HalfState(state).name, mapped.nbytes, fill))
+        for (slot, buffer), mapped in sorted(self._held.items()):
+            state, step, fill, _ = mapped.buffer.peek()
+            rows.append(BufferInfo(slot, buffer, step, BufferState(state).name, mapped.nbytes, fill))
         return tuple(rows)
 
-    def watch(self, since: int, wait_s: float) -> tuple[int, tuple[HalfInfo, ...]]:
+    def watch(self, since: int, wait_s: float) -> tuple[int, tuple[BufferInfo, ...]]:
         time.sleep(min(wait_s, 0.002))  # a spinning saver would make every other thread wait for the GIL
         return since + 1, self.list()
 
-    def open(self, slot: int, half: int) -> MappedHalf:
+    def open(self, slot: int, buffer: int) -> MappedBuffer:
         self.opened += 1
-        fd = read_only(self._held[slot, half].fd)
-        return MappedHalf(fd, JOB, slot=slot, index=half, writable=False)
+        fd = read_only(self._held[slot, buffer].fd)
+        return MappedBuffer(fd, JOB, slot=slot, index=buffer, writable=False)
 
-    def corrupt(self, slot: int, half: int, step: int) -> bool:
-        self.accused.append((slot, half, step))
+    def corrupt(self, slot: int, buffer: int, step: int) -> bool:
+        self.accused.append((slot, buffer, step))
         return True
 
     def close(self) -> None:

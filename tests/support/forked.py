@@ -23,7 +23,7 @@ from pathlib import Path
 
 from holdfast.launcher.agent.forkserver.run_script import Assignment
 from holdfast.launcher.agent.forkserver.server import FORK
-from holdfast.launcher.agent.forkserver.standby_pool import Standby, Zygote
+from holdfast.launcher.agent.forkserver.standby_pool import ForkServer, Standby
 from holdfast.launcher.processes import AdoptedProcess, become_subreaper
 
 DEADLINE_S = 240.0
@@ -52,13 +52,13 @@ class Forks:
         self.environment.pop("PYTHONSAFEPATH", None)
         become_subreaper()
         with contextlib.chdir(folder):
-            self.zygote = Zygote(self.environment)
+            self.fork_server = ForkServer(self.environment)
 
     def __enter__(self) -> Forks:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self.zygote.close()
+        self.fork_server.close()
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
     def both(self, *argv: str) -> list[Left]:
@@ -86,7 +86,7 @@ class Forks:
     def _forked(self, place: Path, argv: Sequence[str]) -> int:
         ours, theirs = socket.socketpair()
         with theirs:
-            socket.send_fds(self.zygote.control, [FORK], [theirs.fileno()])
+            socket.send_fds(self.fork_server.control, [FORK], [theirs.fileno()])
         is_module = argv[0] == "-m"
         assignment = Assignment(self.environment, list(argv[is_module:]), is_module, str(place))
         with ours.dup() as reply:  # an assignment that is already waiting skips the standby's warm-up

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from holdfast.ckpt.memory.client import SmpClient
+from holdfast.ckpt.memory.client import ManagerClient
 from holdfast.ckpt.saver.compose import compose
 from holdfast.ckpt.saver.snapshot_copy import free, take
 from holdfast.ckpt.saver.step_selection import name_of
@@ -29,9 +29,11 @@ from support.threaded_job import FakeSession
 class Keeper:
     """Snapshots and restores the state of one rank."""
 
-    def __init__(self, owner: StateOwner, rank: int, world_size: int, smp: str, folder: Path | str = "") -> None:
+    def __init__(
+        self, owner: StateOwner, rank: int, world_size: int, manager_socket: str, folder: Path | str = ""
+    ) -> None:
         identity = Identity(
-            rank, rank, world_size, 0, JOB, TOKEN, "", smp, "", "", snapshots=True, checkpoints=str(folder)
+            rank, rank, world_size, 0, JOB, TOKEN, "", manager_socket, "", "", snapshots=True, checkpoints=str(folder)
         )
         self.owner = owner
         self.session = FakeSession(identity)
@@ -41,7 +43,7 @@ class Keeper:
     def keep(self) -> None:
         """Snapshot the owner's state and wait for the copy."""
         self.snapshots.begin(self.owner.step, must=True)
-        self.snapshots.fence()
+        self.snapshots.wait_before_update()
         assert self.owner.step in self.snapshots.steps(), "the snapshot copy failed; see the log"
 
     def _formed(self, step: int, source: Source) -> Form:
@@ -66,9 +68,9 @@ class Keeper:
         return checkpoints.report.text()
 
 
-def save(smp: str, step: int, world_size: int, folder: Path) -> Path:
+def save(manager_socket: str, step: int, world_size: int, folder: Path) -> Path:
     """Write a checkpoint as the saver does once all ranks hold `step`."""
-    with SmpClient(smp, job=JOB, token=TOKEN, role="rank", timeout_s=60) as client:
+    with ManagerClient(manager_socket, job=JOB, token=TOKEN, role="rank", timeout_s=60) as client:
         taken = take(client, step, client.list(), range(world_size))
     composed = compose(taken, job=JOB, time_s=0.0)
     try:

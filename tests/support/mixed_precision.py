@@ -12,7 +12,7 @@ from torch.utils.data import default_collate
 from holdfast.runtime.testing.final_state import put_together
 
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
-from support.threaded_job import Crew
+from support.threaded_job import ThreadedJob
 
 
 def layers(dtype: torch.dtype = torch.bfloat16) -> list[nn.Module]:
@@ -48,21 +48,21 @@ def arguments(**more: Any) -> dict[str, Any]:
     }
 
 
-def trained(ranks: int, until: int, **options: Any) -> Crew:
+def trained(ranks: int, until: int, **options: Any) -> ThreadedJob:
     """Return a crew after `until` steps."""
-    crew = Crew(ranks, "exact", **options)
-    crew.train(until)
-    return crew
+    threaded = ThreadedJob(ranks, "exact", **options)
+    threaded.train(until)
+    return threaded
 
 
-def state_of(crew: Crew) -> dict[str, torch.Tensor]:
+def state_of(threaded: ThreadedJob) -> dict[str, torch.Tensor]:
     """Return all tensors on the CPU as "NAME" and "NAME@STATE", with the shards of ZeRO-1 put together."""
     return put_together(
         (
             entry.name + f"@{entry.state}" * (entry.state != "weight") + f"[{entry.start}:]" * bool(entry.whole),
             entry.tensor.cpu(),
         )
-        for engine in crew.engines
+        for engine in threaded.engines
         for entry in engine.entries()
     )
 

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from holdfast.ckpt.memory.table import ALIGN_BYTES, HEADER_BYTES, aligned, layout
-from holdfast.ckpt.parity.client import ProtectorClient
+from holdfast.ckpt.parity.client import ParityServiceClient
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement, Redundancy, SlotInfo
 from holdfast.ckpt.parity.replica_delivery import Delivery, ParityWork
@@ -91,7 +91,7 @@ class Replicated(Cluster):
         super().__init__(sizes, hosts, **options)
         self.replicated = True
         self.meters: dict[int, Meter] = {}
-        self.clients: dict[int, ProtectorClient] = {}
+        self.clients: dict[int, ParityServiceClient] = {}
         self.deliveries: dict[int, Delivery] = {}
 
     def place(self, redundancy: str | tuple[int, int], *, slots: Sequence[int] | None = None) -> Placement:

@@ -15,7 +15,7 @@ from holdfast.ckpt.saver.service import Options, Saver
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.ckpt.universal.disk import Disk
 
-from .fake_manager import Shelf, origin
+from .fake_manager import FakeManager, origin
 from support.waiting import wait_for
 
 A, B = np.arange(6, dtype=np.float32).reshape(2, 3), np.arange(4, dtype=np.float32) - 2.5
@@ -35,16 +35,18 @@ def group(*names: str, **settings: Any) -> dict[str, Any]:
     return {"lr": 0.1, "betas": (0.9, 0.95), **settings, "names": list(names)}
 
 
-def fill(shelf: Shelf, half: int, step: int, *, generations: tuple[int, int] = (1, 1), **where: Any) -> None:
+def fill(
+    fake_manager: FakeManager, buffer: int, step: int, *, generations: tuple[int, int] = (1, 1), **where: Any
+) -> None:
     """Write sealed snapshots of `step` for both ranks."""
     for slot, (name, value) in enumerate([("0.w", A), ("1.w", B)]):
         home = origin(hosted=[slot], generation=generations[slot], **where)
-        shelf.fill(slot, half, step, weights(name, value, step), groups=[group(name)], scalars={}, origin=home)
+        fake_manager.fill(slot, buffer, step, weights(name, value, step), groups=[group(name)], scalars={}, origin=home)
 
 
 @pytest.fixture
-def shelf() -> Iterator[Shelf]:
-    made = Shelf()
+def fake_manager() -> Iterator[FakeManager]:
+    made = FakeManager()
     yield made
     made.free()
 
@@ -60,13 +62,15 @@ def page(tmp_path: Path) -> Iterator[SaverPage]:
 class Run:
     """A saver in a thread."""
 
-    def __init__(self, shelf: Shelf, page: SaverPage, folder: Place, disk: Disk | None = None, **options: Any) -> None:
+    def __init__(
+        self, fake_manager: FakeManager, page: SaverPage, folder: Place, disk: Disk | None = None, **options: Any
+    ) -> None:
         if isinstance(folder, Path):
             folder.mkdir(exist_ok=True)
         chosen = {"every": 10, "keep": 3, "keep_best": 0, "world_size": 2, "start": -1, "job": "j", **options}
         self.news: list[dict[str, Any]] = []
         self.page = page
-        self.saver = Saver(shelf.connect, page, Options(folder=folder, **chosen), self.news.append, disk)  # type: ignore[arg-type, return-value]
+        self.saver = Saver(fake_manager.connect, page, Options(folder=folder, **chosen), self.news.append, disk)  # type: ignore[arg-type, return-value]
         self.saved: list[bool] = []
         self.thread = threading.Thread(target=lambda: self.saved.append(self.saver.run()))
         self.thread.start()

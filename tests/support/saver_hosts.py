@@ -19,7 +19,7 @@ from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.tools.verify import verify
 
-from .fake_manager import Shelf, origin
+from .fake_manager import FakeManager, origin
 from support.waiting import wait_for
 
 RUN = "0123456789abcdef"
@@ -40,22 +40,22 @@ class HostOf:
     """One host with its snapshots, its shared page, and a saver in a thread. `disk` injects faults."""
 
     def __init__(self, root: Path, folder: Place, name: str, world: int, disk: Disk | None = None, **more: Any) -> None:
-        self.shelf, self.news = Shelf(), list[dict[str, Any]]()
+        self.fake_manager, self.news = FakeManager(), list[dict[str, Any]]()
         root.mkdir(parents=True, exist_ok=True)
         SaverPage.create(root / name)
         self.page = SaverPage(root / name)
         options = Options(folder=folder, world_size=world, every=10, keep=3, keep_best=0, start=-1, job="j", **more)
-        connect: Any = self.shelf.connect
+        connect: Any = self.fake_manager.connect
         self.saver = MultiHostSaver(connect, self.page, options, self.news.append, disk, run=RUN, host=name)
         self.thread = threading.Thread(target=self.saver.run)
         self.thread.start()
 
-    def fill(self, slot: int, half: int, step: int, *names: str, generation: int = 1, **meta: Any) -> None:
+    def fill(self, slot: int, buffer: int, step: int, *names: str, generation: int = 1, **meta: Any) -> None:
         """Store a snapshot of `step` for the rank in `slot`, which hosts the parameters `names`."""
         tensors = {key: value for name in names for key, value in states(name, step).items()}
         settings = {"lr": 0.1, "names": list(names)}
         where = origin(hosted=[slot], generation=generation, **meta)
-        self.shelf.fill(slot, half, step, tensors, groups=[settings], scalars={}, origin=where)
+        self.fake_manager.fill(slot, buffer, step, tensors, groups=[settings], scalars={}, origin=where)
 
     def end(self) -> list[str]:
         self.saver.stop()
@@ -97,13 +97,13 @@ def team(tmp_path: Path, runs: Path, monkeypatch: pytest.MonkeyPatch) -> Iterato
     for host in made:
         host.thread.join(120)
         host.page.close()
-        host.shelf.free()
+        host.fake_manager.free()
 
 
-def keep(hosts: list[HostOf], half: int, step: int) -> None:
+def keep(hosts: list[HostOf], buffer: int, step: int) -> None:
     """Give every rank a snapshot of `step`, and reserve it for the saver as rank 0 does."""
     for slot, host in enumerate(hosts):
-        host.fill(slot, half, step, f"{slot}.w")
+        host.fill(slot, buffer, step, f"{slot}.w")
     hosts[0].page.reserved = step
 
 

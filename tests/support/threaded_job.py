@@ -1,6 +1,6 @@
 """All ranks of a job as workers in one process, one thread each, with deaths at scripted points. No agent.
 
-    crew = Crew(4, "neighbours", layers=...)     workers over a Post: it carries their messages, and breaks when one
+    crew = ThreadedJob(4, "neighbours", layers=...)     workers over a Post: it carries their messages, and breaks when one
     crew.train(9, ["rank=2,step=5,at=forward"])  dies; until all are there, or all others have stopped
     crew.recover()                               what the coordinator decides and the ranks then do: all the real code
 
@@ -48,7 +48,7 @@ class Killed(BaseException):
     """Stands for SIGKILL: nothing of ours may catch it."""
 
 
-class Post:
+class FakeNetwork:
     """Messages between the ranks of one generation."""
 
     def __init__(self, ranks: int | Sequence[int]) -> None:
@@ -71,10 +71,10 @@ class Post:
             self.changed.notify_all()
 
 
-class PostGroup:
+class FakeGroup:
     """One rank's end, in the place of a Group."""
 
-    def __init__(self, post: Post, rank: int, generation: int = 1) -> None:
+    def __init__(self, post: FakeNetwork, rank: int, generation: int = 1) -> None:
         self._post, self.rank, self.ranks, self.generation = post, rank, post.ranks, generation
         self._gathered = 0
         self.sent = 0
@@ -185,7 +185,7 @@ class FakeSession:
     def committed(self, *news: object, **more: object) -> None: ...
 
 
-class Crew:
+class ThreadedJob:
     """See the module's docstring."""
 
     def __init__(
@@ -194,7 +194,7 @@ class Crew:
         mode: Mode,
         *,
         keep_every: int = 0,
-        smp: str = "",
+        manager_socket: str = "",
         resume: int = 0,
         checkpoint: object = "",
         **arguments: Any,
@@ -205,7 +205,9 @@ class Crew:
         self.keep_every = keep_every
         self.kept: dict[int, dict[int, Any]] = {rank: {} for rank in range(ranks)}
         """Rank -> step -> its state then."""
-        self.identity = Identity(0, 0, ranks, 0, JOB, TOKEN, "", smp, "", "", snapshots=bool(smp), recovery=mode)
+        self.identity = Identity(
+            0, 0, ranks, 0, JOB, TOKEN, "", manager_socket, "", "", snapshots=bool(manager_socket), recovery=mode
+        )
         self.identity = replace(self.identity, resume=f"{resume}:{checkpoint}" if checkpoint else "")
         self.workers = [self._worker(rank, 0) for rank in range(ranks)]
         self.dead: set[int] = set()
@@ -244,11 +246,11 @@ class Crew:
 
         def from_memory(formed: Form, over: Any = lambda own: own) -> list[Fetched]:
             source = formed.sources[rank]
-            if source.rung not in ("stale", "snapshot") or identity.smp:
+            if source.kind not in ("stale", "snapshot") or identity.manager_socket:
                 return restore(formed)
-            tensors, metadata = self.kept[rank][source.step if source.rung == "stale" else formed.resume_step]
+            tensors, metadata = self.kept[rank][source.step if source.kind == "stale" else formed.resume_step]
             engine.load(formed.resume_step, tensors, over(metadata))
-            return [Fetched(source.rung, 0, len(tensors))]
+            return [Fetched(source.kind, 0, len(tensors))]
 
         engine._gather = heard  # type: ignore[method-assign]
         worker.memory.restore = from_memory  # type: ignore[method-assign]
@@ -263,8 +265,8 @@ class Crew:
         """A new generation of its ranks, each with the state that it is told of."""
         self.generation += 1
         self.present = formed.ranks
-        self.post = Post(self.present)
-        self.groups = {rank: PostGroup(self.post, rank, self.generation) for rank in self.present}
+        self.post = FakeNetwork(self.present)
+        self.groups = {rank: FakeGroup(self.post, rank, self.generation) for rank in self.present}
         # As in a job, a rank's message omits the sources that do not concern it.
         forms = {rank: body_of(RankOrder, order) for rank, order in rank_messages(formed)}
 
@@ -341,12 +343,12 @@ class Crew:
         join = worker.report()
         live = join.live_step if worker.session.identity.incarnation == 0 or join.live_step else NO_STEP
         held = join.held or {join.rank: frozenset(self.kept[join.rank])}
-        return replace(join, live_step=live, held=held, units=worker.engine.kinds())
+        return replace(join, live_step=live, held=held, layers=worker.engine.kinds())
 
     def leave(self) -> int:
         """The processes end once their last state is kept; the step that it is of."""
         for worker in self.workers:
-            worker.snapshots.fence()
+            worker.snapshots.wait_before_update()
         return self.engines[0].step
 
     def state(self) -> dict[str, torch.Tensor]:
@@ -359,10 +361,10 @@ class Crew:
         return whole
 
 
-def assert_equal(crew: Crew, plain: Crew) -> None:
+def assert_equal(threaded: ThreadedJob, plain: ThreadedJob) -> None:
     """The same names, bits and losses."""
-    found, expected = crew.state(), plain.state()
+    found, expected = threaded.state(), plain.state()
     assert found.keys() == expected.keys()
     different = [name for name in found if not torch.equal(found[name], expected[name])]
     assert different == [], f"{len(different)} of {len(found)}"
-    assert crew.losses == plain.losses
+    assert threaded.losses == plain.losses

@@ -177,7 +177,7 @@ def serve(control: socket.socket) -> None:
 
 def _be(request: list[Any], descriptors: list[int]) -> NoReturn:
     """Become the requested program."""
-    from holdfast.launcher.agent.forkserver import server as zygote
+    from holdfast.launcher.agent.forkserver import server as fork_server
     from holdfast.launcher.agent.forkserver import standby_pool as standby
 
     environment, argv, is_module, cwd, session, enter = request
@@ -188,15 +188,15 @@ def _be(request: list[Any], descriptors: list[int]) -> NoReturn:
     _close_all_but()
     if enter:
         _enter(enter)
-    standby.Zygote.start = staticmethod(_fork_zygote)
+    standby.ForkServer.start = staticmethod(_start_fork_server)
     subprocess.Popen._execute_child = _fork_service if argv[0].startswith("holdfast.") else EXECUTE
     if argv[0] == "torch.distributed.run":
         waiting = [_fork_rank() for _ in range(int(environment.get(RANKS, "0")))]
         subprocess.Popen._execute_child = lambda popen, *given: _assign_rank(waiting, popen, *given)
     sys.modules.pop(_main_of(argv[0]), None)  # runpy would warn
-    program = zygote.become(zygote.Assignment(environment, argv, is_module, cwd))
-    zygote.show(" ".join(argv))  # not a rank
-    zygote.run_to_exit(program)
+    program = fork_server.become(fork_server.Assignment(environment, argv, is_module, cwd))
+    fork_server.show(" ".join(argv))  # not a rank
+    fork_server.run_to_exit(program)
 
 
 def _fork_rank() -> tuple[int, socket.socket]:
@@ -277,7 +277,7 @@ def _fork_service(popen: subprocess.Popen, *given: Any) -> None:
         _close_all_but(*call["pass_fds"])
         os.environ.update(call["env"])
         sys.argv = words[2:]
-        zygote.show(" ".join(sys.argv))
+        fork_server.show(" ".join(sys.argv))
         del sys.modules[_main_of(words[2])]
         runpy.run_module(words[2], run_name="__main__")
     except SystemExit as error:
@@ -288,9 +288,9 @@ def _fork_service(popen: subprocess.Popen, *given: Any) -> None:
         os._exit(code or 0)
 
 
-def _fork_zygote(command: list[str], descriptors: list[int], environment: dict[str, str]) -> Any:
+def _start_fork_server(command: list[str], descriptors: list[int], environment: dict[str, str]) -> Any:
     """Start the fork server as a fork of the agent, which has imported everything and has no threads yet."""
-    from holdfast.launcher.agent.forkserver import server as zygote
+    from holdfast.launcher.agent.forkserver import server as fork_server
     from holdfast.launcher.processes import AdoptedProcess
 
     class Fork(AdoptedProcess):
@@ -308,22 +308,22 @@ def _fork_zygote(command: list[str], descriptors: list[int], environment: dict[s
         os.environ.clear()
         os.environ.update(environment)
         sys.argv, sys.orig_argv = command[command.index("-m") + 1 :], command  # the server may execute itself again
-        zygote.main()
+        fork_server.main()
     return Fork(pid)
 
 
 if __name__ == "__main__":
-    from holdfast.launcher.agent.forkserver import server as zygote
+    from holdfast.launcher.agent.forkserver import server as fork_server
     from holdfast.launcher.agent.forkserver import standby_pool as standby
 
     if not sys.flags.safe_path:
         sys.path.pop(0)  # this file's folder; a program gets its own
-    zygote.show("image for tests")  # before any fork changes its environment, which ends the room for titles
-    START: Final = standby.Zygote.start
-    zygote.preload([*AGENT, *SERVICES, "holdfast.ckpt.parity.erasure.codec"])
-    zygote.preload([*map(_main_of, SERVICES), *filter(None, os.environ.get(MODULES, "").split(","))])
+    fork_server.show("image for tests")  # before any fork changes its environment, which ends the room for titles
+    START: Final = standby.ForkServer.start
+    fork_server.preload([*AGENT, *SERVICES, "holdfast.ckpt.parity.erasure.codec"])
+    fork_server.preload([*map(_main_of, SERVICES), *filter(None, os.environ.get(MODULES, "").split(","))])
     # torch finds this name for its log with inspect.stack(), which takes half of an agent's CPU time.
     rendezvous: Any = sys.modules["torch.distributed.elastic.rendezvous.dynamic_rendezvous"]
     rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name
-    zygote.settle()
+    fork_server.settle()
     serve(socket.socket(fileno=int(sys.argv[1])))

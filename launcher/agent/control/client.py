@@ -22,7 +22,7 @@ import grpc
 
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
-from holdfast.proto.messages import AgentWelcome, Beat, HeldBefore, JobDone, Learnt, Leaving, Promised
+from holdfast.proto.messages import Acknowledged, AgentWelcome, Beat, HeldBefore, JobDone, Leaving, Promised
 from holdfast.proto.net.address import split
 from holdfast.proto.net.channel import Outbox
 from holdfast.proto.net.codec import body_of, envelope
@@ -295,7 +295,7 @@ class CoordinatorSession:
     def _do(self, deeds: Iterable[Deed]) -> None:
         for deed in deeds:
             match deed:
-                case Beat() | Promised() | Learnt() | Leaving():
+                case Beat() | Promised() | Acknowledged() | Leaving():
                     self._outbox.put(deed)
                 case HangUp():
                     self._hang_up()

@@ -24,10 +24,10 @@ from itertools import takewhile
 from typing import Final
 
 from holdfast.proto.messages import (
+    Acknowledged,
     AgentWelcome,
     Beat,
     HeldBefore,
-    Learnt,
     Leaving,
     Promise,
     Promised,
@@ -113,7 +113,7 @@ class HangUp:
     """Close the stream, because that coordinator must not be followed."""
 
 
-Deed = Promised | Learnt | Leaving | AgentOrder | Led | HangUp | Ping
+Deed = Promised | Acknowledged | Leaving | AgentOrder | Led | HangUp | Ping
 """A message to send or an action to take on this host. Most are the coordinator's orders."""
 
 Walk = Generator[Pause | Knock | PingAll | Dial, tuple[int, bool], None]
@@ -289,7 +289,7 @@ class AgentProtocol:
     def opened(self, now_ns: int, unsent: Iterable[AgentMessage]) -> list[AgentMessage]:
         """The first messages of a new stream. `unsent` holds those that the previous stream did not take."""
         self._called_ns = now_ns
-        late = [one for one in unsent if not isinstance(one, (AgentHello, Beat, Promised, Learnt))]  # per stream
+        late = [one for one in unsent if not isinstance(one, (AgentHello, Beat, Promised, Acknowledged))]  # per stream
         # A rank with an unsent start is reported in order (its death, then its replacement). The others are listed.
         news = {one.rank for one in late if isinstance(one, RankStarted)}
         ranks = tuple(started for rank, started in sorted(self._live.items()) if rank not in news)
@@ -327,7 +327,7 @@ class AgentProtocol:
                 if order.term < self.cluster.term:
                     return []
                 self._learn(order)  # one coordinator's messages arrive in order
-                return [Learnt(order.term, order.number)]
+                return [Acknowledged(order.term, order.number)]
             case ClusterChange(since, news):
                 if news.term < self.cluster.term:
                     return []
@@ -335,7 +335,7 @@ class AgentProtocol:
                     "each stream begins with a complete cluster state"
                 )
                 self._learn(order.after(self.cluster))
-                return [Learnt(news.term, news.number)]
+                return [Acknowledged(news.term, news.number)]
             case Retire(_, rank, incarnation) if rank in self._live and self._live[rank].incarnation <= incarnation:
                 del self._live[rank]  # the next coordinator must not count on this rank
             case Topology():

@@ -1,6 +1,6 @@
 """Imports in the fork server what a job's ranks have imported, and finds the packages that forks must not share.
 
-    fork server   import_learnt()   imports, and watches for threads, GPU drivers and reads of per-rank variables
+    fork server   import_recorded()   imports, and watches for threads, GPU drivers and reads of per-rank variables
     each fork     repeat_effects()  sets again what those imports had set, and what they had derived from the rank
 
 An import cannot be undone, so the server restarts without a package that turns out to be unsafe. Every package that
@@ -76,19 +76,19 @@ class Imported:
 
 
 @uncollected()
-def import_learnt(learnt: Imported, without: Collection[str]) -> dict[str, str]:
+def import_recorded(recorded: Imported, without: Collection[str]) -> dict[str, str]:
     """Import the modules that the ranks have imported, except for the packages in `without`.
 
     Returns:
         Packages that are unsafe to share between forks, each with the reason.
     """
-    for name, value in learnt.environment.items():  # libraries read some of them, such as HF_HOME, on import
+    for name, value in recorded.environment.items():  # libraries read some of them, such as HF_HOME, on import
         if value is None:
             os.environ.pop(name, None)
         else:
             os.environ[name] = value
-    with _readers_of(PER_RANK.union(learnt.own)) as wrong, _writes_recorded(), script_arguments(learnt.argv, wrong):
-        for name in learnt.modules:
+    with _readers_of(PER_RANK.union(recorded.own)) as wrong, _writes_recorded(), script_arguments(recorded.argv, wrong):
+        for name in recorded.modules:
             package = name.partition(".")[0]
             if package in without or name in sys.modules:
                 continue

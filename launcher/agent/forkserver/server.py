@@ -34,7 +34,7 @@ from holdfast.ckpt.util.gc_pause import uncollected
 from holdfast.proto.linux import ProcessHandle
 
 from .import_env import apply
-from .recorded_imports import Imported, driver_is_initialised, import_learnt, script_arguments
+from .recorded_imports import Imported, driver_is_initialised, import_recorded, script_arguments
 from .run_script import HEADER, Assignment, become, run_to_exit
 
 FORK: Final = b"fork"
@@ -95,9 +95,9 @@ def settle() -> None:
 
 
 def _import_listed(descriptor: int, without: Collection[str]) -> dict[str, str]:
-    """Like import_learnt(), for the list in a file."""
-    learnt = Imported(*json.loads(os.pread(descriptor, 1 << 24, 0)))
-    wrong = import_learnt(learnt, without)
+    """Like import_recorded(), for the list in a file."""
+    recorded = Imported(*json.loads(os.pread(descriptor, 1 << 24, 0)))
+    wrong = import_recorded(recorded, without)
     settle()
     return wrong
 
@@ -270,7 +270,7 @@ def main() -> NoReturn:
     parser = argparse.ArgumentParser(prog="holdfast-zygote", description="forks warm standbys for the agent")
     parser.add_argument("fd", type=int, help="descriptor of the socket to the agent")
     parser.add_argument("--preload", default="", help="modules to import besides Holdfast's, separated by commas")
-    parser.add_argument("--learnt", type=int, default=-1, help="descriptor of a file that lists the ranks' imports")
+    parser.add_argument("--recorded", type=int, default=-1, help="descriptor of a file that lists the ranks' imports")
     parser.add_argument("--without", action="append", default=[], help="a package that must not be imported here")
     parser.add_argument("--settings", type=json.loads, default=(), help="the script's changes to its environment")
     parser.add_argument("--argv", type=json.loads, default=(), help="the script's name and arguments")
@@ -304,11 +304,11 @@ def main() -> NoReturn:
             for package, why in sorted(wrong.items()):
                 print(f"[holdfast] standbys cannot preload {package}: {why}", file=sys.stderr)
             os.set_inheritable(descriptor, True)
-            restart_without(wrong, "--learnt", str(descriptor))
+            restart_without(wrong, "--recorded", str(descriptor))
         os.close(descriptor)
 
-    if arguments.learnt >= 0:
-        learn(arguments.learnt)
+    if arguments.recorded >= 0:
+        learn(arguments.recorded)
     settle()
     agent = serve(control, learn)
     assignment = await_assignment(agent)

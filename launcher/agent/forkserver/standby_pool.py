@@ -1,6 +1,6 @@
-"""The agent's side of the fork server (`Zygote`): a pool of standbys that is refilled on request.
+"""The agent's side of the fork server (`ForkServer`): a pool of standbys that is refilled on request.
 
-    Zygote() ──▶ imports (2 s) ──▶ refill() ──▶ "ready" ──┬─▶ assign(): replace one rank
+    ForkServer() ──▶ imports (2 s) ──▶ refill() ──▶ "ready" ──┬─▶ assign(): replace one rank
                                                           └─▶ claim(): start all ranks at once
 
 The first fork server may be started before the agent has imported torch (`begin_early`). The death of the server or of
@@ -34,8 +34,8 @@ from .recorded_imports import Imported
 from .run_script import Assignment
 from .server import FORK, LEARN
 
-ZYGOTE_STARTS: Final = 3  # this many consecutive starts without a standby are logged
-ZYGOTE_RETRY_MOST_S: Final = 60.0
+FORK_SERVER_STARTS: Final = 3  # this many consecutive starts without a standby are logged
+FORK_SERVER_RETRY_MAX_S: Final = 60.0
 STOPPED_S: Final = 2.0  # a process that is stopped at two checks this far apart is killed
 ASSIGN_TIMEOUT_S: Final = 2.0
 SET_BY_TORCHRUN: Final = {"TORCHELASTIC_SIGNALS_TO_HANDLE"}  # in the agent's process, after parsing the arguments
@@ -58,7 +58,7 @@ FLAGS: Final = frozenset(  # options without a value; a test compares them with 
     ]
 )
 ROOM: Final = "." * 200
-ZYGOTE_ENVIRONMENT: Final = {
+FORK_SERVER_ENVIRONMENT: Final = {
     "SPT_NOENV": "1",  # otherwise setproctitle overwrites the environment, which /proc shows
     "GRPC_ENABLE_FORK_SUPPORT": "0",
     # Checking for a CUDA device must not initialise the driver, which does not survive a fork.
@@ -67,14 +67,14 @@ ZYGOTE_ENVIRONMENT: Final = {
 
 
 @contextlib.contextmanager
-def _file_of(learnt: Imported) -> Iterator[int]:
-    """The descriptor of a file in memory from which the fork server reads `learnt`."""
+def _file_of(recorded: Imported) -> Iterator[int]:
+    """The descriptor of a file in memory from which the fork server reads `recorded`."""
     with open(memory_file("holdfast-modules"), "wb", buffering=0) as file:
-        file.write(learnt.encode())
+        file.write(recorded.encode())
         yield file.fileno()
 
 
-class Zygote:
+class ForkServer:
     """The fork server's process, and the socket on which forks are requested."""
 
     def __init__(
@@ -82,10 +82,10 @@ class Zygote:
         environment: Mapping[str, str],
         preload: Sequence[str] = (),
         settings: Sequence[Setting] = (),
-        learnt: Imported | None = None,
+        recorded: Imported | None = None,
         argv: Sequence[str] = (),
     ) -> None:
-        """`preload` lists the modules that the user asked for, and `learnt` those that the ranks have imported.
+        """`preload` lists the modules that the user asked for, and `recorded` those that the ranks have imported.
 
         `argv` is the script's command line, for the modules in `preload`.
         """
@@ -108,10 +108,10 @@ class Zygote:
             command += ["--settings", json.dumps(settings)]
         descriptors = [theirs.fileno()]
         with theirs, stop_signals_blocked(), contextlib.ExitStack() as stack:
-            if learnt is not None:
-                descriptors.append(stack.enter_context(_file_of(learnt)))
-                command += ["--learnt", str(descriptors[1])]
-            self.process = self.start(command, descriptors, {**environment, **ZYGOTE_ENVIRONMENT})
+            if recorded is not None:
+                descriptors.append(stack.enter_context(_file_of(recorded)))
+                command += ["--recorded", str(descriptors[1])]
+            self.process = self.start(command, descriptors, {**environment, **FORK_SERVER_ENVIRONMENT})
         ours.setblocking(False)
         self.control = ours
 
@@ -121,9 +121,9 @@ class Zygote:
         # In its own session it does not get Ctrl-C, which is for the agent to handle in an orderly shutdown.
         return subprocess.Popen(command, pass_fds=descriptors, env=environment, start_new_session=True)
 
-    def learn(self, learnt: Imported) -> None:
+    def learn(self, recorded: Imported) -> None:
         """Have it import these modules before its next fork. Raises OSError."""
-        with _file_of(learnt) as descriptor:
+        with _file_of(recorded) as descriptor:
             socket.send_fds(self.control, [LEARN], [descriptor])
 
     def fits(self, environment: Mapping[str, str], preload: Sequence[str], settings: Sequence[Setting] = ()) -> bool:
@@ -139,7 +139,7 @@ class Zygote:
         self.process.wait()
 
 
-def begin_early(argv: Sequence[str], environment: Mapping[str, str]) -> Zygote | None:
+def begin_early(argv: Sequence[str], environment: Mapping[str, str]) -> ForkServer | None:
     """Start a fork server for `holdfast run` before torch is available to parse `argv`. None if it would be unused.
 
     The server imports torch at the same time as the agent. It is used only if the settings guessed here were right.
@@ -149,7 +149,7 @@ def begin_early(argv: Sequence[str], environment: Mapping[str, str]) -> Zygote |
     if guessed is None or program in ([], ["-m"]):
         return None
     settings = settings_of_program(program[-1], is_module=len(program) > 1)
-    return Zygote(guessed, settings=settings.given) if not settings.open else None
+    return ForkServer(guessed, settings=settings.given) if not settings.open else None
 
 
 def program_at(argv: Sequence[str], is_flag: Callable[[str], bool]) -> int:
@@ -259,7 +259,7 @@ class StandbyPool:
         on_change: Callable[[], None],
         settings: Sequence[Setting] = (),
         argv: Sequence[str] = (),
-        early: Zygote | None = None,
+        early: ForkServer | None = None,
     ) -> None:
         self._loop = loop
         self._target = target
@@ -272,7 +272,7 @@ class StandbyPool:
         if early is not None and not early.fits(environment, preload, settings):
             early.close()
             self._early = None
-        self._zygote: Zygote | None = None
+        self._fork_server: ForkServer | None = None
         self._control: socket.socket | None = None
         self._starts = 0
         self._warm = False
@@ -282,12 +282,12 @@ class StandbyPool:
         self._learnt: Imported | None = None
         self._lessons = self._delivered = 0  # lists sent to the fork server, and those that its newest standby has
 
-    def learn(self, learnt: Imported) -> None:
+    def learn(self, recorded: Imported) -> None:
         """Have the fork server import the ranks' modules. Existing standbys stay in use until new ones are ready."""
-        self._learnt, self._lessons = learnt, self._lessons + 1
-        if self._control is not None and self._zygote is not None:
+        self._learnt, self._lessons = recorded, self._lessons + 1
+        if self._control is not None and self._fork_server is not None:
             with contextlib.suppress(OSError):  # the next server starts with the list
-                self._zygote.learn(learnt)
+                self._fork_server.learn(recorded)
             self.refill()
 
     @property
@@ -303,16 +303,18 @@ class StandbyPool:
     @property
     def pids(self) -> list[int]:
         """Process ids of the fork server and the standbys."""
-        zygote = [self._zygote.process.pid] if self._zygote is not None else []
-        return zygote + [standby.pid for standby in (*self._ready, *self._pending) if standby.pid]
+        fork_server = [self._fork_server.process.pid] if self._fork_server is not None else []
+        return fork_server + [standby.pid for standby in (*self._ready, *self._pending) if standby.pid]
 
     def start(self) -> None:
         """Start the fork server and request the first standbys, which arrive when it has finished importing."""
-        self._zygote = self._early or Zygote(self._environment, self._preload, self._settings, self._learnt, self._argv)
+        self._fork_server = self._early or ForkServer(
+            self._environment, self._preload, self._settings, self._learnt, self._argv
+        )
         self._early = None
         self._starts += 1
-        self._control = self._zygote.control
-        self._loop.watch(self._control.fileno(), self._zygote_ended)
+        self._control = self._fork_server.control
+        self._loop.watch(self._control.fileno(), self._fork_server_ended)
         self._loop.later(STOPPED_S, partial(self._kill_stopped, self._control, set()))
         self.refill(at_least=len(self._ready) + 1)  # even if the pool is full: only a fork shows that it is warm
 
@@ -327,7 +329,7 @@ class StandbyPool:
                 try:
                     socket.send_fds(self._control, [FORK], [theirs.fileno()])
                 except OSError:
-                    ours.close()  # _zygote_ended() handles the server's exit
+                    ours.close()  # _fork_server_ended() handles the server's exit
                     return
             standby = Standby(ours, lessons=self._lessons)
             self._pending.append(standby)
@@ -380,8 +382,8 @@ class StandbyPool:
         self._ready.clear()
         self._pending.clear()
         self._control = None
-        if self._zygote is not None:
-            self._zygote.close()
+        if self._fork_server is not None:
+            self._fork_server.close()
 
     # ---- callbacks ----------------------------------------------------------------------------------
 
@@ -424,22 +426,22 @@ class StandbyPool:
                 os.kill(pid, signal.SIGKILL)
         self._loop.later(STOPPED_S, partial(self._kill_stopped, control, stopped))
 
-    def _end_zygote(self) -> None:
+    def _stop_fork_server(self) -> None:
         assert self._control is not None
-        assert self._zygote is not None
+        assert self._fork_server is not None
         self._loop.unwatch(self._control.fileno())
         self._control, self._warm = None, False
-        self._zygote.close()
+        self._fork_server.close()
         for standby in self._pending:
             self._loop.unwatch(standby.socket.fileno())
             standby.socket.close()
         self._pending.clear()
 
-    def _zygote_ended(self) -> None:
+    def _fork_server_ended(self) -> None:
         # The server never sends anything, so a readable socket means that it has exited.
-        self._end_zygote()
-        if self._starts == ZYGOTE_STARTS:
+        self._stop_fork_server()
+        if self._starts == FORK_SERVER_STARTS:
             tell("the fork server keeps failing: replacements start as fresh processes until it recovers")
-        self._loop.later(min(ZYGOTE_RETRY_MOST_S, 2.0 ** (self._starts - 1)), self.start)
+        self._loop.later(min(FORK_SERVER_RETRY_MAX_S, 2.0 ** (self._starts - 1)), self.start)
         self._serve_claim()
         self._on_change()

@@ -14,7 +14,7 @@ from ..gpus import nvml_name
 from ..torch_compat import close_logs
 from .gpu_reclaim import GpuReclaim
 from .rank_socket import AgentSocket
-from .spawner import Program, Starter
+from .spawner import Program, Spawner
 from .watcher import Page, Slot, SlotState, Watcher
 
 
@@ -24,14 +24,14 @@ class ProcessTable:
     def __init__(
         self,
         watcher: Watcher,
-        starter: Starter,
+        spawner: Spawner,
         link: AgentSocket,
         session: CoordinatorSession,
         on_started: Callable[[Slot, Program], None],
     ) -> None:
         """`on_started` is called whenever a process has taken a slot."""
         self._watcher = watcher
-        self._starter = starter
+        self._spawner = spawner
         self._link = link
         self._session = session
         self._on_started = on_started
@@ -46,8 +46,8 @@ class ProcessTable:
     def reset(self, handlers: dict[int, Any], workers: list[Any], programs: dict[int, Program]) -> None:
         """Take torch's tables for a new set of ranks, and close the slots of the previous set."""
         self._handlers, self._workers = handlers, workers
-        self._starter.programs = programs
-        self._starter.forget()
+        self._spawner.programs = programs
+        self._spawner.forget()
         self._watcher.close()
 
     def open_slots(self, incarnation: int) -> None:
@@ -62,7 +62,7 @@ class ProcessTable:
 
     def launch(self, slot: Slot) -> None:
         """Start the slot's next process. While its GPU or a fork is pending, the slot stays REPLACING: call again."""
-        started = self._starter.launch(slot) if self.is_released(slot.local_rank) else None
+        started = self._spawner.launch(slot) if self.is_released(slot.local_rank) else None
         if started is None:
             return
         handler = started.handler
@@ -70,11 +70,11 @@ class ProcessTable:
             old, self._handlers[slot.local_rank] = self._handlers[slot.local_rank], handler
             self._workers[slot.local_rank].id = handler.proc.pid
             close_logs(old)
-        self._starter.programs[slot.local_rank].keep_error_file(slot.incarnation)
+        self._spawner.programs[slot.local_rank].keep_error_file(slot.incarnation)
         self._dead.append(slot.proc)
         slot.give_to(handler.proc, self._watcher.clock_ns)
         self._report_start(slot, started.source)
-        self._starter.refill_after(slot)
+        self._spawner.refill_after(slot)
 
     def is_released(self, local_rank: int) -> bool:
         """Whether the last process of a slot has released its GPU, if it had one."""
@@ -91,7 +91,7 @@ class ProcessTable:
 
     def _gpu_of(self, slot: Slot) -> str | None:
         index = slot.gpu
-        return None if index is None else nvml_name(index, self._starter.programs[slot.local_rank].environment)
+        return None if index is None else nvml_name(index, self._spawner.programs[slot.local_rank].environment)
 
     def terminate(self, slot: Slot) -> None:
         """Kill the slot's process if it is running, and wait for it later."""
@@ -115,12 +115,12 @@ class ProcessTable:
 
     def _report_start(self, slot: Slot, source: str) -> None:
         self._unix_sessions.add(slot.proc.pid)
-        self._session.say(RankStarted(slot.rank, slot.incarnation, slot.proc.pid, source, self._starter.store))
-        self._on_started(slot, self._starter.programs[slot.local_rank])
+        self._session.say(RankStarted(slot.rank, slot.incarnation, slot.proc.pid, source, self._spawner.store))
+        self._on_started(slot, self._spawner.programs[slot.local_rank])
 
     def _reap_orphans(self) -> None:
         known = [slot.proc.pid for slot in self._watcher.slots.values()] + self.daemon_pids()
-        known += self._starter.pids
+        known += self._spawner.pids
         known += [process.pid for process in self._dead]
         known += [handler.proc.pid for handler in self._handlers.values()]
         reap_orphans(known)

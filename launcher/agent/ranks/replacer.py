@@ -27,7 +27,7 @@ from .exit_reason import OUT_OF_MEMORY, OomKills, Raised
 from .failure_detector import Death, Health, Milestone, Refuse, ScriptPosition, Verdict, decide_replacement, ends_early
 from .job_status import JobStatus
 from .process_table import ProcessTable
-from .spawner import Program, Starter
+from .spawner import Program, Spawner
 from .watcher import Slot, SlotState, Watcher, describe_end, exit_of
 
 DEVICE_GONE: Final = f"exit {os.EX_UNAVAILABLE}"
@@ -46,7 +46,7 @@ class Replacer:
         session: CoordinatorSession,
         *,
         watcher: Watcher,
-        starter: Starter,
+        spawner: Spawner,
         processes: ProcessTable,
         status: JobStatus,
         held: Callable[[], tuple[HeldBefore, ...]],
@@ -55,7 +55,7 @@ class Replacer:
         """`held` returns the snapshots that this host's snapshot manager holds."""
         self._session = session
         self._watcher = watcher
-        self._starter = starter
+        self._spawner = spawner
         self._processes = processes
         self._status = status
         self._held = held
@@ -84,7 +84,7 @@ class Replacer:
 
     def on_exception(self, slot: Slot, message: Mapping[str, Any]) -> None:
         """Record the exception with which a rank is about to exit."""
-        log = self._starter.programs[slot.local_rank].stderr
+        log = self._spawner.programs[slot.local_rank].stderr
         tried = self._is_being_tried(str(message["where"]))
         self._raised.record(slot.rank, message, log, step=slot.live_step, shown_elsewhere=tried)
 
@@ -117,7 +117,7 @@ class Replacer:
         """Handle a process that is dead, dying or about to be killed. The coordinator is notified first."""
         self._note_positions()
         # Under --keep-ranks, the coordinator restarts all ranks if a setup that runs alone exits.
-        replaces = slot.repeats and self._starter.alone != "1"
+        replaces = slot.repeats and self._spawner.alone != "1"
         if verdict.health is Health.FINISHED and replaces and ends_early(slot.position, self._furthest):
             verdict = Verdict(Health.EXITED, EARLY_EXIT)
         verdict = self._report_exit(slot, verdict, now_ns)
@@ -128,7 +128,7 @@ class Replacer:
             slot.close()
             return
         self._processes.disconnect(slot)
-        in_setup = self._starter.setup_failure(slot)
+        in_setup = self._spawner.setup_failure(slot)
         raised = self._raised.take(slot.rank) or (in_setup.partition(": ")[0] if verdict.reason == "exit 1" else "")
         if slot.page.lease.get(Word.DEVICE_BROKEN):
             self._checks.injected.add(slot.local_rank)
@@ -149,7 +149,7 @@ class Replacer:
             self._give_up(slot, early + self._circumstances(slot, in_setup), raised=True)
             return
         if (failure := self._suspect_device(slot, device_error, refusal)) is not None:
-            self._checks.begin(slot, self._starter.programs[slot.local_rank], failure, gpu_job=self._is_gpu_job())
+            self._checks.begin(slot, self._spawner.programs[slot.local_rank], failure, gpu_job=self._is_gpu_job())
         elif refusal:
             self._give_up(slot, refusal, raised=bool(raised))
             return
@@ -206,7 +206,7 @@ class Replacer:
     def _replace(self, slot: Slot) -> None:
         if slot.local_rank in self._checks:
             return
-        if self.together and slot.proc.poll() is None and not self._starter.has_warm_standby(slot):
+        if self.together and slot.proc.poll() is None and not self._spawner.has_warm_standby(slot):
             return  # the old process holds host and device memory until it has exited
         self._processes.launch(slot)
 
@@ -244,7 +244,7 @@ class Replacer:
                 return replace(bad, rank=slot.rank)
         if not self._may_shrink or verdict.reason != DEVICE_GONE:
             return None
-        program = self._starter.programs[slot.local_rank]
+        program = self._spawner.programs[slot.local_rank]
         device, _ = self._checks.identify(slot, program, gpu_job=self._is_gpu_job())
         return BadDevice(device, slot.local_rank, slot.rank, f"rank {slot.rank} reported that its device is gone")
 
@@ -304,7 +304,7 @@ class Replacer:
         if order.together:
             self.together = True
             self._cancel_starts_before(incarnation)
-            self._starter.meet(order.store or self._starter.open_store(self._session.own_address), order)
+            self._spawner.meet(order.store or self._spawner.open_store(self._session.own_address), order)
             if known is not None:
                 self._rejoining[known.local_rank] = incarnation if order.alone else -1
                 self._restart(known, incarnation)
@@ -313,7 +313,7 @@ class Replacer:
         self._checks.cancel(local_rank)
         fired = max((s.page.lease.get(Word.FIRED_MASK) for s in slots if s.rank == rank), default=0)
         slot = Slot.vacant(local_rank, rank, incarnation - 1, time.monotonic_ns(), fired | order.fired)
-        self._starter.programs[local_rank] = template.for_adopted(rank, local_rank)
+        self._spawner.programs[local_rank] = template.for_adopted(rank, local_rank)
         self._watcher.slots[local_rank] = slot
         tell(f"rank {rank} was reassigned to this host")
         self._replace(slot)
@@ -333,7 +333,7 @@ class Replacer:
         self.template = self._find_template()
         self._checks.close()
         self._watcher.close()
-        self._starter.forget()
+        self._spawner.forget()
 
     def _cancel_starts_before(self, incarnation: int) -> None:
         """A process of an earlier restart must not start now: it would leave its address in this restart's store."""
@@ -348,7 +348,7 @@ class Replacer:
         return choose_place(rank, me.all_places, slots.keys() - left.keys(), left, bad)
 
     def _find_template(self) -> Program | None:
-        return self.template or next(iter(self._starter.programs.values()), None)
+        return self.template or next(iter(self._spawner.programs.values()), None)
 
     def _retire(self, slot: Slot) -> None:
         self._checks.cancel(slot.local_rank)

@@ -100,7 +100,7 @@ class Started:
     source: str
 
 
-class Starter:
+class Spawner:
     """Starts rank processes. Methods are called by the loop thread unless they say otherwise."""
 
     def __init__(self) -> None:

@@ -39,7 +39,7 @@ from .job_status import JobStatus, JobView
 from .process_table import ProcessTable
 from .rank_socket import AgentSocket, Welcome
 from .replacer import Replacer
-from .spawner import Program, Starter
+from .spawner import Program, Spawner
 from .watcher import TICK_S, Slot, SlotState, Watcher
 
 HOUSEKEEPING_S: Final = 1.0
@@ -82,18 +82,18 @@ class Supervisor:
         self.on_checkpoints: Callable[[str, int | None, str], None] = lambda *request: None  # requested by the script
         self.held: Callable[[], tuple[HeldBefore, ...]] = tuple  # the snapshots in this host's snapshot manager
         self.watcher = Watcher(options.limits)
-        self.starter = Starter()
+        self.spawner = Spawner()
         self._link = AgentSocket(loop, on_hello=self._on_hello, on_message=self._on_message)
         self._status = JobStatus(self.watcher)
         self._stalls = Stalls()  # as last reported
         self._processes = ProcessTable(
-            self.watcher, self.starter, self._link, session, lambda slot, program: self.on_process(slot, program)
+            self.watcher, self.spawner, self._link, session, lambda slot, program: self.on_process(slot, program)
         )
         self._replacer = Replacer(
             options,
             session,
             watcher=self.watcher,
-            starter=self.starter,
+            spawner=self.spawner,
             processes=self._processes,
             status=self._status,
             held=lambda: self.held(),
@@ -154,7 +154,7 @@ class Supervisor:
         with self._lock:
             self._frozen = True
         self._replacer.close()
-        self.starter.close()
+        self.spawner.close()
         self._link.close()
         self.watcher.close()
         self._processes.close()
@@ -184,7 +184,7 @@ class Supervisor:
     def pids(self) -> list[int]:
         """Process ids of the running ranks, the standbys and the fork server."""
         with self._lock:
-            return [slot.proc.pid for slot in self.watcher.running()] + self.starter.pids
+            return [slot.proc.pid for slot in self.watcher.running()] + self.spawner.pids
 
     def rank_pids(self) -> list[int]:
         """Process ids of this host's ranks."""
@@ -217,7 +217,7 @@ class Supervisor:
 
     def on_coordinator_moved(self, address: str) -> None:
         """Send the leader's new address to the ranks."""
-        self.starter.coordinator = address
+        self.spawner.coordinator = address
         self._link.push({"coordinator": self._route()})
 
     def relay_by(self, address: str) -> None:
@@ -226,7 +226,7 @@ class Supervisor:
         self._link.push({"coordinator": self._route()})
 
     def _route(self) -> str:
-        leader = self.starter.coordinator
+        leader = self.spawner.coordinator
         return leader if self._relay in ("", leader) else f"{self._relay}{VIA}{leader}"
 
     def _on_hello(self, rank: int, incarnation: int, pid: int) -> Welcome | None:
@@ -239,7 +239,7 @@ class Supervisor:
                     self._begin_watching()
                     slot.hello = True
                     if not any(one.adopted or not one.hello for one in self.watcher.slots.values()):
-                        self.starter.training_since = self.starter.training_since or time.time()
+                        self.spawner.training_since = self.spawner.training_since or time.time()
                     self._replacer.on_hello(slot)
                     return Welcome(slot.local_rank, {"coordinator": self._route()}, slot.page.fd)
         return None
@@ -264,7 +264,7 @@ class Supervisor:
         if "together" in message:
             self._replacer.together = True
         if "imports" in message:
-            self.starter.learn(local_rank, message["imports"], message["environment"], len(self.watcher.slots))
+            self.spawner.learn(local_rank, message["imports"], message["environment"], len(self.watcher.slots))
         if "trainer" in message:
             slot.done, slot.looping, slot.trainer = False, False, int(message["trainer"])
             if self._replacer.advance_trainer(slot.trainer):
@@ -363,9 +363,9 @@ class Supervisor:
                     self._replacer.on_lost(slot, verdict, now_ns)
             self._replacer.follow_checks()
             self._replacer.retry_pending()
-            self.starter.refill_if_due()
+            self.spawner.refill_if_due()
             if self._replacer.together:
-                self.starter.prepare_warm_standbys(self.watcher.slots.values())
+                self.spawner.prepare_warm_standbys(self.watcher.slots.values())
         self._session.report(self.watcher.beat)
         silence_s = self._session.silence_s if self._status.decided_by_coordinator else 0.0
         if silence_s > self._fence_s and self.watcher.slots:
@@ -385,7 +385,7 @@ class Supervisor:
         self._loop.later(HOUSEKEEPING_S, self._housekeep)
         self._processes.reap()
         if not self._frozen:
-            self.starter.refill()
+            self.spawner.refill()
             self._follow_other_hosts()
         self._status.fail_if_unkillable()
         self._report_stalls()

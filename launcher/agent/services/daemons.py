@@ -21,8 +21,8 @@ from typing import Any, Final
 
 from holdfast.ckpt.ipc.launch import SAVER, SNAPSHOT_MANAGER, manager_arguments, module_command, saver_arguments
 from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
-from holdfast.ckpt.memory.client import HalfInfo, SmpClient
-from holdfast.ckpt.parity.client import PARITY_SLOT, ProtectorClient
+from holdfast.ckpt.memory.client import BufferInfo, ManagerClient
+from holdfast.ckpt.parity.client import PARITY_SLOT, ParityServiceClient
 from holdfast.ckpt.parity.placement.redundancy import Placement
 from holdfast.ckpt.saver.shared_page import SaverPage, published_checkpoints
 from holdfast.ckpt.saver.step_selection import KnownSteps, folder_of
@@ -39,7 +39,7 @@ from ..ranks.failure_detector import describe_exit
 from .checkpoint_options import END_S, LATEST, NEVER, Saving
 from .process import GOODBYE_S, LocalJob, Service
 
-SMP_TTL_S: Final = 3
+MANAGER_TTL_S: Final = 3
 RETRY_S: Final = 0.5
 SAVER_KILLS_MAX: Final = 3
 """Give up on the final checkpoint after this many savers were killed while writing it."""
@@ -98,11 +98,11 @@ class SnapshotManager(Service):
         self.ranks: Callable[[], list[int]] = list
         self.cleanup = [here.directory]
         """Paths that it removes if the agent is killed."""
-        self._client: SmpClient | None = None
+        self._client: ManagerClient | None = None
 
     def arguments(self) -> Sequence[str]:
         """See ckpt/memory/manager.py."""
-        return manager_arguments(self.name, ttl_s=SMP_TTL_S, cleanup=self.cleanup)
+        return manager_arguments(self.name, ttl_s=MANAGER_TTL_S, cleanup=self.cleanup)
 
     def on_start(self, pid: int) -> None:
         """Register the running ranks with the new process."""
@@ -134,7 +134,7 @@ class SnapshotManager(Service):
             return False
         return True
 
-    def halves(self) -> tuple[HalfInfo, ...]:
+    def buffers(self) -> tuple[BufferInfo, ...]:
         """Return its snapshot buffers, or nothing if it does not answer."""
         try:
             return self._client.list() if self._client is not None else ()
@@ -144,10 +144,10 @@ class SnapshotManager(Service):
     def held(self) -> tuple[HeldBefore, ...]:
         """Return its complete snapshots of rank state, by partition."""
         found: dict[int, dict[int, frozenset[int]]] = {}
-        for half in self.halves():
-            if half.whole and half.slot != PARITY_SLOT:
-                slots = found.setdefault(half.partition, {})
-                slots[half.slot] = slots.get(half.slot, frozenset()) | {half.step}
+        for buffer in self.buffers():
+            if buffer.whole and buffer.slot != PARITY_SLOT:
+                slots = found.setdefault(buffer.partition, {})
+                slots[buffer.slot] = slots.get(buffer.slot, frozenset()) | {buffer.step}
         return tuple(HeldBefore(partition, slots) for partition, slots in sorted(found.items()))
 
     def close(self) -> None:
@@ -159,8 +159,8 @@ class SnapshotManager(Service):
         self._let_go()
         self.child.end(GOODBYE_S if leased else 0.0)  # without a lease it has stored nothing
 
-    def _connect(self, role: str, timeout_s: float = 2.0) -> SmpClient:
-        return SmpClient(self.name, job=self.here.job, token=self.here.token, role=role, timeout_s=timeout_s)
+    def _connect(self, role: str, timeout_s: float = 2.0) -> ManagerClient:
+        return ManagerClient(self.name, job=self.here.job, token=self.here.token, role=role, timeout_s=timeout_s)
 
     def _let_go(self) -> None:
         client, self._client = self._client, None
@@ -179,12 +179,14 @@ class Protection(Service):
     command = module_command("holdfast.ckpt.parity")
     patience_s = 10.0  # it runs at low priority, and a restart repeats any rebuild in progress
 
-    def __init__(self, here: LocalJob, name: str, *, smp: str, bind: str, on_refused: Callable[[str], None]) -> None:
+    def __init__(
+        self, here: LocalJob, name: str, *, manager_socket: str, bind: str, on_refused: Callable[[str], None]
+    ) -> None:
         """`on_refused(reason)` is called from another thread if parity memory cannot be reserved at job start."""
         super().__init__(here)
         self.name = name
         self.address = bind
-        self._smp = smp
+        self._manager_socket = manager_socket
         self._on_refused = on_refused
         self._changed = threading.Condition()
         self._topology: Topology | None = None
@@ -198,7 +200,7 @@ class Protection(Service):
     def arguments(self) -> Sequence[str]:
         """See ckpt/parity/__main__.py. A restart takes the same port."""
         self._running = self._trainer
-        fixed = ["--smp", self._smp, "--control", self.name, "--bind", self.address]
+        fixed = ["--manager-socket", self._manager_socket, "--control", self.name, "--bind", self.address]
         return [*fixed, "--trainer", str(self._running)]
 
     def on_news(self, news: dict[str, Any]) -> None:
@@ -215,7 +217,9 @@ class Protection(Service):
     def answers(self) -> bool:
         """Whether it accepts a client."""
         try:
-            ProtectorClient(self.name, job=self.here.job, token=self.here.token, role="admin", timeout_s=1.0).close()
+            ParityServiceClient(
+                self.name, job=self.here.job, token=self.here.token, role="admin", timeout_s=1.0
+            ).close()
         except (HoldfastError, OSError):
             return False
         return True
@@ -250,8 +254,8 @@ class Protection(Service):
             assert topology is not None
             placement = placement_of(topology.placement) if topology.placement is not None else None
             try:
-                with ProtectorClient(self.name, job=self.here.job, token=self.here.token, role="agent") as client:
-                    client.topology(topology.number, topology.me, topology.protectors, placement)
+                with ParityServiceClient(self.name, job=self.here.job, token=self.here.token, role="agent") as client:
+                    client.topology(topology.number, topology.me, topology.parity_services, placement)
                     self._reserve(client, placement)
             except HoldfastError as error:
                 with self._changed:
@@ -263,7 +267,7 @@ class Protection(Service):
             with self._changed:
                 self._sent = topology
 
-    def _reserve(self, client: ProtectorClient, placement: Placement | None) -> None:
+    def _reserve(self, client: ParityServiceClient, placement: Placement | None) -> None:
         """Reserve parity memory at job start, or refuse the job. Later placements are best effort."""
         if placement is None or self._reserved:
             return
@@ -289,7 +293,7 @@ class SaverProcess(Service):
         here: LocalJob,
         saving: Saving,
         *,
-        smp: str,
+        manager_socket: str,
         world_size: int,
         events: Path,
         host: str = "",
@@ -301,7 +305,7 @@ class SaverProcess(Service):
         SaverPage.create(self.page)
         self._saving = saving
         self._fixed = saver_arguments(
-            smp=smp,
+            manager_socket=manager_socket,
             page=self.page,
             folder=str(saving.folder),
             every=saving.every,

@@ -109,8 +109,8 @@ class Recovery:
         """Record that a rank has restored its state. A note in the report means that its state or data is inexact."""
         self.restored_ns = max(self.restored_ns, restored.restored_ns)
         for one in restored.sources:
-            ranks, nbytes, pieces = self.sources.get(one.rung, (0, 0, 0))
-            self.sources[one.rung] = ranks + 1, nbytes + one.nbytes, pieces + one.pieces
+            ranks, nbytes, pieces = self.sources.get(one.kind, (0, 0, 0))
+            self.sources[one.kind] = ranks + 1, nbytes + one.nbytes, pieces + one.pieces
         if restored.doubt:
             self.doubts[rank] = restored.doubt
         if not restored.note:
@@ -159,8 +159,8 @@ class Recovery:
             "exact": not self.why_not_exact,
             "outcome": self.outcome,
             "sources": {
-                rung: {"ranks": ranks, "bytes": size, "pieces": pieces}
-                for rung, (ranks, size, pieces) in sorted(self.sources.items())
+                kind: {"ranks": ranks, "bytes": size, "pieces": pieces}
+                for kind, (ranks, size, pieces) in sorted(self.sources.items())
             },
             "total_ms": span_ms(self.detected_ns, committed_ns),
             "outage_ms": outage_ms,
@@ -221,7 +221,7 @@ def formed_event(
         "solo": solo,
     }
     if division.partition.number:
-        stages = [[stage.units, list(stage.ranks), list(stage.microbatches)] for stage in division.partition.stages]
+        stages = [[stage.layers, list(stage.ranks), list(stage.microbatches)] for stage in division.partition.stages]
         event |= {"partition": division.partition.number, "stages": stages}
     if formation.since:
         event["inexact_since"] = formation.since

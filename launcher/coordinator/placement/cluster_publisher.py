@@ -14,7 +14,7 @@ from holdfast.ckpt.parity.placement.redundancy import Placement
 from holdfast.proto.messages import Form, Term
 
 from ...messages import FIRST, ClusterState, Topology, placement_message
-from ..state.actions import Action, Tell
+from ..state.actions import Action, Publish
 from ..state.hosts import HostBook
 from ..state.membership import Membership
 from ..state.quorum import JointQuorum
@@ -62,7 +62,7 @@ class ClusterPublisher:
         """
         return not self.quorum.newest and any(index not in self._book.all for index in range(self._book.reserved))
 
-    def publish(self) -> Tell:
+    def publish(self) -> Publish:
         """Make the next cluster state for the agents, and the topology for their parity services."""
         membership, book = self._membership, self._book
         self.number += 1
@@ -81,7 +81,7 @@ class ClusterPublisher:
             partitions=tuple(self._partitioner.known.values()),
         )
         committed = self._message(self._committed) if self._committed is not None else None
-        return Tell(cluster, Topology(self.number, book.protectors(), committed), tuple(book.live()))
+        return Publish(cluster, Topology(self.number, book.parity_services(), committed), tuple(book.live()))
 
     def propose(self, form: Form) -> list[Action]:
         """Publish a generation's members. Its Form is sent at once only if hosts and placement are unchanged."""
@@ -99,11 +99,11 @@ class ClusterPublisher:
         self._held = None
         self.quorum.withdraw()
 
-    def on_agent_learnt(self, index: int, term: Term, number: int) -> list[Action]:
+    def on_agent_acknowledged(self, index: int, term: Term, number: int) -> list[Action]:
         """Record that an agent has acknowledged a cluster state, which it will pass to the next coordinator."""
         if term != self.term or index not in self._book.all:
             return []
-        self.quorum.learnt[index] = max(number, self.quorum.learnt.get(index, 0))
+        self.quorum.acknowledged[index] = max(number, self.quorum.acknowledged.get(index, 0))
         return self.commit_if_acknowledged()
 
     def commit_if_acknowledged(self) -> list[Action]:
@@ -111,7 +111,7 @@ class ClusterPublisher:
         quorum, book = self.quorum, self._book
         if quorum.proposed is None or quorum.waits(book.all):
             return []
-        if not quorum.is_learnt(book.live(), book.same(quorum.knowing()), book.dead()):
+        if not quorum.is_acknowledged(book.live(), book.same(quorum.knowing()), book.dead()):
             return []
         self._commit()
         form, self._held = self._held, None

@@ -134,7 +134,7 @@ class ParityPlacements:
         decision = division.decision
         if isinstance(decision, Impossible):
             return division
-        rebuilt = tuple(rank for rank, source in sorted(decision.sources.items()) if source.rung == "parity")
+        rebuilt = tuple(rank for rank, source in sorted(decision.sources.items()) if source.kind == "parity")
         before, tries = self._rebuilding
         self._rebuilding = (decision.step, tries + 1 if before == decision.step else 1) if rebuilt else (-1, 0)
         if self._rebuilding[1] <= REBUILDS_TRIED:
@@ -216,4 +216,4 @@ def _snapshots(joins: Mapping[int, Join], host_of: Mapping[int, int]) -> tuple[S
 def _stages_of(joins: Mapping[int, Join]) -> dict[int, int] | None:
     """Rank -> stage, or None if only exact recovery is allowed, for which adjacent stages do not matter."""
     reports = [joined for _, joined in sorted(joins.items())]
-    return stages(reports) if all(report.units for report in reports) else None
+    return stages(reports) if all(report.layers for report in reports) else None

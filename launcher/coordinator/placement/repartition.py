@@ -23,7 +23,7 @@ from math import inf
 from typing import Final
 
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Join, Source, UnitCost
+from holdfast.proto.messages import Join, LayerCost, Source
 from holdfast.proto.planning.elastic_planner import EQUAL, Costs, repartition, reroute, step_seconds
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume, held_everywhere
@@ -37,7 +37,7 @@ ROOM: Final = (1.5, 2.0, 3.0)
 """Limits on a rank's state, as multiples of the largest in the script's own partition. The lowest that fits is used."""
 KNOWN: Final = 8
 """Number of partitions that are remembered. Each rank has two snapshots, and one loss may cause several changes."""
-Units = Mapping[int, frozenset[int]]
+Layers = Mapping[int, frozenset[int]]
 """Rank -> the layers that it hosts."""
 
 
@@ -70,7 +70,7 @@ class Partitioner:
     """
     home: tuple[Stage, ...] | None = None
     """The stages from the script's arguments. Empty if the layers cannot move; None until rank 0 has reported."""
-    costs: dict[int, UnitCost] = field(default_factory=dict)
+    costs: dict[int, LayerCost] = field(default_factory=dict)
     stragglers: Stragglers = field(default_factory=Stragglers)
 
     def stages(self, partition: Partition) -> tuple[Stage, ...]:
@@ -93,17 +93,17 @@ class Partitioner:
         self.now = reported[max(reported)]
         self.known = {number: (self.known | reported)[number] for number in sorted({*self.known, *reported})[-KNOWN:]}
         self.home = next((joined.stages for joined in reports if joined.rank == 0), self.home)
-        for unit, cost in (item for joined in reports for item in joined.costs.items()):
-            before = self.costs.setdefault(unit, cost)
+        for layer, cost in (item for joined in reports for item in joined.costs.items()):
+            before = self.costs.setdefault(layer, cost)
             if 0 < cost.seconds < (before.seconds or inf) or cost.nbytes > before.nbytes:
                 known = [seconds for seconds in (before.seconds, cost.seconds) if seconds]
-                self.costs[unit] = UnitCost(min(known, default=0.0), max(before.nbytes, cost.nbytes))
+                self.costs[layer] = LayerCost(min(known, default=0.0), max(before.nbytes, cost.nbytes))
 
     def _costs(self) -> Costs:
         """The costs of all layers. A layer that has not been measured is given the mean time of the others."""
-        units = range(sum(stage.units for stage in self.home or ()))
-        found = [self.costs.get(unit, UnitCost(0.0, 0)) for unit in units]
-        seconds = [self.stragglers.best.get(unit, found[unit].seconds) for unit in units]
+        layers = range(sum(stage.layers for stage in self.home or ()))
+        found = [self.costs.get(layer, LayerCost(0.0, 0)) for layer in layers]
+        seconds = [self.stragglers.best.get(layer, found[layer].seconds) for layer in layers]
         known = [one for one in seconds if one]
         mean = sum(known) / len(known) if known else 1.0
         return Costs(tuple(one or mean for one in seconds), tuple(cost.nbytes for cost in found))
@@ -112,7 +112,7 @@ class Partitioner:
         """Rank -> the time for its layers and microbatches, as a fraction of that of the busiest rank."""
         seconds, speeds, work = iter(self._costs().seconds), self.stragglers.speeds(), dict[int, float]()
         for stage in self.stages(self.now):
-            once = sum(next(seconds, 1.0) for _ in range(stage.units))  # rank 0 may not have reported the layers yet
+            once = sum(next(seconds, 1.0) for _ in range(stage.layers))  # rank 0 may not have reported the layers yet
             for rank, microbatches in zip(stage.ranks, stage.microbatches, strict=True):
                 work[rank] = work.get(rank, 0.0) + once * microbatches / speeds.get(rank, 1.0)
         most = max(work.values(), default=1.0)
@@ -155,7 +155,7 @@ class Partitioner:
         """Repartition the layers over these ranks. Returns None if they do not fit."""
         costs, stages = self._costs(), self.stages(self.now)
         usual = max(
-            sum(costs.nbytes[unit] for unit in units) for units in _units(self.stages(INITIAL_PARTITION)).values()
+            sum(costs.nbytes[layer] for layer in layers) for layers in _layers(self.stages(INITIAL_PARTITION)).values()
         )
         for more in ROOM:
             found = repartition(stages, members, costs, speeds=speeds, room=dict.fromkeys(members, int(usual * more)))
@@ -229,7 +229,7 @@ class Partitioner:
             complete = self._is_complete(kept, decision, held_everywhere(list(held.values()), elsewhere))
             if not complete and isinstance(decision, Resume) and decision.sources:
                 # The step exists only in the ranks' memory, so they must snapshot it at once.
-                live = all(source.rung in ("live", "peer") for source in decision.sources.values())
+                live = all(source.kind in ("live", "peer") for source in decision.sources.values())
                 kept = wanted if live else kept
             found.append((complete, Division(wanted, kept, decision)))
 
@@ -251,18 +251,18 @@ class Partitioner:
 
     def _under(self, wanted: Partition, joins: Mapping[int, Join]) -> dict[int, Join]:
         """Adapt the reports to the partition `wanted`: new replica sets, and no live state where layers move."""
-        units = _units(self.stages(wanted))
+        layers = _layers(self.stages(wanted))
         replicates = all(joined.replicates for joined in joins.values())
         alike: dict[frozenset[int], list[int]] = {}
-        for rank in sorted(units):
-            alike.setdefault(units[rank], []).append(rank)
+        for rank in sorted(layers):
+            alike.setdefault(layers[rank], []).append(rank)
         found = dict(joins)
         for before, ranks in groupby(joins, key=lambda rank: joins[rank].partitions[-1]):
             if before.number == wanted.number:
                 continue
             moving = self._moving(before, wanted, replicates=replicates)
             for rank in ranks:
-                peers = tuple(alike.get(units.get(rank, frozenset()), ()))
+                peers = tuple(alike.get(layers.get(rank, frozenset()), ()))
                 found[rank] = joined = replace(joins[rank], peers=peers if replicates else (rank,))
                 if joined.live_step and rank in moving:
                     found[rank] = replace(joined, live_step=NO_STEP, ready_step=NO_STEP)
@@ -271,14 +271,14 @@ class Partitioner:
     def _moving(self, before: Partition, wanted: Partition, *, replicates: bool) -> set[int]:
         """The ranks whose live state does not fit `wanted`. With ZeRO-1, that includes a change of their replicas."""
         old, new = self.stages(before), self.stages(wanted)
-        moving = _differing(_units(old), _units(new))
+        moving = _differing(_layers(old), _layers(new))
         return moving if replicates else moving | _differing(_holders(old), _holders(new))
 
     def _resume_across(
         self, joins: Mapping[int, Join], kept: Partition, wanted: Partition, reachable: Reachable
     ) -> Resume | Impossible:
         """Choose the step and the sources when the snapshots were made under a different partition than `wanted`."""
-        new = _units(self.stages(wanted))
+        new = _layers(self.stages(wanted))
         keepers = _keepers(self.stages(kept), {*new.values()})
         reports = list(joins.values())
         held = held_everywhere(reports, reachable)
@@ -287,7 +287,7 @@ class Partitioner:
         missing: tuple[int, ...] = ()
         for step in sorted(steps - {NO_STEP}, reverse=True):
             sources: dict[int, Source] = {}
-            complete = {units for units, ranks in keepers.items() if all(step in held.get(one, ()) for one in ranks)}
+            complete = {layers for layers, ranks in keepers.items() if all(step in held.get(one, ()) for one in ranks)}
             for rank, joined in joins.items():
                 if joined.live_step == step:
                     sources[rank] = Source("live")
@@ -312,10 +312,10 @@ def _with_all(stages: tuple[Stage, ...], members: frozenset[int]) -> tuple[Stage
         giving = [stage for stage in found if max(stage.microbatches) > 1]
         if not giving:
             return None
-        stage = min(giving, key=lambda stage: stage.units)
+        stage = min(giving, key=lambda stage: stage.layers)
         dealt = [*stage.microbatches, 1]
         dealt[dealt.index(max(dealt))] -= 1
-        found[found.index(stage)] = Stage(stage.units, (*stage.ranks, rank), tuple(dealt))
+        found[found.index(stage)] = Stage(stage.layers, (*stage.ranks, rank), tuple(dealt))
     return tuple(found)
 
 
@@ -333,22 +333,22 @@ def _members(stages: Iterable[Stage]) -> frozenset[int]:
     return frozenset(rank for stage in stages for rank in stage.ranks)
 
 
-def _units(stages: tuple[Stage, ...]) -> Units:
+def _layers(stages: tuple[Stage, ...]) -> Layers:
     """The layers that each rank hosts."""
     found: dict[int, frozenset[int]] = {}
     begin = 0
     for stage in stages:
-        units = frozenset(range(begin, begin + stage.units))
-        begin += stage.units
+        layers = frozenset(range(begin, begin + stage.layers))
+        begin += stage.layers
         for rank in stage.ranks:
-            found[rank] = found.get(rank, frozenset()) | units
+            found[rank] = found.get(rank, frozenset()) | layers
     return found
 
 
 def _keepers(stages: Iterable[Stage], wanted: Iterable[frozenset[int]]) -> dict[frozenset[int], set[int]]:
     """For each set of layers in `wanted`, the ranks that host any of them."""
-    of_unit = dict(enumerate(stage.ranks for stage in stages for _ in range(stage.units)))
-    return {units: {rank for unit in units for rank in of_unit.get(unit, ())} for units in wanted}
+    of_layer = dict(enumerate(stage.ranks for stage in stages for _ in range(stage.layers)))
+    return {layers: {rank for layer in layers for rank in of_layer.get(layer, ())} for layers in wanted}
 
 
 def _holders(stages: Iterable[Stage]) -> dict[int, list[tuple[int, ...]]]:

@@ -44,10 +44,10 @@ class Stragglers:
 
     def heard(self, rank: int, pace: Pace) -> bool:
         """Record a report. Returns whether the verdict on that rank has changed."""
-        for unit, seconds in pace.seconds.items():
-            self.best[unit] = min(seconds, self.best.get(unit, seconds))
+        for layer, seconds in pace.seconds.items():
+            self.best[layer] = min(seconds, self.best.get(layer, seconds))
         own = self._ranks.setdefault(rank, _Rank())
-        own.ratio = sum(pace.seconds.values()) / sum(self.best[unit] for unit in pace.seconds)
+        own.ratio = sum(pace.seconds.values()) / sum(self.best[layer] for layer in pace.seconds)
         verdict, slowdown = self.slow.get(rank, 1.0), 1.0
         if own.ratio >= RECOVERED:  # avoids a scan of all ranks for a healthy one
             slowdown = own.ratio / median_low(one.ratio for one in self._ranks.values())

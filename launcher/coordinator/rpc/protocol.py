@@ -24,6 +24,7 @@ from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.fingerprint import Fingerprint
 from holdfast.proto.keep_ranks import CannotStay, CanStay
 from holdfast.proto.messages import (
+    Acknowledged,
     Address,
     Addresses,
     Adopt,
@@ -41,7 +42,6 @@ from holdfast.proto.messages import (
     JobDone,
     Join,
     Keep,
-    Learnt,
     Leaving,
     Pace,
     Promise,
@@ -78,7 +78,7 @@ from ...messages import (
     ping_timeout_ns,
 )
 from ..job import Job
-from ..state.actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
+from ..state.actions import Action, Probe, Publish, Record, StepDown, WelcomeAgent
 from ..state.hosts import PROBE_NS
 from ..state.quorum import Ask, Elected, Election, Try
 
@@ -160,7 +160,7 @@ class CoordinatorProtocol:
         self._beat_ns = self._inform_ns = 0
         self._ran_ns = 0  # time of the last event; a leader has one at least every BEAT_NS
         self._topology = Topology(-1, {})
-        self._unsent: Tell | None = None
+        self._unsent: Publish | None = None
         self._out: list[Output] = []
 
     # ---- events -------------------------------------------------------------------------------------
@@ -306,7 +306,7 @@ class CoordinatorProtocol:
             for one in caller.ranks:
                 if one.store and one.incarnation == job.ranks[one.rank].incarnation:
                     actions += job.on_store(one.store, warm=one.source == "warm")
-            if len(actions) == 2 and isinstance(tell := actions[1], Tell) and tell.cluster.members:
+            if len(actions) == 2 and isinstance(tell := actions[1], Publish) and tell.cluster.members:
                 # A member has only reconnected, as all do after a takeover. The others hear of it with a heartbeat.
                 self._do(actions[:1])
                 self._unsent = tell
@@ -435,7 +435,7 @@ class CoordinatorProtocol:
                 case WelcomeAgent(host, fenced):
                     assert self.job is not None
                     self._send_to_hosts((host,), AgentWelcome(host, fenced, self.job.term))
-                case Tell():
+                case Publish():
                     # No election is possible before the first generation, so updates are batched with a heartbeat.
                     self._unsent = action
                     if action.cluster.members:
@@ -454,7 +454,7 @@ class CoordinatorProtocol:
         if tell is not None:
             self._tell(tell, [caller for caller in self.agents.values() if caller.knows is not tell.cluster])
 
-    def _tell(self, tell: Tell, agents: list[AgentCaller]) -> None:
+    def _tell(self, tell: Publish, agents: list[AgentCaller]) -> None:
         """Send a cluster state. An agent that has an earlier one from this stream gets only the changes."""
         groups: dict[int, list[AgentCaller]] = {}
         for caller in agents:
@@ -519,7 +519,7 @@ def dispatch_rank(
         case NonFinite():
             return job.on_nonfinite(now_ns, rank, message)
         case CanStay() | CannotStay():
-            return job.on_staying(now_ns, rank, incarnation, message)
+            return job.on_keep_report(now_ns, rank, incarnation, message)
         case Ready():
             return job.on_ready(now_ns, rank)
         case Goodbye(_, step, ledger):
@@ -562,6 +562,6 @@ def dispatch_agent(job: Job, host: int, message: AgentMessage, now_ns: int, *, f
             return job.hangs.on_stalls(now_ns, host, message)
         case Leaving():
             return job.on_leaving(now_ns, host)
-        case Learnt(term, number):
-            return job.on_agent_learnt(host, term, number)
+        case Acknowledged(term, number):
+            return job.on_agent_acknowledged(host, term, number)
     return []

@@ -30,11 +30,11 @@ ENDED: Final = object()
 """Put on a queue when the other side is gone."""
 
 
-async def read_stream(messages: AsyncIterator[Any], hear: Callable[[Any], None], end: Callable[[], None]) -> None:
+async def read_stream(messages: AsyncIterator[Any], on_message: Callable[[Any], None], end: Callable[[], None]) -> None:
     """Call `hear` with each message, and `end` however the stream ends."""
     try:
         async for message in messages:
-            hear(message)
+            on_message(message)
     except grpc.RpcError:
         pass  # a broken stream is treated like one that ended
     except Exception:
@@ -85,8 +85,8 @@ class Relay:
         """Forward one rank's stream, and yield the leader's orders for it."""
         number, queue = next(self._numbers), asyncio.Queue[Any]()
         self._lines[number] = queue
-        hear, end = partial(self._pass_on, number), partial(queue.put_nowait, ENDED)
-        reader = asyncio.create_task(read_stream(messages, hear, end))
+        on_message, end = partial(self._pass_on, number), partial(queue.put_nowait, ENDED)
+        reader = asyncio.create_task(read_stream(messages, on_message, end))
         try:
             while (told := await queue.get()) is not ENDED and told.HasField("order"):
                 yield told.order
@@ -95,13 +95,13 @@ class Relay:
         finally:
             reader.cancel()
             del self._lines[number]
-            self._said.put(pb.RankSaid(line=number))
+            self._said.put(pb.RelayedMessage(line=number))
             if not self._lines:
                 self.over = True
                 self._task.cancel()
 
     def _pass_on(self, number: int, message: Any) -> None:
-        self._said.put(pb.RankSaid(line=number, message=message))
+        self._said.put(pb.RelayedMessage(line=number, message=message))
 
     async def _run(self, leader: str, token: str) -> None:
         try:
@@ -123,7 +123,7 @@ class Relay:
         while True:
             said = await self._said.taken()
             await asyncio.sleep(TOGETHER_S)
-            yield pb.HostSaid(said=[*said, *self._said.rest()])
+            yield pb.HostMessages(said=[*said, *self._said.rest()])
 
 
 # ---- the leader's end ---------------------------------------------------------------------------------------
@@ -144,9 +144,9 @@ class Line:
 class Lines:
     """The lines of one host."""
 
-    def __init__(self, hear: Callable[[Any, Any], None], end: Callable[[Any], None]) -> None:
+    def __init__(self, on_message: Callable[[Any, Any], None], end: Callable[[Any], None]) -> None:
         """`hear` is called with a line and each message on it, and `end` with a line that has ended."""
-        self._hear, self._end = hear, end
+        self._on_message, self._end = on_message, end
         self._lines: dict[int, Line] = {}
         self._told = Batch()
         self._last: tuple[Any, Any] = (None, None)
@@ -159,7 +159,7 @@ class Lines:
             told.lines.append(number)
             return
         is_message = isinstance(order, pb.RankOrder)
-        told = pb.RankTold(lines=[number], **({"order": order} if is_message else {"refusal": order.refusal}))
+        told = pb.RelayedOrder(lines=[number], **({"order": order} if is_message else {"refusal": order.refusal}))
         self._last = (order, told)
         self._told.put(told)
 
@@ -168,7 +168,7 @@ class Lines:
         while not self._gone:
             batch = await self._told.taken()
             self._last = (None, None)
-            yield pb.HostTold(told=batch)
+            yield pb.HostOrders(told=batch)
 
     def on_said(self, batch: Any) -> None:
         """Dispatch a batch of messages from the host."""
@@ -177,7 +177,7 @@ class Lines:
             if said.HasField("message"):
                 if line is None:
                     line = self._lines[said.line] = Line(said.line, self)
-                self._hear(line, said.message)
+                self._on_message(line, said.message)
             elif line is not None:
                 del self._lines[said.line]
                 self._end(line)
@@ -185,7 +185,7 @@ class Lines:
     def close(self) -> None:
         """End all lines, because the host has disconnected."""
         self._gone = True
-        self._told.put(pb.RankTold())
+        self._told.put(pb.RelayedOrder())
         lines, self._lines = self._lines, {}
         for line in lines.values():
             self._end(line)

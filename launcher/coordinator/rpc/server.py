@@ -66,7 +66,7 @@ class Control(control_pb2_grpc.ControlServicer):
     async def HostSession(self, request_iterator: Any, context: Any) -> AsyncIterator[Any]:
         """Serve the relayed streams of all ranks of a host."""
         del context
-        lines = Lines(partial(self._hear, RankMessage), self._ended)
+        lines = Lines(partial(self._on_message, RankMessage), self._ended)
         reader = asyncio.create_task(read_stream(request_iterator, lines.on_said, lines.close))
         try:
             async for batch in lines.told():
@@ -84,8 +84,8 @@ class Control(control_pb2_grpc.ControlServicer):
         """Pass a stream's messages to the protocol and yield the orders for it, until either side ends it."""
         queue: asyncio.Queue[Any] = asyncio.Queue()
         self._queues.add(queue)
-        hear, end = partial(self._hear, kinds, queue), partial(queue.put_nowait, End(queue))
-        reader = asyncio.create_task(read_stream(messages, hear, end))
+        on_message, end = partial(self._on_message, kinds, queue), partial(queue.put_nowait, End(queue))
+        reader = asyncio.create_task(read_stream(messages, on_message, end))
         try:
             while not isinstance(order := await queue.get(), End):
                 yield order
@@ -99,7 +99,7 @@ class Control(control_pb2_grpc.ControlServicer):
     def _ended(self, stream: Any) -> None:
         self._carry(self.protocol.on_end(time.monotonic_ns(), stream))
 
-    def _hear(self, kinds: Any, stream: Any, message: Any) -> None:
+    def _on_message(self, kinds: Any, stream: Any, message: Any) -> None:
         self._carry(self.protocol.on_message(time.monotonic_ns(), stream, body_of(kinds, message)))
 
     async def Ping(self, request: Any, context: Any) -> Any:

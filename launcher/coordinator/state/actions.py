@@ -34,7 +34,7 @@ class Probe:
 
 
 @dataclass(frozen=True, slots=True)
-class Tell:
+class Publish:
     """Send the newest cluster state to all agents, and the parity topology to the agents of `hosts`."""
 
     cluster: ClusterState
@@ -63,6 +63,6 @@ Action = (
     | Adopt
     | Retire
     | KillRank
-    | Tell
+    | Publish
     | StepDown
 )

@@ -78,7 +78,7 @@ class Exactness:
         `carried` holds each rank's first inexact step before it restores. `before` is the previous generation of the
         same recovery: a rank that was rebuilt there has live state by now, but is still inexact.
         """
-        live = {rank for rank, source in decision.sources.items() if source.rung in ("live", "ready")}
+        live = {rank for rank, source in decision.sources.items() if source.kind in ("live", "ready")}
         kept = [carried[rank] for rank in live]
         if self.since > decision.step and not any(kept) and not self.differed:
             self.since = 0  # all ranks are back at a state from before the first inexact step
@@ -87,10 +87,10 @@ class Exactness:
         earlier = before.ranks if before is not None else {}
         ranks = {rank: lossy for rank, lossy in earlier.items() if rank in live and carried[rank]}
         for rank, source in decision.sources.items():
-            if source.rung in INEXACT:
+            if source.kind in INEXACT:
                 told = announce({rank: source}, stages, decision.step)
-                aged = {"step": source.step, "age": decision.step - source.step} if source.rung == "stale" else {}
-                ranks[rank] = InexactRank(told, {"rung": source.rung, "stage": stages[rank], **aged})
+                aged = {"step": source.step, "age": decision.step - source.step} if source.kind == "stale" else {}
+                ranks[rank] = InexactRank(told, {"rung": source.kind, "stage": stages[rank], **aged})
         if ranks:
             self.heard(decision.step + 1)
         return Formation(dict(sorted(ranks.items())), self.since)

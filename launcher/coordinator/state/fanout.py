@@ -49,15 +49,15 @@ def rank_messages(form: Form) -> Iterator[tuple[int, Any]]:
 
 def _concerned(members: Iterable[Participant]) -> dict[int, tuple[Participant, ...]]:
     """Rank -> the participants that its message must list. Key -1 holds those that every message must list."""
-    moved = [member for member in members if member.source.rung != "live"]
-    if any(member.source.rung in INEXACT for member in moved):
+    moved = [member for member in members if member.source.kind != "live"]
+    if any(member.source.kind in INEXACT for member in moved):
         return {-1: tuple(members)}
     found: dict[int, tuple[Participant, ...]] = {-1: ()}
     for member in moved:
         for rank in {member.rank, member.source.peer} - {-1}:
             found[rank] = (*found.get(rank, ()), member)
-    for rung in _COLLECTIVE_SOURCES:
-        if (first := next((member for member in moved if member.source.rung == rung), None)) is not None:
+    for kind in _COLLECTIVE_SOURCES:
+        if (first := next((member for member in moved if member.source.kind == kind), None)) is not None:
             found[-1] += (first,)
             found[first.rank] = tuple(member for member in found[first.rank] if member is not first)
     return found

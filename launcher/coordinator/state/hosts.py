@@ -34,10 +34,10 @@ def has_quorum(voters: Mapping[int, int], heard: Collection[int], dead: Collecti
     for the side with the lowest rank.
     """
     counted = {rank: host for rank, host in voters.items() if host not in dead}
-    heard_ranks = {rank for rank, host in counted.items() if host in heard}
-    if 2 * len(heard_ranks) == len(counted):
-        return not counted or min(counted) in heard_ranks
-    return 2 * len(heard_ranks) > len(counted)
+    reachable_ranks = {rank for rank, host in counted.items() if host in heard}
+    if 2 * len(reachable_ranks) == len(counted):
+        return not counted or min(counted) in reachable_ranks
+    return 2 * len(reachable_ranks) > len(counted)
 
 
 def _may_overload(host: Host, load: int, device: str) -> bool:
@@ -145,12 +145,14 @@ class HostBook:
         lost = [host for host in self.all.values() if host.liveness_port not in known and host.notice != "released"]
         return [host for host in lost if now_ns - host.heard_ns <= RETURN_LEASES * self.lease_ns]
 
-    def protectors(self) -> dict[int, str]:
+    def parity_services(self) -> dict[int, str]:
         """The address of each host's parity service, under every number that the host has had."""
         ports = {
-            host.liveness_port: host.protector for host in self.live().values() if host.liveness_port and host.protector
+            host.liveness_port: host.parity_service
+            for host in self.live().values()
+            if host.liveness_port and host.parity_service
         }
-        now = {index: host.protector for index, host in self.live().items() if host.protector}
+        now = {index: host.parity_service for index, host in self.live().items() if host.parity_service}
         return {
             index: ports[host.liveness_port] for index, host in self.all.items() if host.liveness_port in ports
         } | now

@@ -61,7 +61,7 @@ def why_not(
     if finished and decision.step != until:
         gone = ", ".join(map(str, sorted(finished)))
         return f"ranks {gone} left before step {until}; the remaining state is from step {decision.step}"
-    if finished and any(source.rung in INEXACT for source in decision.sources.values()):
+    if finished and any(source.kind in INEXACT for source in decision.sources.values()):
         return "a rank was lost after the last step, and the ranks that it could be rebuilt from have already left"
     return ""
 

@@ -59,7 +59,7 @@ class JointQuorum:
     committed: tuple[Voters, ...] = ()
     proposed: Voters | None = None
     since: int = 0  # number of the cluster state that proposed it
-    learnt: dict[int, int] = field(default_factory=dict)  # host -> newest cluster state that it acknowledged
+    acknowledged: dict[int, int] = field(default_factory=dict)  # host -> newest cluster state that it acknowledged
     _unseen: list[int] = field(default_factory=list)  # hosts of the proposal that waits() has not yet seen acknowledge
 
     @property
@@ -99,18 +99,18 @@ class JointQuorum:
         """The live hosts whose agents have not acknowledged the proposal yet."""
         assert self.proposed is not None
         concerned = {host for voters in (*self.committed, self.proposed) for host in voters.values()}
-        return {host for host in concerned.intersection(live) if self.learnt.get(host, -1) < self.since}
+        return {host for host in concerned.intersection(live) if self.acknowledged.get(host, -1) < self.since}
 
     def waits(self, hosts: Mapping[int, Host]) -> bool:
         """True if some host is known to be `missing`. Called for every acknowledgement, so it avoids a full scan."""
         while self._unseen:
             index = self._unseen[-1]
-            if index in hosts and not hosts[index].lost and self.learnt.get(index, -1) < self.since:
+            if index in hosts and not hosts[index].lost and self.acknowledged.get(index, -1) < self.since:
                 return True
             self._unseen.pop()
         return False
 
-    def is_learnt(self, live: Collection[int], know: Collection[int], dead: Collection[int]) -> bool:
+    def is_acknowledged(self, live: Collection[int], know: Collection[int], dead: Collection[int]) -> bool:
         """Whether the proposal can be committed. `know` holds all numbers of the agents that acknowledged it."""
         assert self.proposed is not None
         sides = (*self.committed, self.proposed)
@@ -118,7 +118,7 @@ class JointQuorum:
 
     def knowing(self) -> set[int]:
         """The hosts whose agents have acknowledged the proposal."""
-        return {host for host, number in self.learnt.items() if number >= self.since}
+        return {host for host, number in self.acknowledged.items() if number >= self.since}
 
     def commit(self) -> None:
         """Commit the proposal, which becomes the only membership."""

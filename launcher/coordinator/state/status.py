@@ -33,11 +33,11 @@ def stage_rows(stages: Iterable[Stage], loads: Mapping[int, float]) -> list[dict
     """One row per stage of a partition."""
     rows, begin = list[dict[str, object]](), 0
     for stage in stages:
-        layers, load = f"{begin}-{begin + stage.units - 1}", [loads[rank] for rank in stage.ranks]
+        layers, load = f"{begin}-{begin + stage.layers - 1}", [loads[rank] for rank in stage.ranks]
         rows.append(
             {"layers": layers, "ranks": list(stage.ranks), "microbatches": list(stage.microbatches), "load": load}
         )
-        begin += stage.units
+        begin += stage.layers
     return rows
 
 

@@ -188,7 +188,7 @@ class Guard:
         return self._found is None and not any(map(is_faulty, trained))
 
     def _check_last(self) -> None:
-        self._snapshots.whole()
+        self._snapshots.wait_for_copy()
         if self._enabled and self._state.step > self._finite_step:
             self._check(self._state.step, self._entries())
 
@@ -214,7 +214,7 @@ class Guard:
         """Under an agent, wait until this process is ended. Raises JobFailed."""
         if self._found is None:
             return
-        self._snapshots.fence()
+        self._snapshots.wait_before_update()
         until = time.monotonic() + END_S
         while self._session.managed and time.monotonic() < until:
             self._session.lease.renew(Phase.WAITING)

@@ -101,7 +101,7 @@ class SharedSaver:
         """Start the host's saver. `run` is an ID shared by all hosts of the job, or empty for a single host."""
         page = memory_file("holdfast-saver-page", PAGE_BYTES)
         arguments = saver_arguments(
-            smp=identity.smp,
+            manager_socket=identity.manager_socket,
             page=f"/proc/self/fd/{page}",
             folder=identity.checkpoints,
             every=request.every or EVERY,

@@ -37,7 +37,7 @@ from torch.distributed import PrefixStore
 
 from holdfast.ckpt.ipc.launch import SNAPSHOT_MANAGER, NewsPipe, manager_arguments, module_command, start_daemon
 from holdfast.ckpt.memory.arena import HEADER_BYTES
-from holdfast.ckpt.memory.client import SmpClient
+from holdfast.ckpt.memory.client import ManagerClient
 from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
@@ -107,7 +107,7 @@ def _stat(proc: Path, process: int) -> list[str]:
     return (proc / str(process) / "stat").read_text().rpartition(")")[2].split()
 
 
-class Foreign:
+class ExternalLauncher:
     """Coordinates a rank with its peers under an external launcher. Call it from the main thread only."""
 
     def __init__(
@@ -141,7 +141,7 @@ class Foreign:
         self.near: Final = frozenset(int(self._store.get(f"{name} {number}")) for number in here)
         """The ranks on this host."""
         session.identity = replace(session.identity, rank=self._rank, world_size=self._world_size)
-        session.identity = replace(session.identity, job=name, smp=name, token=name)
+        session.identity = replace(session.identity, job=name, manager_socket=name, token=name)
         if session.injector.faults:
             session.injector = Injector(self._rank, session.injector.faults, self._lasting_page(name))
         self._reports: SimpleQueue[Holds] = SimpleQueue()
@@ -160,9 +160,9 @@ class Foreign:
 
     def _lasting_page(self, name: str) -> LeasePage:
         """Return a lease page that survives restarts, to record which scripted faults have fired."""
-        with SmpClient(name, job=name, token=name, role="rank", trainer=1) as client:
+        with ManagerClient(name, job=name, token=name, role="rank", trainer=1) as client:
             mapped = client.arena(PARITY_SLOT - 1 - self._rank, 0, HEADER_BYTES + PAGE_BYTES)
-        return LeasePage(memoryview(mapped.half.memory)[HEADER_BYTES:])
+        return LeasePage(memoryview(mapped.buffer.memory)[HEADER_BYTES:])
 
     # ---- the resume step and snapshot retention ------------------------------------------------------
 
@@ -267,7 +267,7 @@ def _own_store() -> Any:
     return dist.HashStore()
 
 
-def connect(session: Session, device: torch.device, disk: CheckpointRequest | None = None) -> Foreign | None:
+def connect(session: Session, device: torch.device, disk: CheckpointRequest | None = None) -> ExternalLauncher | None:
     """Connect to the other ranks, or return None if nothing would resume from this state. Raises ConfigError."""
     launcher, name = launcher_of(os.environ, os.getppid())
     restarts = launcher and os.environ.get("TORCHELASTIC_MAX_RESTARTS") != "0"
@@ -277,13 +277,13 @@ def connect(session: Session, device: torch.device, disk: CheckpointRequest | No
         launcher, name = os.getpid(), _job_of(os.getpid(), "")
     if not dist.is_initialized() and session.identity.world_size > 1:
         raise ConfigError("call protect() after init_process_group(), or start the script with `holdfast run`")
-    return Foreign(session, launcher, name, device, disk or CheckpointRequest())
+    return ExternalLauncher(session, launcher, name, device, disk or CheckpointRequest())
 
 
 def _need_manager(name: str, launcher: int) -> None:
     """Ensure that this host has a snapshot manager that lives as long as the launcher. Raises ConfigError."""
     with contextlib.suppress(PeerLost):
-        SmpClient(name, job=name, token=name, role="admin").close()
+        ManagerClient(name, job=name, token=name, role="admin").close()
         return
     with contextlib.closing(NewsPipe()) as news:
         process = start_daemon(
@@ -302,7 +302,7 @@ def _need_manager(name: str, launcher: int) -> None:
 def _held_bytes(name: str) -> int:
     """Return the size of this host's snapshots, or 0 if the manager does not answer."""
     try:
-        with SmpClient(name, job=name, token=name, role="admin") as client:
+        with ManagerClient(name, job=name, token=name, role="admin") as client:
             return client.held_bytes()
     except PeerLost:
         return 0

@@ -17,7 +17,7 @@ from ...recovery.disk import Checkpoints
 from ...recovery.settings import ResumeReport
 from ..data.loader import Batches
 from ..state.script_state import ScriptState
-from .external_launcher import Foreign
+from .external_launcher import ExternalLauncher
 from .snapshots import ScriptSnapshots
 
 
@@ -68,7 +68,7 @@ class ResumeSources:
         if text := report.text():
             notify(text)
 
-    def restore_without_agent(self, others: Foreign, enter: Callable[[Form], object]) -> None:
+    def restore_without_agent(self, others: ExternalLauncher, enter: Callable[[Form], object]) -> None:
         """Agree on a step and `enter` it. On SnapshotError the launcher restarts all ranks, which try another step."""
         held = self._snapshots.held().get(0, {})
         complete = frozenset.intersection(*(held.get(peer, frozenset()) for peer in self._state.peers()))

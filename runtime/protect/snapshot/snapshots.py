@@ -40,10 +40,10 @@ REDO_S: Final = 5.0
 """The same wait before a bad step is redone. If the job stops there, its last checkpoint is the previous step."""
 
 
-def free_half(steps: Mapping[int, int], keep: Keep) -> int | None:
+def free_buffer(steps: Mapping[int, int], keep: Keep) -> int | None:
     """Return the buffer to overwrite next, given each buffer's step, or None if all may still be needed."""
-    free = [half for half, step in steps.items() if step <= keep.decided and step not in keep.steps]
-    return min(free, key=lambda half: steps[half], default=None)
+    free = [buffer for buffer, step in steps.items() if step <= keep.decided and step not in keep.steps]
+    return min(free, key=lambda buffer: steps[buffer], default=None)
 
 
 def first_keep(step: int, held: Iterable[int], placement: int) -> Keep:
@@ -97,7 +97,7 @@ class ScriptSnapshots(Snapshots):
         self._watched = job = replace(job, changed=watch.changed, mark=self._device.mark())
         with self._gate:
             self._queue(job)  # The state is checked now, even if it never gets a buffer.
-            self._put_off(job)
+            self._defer(job)
             self._start_if_free()
 
     def _holds(self, step: int, *, last: bool = False) -> Holds:
@@ -123,20 +123,20 @@ class ScriptSnapshots(Snapshots):
     def abandon(self) -> None:
         """Finish the copy in progress and forget this generation's decisions, before the state is restored in place."""
         self._leave_out()
-        self.fence()
+        self.wait_before_update()
         self.reporter.forget()
         with self._gate:
             self._mixed, self._late, self.durability = NO_STEP, False, Durability()
-        self._session.lease.owe(False)
+        self._session.lease.set_snapshot_pending(False)
 
     def _start_if_free(self) -> None:
         if self._keep.replicas_differ and self._waiting is not None and self._waiting.replicas:
             self._mixed = self._waiting.step
             self._leave_out()  # shares of differing replicas could not restore any of them
-        half = free_half(self._reusable_steps(), self._keep) if self._waiting is not None else None
-        if half is not None:
+        buffer = free_buffer(self._reusable_steps(), self._keep) if self._waiting is not None else None
+        if buffer is not None:
             self._late = False
-            self._start_waiting(half)
+            self._start_waiting(buffer)
         elif (waiting := self._waiting) and waiting is not self._spared and self._keep.decided >= waiting.step - 1:
             self._spared = waiting if self._start_spare(waiting) else None
 
@@ -144,7 +144,7 @@ class ScriptSnapshots(Snapshots):
         """Wait `patience_s` plus a size allowance for the last committed step's copy (any thread). True if done."""
         with self._gate:
             self._gate.wait_for(lambda: self._waiting is None, SOON_S)
-        return self.whole(patience_s + allowance_s(self.host_bytes))
+        return self.wait_for_copy(patience_s + allowance_s(self.host_bytes))
 
     def complete(self) -> None:
         """After the last step, wait until all ranks hold the final state, since the script may now modify it."""
@@ -158,7 +158,7 @@ class ScriptSnapshots(Snapshots):
                 self.begin(step, must=True)
                 continue
             if waiting is None:
-                self.whole()
+                self.wait_for_copy()
             self.reporter.holds(self._holds(step if waiting is None else waiting.step - 1, last=True))
             with self._gate:
                 while self._keep is before and not self.interrupted() and (left_s := until - time.monotonic()) > 0:
@@ -168,25 +168,25 @@ class ScriptSnapshots(Snapshots):
                     break
                 if self._waiting is not None:  # it waits for parity or for the saver
                     self._gate.wait(PAUSE_S)
-        self.fence()
+        self.wait_before_update()
 
-    def fence(self) -> None:
+    def wait_before_update(self) -> None:
         """Before the state changes, wait for its copy, or skip the snapshot if the copy does not start soon."""
         if self._superseded:
-            self.whole()
+            self.wait_for_copy()
         until = time.monotonic() + (REDO_S if self._owner.step < self.suspect_step else SOON_S)
         with self._gate:
             # If a recomputed step differs, some ranks must not hold its first version and others its second.
             while self._superseded:
-                if self._steps[half := self._superseded.pop()] == NO_STEP and self.whole(0):
-                    self._discard(half)
+                if self._steps[buffer := self._superseded.pop()] == NO_STEP and self.wait_for_copy(0):
+                    self._discard(buffer)
             while self._waiting and not self._late and worth_waiting(self._waiting.step, self._keep, self.holdings()):
                 self._gate.wait(POLL_S)  # parity and the saver report through shared pages, which must be polled
                 self._late = self._waiting is not None and (time.monotonic() > until or self.interrupted())
         if self._leave_out() and self._spared is None:
             self._count_skipped()
         self._spared = None
-        super().fence()
+        super().wait_before_update()
         job, self._watched = self._watched, None
         if job is not None and (names := job.changed()):
             self._state.copy_early(names)
@@ -210,6 +210,6 @@ class ScriptSnapshots(Snapshots):
 
     def drop(self, slot: int, step: int | None = None) -> None:
         """Drop this host's snapshot of rank `slot` after `step`, or all of them if None, so that none is resumed."""
-        for half in self.connect().list():
-            if half.slot == slot and step in (None, half.step):
-                self.connect().drop(slot, half.half)
+        for buffer in self.connect().list():
+            if buffer.slot == slot and step in (None, buffer.step):
+                self.connect().drop(slot, buffer.index)

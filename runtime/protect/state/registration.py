@@ -38,7 +38,9 @@ def register(objects: Mapping[str, Any], identity: Identity, near: Collection[in
         log.warning("the argument %s= of protect() is not protected: pass the object under another name", OWN_NAME)
     objects = {name: value for name, value in objects.items() if name != OWN_NAME}
     ranks = {"rank": identity.rank, "world_size": identity.world_size}
-    return Registration(state_of(objects, device=devices, near=near, parity=bool(identity.protector), **ranks), built)
+    return Registration(
+        state_of(objects, device=devices, near=near, parity=bool(identity.parity_service), **ranks), built
+    )
 
 
 def register_in_advance(objects: Mapping[str, Any]) -> Registration | None:

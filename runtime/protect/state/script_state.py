@@ -45,7 +45,7 @@ from ...state.optimizer import OptimizerState, is_partitioned, is_torchs, local_
 from ...state.owner import MODEL_STATES, Entry, Region, Tensors, needed
 from ...state.script import InitialSettings, ScriptSetup
 from ...state.tensor_views import DTYPES
-from ...state.untracked import Outside
+from ...state.untracked import UntrackedState
 from .adapters import FrameworkRecord, HookStates, Implicit, OptimizerExtras, active_layers, adapted, bare
 from .module_flags import Attributes, Flags, WaitingGradients
 from .param_names import Named, Registered, named
@@ -118,7 +118,7 @@ class ScriptState:
         implicit: dict[str, Any] = {f"{name} state_dict": OptimizerExtras(objects[name]) for name in self._trainers}
         self._others = {**implicit, "DDP hooks": HookStates(self.replicated), **self._others}
         self.others: Mapping[str, Any] = self._others  # the objects with state_dict(), by name
-        self.outside = Outside(self._modules)
+        self.outside = UntrackedState(self._modules)
         self.gradients = WaitingGradients(list(self._trainers.values()))
         self._flags = [Flags(self._named.modules, "training"), Flags(self._parameters.values(), "requires_grad")]
         # DDP skips the buffer broadcast after a no-grad forward, such as a validation before the loop.

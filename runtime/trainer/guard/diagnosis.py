@@ -52,8 +52,8 @@ def first_difference(
         return None
     _, rank, (what, microbatch, place, _) = min(found)
     if what <= Checked.BACKWARD:
-        units = plan.paths[microbatch].hops[place].units
-        return Culprit(rank, microbatch, units[0] if len(units) == 1 else -1)
+        layer_ids = plan.paths[microbatch].hops[place].layers
+        return Culprit(rank, microbatch, layer_ids[0] if len(layer_ids) == 1 else -1)
     if what > Checked.SHARE and len(plan.workers(place)) > 1:
         return Culprit()  # every replica's share was right, and any of them may have added the shares wrongly
     layers = {key[2] for _, _, key in found if key[0] >= Checked.TIED}.intersection(plan.worked(rank))
@@ -102,7 +102,7 @@ def _results(details: Details, trigger: str) -> dict[int, float]:
 
 def _walk(plan: Plan, microbatch: int) -> Iterator[tuple[tuple[int, int, int], Culprit]]:
     """Yield the keys of a microbatch's details in the order of computation, each with the layer that computes it."""
-    route = [Culprit(hop.rank, microbatch, unit) for hop in plan.paths[microbatch].hops for unit in hop.units]
+    route = [Culprit(hop.rank, microbatch, layer) for hop in plan.paths[microbatch].hops for layer in hop.layers]
     for at in route:
         yield (Measured.OUTPUT, microbatch, at.layer), at
     yield (Measured.LOSS, microbatch, route[-1].layer), route[-1]
@@ -117,5 +117,5 @@ def rotated(plan: Plan) -> Plan:
     for rank in range(plan.world_size):
         replicas[plan.worked(rank)].append(rank)
     after = {rank: ranks[(index + 1) % len(ranks)] for ranks in replicas.values() for index, rank in enumerate(ranks)}
-    paths = (Path(tuple(Hop(after[hop.rank], hop.units) for hop in path.hops)) for path in plan.paths)
+    paths = (Path(tuple(Hop(after[hop.rank], hop.layers) for hop in path.hops)) for path in plan.paths)
     return replace(plan, paths=tuple(paths))

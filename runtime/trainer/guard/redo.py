@@ -39,7 +39,7 @@ from ...pipeline.executor import Executor
 from ...rank.fault_injection import Injector
 from ...rank.heartbeat import Lease
 from ..loss_scaler import LossScaler
-from ..prefetch import Feed
+from ..prefetch import Prefetcher
 from ..recovery.roll_forward import Gradients
 from ..rollback import Undo
 from .diagnosis import Culprit, faulty_device, first_difference, rotated, suspect
@@ -57,7 +57,7 @@ class Redoable(Protocol):
     plan: Plan
     device: Device
     state: ModelState
-    feed: Feed
+    prefetcher: Prefetcher
     scaler: LossScaler
     injector: Injector
     on_redone: Callable[[StepRedone], None]
@@ -146,19 +146,19 @@ class Redo:
         executor, after = engine.make_executor(plan), Undo(engine.state, engine.device.device)
         executor.attach(engine.group)
         try:
-            evidence = self._rewind(wanted(plan, engine.rank, every_hop=engine.feed.every_hop))
-            sink = _Discarded(engine.state.by_unit, evidence)
-            executor.run(self._step, engine.feed.source, sink, loss_scale=engine.scaler.scale, evidence=evidence)
+            evidence = self._rewind(wanted(plan, engine.rank, every_hop=engine.prefetcher.every_hop))
+            sink = _Discarded(engine.state.by_layer, evidence)
+            executor.run(self._step, engine.prefetcher.source, sink, loss_scale=engine.scaler.scale, evidence=evidence)
         finally:
             after.restore()
-            engine.feed.source.rewind(wanted(engine.plan, engine.rank, every_hop=engine.feed.every_hop))
+            engine.prefetcher.source.rewind(wanted(engine.plan, engine.rank, every_hop=engine.prefetcher.every_hop))
         return self._gather("", evidence).details
 
     def _rewind(self, microbatches: Mapping[int, int] | None = None) -> Evidence:
         """Undo the latest pass, and return the recorder for the next."""
         self._lease.renew(Phase.USER)
         self._before.restore()
-        self._engine.feed.source.rewind(microbatches)
+        self._engine.prefetcher.source.rewind(microbatches)
         return Evidence(self._step, self._engine.injector, detailed=True)
 
     def _gather(self, trigger: str, evidence: Evidence) -> _Pass:
@@ -172,7 +172,9 @@ class Redo:
 
     def _report(self, trigger: str, cause: str, action: str, at: Culprit) -> StepRedone:
         engine, step = self._engine, self._step
-        samples = engine.feed.source.samples(step, at.microbatch) if cause == "data" and at.microbatch >= 0 else ()
+        samples = (
+            engine.prefetcher.source.samples(step, at.microbatch) if cause == "data" and at.microbatch >= 0 else ()
+        )
         return StepRedone(
             engine.group.generation, step, trigger, cause, action, at.rank, at.microbatch, at.layer, samples
         )
@@ -186,10 +188,10 @@ class _Discarded:
         self._evidence = evidence
 
     @contextmanager
-    def collecting(self, microbatch: int, units: Collection[int]) -> Iterator[None]:
+    def collecting(self, microbatch: int, layers: Collection[int]) -> Iterator[None]:
         """Wrap one microbatch's backward pass through these layers."""
         yield
-        own = [(unit, parameter) for unit in units for parameter in self._parameters[unit]]
-        self._evidence.weight_gradients(microbatch, [(unit, parameter.grad) for unit, parameter in own])
+        own = [(layer, parameter) for layer in layers for parameter in self._parameters[layer]]
+        self._evidence.weight_gradients(microbatch, [(layer, parameter.grad) for layer, parameter in own])
         for _, parameter in own:
             parameter.grad = None

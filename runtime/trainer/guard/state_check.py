@@ -63,7 +63,7 @@ class StateCheck:
 
         Raises PeerLost to redo the update. If that cannot help, it stops the job.
         """
-        self._snapshots.fence()
+        self._snapshots.wait_before_update()
         if scan and self._enabled and self._found is None:
             entries = [entry for entry in self._entries() if buffers or entry.state not in ("buffer", "extra")]
             if self._is_finite(self._engine.step, entries) and buffers:
@@ -82,7 +82,7 @@ class StateCheck:
 
     def discard(self) -> bool:
         """Mark a non-finite state as invalid if there is a snapshot to return to. Returns whether it did."""
-        self._snapshots.fence()
+        self._snapshots.wait_before_update()
         if self._found is None or self._snapshots.durability.sealed == NO_STEP:
             return False
         self._found, self._redoing, self._finite_step = None, self._found, NO_STEP

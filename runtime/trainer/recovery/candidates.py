@@ -24,10 +24,10 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Form
 from holdfast.proto.recovery.choice import RebuildChoice, loss_limit, prefers_older
-from holdfast.proto.recovery.known import Routes, unit_of
+from holdfast.proto.recovery.known import Routes, layer_of
 
 from ...comm.group import Group
-from ...layers.state import build_unit
+from ...layers.state import build_layer
 from ...rank.heartbeat import Lease
 from ...recovery.disk import Checkpoints
 from ...recovery.peer import receive_parcel, send_parcel
@@ -92,7 +92,7 @@ class Candidates:
         """
         engine = self._engine
         own = {(e.name, e.state): e for e in engine.entries() if e.state in MODEL_STATES}
-        lost = {key: e for key, e in own.items() if unit_of(e.name) not in exact and e.name not in copied}
+        lost = {key: e for key, e in own.items() if layer_of(e.name) not in exact and e.name not in copied}
         fixed = {key for key, entry in lost.items() if _is_fixed(entry, engine.state.modules)}
         estimated = {key for key, entry in lost.items() if key not in fixed and not entry.shared}
         current = {key: entry.tensor for key, entry in own.items()}
@@ -100,7 +100,7 @@ class Candidates:
         known = {key: older.get(key, current[key]) for key in fixed if key in older or engine.begun}
         self._average = {key: made[key] for key in estimated & made.keys()}
         self._older = {key: older[key] for key in estimated} if estimated <= older.keys() else {}
-        unmatched = sorted({unit_of(name) for name, _ in estimated - made.keys()})
+        unmatched = sorted({layer_of(name) for name, _ in estimated - made.keys()})
         self._offer = _Offer(bool(self._average), estimated <= older.keys(), saved, unmatched)
         return current | older | made | known
 
@@ -119,7 +119,7 @@ class Candidates:
         """Make all copies of each tensor equal, and exchange what the rebuilt ranks offer. Collective."""
         self._lease.renew(Phase.WAITING)
         copy_known(self._engine, group, routes)
-        rebuilt = {rank for rank, source in formed.sources.items() if source.rung == "neighbours"}
+        rebuilt = {rank for rank, source in formed.sources.items() if source.kind == "neighbours"}
         self._routes = {ends: names for ends, names in routes.items() if ends[0] in rebuilt}
         own = astuple(self._offer) if self._offer is not None and group.rank in rebuilt else None
         rows = group.allgather_bytes(json.dumps(own).encode()) if rebuilt else {}
@@ -135,7 +135,7 @@ class Candidates:
             Fenced, PeerLost: As in a step. PeerLost also means that the loss is too high with layers that have only
                 their older weights. The next generation then finds no source for them.
         """
-        offers = self._offers if any(source.rung == "neighbours" for source in formed.sources.values()) else {}
+        offers = self._offers if any(source.kind == "neighbours" for source in formed.sources.values()) else {}
         takes_older, losses = self._compare(offers.values(), formed.resume_step) if offers else (False, {})
         recent = self._engine.lossy.recent
         limit = loss_limit(recent) if recent and losses and any(one.unmatched for one in offers.values()) else None
@@ -210,7 +210,7 @@ def copy_known(engine: Engine, group: Group, routes: Routes) -> None:
 def _is_fixed(entry: Entry, modules: Mapping[int, nn.Module]) -> bool:
     """Whether training leaves it unchanged: a frozen weight, or a buffer of a module that stays in evaluation mode."""
     owner = entry.name.partition(".")[2].rpartition(".")[0]
-    return entry.frozen or (entry.state == "buffer" and not modules[unit_of(entry.name)].get_submodule(owner).training)
+    return entry.frozen or (entry.state == "buffer" and not modules[layer_of(entry.name)].get_submodule(owner).training)
 
 
 def _initial_weights(engine: Engine) -> Tensors:
@@ -221,11 +221,11 @@ def _initial_weights(engine: Engine) -> Tensors:
         weights.host(weights.hosted, filled=True)
         engine.state.share_tied_memory()
         absent = weights.hosted - weights.filled  # an earlier Trainer has left them on another rank
-    for unit in (unit for unit in modules if not isinstance(engine.layers[unit], nn.Module)):
-        modules[unit] = build_unit(engine.layers[unit], unit, engine.config.seed, engine.device.device)
+    for layer in (layer for layer in modules if not isinstance(engine.layers[layer], nn.Module)):
+        modules[layer] = build_layer(engine.layers[layer], layer, engine.config.seed, engine.device.device)
     found: Tensors = {}
     for entry in engine.entries():
-        module, path = modules[unit_of(entry.name)], entry.name.partition(".")[2]
+        module, path = modules[layer_of(entry.name)], entry.name.partition(".")[2]
         if entry.state in MODEL_STATES and path not in absent:
             tensor = module.get_parameter(path) if entry.state == "weight" else module.get_buffer(path)
             found[entry.name, entry.state] = tensor.detach().to("cpu", copy=True)

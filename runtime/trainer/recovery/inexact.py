@@ -40,7 +40,7 @@ class Boosts:
         """`committed` returns the last step before the one that the optimizer is applying."""
         self.since: dict[int, int] = {}
         """Layer -> the step after which it was last rebuilt."""
-        self._unit_of = {id(p): unit for unit, listed in parameters.items() for p in listed}
+        self._layer_of = {id(p): layer for layer, listed in parameters.items() for p in listed}
         self._options = options
         self._committed = committed
         self._original_groups: list[dict[str, Any]] | None = None
@@ -51,15 +51,15 @@ class Boosts:
     def exempt(self, tied: Iterable[nn.Parameter]) -> None:
         """Never boost these parameters, because all copies of a tied weight must receive the same update."""
         for parameter in tied:
-            self._unit_of.pop(id(parameter), None)
+            self._layer_of.pop(id(parameter), None)
 
-    def factor(self, unit: int) -> float:
+    def factor(self, layer: int) -> float:
         """Return the learning-rate multiplier of layer `unit` in the next step."""
-        since = self.since.get(unit)
+        since = self.since.get(layer)
         return 1.0 if since is None else self._options.factor(self._committed() - since)
 
     def _before(self, optimizer: torch.optim.Optimizer, args: object, kwargs: object) -> None:
-        factors = {unit: factor for unit in self.since if (factor := self.factor(unit)) != 1.0}
+        factors = {layer: factor for layer in self.since if (factor := self.factor(layer)) != 1.0}
         if not factors:
             return
         self._original_groups = optimizer.param_groups
@@ -69,7 +69,7 @@ class Boosts:
         """Split a group into one group per factor. Changes that the optimizer makes to their settings are discarded."""
         by_factor: dict[float, list[nn.Parameter]] = {}
         for parameter in group["params"]:
-            factor = factors.get(self._unit_of.get(id(parameter), -1), 1.0)
+            factor = factors.get(self._layer_of.get(id(parameter), -1), 1.0)
             by_factor.setdefault(factor, []).append(parameter)
         return [
             {**group, "params": listed, "lr": group["lr"] * factor if factor != 1.0 else group["lr"]}
@@ -109,9 +109,9 @@ class Lossy:
     def measured(self, norms: Mapping[tuple[int, str], float]) -> None:
         """Record the unscaled norms of this rank's final gradients, which are passed per parameter."""
         squares: dict[int, list[float]] = {}
-        for (unit, _), norm in norms.items():
-            squares.setdefault(unit, []).append(norm**2)
-        self._raw = {unit: math.sqrt(math.fsum(listed)) for unit, listed in squares.items()}
+        for (layer, _), norm in norms.items():
+            squares.setdefault(layer, []).append(norm**2)
+        self._raw = {layer: math.sqrt(math.fsum(listed)) for layer, listed in squares.items()}
 
     def applied(self, mean: float, final: float, loss: float = math.nan) -> None:
         """Record a commit. The gradients were multiplied by `final`; `mean` is that factor without clipping."""
@@ -119,7 +119,7 @@ class Lossy:
             self.recent.append(loss)
         scale = final if self._clipped else mean
         if all(map(math.isfinite, self._raw.values())):
-            self.norms = {unit: norm * scale for unit, norm in self._raw.items()}
+            self.norms = {layer: norm * scale for layer, norm in self._raw.items()}
 
     def metadata(self) -> dict[str, Any]:
         """Return the snapshot metadata, which is empty while the run is exact."""
@@ -132,4 +132,4 @@ class Lossy:
         lossy = metadata.get("lossy", {"since": 0, "rebuilt": {}})
         self.since, self.norms = int(lossy["since"]), {}
         self.recent.clear()
-        self.boosts.since = {int(unit): int(step) for unit, step in lossy["rebuilt"].items()}
+        self.boosts.since = {int(layer): int(step) for layer, step in lossy["rebuilt"].items()}

@@ -56,7 +56,7 @@ _INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int6
 
 
 def givers(
-    before: Plan, after: Plan, rank: int, unit: int, live: Collection[int], *, alike: bool, zero: bool
+    before: Plan, after: Plan, rank: int, layer: int, live: Collection[int], *, alike: bool, zero: bool
 ) -> list[int]:
     """Return the ranks of plan `before` that provide layer `unit` to `rank`, in order of preference.
 
@@ -65,7 +65,7 @@ def givers(
         alike: Replicas have identical state. Otherwise each has its own buffers, which follow its replica index.
         zero: Each replica has only a shard of the optimizer state.
     """
-    old, new = before.workers(unit), after.workers(unit)
+    old, new = before.workers(layer), after.workers(layer)
     usable = [other for other in old if other in live] if alike else []
     among = usable or old
     first = rank if rank in among and (usable or len(old) != len(new)) else among[new.index(rank) % len(among)]
@@ -98,7 +98,7 @@ class Live(Keeper):
         are sent from: in host memory for the sockets, which frees the device, and on the device for NCCL.
         """
         for piece, tensor in self._tensors.items():
-            if piece.state != "extra" and _unit(piece.name) not in staying:
+            if piece.state != "extra" and _layer(piece.name) not in staying:
                 self._tensors[piece] = tensor.cpu() if self._send_from.type == "cpu" else tensor
             elif piece.state == "weight":
                 self._checksums[piece] = _checksum(tensor)
@@ -113,9 +113,9 @@ class Live(Keeper):
         tensor = self._tensors[piece]
         return tensor if part == piece else tensor.reshape(-1)[part.start - piece.start : part.stop - piece.start]
 
-    def listing(self, units: Collection[int]) -> list[Any]:
+    def listing(self, layers: Collection[int]) -> list[Any]:
         """Return the pieces that a receiver of these layers can request, and the metadata."""
-        return [[astuple(p) for p in self.pieces if p.state == "extra" or _unit(p.name) in units], self._encoded]
+        return [[astuple(p) for p in self.pieces if p.state == "extra" or _layer(p.name) in layers], self._encoded]
 
     def keep(self, pieces: Collection[Piece]) -> None:
         """Release all tensors except those of `pieces`."""
@@ -190,7 +190,7 @@ class Migration:
 
     def __init__(self, engine: Engine, memory: Memory, group: Group, formed: Form, lease: Lease) -> None:
         self._engine, self._memory, self._group, self._formed, self._lease = engine, memory, group, formed, lease
-        self.takes = formed.sources[engine.rank].rung in ("snapshot", "parity")
+        self.takes = formed.sources[engine.rank].kind in ("snapshot", "parity")
         """Whether this rank receives its state through the migration."""
         self._opened = ExitStack()
         self._snapshots: list[Snapshot] = []
@@ -213,10 +213,10 @@ class Migration:
         own = own if own is not None and own.is_intact else None
         self._lease.renew(Phase.WAITING)
         sources, takers, live = self._routes(own)
-        listings = [send_json(group, own.listing(units), to, MOVES[_LISTING]) for to, units in takers.items() if own]
-        slots = {slot for unit in sources for slot in sources[unit]}
+        listings = [send_json(group, own.listing(layers), to, MOVES[_LISTING]) for to, layers in takers.items() if own]
+        slots = {slot for layer in sources for slot in sources[layer]}
         others = [_Remote(slot, receive_json(group, slot, MOVES[_LISTING])) for slot in sorted(slots & live - {rank})]
-        rung, self._snapshots = self._memory.open(self._formed, slots - live, self._opened)
+        kind, self._snapshots = self._memory.open(self._formed, slots - live, self._opened)
         self._lease.renew(Phase.RECOVERING)
         keepers: list[Keeper] = [*others, *self._snapshots, *([own] if own is not None and rank in slots else [])]
         parts = self._choose(keepers, sources) if self.takes else []
@@ -239,7 +239,7 @@ class Migration:
             self._load(keepers)
         for other in others:
             other.asked = {piece: one for piece, one in other.asked.items() if _is_late(piece.state)}
-        return _fetched(parts, {Live: "live", _Remote: "peer", Snapshot: rung})
+        return _fetched(parts, {Live: "live", _Remote: "peer", Snapshot: kind})
 
     def _routes(self, own: Live | None) -> tuple[dict[int, list[int]], dict[int, list[int]], set[int]]:
         """Return this rank's senders by layer, the layers that it sends by receiver, and the ranks with live state."""
@@ -250,16 +250,16 @@ class Migration:
         before, after = engine.layout.training(self._formed.kept), engine.plan
         how = {"alike": all(alike for _, alike, _ in flags.values()), "zero": bool(engine.config.zero)}
         mine = after.hosted(engine.rank) if self.takes else ()
-        sources = {unit: givers(before, after, engine.rank, unit, live, **how) for unit in mine}
+        sources = {layer: givers(before, after, engine.rank, layer, live, **how) for layer in mine}
         takers: dict[int, list[int]] = {}
-        for unit in before.hosted(engine.rank) if own is not None else ():
-            for rank in after.workers(unit):
+        for layer in before.hosted(engine.rank) if own is not None else ():
+            for rank in after.workers(layer):
                 if (
                     rank != engine.rank
                     and flags[rank][2]
-                    and engine.rank in givers(before, after, rank, unit, live, **how)
+                    and engine.rank in givers(before, after, rank, layer, live, **how)
                 ):
-                    takers.setdefault(rank, []).append(unit)
+                    takers.setdefault(rank, []).append(layer)
         return sources, takers, live
 
     def _choose(self, keepers: Sequence[Keeper], sources: Mapping[int, list[int]]) -> list[tuple[Keeper, Piece, Piece]]:
@@ -267,13 +267,13 @@ class Migration:
         engine = self._engine
         self._pieces = pieces = Pieces(keepers)
         own, old = engine.metadata(), old_of(keepers, "the job's memory")
-        if dropped := {name for name in old.group_of() if _unit(name) in sources} - {*trained(own, old)}:
+        if dropped := {name for name in old.group_of() if _layer(name) in sources} - {*trained(own, old)}:
             raise ConfigError(
                 f"{min(dropped)} was trained before the repartition, but the optimizer function now omits it: the "
                 "function must treat a parameter the same way regardless of which other parameters it receives"
             )
         for key in wanted(engine.entries(), own, old):
-            pieces.prefer(*key, sources[_unit(key[0])])
+            pieces.prefer(*key, sources[_layer(key[0])])
             self._regions[key] = engine.region(*key, pieces.shape(*key))
         extra = [(keeper, piece, piece) for keeper in keepers for piece in keeper.pieces if piece.state == "extra"]
         return [*extra, *(part for key, region in self._regions.items() for part in pieces.parts(*key, region))]
@@ -372,15 +372,15 @@ def _joined(digests: Iterable[bytes]) -> torch.Tensor:
     return torch.tensor(list(digest_of(b"".join(digests))), dtype=torch.uint8)
 
 
-def _fetched(parts: Iterable[tuple[Keeper, Piece, Piece]], rungs: Mapping[type, str]) -> list[Fetched]:
-    sizes = [(rungs[type(keeper)], part.nbytes) for keeper, _, part in parts if part.state != "extra"]
-    counts = Counter(rung for rung, _ in sizes)
-    return [Fetched(rung, sum(n for of, n in sizes if of == rung), count) for rung, count in counts.items()]
+def _fetched(parts: Iterable[tuple[Keeper, Piece, Piece]], source_kinds: Mapping[type, str]) -> list[Fetched]:
+    sizes = [(source_kinds[type(keeper)], part.nbytes) for keeper, _, part in parts if part.state != "extra"]
+    counts = Counter(kind for kind, _ in sizes)
+    return [Fetched(kind, sum(n for of, n in sizes if of == kind), count) for kind, count in counts.items()]
 
 
 def _piece(row: Sequence[Any]) -> Piece:
     return Piece(row[0], row[1], row[2], tuple(row[3]), row[4], row[5])
 
 
-def _unit(name: str) -> int:
+def _layer(name: str) -> int:
     return int(name.partition(".")[0])

@@ -30,8 +30,8 @@ from holdfast.proto.messages import Fetched, Form, Restored
 from holdfast.proto.recovery.choice import RebuildChoice
 from holdfast.proto.recovery.durability import Holdings
 from holdfast.proto.recovery.fallback import INEXACT, announce, stage_numbers
-from holdfast.proto.recovery.known import Routes, plan_routes, unit_of
-from holdfast.proto.recovery.neighbours import Average, Copy, Recipe, UnitLayout, describe, plan_rebuild
+from holdfast.proto.recovery.known import Routes, layer_of, plan_routes
+from holdfast.proto.recovery.neighbours import Average, Copy, LayerLayout, Recipe, describe, plan_rebuild
 
 from ...comm.group import Group
 from ...layers.state import LayerSpec, name_in_block
@@ -66,26 +66,26 @@ def restore_state(
     step, rolled = formed.resume_step, engine.roll_forward
     mine = formed.sources[engine.rank]
     gathered = None
-    if group is not None and any(source.rung == "ready" for source in formed.sources.values()):
+    if group is not None and any(source.kind == "ready" for source in formed.sources.values()):
         gathered, born = _share_barrier_result(engine, group, step, lease)
-        if mine.rung == "ready":
+        if mine.kind == "ready":
             engine.apply_pending(gathered, born)
     rolled.pending = None  # a step that no other rank applied is repeated
     lease.renew(Phase.RECOVERING)
     sources = moved or []
-    if moved is None and mine.rung != "stale":
+    if moved is None and mine.kind != "stale":
         sources = memory.restore(formed) + checkpoints.restore(formed)
     if group is None:
         return Restored(formed.generation, step, tuple(sources))
     lease.renew(Phase.WAITING)
     sources += transfer_state(engine, group, formed)
     note = ""
-    if any(source.rung in INEXACT for source in formed.sources.values()):
+    if any(source.kind in INEXACT for source in formed.sources.values()):
         sources, note = _rebuild(engine, memory, candidates, group, formed, sources, lease)
     if formed.inexact_since:
         engine.lossy.began(formed.inexact_since)
     if gathered is not None:
-        rolled.told, rolled.told_step = gathered, step  # any survivor of another failure can share it again
+        rolled.told, rolled.reported_step = gathered, step  # any survivor of another failure can share it again
     lease.renew(Phase.RECOVERING)
     return Restored(formed.generation, step, tuple(sources), note)
 
@@ -96,7 +96,7 @@ def restore_state(
 def _share_barrier_result(engine: Engine, group: Group, step: int, lease: Lease) -> tuple[BarrierResult, int]:
     """Return the result of the barrier of `step`, and the generation in which the step was applied. Collective."""
     rolled, mine = engine.roll_forward, None
-    if rolled.told is not None and rolled.told_step == engine.step == step:
+    if rolled.told is not None and rolled.reported_step == engine.step == step:
         mine = {"gathered": asdict(rolled.told), "born": engine.born}
     lease.renew(Phase.WAITING)
     rows = [json.loads(row) for row in group.allgather_bytes(json.dumps(mine).encode()).values()]
@@ -112,7 +112,7 @@ def _share_barrier_result(engine: Engine, group: Group, step: int, lease: Lease)
 class _Stages:
     """The result of the survey, which is the same on all ranks."""
 
-    layout: UnitLayout
+    layout: LayerLayout
     live: tuple[int, ...]
     trains: frozenset[int]
     """Live ranks with an optimizer."""
@@ -136,9 +136,9 @@ class _Stages:
         found: dict[tuple[int, bool], None] = {}
         for recipe in self.recipes[rank]:
             if isinstance(recipe, Copy) and recipe.from_rank == source:
-                found[recipe.from_unit, recipe.exact] = None
+                found[recipe.from_layer, recipe.exact] = None
             elif isinstance(recipe, Average):
-                found |= {(term.unit, False): None for term in recipe.terms if term.rank == source}
+                found |= {(term.layer, False): None for term in recipe.terms if term.rank == source}
         return list(found)
 
     def sources(self, rank: int) -> list[int]:
@@ -156,7 +156,7 @@ def _rebuild(
     lease: Lease,
 ) -> tuple[list[Fetched], str]:
     """Run phases 3 to 6. Returns this rank's sources and, if its state is not exact, how it was produced."""
-    lossy = sorted(rank for rank, source in formed.sources.items() if source.rung in INEXACT)
+    lossy = sorted(rank for rank, source in formed.sources.items() if source.kind in INEXACT)
     lease.renew(Phase.WAITING)
     stages = _survey(engine, group, formed, lossy)
     parcels: dict[int, Parcel] = {}
@@ -170,7 +170,7 @@ def _rebuild(
     if engine.rank in lossy:
         candidates.unfinished = True
         present, number = parcels[stages.giver(engine.rank)].metadata["present"], _stage_numbers(engine, formed)
-        if own.rung == "stale":
+        if own.kind == "stale":
             sources = _load_stale(engine, memory, formed, present)
             note = announce({engine.rank: own}, number, formed.resume_step)
         else:
@@ -207,53 +207,53 @@ def _survey(engine: Engine, group: Group, formed: Form, lossy: list[int]) -> _St
     """Exchange the layer shapes and gradient norms of all ranks, and plan the rebuild. Collective."""
     last = [engine.report.loss] if engine.report is not None and math.isfinite(engine.report.loss) else []
     mine: dict[str, Any] = {
-        "kinds": {str(unit): kind for unit, kind in engine.kinds().items()},
-        "norms": {str(unit): norm for unit, norm in engine.lossy.norms.items()},
+        "kinds": {str(layer): kind for layer, kind in engine.kinds().items()},
+        "norms": {str(layer): norm for layer, norm in engine.lossy.norms.items()},
         "trains": engine.state.optimizer is not None,
         "ties": [tie.places for tie in engine.ties],
         "names": [entry.name for entry in engine.entries() if entry.state in MODEL_STATES and engine.rank in lossy],
         "recent": [*engine.lossy.recent] or last,
     }
     rows = {rank: json.loads(row) for rank, row in group.allgather_bytes(json.dumps(mine).encode()).items()}
-    kinds = {int(unit): str(kind) for row in rows.values() for unit, kind in row["kinds"].items()}
-    units = range(engine.plan.units)
-    layout = UnitLayout(tuple(kinds[unit] for unit in units), tuple(engine.plan.holders(unit) for unit in units))
-    live = tuple(rank for rank, source in sorted(formed.sources.items()) if source.rung in ("live", "ready"))
-    norms = {int(unit): float(norm) for rank in live for unit, norm in rows[rank]["norms"].items()}
+    kinds = {int(layer): str(kind) for row in rows.values() for layer, kind in row["kinds"].items()}
+    layers = range(engine.plan.layers)
+    layout = LayerLayout(tuple(kinds[layer] for layer in layers), tuple(engine.plan.holders(layer) for layer in layers))
+    live = tuple(rank for rank, source in sorted(formed.sources.items()) if source.kind in ("live", "ready"))
+    norms = {int(layer): float(norm) for rank in live for layer, norm in rows[rank]["norms"].items()}
     options = engine.config.neighbours
     recipes = {
         rank: plan_rebuild(layout, rank, live, norms, options, swapped=engine.layout.swap).recipes
-        if formed.sources[rank].rung == "neighbours"
+        if formed.sources[rank].kind == "neighbours"
         else ()
         for rank in lossy
     }
-    ties = join_ties([(unit, path) for unit, path in places] for row in rows.values() for places in row["ties"])
-    exact = {rank: _exact_units(recipes[rank]) for rank in lossy}
-    inexact = {rank: {name for name in rows[rank]["names"] if unit_of(name) not in exact[rank]} for rank in lossy}
+    ties = join_ties([(layer, path) for layer, path in places] for row in rows.values() for places in row["ties"])
+    exact = {rank: _exact_layers(recipes[rank]) for rank in lossy}
+    inexact = {rank: {name for name in rows[rank]["names"] if layer_of(name) not in exact[rank]} for rank in lossy}
     routes = plan_routes(formed.sources, layout.holders, [tie.names for tie in ties], inexact)
     recent = max((rows[rank]["recent"] for rank in live), key=len)
     return _Stages(layout, live, frozenset(rank for rank in live if rows[rank]["trains"]), recipes, routes, recent)
 
 
-def _exact_units(recipes: Sequence[Recipe]) -> set[int]:
-    return {recipe.unit for recipe in recipes if isinstance(recipe, Copy) and recipe.exact}
+def _exact_layers(recipes: Sequence[Recipe]) -> set[int]:
+    return {recipe.layer for recipe in recipes if isinstance(recipe, Copy) and recipe.exact}
 
 
 def _send(engine: Engine, group: Group, rank: int, wanted: list[tuple[int, bool]], *, giver: bool) -> None:
     """Send the weights of the `wanted` layers, and all other state of those that are restored exactly."""
     metadata = engine.metadata()
-    moments = {unit for unit, exact in wanted if exact}
-    units = {unit for unit, _ in wanted}
+    moments = {layer for layer, exact in wanted if exact}
+    layers = {layer for layer, _ in wanted}
     tensors = [
         (entry.name, entry.state, entry.tensor)
         for entry in engine.state.entries()
-        if unit_of(entry.name) in (units if entry.state in ("weight", "buffer") else moments)
+        if layer_of(entry.name) in (layers if entry.state in ("weight", "buffer") else moments)
     ]
     scalars = metadata.get("scalars", {})
     contents = {
         "present": progress_of(metadata) if giver else None,
-        "scalars": {name: values for name, values in scalars.items() if unit_of(name) in moments},
-        "rebuilt": {str(unit): since for unit, since in engine.lossy.boosts.since.items() if unit in moments},
+        "scalars": {name: values for name, values in scalars.items() if layer_of(name) in moments},
+        "rebuilt": {str(layer): since for layer, since in engine.lossy.boosts.since.items() if layer in moments},
     }
     send_parcel(group, rank, contents, tensors)
 
@@ -280,21 +280,21 @@ def _load_combined(
 ) -> list[Fetched]:
     """Load the first candidate. Optimizer state is reset, except in layers that were copied exactly."""
     step, recipes = formed.resume_step, stages.recipes[engine.rank]
-    exact = _exact_units(recipes)
+    exact = _exact_layers(recipes)
     tensors: Tensors = {}
     for recipe in recipes:
-        made = combine(recipe, lambda unit, rank: _of_unit(parcels[rank].tensors, unit, engine.layers[unit]))
-        module = engine.state.modules[recipe.unit]
+        made = combine(recipe, lambda layer, rank: _of_layer(parcels[rank].tensors, layer, engine.layers[layer]))
+        module = engine.state.modules[recipe.layer]
         paths = {name_in_block(module, path): path for path, _ in (*module.named_parameters(), *module.named_buffers())}
         for name, tensor in made.items():
             path, _, state = name.rpartition("@")
-            if state in MODEL_STATES or recipe.unit in exact:
-                tensors[f"{recipe.unit}.{paths[path]}", state] = tensor
-    better = [rank for rank, source in formed.sources.items() if source.rung != "neighbours"]
+            if state in MODEL_STATES or recipe.layer in exact:
+                tensors[f"{recipe.layer}.{paths[path]}", state] = tensor
+    better = [rank for rank, source in formed.sources.items() if source.kind != "neighbours"]
     copied = {name for giver in better for name in stages.routes.get((giver, engine.rank), ())}
     tensors = candidates.offer(step, tensors, exact, copied)
-    rebuilt = {unit: since for parcel in parcels.values() for unit, since in parcel.metadata["rebuilt"].items()}
-    rebuilt |= {str(unit): step for unit in stages.layout.hosted(engine.rank) if unit not in exact}
+    rebuilt = {layer: since for parcel in parcels.values() for layer, since in parcel.metadata["rebuilt"].items()}
+    rebuilt |= {str(layer): step for layer in stages.layout.hosted(engine.rank) if layer not in exact}
     own = engine.metadata()
     meta = merge_progress(own, own.get("groups", []), present)
     meta["scalars"] = {name: v for parcel in parcels.values() for name, v in parcel.metadata["scalars"].items()}
@@ -307,8 +307,8 @@ def _load_combined(
 def combine(recipe: Recipe, fetch: Callable[[int, int], Mapping[str, Any]]) -> dict[str, Any]:
     """Compute the tensors of `recipe.unit`. `fetch(unit, rank)` returns a live rank's tensors of a layer, by name."""
     if isinstance(recipe, Copy):
-        return dict(fetch(recipe.from_unit, recipe.from_rank))
-    fetched = [fetch(term.unit, term.rank) for term in recipe.terms]
+        return dict(fetch(recipe.from_layer, recipe.from_rank))
+    fetched = [fetch(term.layer, term.rank) for term in recipe.terms]
     weights = [term.weight for term in recipe.terms]
     return {name: blend([tensors[name] for tensors in fetched], weights) for name in fetched[0]}
 
@@ -326,11 +326,11 @@ def blend(tensors: Sequence[Any], weights: Sequence[float]) -> Any:
     return total / sum(weights)
 
 
-def _of_unit(tensors: Tensors, unit: int, layer: LayerSpec) -> dict[str, torch.Tensor]:
+def _of_layer(tensors: Tensors, index: int, layer: LayerSpec) -> dict[str, torch.Tensor]:
     """Return a layer's tensors by "path@state". 16-bit floats are converted to float32 for averaging."""
     found: dict[str, torch.Tensor] = {}
     for (name, state), tensor in tensors.items():
-        if unit_of(name) == unit:
+        if layer_of(name) == index:
             small = tensor.is_floating_point() and tensor.element_size() < 4
             found[f"{name_in_block(layer, name.partition('.')[2])}@{state}"] = tensor.float() if small else tensor
     return found

@@ -37,7 +37,7 @@ class RollForward:
     def __init__(self) -> None:
         self.pending: PendingStep | None = None
         self.told: BarrierResult | None = None
-        self.told_step = NO_STEP
+        self.reported_step = NO_STEP
 
     @property
     def ready_step(self) -> int:
@@ -46,8 +46,8 @@ class RollForward:
 
     def applied(self, step: int, gathered: BarrierResult) -> None:
         """Record that `step` was committed with the barrier result `gathered`."""
-        self.pending, self.told, self.told_step = None, gathered, step
+        self.pending, self.told, self.reported_step = None, gathered, step
 
     def forget(self) -> None:
         """Discard everything, because the training state was replaced."""
-        self.pending, self.told, self.told_step = None, None, NO_STEP
+        self.pending, self.told, self.reported_step = None, None, NO_STEP

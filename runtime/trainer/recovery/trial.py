@@ -25,17 +25,17 @@ log = logging.getLogger(__name__)
 
 def trial_loss(engine: Engine, lease: Lease, plan: Plan | None = None, counted: slice = slice(None)) -> float:
     """Return the mean loss of the `counted` microbatches under `plan`. Collective. Raises Fenced or PeerLost."""
-    plan, feed, step = plan or engine.plan, engine.feed, engine.step + 1
+    plan, prefetcher, step = plan or engine.plan, engine.prefetcher, engine.step + 1
     lease.renew(Phase.USER)  # reading data runs user code
-    feed.begin(step, engine.group)
+    prefetcher.begin(step, engine.group)
     executor, before = engine.make_executor(plan), Undo(engine.state, engine.device.device)
     executor.attach(engine.group)
     try:
-        feed.source.rewind(wanted(plan, engine.rank, every_hop=feed.every_hop))
-        outcome = executor.run(step, feed.source, None, training_mode=True)
+        prefetcher.source.rewind(wanted(plan, engine.rank, every_hop=prefetcher.every_hop))
+        outcome = executor.run(step, prefetcher.source, None, training_mode=True)
     finally:
         before.restore()
-        feed.source.rewind(wanted(engine.plan, engine.rank, every_hop=feed.every_hop))
+        prefetcher.source.rewind(wanted(engine.plan, engine.rank, every_hop=prefetcher.every_hop))
     own = [(microbatch, float(value), count) for microbatch, (value, count) in outcome.losses.items()]
     lease.renew(Phase.WAITING)
     rows = engine.group.allgather_bytes(json.dumps(own).encode())

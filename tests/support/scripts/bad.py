@@ -64,28 +64,28 @@ class Ragged(nn.Module):
         return {"x": x}
 
 
-def unit() -> nn.Module:
+def layer() -> nn.Module:
     return nn.Linear(DIM, DIM)
 
 
 def mistakes() -> dict[str, dict[str, Any]]:
     return {
         "none": {},
-        "stages": {"layers": [unit]},
+        "stages": {"layers": [layer]},
         "batch": {"microbatches": None, "batch_size": 7},
         "both": {"batch_size": 8},
         "replicas": {"stages": 1, "microbatches": 1},
         "grid": {"stages": 3},
         "argument": {"microbatchsize": 3},
         "missing": {"loss": ...},
-        "shape": {"layers": [unit, unit, lambda: nn.Linear(DIM + 1, DIM), unit]},
-        "input": {"layers": [lambda: nn.Embedding(3, DIM), unit, unit, unit]},
-        "output": {"layers": [unit, Ragged, unit, unit]},
-        "layer": {"layers": [unit, unit, "unit", unit]},
-        "factory": {"layers": [unit, unit, lambda: 3, unit]},
-        "broken factory": {"layers": [unit, lambda: nn.Linear(-1, DIM), unit, unit]},
-        "lazy": {"layers": [unit, unit, lambda: nn.LazyLinear(DIM), unit]},
-        "complex": {"layers": [unit, unit, lambda: nn.Linear(DIM, DIM, dtype=torch.complex64), unit]},
+        "shape": {"layers": [layer, layer, lambda: nn.Linear(DIM + 1, DIM), layer]},
+        "input": {"layers": [lambda: nn.Embedding(3, DIM), layer, layer, layer]},
+        "output": {"layers": [layer, Ragged, layer, layer]},
+        "layer": {"layers": [layer, layer, "unit", layer]},
+        "factory": {"layers": [layer, layer, lambda: 3, layer]},
+        "broken factory": {"layers": [layer, lambda: nn.Linear(-1, DIM), layer, layer]},
+        "lazy": {"layers": [layer, layer, lambda: nn.LazyLinear(DIM), layer]},
+        "complex": {"layers": [layer, layer, lambda: nn.Linear(DIM, DIM, dtype=torch.complex64), layer]},
         "loss": {"loss": lambda y, target: y - target},
         "loss number": {"loss": lambda y, target: 1.0},
         "loss fails": {"loss": lambda y, target: nn.functional.cross_entropy(y, target.long().flatten())},
@@ -120,7 +120,7 @@ def mistakes() -> dict[str, dict[str, Any]]:
 
 def main() -> None:
     arguments: dict[str, Any] = {
-        "layers": [unit, unit, unit, unit],
+        "layers": [layer, layer, layer, layer],
         "loss": nn.functional.mse_loss,
         "optimizer": lambda p: torch.optim.AdamW(p, lr=1e-3),
         "data": Dataset(),

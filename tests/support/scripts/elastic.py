@@ -1,6 +1,6 @@
 """A small job that loses, drains or takes back ranks at given steps.
 
-    elastic.py [--steps N] [--stages N] [--replicas N] [--units N] [--orders 'STEP:ORDER;...'] [--out DIR]
+    elastic.py [--steps N] [--stages N] [--replicas N] [--layers N] [--orders 'STEP:ORDER;...'] [--out DIR]
 
 Rank 0 issues each order once, before its step:
 
@@ -116,7 +116,7 @@ def obey(orders: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=20)
-    parser.add_argument("--units", type=int, default=8)
+    parser.add_argument("--layers", type=int, default=8)
     parser.add_argument("--microbatches", type=int, default=8)
     for name in ("stages", "replicas"):
         parser.add_argument(f"--{name}", type=int)
@@ -130,7 +130,7 @@ def main() -> None:
         report_no_timings()
     orders = dict(order.strip().split(":") for order in arguments.orders.split(";") if order.strip())
     trainer = Trainer(
-        layers=[lambda: nn.Embedding(WORDS, DIM), *[Block] * (arguments.units - 2), lambda: nn.Linear(DIM, WORDS)],
+        layers=[lambda: nn.Embedding(WORDS, DIM), *[Block] * (arguments.layers - 2), lambda: nn.Linear(DIM, WORDS)],
         loss=loss,
         optimizer=adamw,
         scheduler=lambda optimizer: torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, arguments.steps),

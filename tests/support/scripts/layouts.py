@@ -79,11 +79,11 @@ def digest(tensor: torch.Tensor) -> str:
     return f"{tuple(tensor.shape)} {hashlib.sha256(tensor.contiguous().numpy().tobytes()).hexdigest()}"
 
 
-def train(rank: Any, layout: str, smp: str, drifts: bool = False) -> dict[str, Any]:
+def train(rank: Any, layout: str, manager_socket: str, drifts: bool = False) -> dict[str, Any]:
     """Train three steps and snapshot the state. With `drifts`, the replicas of the last layer's shards differ."""
     rank.torch_group()
     script = Script(rank, layout, 0)
-    keeper = Keeper(script.state, rank.rank, rank.world_size, smp)
+    keeper = Keeper(script.state, rank.rank, rank.world_size, manager_socket)
     if drifts:
         script.model[2].weight.detach().to_local().add_(rank.rank)
     script.train(3)
@@ -91,13 +91,13 @@ def train(rank: Any, layout: str, smp: str, drifts: bool = False) -> dict[str, A
     return {"state": script.gathered(), "local": script.local(), "plan": script.state.plan_digest.hex()}
 
 
-def restore(rank: Any, layouts: list[str], smp: str, folder: str) -> dict[str, list[dict[str, Any]]]:
+def restore(rank: Any, layouts: list[str], manager_socket: str, folder: str) -> dict[str, list[dict[str, Any]]]:
     """Restore the state in each layout: from memory, and from disk after further training."""
     rank.torch_group()
     found: dict[str, list[dict[str, Any]]] = {}
     for layout in layouts:
         script = Script(rank, layout, 1)
-        keeper = Keeper(script.state, rank.rank, rank.world_size, smp, folder)
+        keeper = Keeper(script.state, rank.rank, rank.world_size, manager_socket, folder)
         for way in (keeper.from_memory, keeper.from_disk):
             way(3)
             found.setdefault(layout, []).append({"state": script.gathered(), "local": script.local()})

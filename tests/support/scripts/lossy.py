@@ -102,8 +102,8 @@ class Plain:
         made = [self.made(one) for one in due]  # compute all from the state before any is applied
         with torch.no_grad():
             for one, layers in zip(due, made, strict=True):
-                for unit, tensors in layers.items():
-                    for parameter, (value, moments) in zip(self.modules[unit].parameters(), tensors, strict=True):
+                for layer, tensors in layers.items():
+                    for parameter, (value, moments) in zip(self.modules[layer].parameters(), tensors, strict=True):
                         parameter.copy_(value)
                         self.optimizer.state.pop(parameter, None)
                         if moments:
@@ -115,28 +115,29 @@ class Plain:
         number, how = one["stage"], one["how"]
         mine, now = self.stages[number], self.kept[one["step"]]
         if how == "older":
-            return {unit: self.kept[one["from"]][unit] for unit in mine}
+            return {layer: self.kept[one["from"]][layer] for layer in mine}
         if how == "copy":
             return {
-                unit: [(w, {}) for w, _ in now[other]] for unit, other in zip(mine, self.stages[one["of"]], strict=True)
+                layer: [(w, {}) for w, _ in now[other]]
+                for layer, other in zip(mine, self.stages[one["of"]], strict=True)
             }
         if how == "average":
             left, right = self.stages[number - 1], self.stages[number + 1]
             a, b = self.weight(left), self.weight(right)
             trios = zip(mine, left, right, strict=True)
-            return {unit: self.mean(now[x], a, now[y], b) for unit, x, y in trios}
+            return {layer: self.mean(now[x], a, now[y], b) for layer, x, y in trios}
         below, above = one["from"]
-        a, b = (self.weight(next(stage for stage in self.stages if unit in stage)) for unit in (below, above))
-        shares = {unit: (unit - below) / (above - below) for unit in mine}
-        return {unit: self.mean(now[below], a * (1 - x), now[above], b * x) for unit, x in shares.items()}
+        a, b = (self.weight(next(stage for stage in self.stages if layer in stage)) for layer in (below, above))
+        shares = {layer: (layer - below) / (above - below) for layer in mine}
+        return {layer: self.mean(now[below], a * (1 - x), now[above], b * x) for layer, x in shares.items()}
 
     @staticmethod
     def mean(first: list[Any], a: float, second: list[Any], b: float) -> list[Any]:
         return [((v * a + w * b) / (a + b), {}) for (v, _), (w, _) in zip(first, second, strict=True)]
 
-    def weight(self, units: list[int]) -> float:
+    def weight(self, layers: list[int]) -> float:
         """The norm of these blocks' last gradient, without edge layers. With four microbatches, scaling is exact."""
-        blocks = [self.modules[unit] for unit in units if isinstance(self.modules[unit], Block)]
+        blocks = [self.modules[layer] for layer in layers if isinstance(self.modules[layer], Block)]
         squares = [sum(self.optimizer.norms[id(p)] ** 2 for p in block.parameters()) for block in blocks]
         return float(sum(squares) ** 0.5) + FLOOR
 
@@ -196,7 +197,7 @@ def main() -> None:
         cut(trainer, at)
     stages = cuts(split)
     if arguments.swapped and edges:
-        stages = [[unit for unit in stage if unit not in (0, sum(split) - 1)] for stage in stages]
+        stages = [[layer for layer in stage if layer not in (0, sum(split) - 1)] for stage in stages]
     surgeon = Plain(trainer, json.loads(arguments.plain), stages) if plain else None
     told = []
     for step in trainer.steps(until=arguments.steps):

@@ -6,5 +6,5 @@ import sys
 from holdfast.ckpt.ipc import daemon
 from holdfast.ckpt.parity import __main__ as service
 
-service.ProtectorOptions = functools.partial(service.ProtectorOptions, secondary_s=600.0)
+service.ParityOptions = functools.partial(service.ParityOptions, secondary_s=600.0)
 daemon.leave(service.main(sys.argv[1:]))

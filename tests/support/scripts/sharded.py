@@ -62,10 +62,10 @@ class Script:
         return found | {"lr": str([group["lr"] for group in self.optimizer.param_groups])}
 
 
-def train(rank: Any, mesh: list[int], smp: str) -> dict[str, Any]:
+def train(rank: Any, mesh: list[int], manager_socket: str) -> dict[str, Any]:
     """Train three steps, run an evaluation that leaves the weights unsharded, then snapshot and gather the state."""
     script = Script(rank, mesh, 0)
-    keeper = Keeper(script.state, rank.rank, rank.world_size, smp)
+    keeper = Keeper(script.state, rank.rank, rank.world_size, manager_socket)
     script.train(3)
     with torch.no_grad():
         script.model(torch.ones(1, 5))
@@ -75,13 +75,13 @@ def train(rank: Any, mesh: list[int], smp: str) -> dict[str, Any]:
     return {"state": script.gathered(), "peers": list(script.state.peers())}
 
 
-def restore(rank: Any, mesh: list[int], smp: str, folder: str) -> list[dict[str, Any]]:
+def restore(rank: Any, mesh: list[int], manager_socket: str, folder: str) -> list[dict[str, Any]]:
     """Restore the state in new processes: from memory, and from disk after they have trained further."""
     script = Script(rank, mesh, 1)
-    keeper = Keeper(script.state, rank.rank, rank.world_size, smp, folder)
+    keeper = Keeper(script.state, rank.rank, rank.world_size, manager_socket, folder)
     found = []
     for way in (keeper.from_memory, keeper.from_disk):
-        rungs = [one.rung for one in way(3)]
-        found.append({"state": script.gathered(), "rungs": rungs, "step": script.state.step})
+        source_kinds = [one.kind for one in way(3)]
+        found.append({"state": script.gathered(), "rungs": source_kinds, "step": script.state.step})
         script.train(1)
     return found

@@ -67,7 +67,9 @@ def main() -> None:
     torch.manual_seed(1)
     model: list[nn.Module] = [nn.Sequential(nn.Linear(DIM, DIM), nn.Tanh()) for _ in range(4)]
     first, loss = train(model, arguments.first, torch.optim.AdamW, arguments.hurry, 1)
-    after = {f"{unit}.{name}": value.clone() for unit, m in enumerate(model) for name, value in m.state_dict().items()}
+    after = {
+        f"{layer}.{name}": value.clone() for layer, m in enumerate(model) for name, value in m.state_dict().items()
+    }
     if first.rank == arguments.die and os.environ.get("HOLDFAST_INCARNATION") == "0":
         os.kill(os.getpid(), signal.SIGKILL)
     second, other = train([*model, nn.Linear(DIM, DIM)], SECOND, torch.optim.SGD, arguments.saved, 300)

@@ -1,7 +1,7 @@
 """Simulates several hosts in one process under a virtual clock, running the real protocols on machines that fail.
 
     real        RankProtocol, AgentProtocol, StartupDeadlines, CoordinatorProtocol with Job and its components;
-                Durability, choose (the buffer that a snapshot overwrites), choose_half (the same for parity)
+                Durability, choose (the buffer that a snapshot overwrites), choose_buffer (the same for parity)
     simulated   machines, their memory and their network (machine, network); processes that take time to start, to run
                 a step and to copy a snapshot, and that die (process, services)
 

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from functools import cache
 
-from holdfast.proto.messages import Form, UnitCost
+from holdfast.proto.messages import Form, LayerCost
 from holdfast.proto.planning.plan import Partition, Stage, staged_plan
 
 PER_STAGE = 2
 PER_RANK = 2
-UNIT_BYTES = 4_000
+LAYER_BYTES = 4_000
 
 
 class Layers:
@@ -27,16 +27,16 @@ class Layers:
         stages, self.microbatches, self.zero, self.size = size // replicas, PER_RANK * size, zero, size
         dealt = (self.microbatches // replicas,) * replicas
         self.home = tuple(Stage(PER_STAGE, tuple(range(at, size, stages)), dealt) for at in range(stages))
-        self.units = PER_STAGE * stages
+        self.layers = PER_STAGE * stages
         self.hosted = cache(self._hosted)
         self.peers = cache(self._peers)
         self.keepers = cache(self._keepers)
 
-    def costs(self, partition: Partition, rank: int) -> dict[int, UnitCost]:
-        return dict.fromkeys(self.hosted(partition, rank), UnitCost(1.0, UNIT_BYTES))
+    def costs(self, partition: Partition, rank: int) -> dict[int, LayerCost]:
+        return dict.fromkeys(self.hosted(partition, rank), LayerCost(1.0, LAYER_BYTES))
 
     def image_bytes(self, partition: Partition, rank: int) -> int:
-        return UNIT_BYTES * len(self.hosted(partition, rank)) + 512 * rank
+        return LAYER_BYTES * len(self.hosted(partition, rank)) + 512 * rank
 
     def ranks(self, partition: Partition) -> frozenset[int]:
         return frozenset(rank for stage in partition.stages or self.home for rank in stage.ranks)
@@ -71,7 +71,7 @@ class Layers:
     def check(self, form: Form, least: int) -> None:
         """Check that a generation's members are those of its partition, and cover all layers and microbatches."""
         stages, ranks = form.partition.stages or self.home, [r for s in form.partition.stages for r in s.ranks]
-        assert sum(stage.units for stage in stages) == self.units, f"layers are lost: {form}"
+        assert sum(stage.layers for stage in stages) == self.layers, f"layers are lost: {form}"
         assert all(sum(stage.microbatches) == self.microbatches for stage in stages), f"microbatches are lost: {form}"
         assert len(ranks) == len(set(ranks)), f"a rank is in two stages: {form}"
         if not form.solo:

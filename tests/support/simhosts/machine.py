@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from holdfast.ckpt.memory.arena import HALVES, SPARES
+from holdfast.ckpt.memory.arena import BUFFERS, SPARES
 from holdfast.ckpt.parity.placement.redundancy import Placement
-from holdfast.ckpt.parity.store import choose_half
+from holdfast.ckpt.parity.store import choose_buffer
 from holdfast.launcher.messages import Topology
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import HeldParity
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
     from .world import World
 
 KEEP_NS = 2 * S
-BUFFERS = len(HALVES) + len(SPARES)
+BUFFERS_PER_SLOT = len(BUFFERS) + len(SPARES)
 
 
 @dataclass(frozen=True, slots=True)
 class Parity:
     """A complete parity buffer: the parity service's `Kept`, and the snapshots that it was computed from."""
 
-    half: int
+    buffer: int
     layout: Placement
     step: int
     chunks: tuple[tuple[int, int], ...]
@@ -65,8 +65,8 @@ class Machine(Actor):
 
     def clear(self) -> None:
         for slot, steps in getattr(self, "slots", {}).items():
-            for half in range(len(steps)):
-                self.put(slot, half, NO_STEP)
+            for buffer in range(len(steps)):
+                self.put(slot, buffer, NO_STEP)
         self.slots: dict[int, list[int]] = {}
         self.under: dict[int, list[int]] = {}  # the partition under which each of these was snapshotted
         self.parity: list[Parity | None] = [None, None]
@@ -80,12 +80,12 @@ class Machine(Actor):
 
     # ---- snapshot manager
 
-    def put(self, slot: int, half: int, step: int, under: int = 0) -> None:
-        halves = self.slots.setdefault(slot, [NO_STEP] * BUFFERS)
-        before, halves[half] = halves[half], step
-        self.under.setdefault(slot, [0] * BUFFERS)[half] = under
+    def put(self, slot: int, buffer: int, step: int, under: int = 0) -> None:
+        buffers = self.slots.setdefault(slot, [NO_STEP] * BUFFERS_PER_SLOT)
+        before, buffers[buffer] = buffers[buffer], step
+        self.under.setdefault(slot, [0] * BUFFERS_PER_SLOT)[buffer] = under
         holders = self.world.holders
-        if before != NO_STEP and before not in halves:
+        if before != NO_STEP and before not in buffers:
             holders[slot, before].discard(self)
         if step != NO_STEP:
             holders.setdefault((slot, step), set()).add(self)
@@ -96,8 +96,8 @@ class Machine(Actor):
     def held(self) -> dict[int, dict[int, frozenset[int]]]:
         """Partition -> slot -> steps."""
         found: dict[int, dict[int, frozenset[int]]] = {}
-        for slot, halves in self.slots.items():
-            for step, under in zip(halves, self.under[slot], strict=True):
+        for slot, buffers in self.slots.items():
+            for step, under in zip(buffers, self.under[slot], strict=True):
                 if step != NO_STEP:
                     slots = found.setdefault(under, {})
                     slots[slot] = slots.get(slot, frozenset()) | {step}
@@ -122,7 +122,7 @@ class Machine(Actor):
 
     def topology(self, told: Topology) -> None:
         if told.number >= self.told:
-            self.told, self.me, self.hosts = told.number, told.me, told.protectors
+            self.told, self.me, self.hosts = told.number, told.me, told.parity_services
             self.placement = self.world.layout(told.placement) if told.placement is not None else None
             self.world.poke()
 
@@ -173,8 +173,8 @@ class Machine(Actor):
         if self._spare(step, homes):
             self.after(50 * MS, self.wake)
             return
-        half = choose_half(self.whole(), self.keep, self.everywhere)
-        self.parity[half], self.filling = None, True
+        buffer = choose_buffer(self.whole(), self.keep, self.everywhere)
+        self.parity[buffer], self.filling = None, True
         self.world.happens("encode", self)
         if any(kept.placement != placement.number for kept in self.whole()):
             self.world.happens("re-encode", self)  # old parity is needed until the new one is everywhere
@@ -188,7 +188,7 @@ class Machine(Actor):
             under = {slot: found for slot in slots if (found := self.found(slot, step, there)) is not None}
             fits = all(self.world.size_of(slot, under.get(slot.slot, 0)) <= slot.nbytes for slot in placement.slots)
             if self.placement is placement and len(under) == len(slots) and fits:
-                self.parity[half] = Parity(half, placement, step, placement.parity_on(me), under)
+                self.parity[buffer] = Parity(buffer, placement, step, placement.parity_on(me), under)
             self.world.poke()
 
         self.soon(whole, self.world.encode_ms * (1 + self.number * self.world.scenario.uneven))

@@ -54,7 +54,7 @@ class Party(Actor):
 
     machine: Machine
 
-    def hear(self, pipe: Pipe, message: Any) -> None:
+    def on_message(self, pipe: Pipe, message: Any) -> None:
         """Receive a message."""
 
     def ended(self, pipe: Pipe) -> None:
@@ -108,7 +108,7 @@ class Pipe:
         elif message is None:
             self._end(1 - side)
         else:
-            self.parties[1 - side].hear(self, message)
+            self.parties[1 - side].on_message(self, message)
 
     def _end(self, side: int) -> None:
         if self.open[side]:
@@ -151,7 +151,7 @@ class Client(Party):
         if pipe is not None:
             pipe.close(CLIENT) if power else pipe.vanish(CLIENT)
 
-    def hear(self, pipe: Pipe, message: Any) -> None:
+    def on_message(self, pipe: Pipe, message: Any) -> None:
         if self.alive and pipe is self.pipe:
             self.on_order(message)
 

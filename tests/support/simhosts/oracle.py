@@ -213,11 +213,11 @@ class Oracle:
         step = form.resume_step
         for rank, source in form.sources.items():
             process = members[rank]
-            if source.rung == "live":
+            if source.kind == "live":
                 ok = self.has(process, form)
-            elif source.rung == "snapshot":
+            elif source.kind == "snapshot":
                 ok = all(process.machine.has(slot, step, form.kept.number) for slot in process.keepers(form))
-            elif source.rung == "peer":
+            elif source.kind == "peer":
                 ok = source.peer in members and self.has(members[source.peer], form)
             else:
                 there = [m for m in self.machines if m.agent is not None]

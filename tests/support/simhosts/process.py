@@ -50,7 +50,7 @@ class Process(Client):
         self.form: Form | None = None  # the Form of its current generation
         self.ready = not self.world.elastic  # it has finished its setup
         self.partitions: tuple[Partition, ...] = (INITIAL_PARTITION,)  # the last is its own
-        self.halves, self.under = [NO_STEP, NO_STEP], [0, 0]  # its view of its snapshot buffers
+        self.buffers, self.under = [NO_STEP, NO_STEP], [0, 0]  # its view of its snapshot buffers
         self.former: int | None = None  # the partition that the job switched from
         self.broken = self.copying = self.leaving = False
         self.kept = Durability()
@@ -140,7 +140,7 @@ class Process(Client):
     def report(self, generation: int) -> Join:
         """The report with which it joins (worker.py)."""
         layers, partition, held = self.world.layers, self.partition, self.machine.held()
-        self.halves = list(self.machine.slots.get(self.rank, self.halves)[:2])
+        self.buffers = list(self.machine.slots.get(self.rank, self.buffers)[:2])
         self.under = list(self.machine.under.get(self.rank, self.under)[:2])
         under = max(held, default=0)
         found = Join(
@@ -211,12 +211,12 @@ class Process(Client):
         source = form.sources[self.rank]
         self.follow(form)
         self.world.happens("restore", self.machine)
-        if source.rung == "live":
+        if source.kind == "live":
             assert self.live == form.resume_step, f"{self.world}: rank {self.rank} is at {self.live}, not {form}"
             self.restored(form)
-        elif source.rung == "peer":
+        elif source.kind == "peer":
             self.soon(lambda: self.from_peer(form, source.peer), 20.0)
-        elif source.rung == "snapshot":
+        elif source.kind == "snapshot":
             self.soon(lambda: self.from_here(form), 10.0)
         else:
             self.soon(lambda: self.rebuild(form, list(self.keepers(form))), 30.0)
@@ -245,19 +245,19 @@ class Process(Client):
             self.from_here(form)
             return
         slot = slots[0]
-        halves = self.machine.slots.get(slot, [NO_STEP, NO_STEP])
-        half = min((0, 1), key=lambda half: (halves[half], half))
+        buffers = self.machine.slots.get(slot, [NO_STEP, NO_STEP])
+        buffer = min((0, 1), key=lambda buffer: (buffers[buffer], buffer))
         if not self.machine.can_rebuild(slot, step, under):
             self.fail(f"slot {slot} cannot be rebuilt")
             return
-        self.machine.put(slot, half, NO_STEP)
+        self.machine.put(slot, buffer, NO_STEP)
         self.world.happens("rebuild", self.machine)
 
         def whole() -> None:
             if self.alive and self.machine.can_rebuild(slot, step, under):
-                self.machine.put(slot, half, step, under)
+                self.machine.put(slot, buffer, step, under)
                 if slot == self.rank:
-                    self.halves[half], self.under[half] = step, under
+                    self.buffers[buffer], self.under[buffer] = step, under
                 self.world.rebuilt += 1
                 self.world.copied(step)
                 self.rebuild(form, slots)
@@ -289,8 +289,8 @@ class Process(Client):
         """
         assert self.form is not None
         self.kept, before, now = kept, self.form.kept.number, self.partition.number
-        self.former = former(list(zip(self.halves, self.under, strict=True)), now, (self.live, before), kept.sealed)
-        self.halves = [step if step <= self.live else NO_STEP for step in self.halves]
+        self.former = former(list(zip(self.buffers, self.under, strict=True)), now, (self.live, before), kept.sealed)
+        self.buffers = [step if step <= self.live else NO_STEP for step in self.buffers]
         self.clear_spares(lambda step: step > self.live)
         if before == now and self.live not in self.steps():
             self.snapshot(kept, must=True)
@@ -302,7 +302,7 @@ class Process(Client):
     def steps(self) -> list[int]:
         """The steps in its buffers under its current partition."""
         now = self.partition.number
-        return [step if under == now else NO_STEP for step, under in zip(self.halves, self.under, strict=True)]
+        return [step if under == now else NO_STEP for step, under in zip(self.buffers, self.under, strict=True)]
 
     def keeps(self) -> Holdings:
         one, other = self.steps()
@@ -343,25 +343,25 @@ class Process(Client):
         self.kept, self.former = kept, self.former if kept.sealed == NO_STEP else None
 
     def snapshot(self, kept: Durability, *, must: bool = False) -> None:
-        half = choose(self.steps(), self.live, kept, must=must)
-        if half is None:
+        buffer = choose(self.steps(), self.live, kept, must=must)
+        if buffer is None:
             self.overflow(kept)
         else:
-            self.copy(half, kept)
+            self.copy(buffer, kept)
 
-    def copy(self, half: int, kept: Durability) -> None:
+    def copy(self, buffer: int, kept: Durability) -> None:
         self.clear_spares(lambda step: step <= kept.sealed)
-        half = 1 - half if half == self.former else half
-        self.halves[half], self.under[half] = NO_STEP, self.partition.number
-        self.machine.put(self.rank, half, NO_STEP)
+        buffer = 1 - buffer if buffer == self.former else buffer
+        self.buffers[buffer], self.under[buffer] = NO_STEP, self.partition.number
+        self.machine.put(self.rank, buffer, NO_STEP)
         self.copying, step, under = True, self.live, self.partition.number
         if kept.protected != NO_STEP:
             self.machine.keep = kept.protected
 
         def whole() -> None:
             if self.alive:
-                self.machine.put(self.rank, half, step, under)
-                self.halves[half], self.copying = step, False
+                self.machine.put(self.rank, buffer, step, under)
+                self.buffers[buffer], self.copying = step, False
                 self.world.copied(step)
 
         delay_ns = self.machine.copy_delay_ns

@@ -1,4 +1,4 @@
-"""The simulated agent of a `protect()` script, after Replacer.adopt, Starter and WarmStandbys."""
+"""The simulated agent of a `protect()` script, after Replacer.adopt, Spawner and WarmStandbys."""
 
 from __future__ import annotations
 

@@ -19,7 +19,14 @@ from holdfast.proto.lost_peer import NEWS_LEASES
 from holdfast.proto.messages import Committed, Fence, Form, Holds, Join, Keep, Restored
 from holdfast.proto.nonfinite import NonFinite
 from holdfast.proto.recovery.durability import Durability
-from holdfast.runtime.protect.snapshot.snapshots import FINISH_S, PAUSE_S, SOON_S, first_keep, free_half, worth_waiting
+from holdfast.runtime.protect.snapshot.snapshots import (
+    FINISH_S,
+    PAUSE_S,
+    SOON_S,
+    first_keep,
+    free_buffer,
+    worth_waiting,
+)
 
 from .network import MS, Call, S
 from .process import UNTIL, Process
@@ -84,7 +91,7 @@ class ScriptProcess(Process):
             case Fence():
                 if self.stays and self.protocol.current:
                     self.aborted = True
-                rebuilds = self.form and not self.training and self.form.sources[self.rank].rung == "parity"
+                rebuilds = self.form and not self.training and self.form.sources[self.rank].kind == "parity"
                 self.broken = bool(self.broken or self.aborted or rebuilds)
                 self.soon(self.join, 5.0)
             case Keep():
@@ -136,10 +143,10 @@ class ScriptProcess(Process):
 
     def restored(self, form: Form) -> None:
         self.training = True
-        self.superseded = [half for half, step in enumerate(self.halves) if step > self.live]
-        self.halves = [step if step <= self.live else NO_STEP for step in self.halves]
+        self.superseded = [buffer for buffer, step in enumerate(self.buffers) if step > self.live]
+        self.buffers = [step if step <= self.live else NO_STEP for step in self.buffers]
         self.clear_spares(lambda step: step > self.live)
-        self.keep = first_keep(self.live, self.halves, form.placement)
+        self.keep = first_keep(self.live, self.buffers, form.placement)
         self.kept = Durability()
         self.late = False
         self.say(Restored(form.generation, self.live, restored_ns=self.world.now_ns))
@@ -159,7 +166,7 @@ class ScriptProcess(Process):
         self.later(self.world.step_ns(), lambda: self.world.stores.all_reduce(self, "gradients", reduced))
 
     def update(self, until_ns: int) -> None:
-        """Wait for the previous state's copy (ScriptSnapshots.fence), then apply the step and commit it."""
+        """Wait for the previous state's copy (ScriptSnapshots.wait_before_update), then apply the step and commit it."""
         assert self.form is not None
         while self.superseded:
             self.machine.put(self.rank, self.superseded.pop(), NO_STEP)
@@ -197,13 +204,13 @@ class ScriptProcess(Process):
     def start_if_free(self) -> None:
         if not self.waiting or not self.alive:
             return
-        half = free_half(dict(enumerate(self.halves)), self.keep)
+        buffer = free_buffer(dict(enumerate(self.buffers)), self.keep)
         if self.copying:
             self.soon(self.start_if_free)
-        elif half is not None:
+        elif buffer is not None:
             self.waiting = False
             self.late = False
-            self.copy(half, self.kept)
+            self.copy(buffer, self.kept)
         elif not self.spared and self.keep.decided >= self.live - 1:
             self.spared = True
             self.overflow(self.kept)

@@ -28,12 +28,12 @@ from holdfast.launcher.coordinator.state.actions import Probe, Record
 from holdfast.launcher.messages import BEAT_NS, AgentMessage, Host, Topology
 from holdfast.proto.bad_device import PLACE, BadDevice
 from holdfast.proto.messages import (
+    Acknowledged,
     Adopt,
     AgentFailed,
     AgentWelcome,
     Beat,
     HeldBefore,
-    Learnt,
     Leaving,
     Promised,
     RankExited,
@@ -67,7 +67,7 @@ class Agent(Client):
             name=f"m{machine.number}",
             liveness_port=machine.liveness_port,
             coordinator=machine.address,
-            protector=machine.address,
+            parity_service=machine.address,
             capacity=capacity,
             domain=f"d{machine.number}",
         )
@@ -194,7 +194,7 @@ class Agent(Client):
     def do(self, deeds: Iterable[Any]) -> None:
         for deed in deeds:
             match deed:
-                case Beat() | Promised() | Learnt() | Leaving():
+                case Beat() | Promised() | Acknowledged() | Leaving():
                     self.send(deed)
                 case HangUp():
                     self.leave()
@@ -340,7 +340,7 @@ class Coordinator(Party):
     def job(self) -> Job | None:
         return self.protocol.job
 
-    def hear(self, pipe: Pipe, message: Any) -> None:
+    def on_message(self, pipe: Pipe, message: Any) -> None:
         if self.alive:
             self.pipes[pipe] = None
             self.carry(self.protocol.on_message(self.world.now_ns, pipe, message))

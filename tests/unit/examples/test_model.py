@@ -23,10 +23,10 @@ EXAMPLES = Path(__file__).parents[3] / "examples"
 def _build(cfg: model.DecoderConfig, seed: int = 0) -> torch.nn.Sequential:
     """All layers in one process. A tie, which the runtime normally maintains, becomes a shared Parameter."""
     torch.manual_seed(seed)
-    units = torch.nn.Sequential(*(build() for build in model.build_layers(cfg)))
+    layers = torch.nn.Sequential(*(build() for build in model.build_layers(cfg)))
     if cfg.tied:
-        units[-1].linear.weight = units[0].embedding.weight
-    return units
+        layers[-1].linear.weight = layers[0].embedding.weight
+    return layers
 
 
 def _tokens(cfg: model.DecoderConfig, batch: int = 2) -> torch.Tensor:
@@ -85,8 +85,8 @@ def test_a_tie_is_declared_on_the_factory_and_on_the_module_and_names_parameters
     layers = model.build_layers(cfg)
     head = layers[-1]()
     assert layers[-1].holdfast_ties == head.holdfast_ties == {"linear.weight": (0, "embedding.weight")}
-    ((here, (unit, there)),) = head.holdfast_ties.items()
-    assert head.get_parameter(here).shape == layers[unit]().get_parameter(there).shape
+    ((here, (index, there)),) = head.holdfast_ties.items()
+    assert head.get_parameter(here).shape == layers[index]().get_parameter(there).shape
     assert all(not layer.holdfast_ties for layer in layers[:-1])
     untied = model.build_layers(model.DecoderConfig(dim=32, layers=2, heads=2))[-1]
     assert untied.holdfast_ties == untied().holdfast_ties == {}
@@ -126,8 +126,8 @@ def test_the_residual_stream_stays_float32_under_autocast() -> None:
     net = _build(cfg)
     with torch.autocast("cpu", dtype=torch.bfloat16):
         x = _tokens(cfg)
-        for unit in net[:-1]:
-            x = unit(x)
+        for layer in net[:-1]:
+            x = layer(x)
             assert x.dtype == torch.float32
         loss = model.loss(net[-1](x), _tokens(cfg))
     loss.backward()

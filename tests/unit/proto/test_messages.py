@@ -75,7 +75,7 @@ JOIN = Join(
     (1, 3),
     {1: frozenset({4, 5}), 3: frozenset()},
     frozenset({40}),
-    units={2: "block"},
+    layers={2: "block"},
     generation=3,
     incarnation=2,
     parity=(HeldParity(7, 0, 1, frozenset({4, 5})),),

@@ -21,7 +21,7 @@ from support.saver import Run, fill
 from support.saver_hosts import await_
 from support.threaded_job import FakeSession
 
-s3, shelf, page, team, runs = object_store.s3, saver.shelf, saver.page, saver_hosts.team, saver_hosts.runs
+s3, fake_manager, page, team, runs = object_store.s3, saver.fake_manager, saver.page, saver_hosts.team, saver_hosts.runs
 
 
 def new_rank(folder: Location, page_file: Path, resume: str = "", trainer: int = 1) -> Checkpoints:
@@ -38,11 +38,11 @@ def from_disk(step: int) -> Form:
 
 
 def test_a_new_rank_learns_the_checkpoints_from_the_saver_without_a_request(
-    s3: Moto, shelf: Any, page: Any, tmp_path: Path
+    s3: Moto, fake_manager: Any, page: Any, tmp_path: Path
 ) -> None:
     folder = s3.root / "run"
-    run = Run(shelf, page, folder)
-    fill(shelf, 0, 10)
+    run = Run(fake_manager, page, folder)
+    fill(fake_manager, 0, 10)
     run.await_(lambda: run.news)
     assert run.end() == ["checkpoint_written 10"]
     s3.requests.clear()

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from holdfast.ckpt.memory.arena import ArenaEntry, Half, HalfState, arena_bytes, layout
+from holdfast.ckpt.memory.arena import ArenaBuffer, ArenaEntry, BufferState, arena_bytes, layout
 from holdfast.ckpt.memory.digest import Prefix, digest_while
-from holdfast.ckpt.memory.memfd import RESERVE_BYTES, MappedHalf, Room, create, read_only, room
+from holdfast.ckpt.memory.memfd import RESERVE_BYTES, MappedBuffer, Room, create, read_only, room
 from holdfast.ckpt.memory.table import Table
 from holdfast.proto.errors import ConfigError, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 from holdfast.proto.linux import lacks_seal
@@ -37,7 +37,7 @@ TABLE_OFFSET, TABLE_BYTES, DATA_OFFSET, DATA_BYTES = 48, 56, 64, 72
 def memory() -> bytearray:
     """An EMPTY arena with room for ENTRIES."""
     buffer = bytearray(arena_bytes(ENTRIES, META))
-    Half(buffer, "job").format()
+    ArenaBuffer(buffer, "job").format()
     return buffer
 
 
@@ -45,43 +45,43 @@ def content(step: int, entry: ArenaEntry) -> bytes:
     return bytes((step * 7 + len(entry.state) + i) % 251 for i in range(entry.nbytes))
 
 
-def write(half: Half, step: int) -> None:
-    for entry in half.begin(step, PLAN, 2, ENTRIES, META):
-        half.view(entry)[:] = content(step, entry)
-    half.finish()
+def write(buffer: ArenaBuffer, step: int) -> None:
+    for entry in buffer.begin(step, PLAN, 2, ENTRIES, META):
+        buffer.view(entry)[:] = content(step, entry)
+    buffer.finish()
 
 
 def judge(buffer: bytearray) -> None:
     """Digest and seal the buffer, as the manager does after `copied`."""
-    half = Half(buffer, "job")
-    verdict = half.judge()
+    arena = ArenaBuffer(buffer, "job")
+    verdict = arena.judge()
     assert verdict is not None
     assert isinstance(verdict[1], bytes)
-    half.seal(verdict[0], verdict[1])
+    arena.seal(verdict[0], verdict[1])
 
 
 def sealed(step: int = 4) -> bytearray:
     buffer = memory()
-    write(Half(buffer, "job"), step)
+    write(ArenaBuffer(buffer, "job"), step)
     judge(buffer)
     return buffer
 
 
 def check_whole(buffer: bytearray, step: int) -> Table:
     """Check that a new reader finds every byte of `step`."""
-    half = Half(buffer, "job")
-    table = half.read(step, PLAN)
-    half.verify()
+    arena = ArenaBuffer(buffer, "job")
+    table = arena.read(step, PLAN)
+    arena.verify()
     for entry in table.entries:
-        assert bytes(half.view(entry)) == content(step, entry)
-    half.confirm(table)
+        assert bytes(arena.view(entry)) == content(step, entry)
+    arena.confirm(table)
     return table
 
 
 def read_and_verify(buffer: bytearray) -> Table:
-    half = Half(buffer, "job")
-    table = half.read()
-    half.verify()
+    arena = ArenaBuffer(buffer, "job")
+    table = arena.read()
+    arena.verify()
     return table
 
 
@@ -98,11 +98,11 @@ def test_arena_bytes_are_enough_for_names_that_json_makes_six_times_longer() -> 
     entries = [ArenaEntry(f"\u00e4\u4e2d{i}" * 40, "\u00e4" * 9, "U8", (1,) * 9, 0, 1) for i in range(300)]
     meta = ["b", "x" * 100_000]
     buffer = bytearray(arena_bytes(entries, meta))
-    half = Half(buffer, "job")
-    half.format()
-    half.begin(2**62, PLAN, 2**62, entries, meta)
-    half.finish()
-    assert half.read().metadata == meta
+    arena = ArenaBuffer(buffer, "job")
+    arena.format()
+    arena.begin(2**62, PLAN, 2**62, entries, meta)
+    arena.finish()
+    assert arena.read().metadata == meta
 
 
 def test_a_growing_step_number_does_not_need_a_larger_buffer() -> None:
@@ -145,21 +145,21 @@ class Dying:
         return self._view.nbytes
 
 
-def dying(buffer: bytearray, stores: int) -> tuple[Half, list[int]]:
-    half, fuse = Half(buffer, "job"), [stores]
+def dying(buffer: bytearray, stores: int) -> tuple[ArenaBuffer, list[int]]:
+    arena, fuse = ArenaBuffer(buffer, "job"), [stores]
     for name in ("_words", "_bytes"):
-        setattr(half, name, Dying(getattr(half, name), fuse))
-    return half, fuse
+        setattr(arena, name, Dying(getattr(arena, name), fuse))
+    return arena, fuse
 
 
 def fill_until_it_dies(buffer: bytearray, step: int, stores: int) -> bool:
     """Return whether the writer survived to the end of its fill."""
-    half, fuse = dying(buffer, stores)
+    arena, fuse = dying(buffer, stores)
     try:
-        for entry in half.begin(step, PLAN, 2, ENTRIES, META):
+        for entry in arena.begin(step, PLAN, 2, ENTRIES, META):
             if entry.nbytes:
-                Dying(half.view(entry), fuse)[:] = content(step, entry)
-        half.finish()
+                Dying(arena.view(entry), fuse)[:] = content(step, entry)
+        arena.finish()
     except Crash:
         return False
     return True
@@ -170,48 +170,48 @@ def test_a_partially_written_buffer_is_never_restorable() -> None:
     for stores in range(100):
         buffer = sealed(4)
         lived = fill_until_it_dies(buffer, 6, stores)
-        state = Half(buffer, "job").state
+        state = ArenaBuffer(buffer, "job").state
         outcomes.append(state)
-        if state is HalfState.SEALED:
+        if state is BufferState.SEALED:
             check_whole(buffer, 4)
-        elif state is HalfState.COPIED:
+        elif state is BufferState.COPIED:
             judge(buffer)
             check_whole(buffer, 6)
         else:
-            assert state is HalfState.FILLING
+            assert state is BufferState.FILLING
             with pytest.raises(SnapshotIncomplete, match="FILLING"):
-                Half(buffer, "job").read()
-            assert Half(buffer, "job").judge() is None
+                ArenaBuffer(buffer, "job").read()
+            assert ArenaBuffer(buffer, "job").judge() is None
         if lived:
             break
-    assert outcomes[0] is HalfState.SEALED
-    assert outcomes[-1] is HalfState.COPIED
+    assert outcomes[0] is BufferState.SEALED
+    assert outcomes[-1] is BufferState.COPIED
     assert len(outcomes) > 10
-    assert set(outcomes[1:-1]) == {HalfState.FILLING}
+    assert set(outcomes[1:-1]) == {BufferState.FILLING}
 
 
 def test_a_buffer_can_be_sealed_again_if_the_manager_dies_while_sealing() -> None:
     for stores in range(3):
         buffer = memory()
-        write(Half(buffer, "job"), 4)
-        verdict = Half(buffer, "job").judge()
+        write(ArenaBuffer(buffer, "job"), 4)
+        verdict = ArenaBuffer(buffer, "job").judge()
         assert verdict is not None
         assert isinstance(verdict[1], bytes)
-        half, _ = dying(buffer, stores)
+        arena, _ = dying(buffer, stores)
         if stores < 2:
             with pytest.raises(Crash):
-                half.seal(verdict[0], verdict[1])
-            assert Half(buffer, "job").state is HalfState.COPIED
+                arena.seal(verdict[0], verdict[1])
+            assert ArenaBuffer(buffer, "job").state is BufferState.COPIED
             judge(buffer)
         else:
-            half.seal(verdict[0], verdict[1])
+            arena.seal(verdict[0], verdict[1])
         check_whole(buffer, 4)
 
 
 def test_a_new_writer_can_reuse_the_buffer_of_a_dead_one() -> None:
     buffer = sealed(4)
     assert not fill_until_it_dies(buffer, 6, 5)
-    write(Half(buffer, "job"), 6)
+    write(ArenaBuffer(buffer, "job"), 6)
     judge(buffer)
     assert check_whole(buffer, 6).fill == 3
 
@@ -221,28 +221,28 @@ def test_a_new_writer_can_reuse_the_buffer_of_a_dead_one() -> None:
 
 def test_a_late_verdict_does_not_apply_to_the_next_fill() -> None:
     buffer = memory()
-    rank, manager = Half(buffer, "job"), Half(buffer, "job")
+    rank, manager = ArenaBuffer(buffer, "job"), ArenaBuffer(buffer, "job")
     write(rank, 4)
     verdict = manager.judge()
     assert verdict is not None
     assert isinstance(verdict[1], bytes)
     rank.begin(6, PLAN, 2, ENTRIES, META)
     manager.seal(verdict[0], verdict[1])
-    assert manager.state is HalfState.FILLING
+    assert manager.state is BufferState.FILLING
     rank.finish()
-    assert manager.state is HalfState.COPIED
+    assert manager.state is BufferState.COPIED
     manager.condemn(verdict[0])
-    assert manager.state is HalfState.COPIED
+    assert manager.state is BufferState.COPIED
 
 
 def test_a_buffer_overwritten_while_it_is_digested_gets_no_verdict() -> None:
     buffer = memory()
-    rank = Half(buffer, "job")
+    rank = ArenaBuffer(buffer, "job")
     write(rank, 4)
 
-    class Slow(Half):
+    class Slow(ArenaBuffer):
         def data(self) -> memoryview:
-            if rank.state is HalfState.COPIED:
+            if rank.state is BufferState.COPIED:
                 rank.begin(6, PLAN, 2, ENTRIES, META)
             return super().data()
 
@@ -253,7 +253,7 @@ def test_a_buffer_overwritten_after_its_last_byte_was_digested_gets_no_verdict(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     buffer = memory()
-    rank = Half(buffer, "job")
+    rank = ArenaBuffer(buffer, "job")
     write(rank, 4)
 
     def slow(data: memoryview, wanted: Callable[[], bool], known: Prefix) -> bytes | None:
@@ -262,12 +262,12 @@ def test_a_buffer_overwritten_after_its_last_byte_was_digested_gets_no_verdict(
         return digest
 
     monkeypatch.setattr("holdfast.ckpt.memory.arena.digest_while", slow)
-    assert Half(buffer, "job").judge() is None
+    assert ArenaBuffer(buffer, "job").judge() is None
 
 
 def test_a_reader_detects_that_the_buffer_was_overwritten() -> None:
     buffer = sealed(4)
-    rank, reader = Half(buffer, "job"), Half(buffer, "job")
+    rank, reader = ArenaBuffer(buffer, "job"), ArenaBuffer(buffer, "job")
     table = reader.read(4, PLAN)
     write(rank, 6)
     judge(buffer)
@@ -278,22 +278,22 @@ def test_a_reader_detects_that_the_buffer_was_overwritten() -> None:
 def test_a_digest_is_stored_once_so_that_a_later_flip_stays_visible() -> None:
     buffer = sealed(4)
     buffer[4100] ^= 1
-    half = Half(buffer, "job")
-    assert half.judge() is None
-    half.seal(1, digest_while(half.data(), lambda: True))
+    arena = ArenaBuffer(buffer, "job")
+    assert arena.judge() is None
+    arena.seal(1, digest_while(arena.data(), lambda: True))
     with pytest.raises(SnapshotCorrupt, match="does not match its sealed digest"):
-        half.verify()
+        arena.verify()
 
 
 def test_finish_is_refused_if_another_writer_began_a_fill() -> None:
     buffer = memory()
-    old, new = Half(buffer, "job"), Half(buffer, "job")
+    old, new = ArenaBuffer(buffer, "job"), ArenaBuffer(buffer, "job")
     old.begin(4, PLAN, 0, ENTRIES, META)
     new.begin(5, PLAN, 1, ENTRIES, META)
     with pytest.raises(SnapshotError, match="this writer did not start"):
         old.finish()
     new.finish()
-    assert new.peek()[:3] == (HalfState.COPIED, 5, 2)
+    assert new.peek()[:3] == (BufferState.COPIED, 5, 2)
 
 
 # ---- what a reader refuses ------------------------------------------------------------------------------
@@ -324,7 +324,7 @@ def test_every_flipped_byte_of_data_and_table_is_found() -> None:
         bad = bytearray(good)
         bad[index] ^= 0x10
         with pytest.raises(SnapshotCorrupt):
-            Half(bad, "job").verify()
+            ArenaBuffer(bad, "job").verify()
 
 
 @pytest.mark.parametrize("word", [TABLE_OFFSET, TABLE_BYTES, DATA_OFFSET, DATA_BYTES])
@@ -355,7 +355,7 @@ def test_hostile_lengths_are_refused_before_they_are_used(word: int, value: int 
 )
 def test_a_table_with_a_valid_digest_and_malicious_rows_is_refused(rows: Any) -> None:
     buffer = sealed(4)
-    half = Half(buffer, "job")
+    arena = ArenaBuffer(buffer, "job")
     original = Table.encoded
 
     def hostile(self: Table) -> bytes:
@@ -365,10 +365,10 @@ def test_a_table_with_a_valid_digest_and_malicious_rows_is_refused(rows: Any) ->
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Table, "encoded", hostile)
-        write(half, 6)
+        write(arena, 6)
     with pytest.raises(SnapshotCorrupt):
-        half.read()
-    verdict = half.judge()
+        arena.read()
+    verdict = arena.judge()
     assert verdict is not None
     assert isinstance(verdict[1], SnapshotCorrupt)
 
@@ -376,29 +376,29 @@ def test_a_table_with_a_valid_digest_and_malicious_rows_is_refused(rows: Any) ->
 def test_a_wrong_step_plan_job_or_state_is_named_in_the_error() -> None:
     buffer = sealed(4)
     with pytest.raises(SnapshotIncomplete, match=r"another step \[step=4 fill=1 wanted=5\]"):
-        Half(buffer, "job").read(5)
+        ArenaBuffer(buffer, "job").read(5)
     with pytest.raises(SnapshotIncomplete, match="another plan"):
-        Half(buffer, "job").read(4, bytes(32))
+        ArenaBuffer(buffer, "job").read(4, bytes(32))
     with pytest.raises(SnapshotCorrupt, match="another job"):
-        Half(buffer, "other").read()
+        ArenaBuffer(buffer, "other").read()
     with pytest.raises(SnapshotCorrupt, match="not a snapshot buffer"):
-        Half(bytearray(8192), "job").read()
+        ArenaBuffer(bytearray(8192), "job").read()
     with pytest.raises(SnapshotIncomplete, match="EMPTY"):
-        Half(memory(), "job").read()
+        ArenaBuffer(memory(), "job").read()
     with pytest.raises(SnapshotCorrupt, match="smaller"):
-        Half(bytearray(100), "job")
+        ArenaBuffer(bytearray(100), "job")
 
 
 def test_a_fill_that_does_not_fit_leaves_the_previous_step_intact() -> None:
     buffer = sealed(4)
-    half = Half(buffer, "job")
+    arena = ArenaBuffer(buffer, "job")
     huge = [ArenaEntry("a", "weight", "F32", (1 << 20,), 0, 1 << 20)]
     with pytest.raises(SnapshotError, match="too small"):
-        half.begin(6, PLAN, 2, huge, META)
+        arena.begin(6, PLAN, 2, huge, META)
     with pytest.raises(SnapshotError, match="same piece twice"):
-        half.begin(6, PLAN, 2, [ENTRIES[0], ENTRIES[0]], META)
+        arena.begin(6, PLAN, 2, [ENTRIES[0], ENTRIES[0]], META)
     with pytest.raises(ValueError, match="not JSON compliant"):
-        half.begin(6, PLAN, 2, ENTRIES, float("nan"))
+        arena.begin(6, PLAN, 2, ENTRIES, float("nan"))
     check_whole(buffer, 4)
 
 
@@ -422,29 +422,29 @@ def test_new_memory_cannot_shrink_under_its_readers() -> None:
 
 
 def test_a_view_outlives_the_arena_that_it_was_taken_from() -> None:
-    mapped = MappedHalf(create(arena_bytes(ENTRIES, META)), "job", slot=0, index=0)
-    mapped.half.format()
-    placed = mapped.half.begin(1, PLAN, 0, ENTRIES, META)
-    view = mapped.half.view(placed[0])
+    mapped = MappedBuffer(create(arena_bytes(ENTRIES, META)), "job", slot=0, index=0)
+    mapped.buffer.format()
+    placed = mapped.buffer.begin(1, PLAN, 0, ENTRIES, META)
+    view = mapped.buffer.view(placed[0])
     view[:] = content(1, placed[0])
     mapped.close()
     mapped.close()
     assert bytes(view) == content(1, placed[0])
     with pytest.raises(ValueError, match="released"):
-        mapped.half.view(placed[0])
+        mapped.buffer.view(placed[0])
 
 
 def test_a_reader_cannot_change_what_it_reads() -> None:
     fd = create(arena_bytes(ENTRIES, META))
-    with MappedHalf(fd, "job", slot=0, index=0) as mapped:
-        mapped.half.format()
-        write(mapped.half, 4)
-        with MappedHalf(read_only(fd), "job", slot=0, index=0, writable=False) as reader:
-            entry = reader.half.read(4).entries[0]
-            reader.half.view(entry)[:4] = b"\xff" * 4
-            assert bytes(mapped.half.view(entry)) == content(4, entry)
+    with MappedBuffer(fd, "job", slot=0, index=0) as mapped:
+        mapped.buffer.format()
+        write(mapped.buffer, 4)
+        with MappedBuffer(read_only(fd), "job", slot=0, index=0, writable=False) as reader:
+            entry = reader.buffer.read(4).entries[0]
+            reader.buffer.view(entry)[:4] = b"\xff" * 4
+            assert bytes(mapped.buffer.view(entry)) == content(4, entry)
             with pytest.raises(AssertionError, match="private copy"):
-                reader.half.begin(6, PLAN, 0, ENTRIES, META)
+                reader.buffer.begin(6, PLAN, 0, ENTRIES, META)
 
 
 def _host(root: Path, *, available_kib: int, cgroup: str, files: dict[str, str]) -> str:

@@ -14,9 +14,9 @@ from holdfast.ckpt.ipc.daemon import own_socket
 from holdfast.ckpt.ipc.sockets import listen
 from holdfast.ckpt.parity import rebuild
 from holdfast.ckpt.parity.local_snapshots import Local
-from holdfast.ckpt.parity.options import ProtectorOptions
+from holdfast.ckpt.parity.options import ParityOptions
 from holdfast.ckpt.parity.peers import Peers
-from holdfast.ckpt.parity.service import Protector
+from holdfast.ckpt.parity.service import ParityService
 from holdfast.proto.errors import PeerLost
 from holdfast.proto.net.address import join
 from holdfast.runtime.testing.parity_cluster import DEADLINE_S, JOB, TOKEN, ParityCluster, ParityHost
@@ -25,11 +25,11 @@ pytestmark = pytest.mark.job
 
 
 class ThreadHost(ParityHost):
-    def start_protector(self):
+    def start_parity_service(self):
         peers = listen("127.0.0.1", 0, backlog=16)[0]
         self.address = join(*peers.getsockname()[:2])
         control = own_socket(self.control, "protector")
-        self.service = Protector(self.smp, control, peers, job=JOB, token=TOKEN, options=ProtectorOptions())
+        self.service = ParityService(self.manager_socket, control, peers, job=JOB, token=TOKEN, options=ParityOptions())
         self.thread = threading.Thread(target=self.service.run, daemon=True)
         self.thread.start()
 
@@ -45,7 +45,7 @@ class ThreadCluster(ParityCluster):
     def rebuild(self, host, slot, step):
         with self.hosts[host].client() as client:
             rebuilt = client.rebuild(slot, step, deadline_s=DEADLINE_S)
-        self.check(self.hosts[host], slot, rebuilt.half, step)
+        self.check(self.hosts[host], slot, rebuilt.index, step)
         return rebuilt.source
 
 

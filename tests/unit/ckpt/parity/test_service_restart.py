@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 from holdfast.ckpt.ipc import rpc
 from holdfast.ckpt.parity.encode import Encoder
-from holdfast.ckpt.parity.options import ProtectorOptions
+from holdfast.ckpt.parity.options import ParityOptions
 from holdfast.launcher.agent.services.daemons import Protection
 from holdfast.launcher.agent.services.process import LocalJob
 from holdfast.launcher.messages import Topology
@@ -23,7 +23,9 @@ def test_the_agent_sends_the_topology_again_after_it_had_no_free_descriptor(tmp_
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(rpc, "socket", SimpleNamespace(**{**vars(socket), "socket": no_descriptor}))
-    protection = Protection(LocalJob("job", "token", tmp_path), "protector", smp="smp", bind="", on_refused=print)
+    protection = Protection(
+        LocalJob("job", "token", tmp_path), "protector", manager_socket="smp", bind="", on_refused=print
+    )
     try:
         protection.topology(Topology(1, {}))
         assert [attempts.acquire(timeout=30.0) for _ in range(2)] == [True, True]
@@ -32,7 +34,7 @@ def test_the_agent_sends_the_topology_again_after_it_had_no_free_descriptor(tmp_
 
 
 def test_an_encoder_waits_for_the_ranks_only_while_they_still_hold_its_newest_step():
-    sources = SimpleNamespace(local=None, peers=None, options=ProtectorOptions(keep_s=600.0))
+    sources = SimpleNamespace(local=None, peers=None, options=ParityOptions(keep_s=600.0))
     encoder = Encoder(sources, SimpleNamespace(keep=5, protected=lambda: 6), None, None)
     assert encoder._spare(14, {6, 14})
     assert not encoder._spare(14, {5, 14})

@@ -13,13 +13,13 @@ import xxhash
 from holdfast.ckpt.ipc.handshake import Key
 from holdfast.ckpt.ipc.rpc import WIDE, Call, Server
 from holdfast.ckpt.ipc.sockets import listen
-from holdfast.ckpt.memory.arena import ArenaEntry, Half, HeaderWord, arena_bytes
-from holdfast.ckpt.memory.client import HalfInfo
+from holdfast.ckpt.memory.arena import ArenaBuffer, ArenaEntry, HeaderWord, arena_bytes
+from holdfast.ckpt.memory.client import BufferInfo
 from holdfast.ckpt.memory.digest import digest_of
 from holdfast.ckpt.parity.change_signal import ChangeCounter
 from holdfast.ckpt.parity.client import NO_DUTY, ProtectedPage
 from holdfast.ckpt.parity.encode import Duty, _Pusher
-from holdfast.ckpt.parity.options import BLOCK_BYTES, ProtectorOptions
+from holdfast.ckpt.parity.options import BLOCK_BYTES, ParityOptions
 from holdfast.ckpt.parity.peers import Peers, parse_inventory
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Redundancy, SlotInfo
@@ -34,7 +34,7 @@ from holdfast.ckpt.parity.seal_record import (
     measure,
 )
 from holdfast.ckpt.parity.shared_page import ProtectedPageWriter
-from holdfast.ckpt.parity.store import WholeParity, choose_half
+from holdfast.ckpt.parity.store import CompleteParity, choose_buffer
 from holdfast.ckpt.parity.stripe_reader import Sources
 from holdfast.proto.errors import ProtocolViolation, SnapshotError, SnapshotIncomplete
 
@@ -42,24 +42,24 @@ JOB = "job"
 ENTRIES = [ArenaEntry("w", "weight", "U8", (5000,), 0, 5000), ArenaEntry("r", "extra", "U8", (70,), 0, 70)]
 
 
-def sealed(metadata: Any = None) -> tuple[Half, SealRecord, bytes]:
+def sealed(metadata: Any = None) -> tuple[ArenaBuffer, SealRecord, bytes]:
     """A sealed buffer, its record and its tail."""
-    half = Half(bytearray(arena_bytes(ENTRIES, metadata)), JOB)
-    half.format()
-    for entry in half.begin(7, bytes(32), 2, ENTRIES, metadata):
-        half.view(entry)[:] = random.Random(entry.name).randbytes(entry.nbytes)
-    half.finish()
-    found = half.judge()
+    buffer = ArenaBuffer(bytearray(arena_bytes(ENTRIES, metadata)), JOB)
+    buffer.format()
+    for entry in buffer.begin(7, bytes(32), 2, ENTRIES, metadata):
+        buffer.view(entry)[:] = random.Random(entry.name).randbytes(entry.nbytes)
+    buffer.finish()
+    found = buffer.judge()
     assert found is not None
     assert isinstance(found[1], bytes)
-    half.seal(found[0], found[1])
+    buffer.seal(found[0], found[1])
     offset, length, data_bytes = map(
-        half.word, (HeaderWord.TABLE_OFFSET, HeaderWord.TABLE_BYTES, HeaderWord.DATA_BYTES)
+        buffer.word, (HeaderWord.TABLE_OFFSET, HeaderWord.TABLE_BYTES, HeaderWord.DATA_BYTES)
     )
-    end = image_end_of(half.read(7), offset)
-    chunks, digest = measure(half.memory, [(0, end - 4096)], first=4096, data_bytes=data_bytes)
-    assert digest == half.sealed_digest().hex()
-    tail = bytes(half.memory[end : offset + length])
+    end = image_end_of(buffer.read(7), offset)
+    chunks, digest = measure(buffer.memory, [(0, end - 4096)], first=4096, data_bytes=data_bytes)
+    assert digest == buffer.sealed_digest().hex()
+    tail = bytes(buffer.memory[end : offset + length])
     record = SealRecord(
         slot=3,
         step=7,
@@ -75,7 +75,7 @@ def sealed(metadata: Any = None) -> tuple[Half, SealRecord, bytes]:
         placement=-1,
         chunks=chunks,
     )
-    return half, record, tail
+    return buffer, record, tail
 
 
 # ---- records --------------------------------------------------------------------------------------------
@@ -144,8 +144,8 @@ def test_chunks_are_clipped_to_the_image_and_what_they_leave_is_the_last_one() -
 
 def test_the_image_ends_at_the_extra_of_replicated_state_only() -> None:
     for metadata, whole in (({"replicated": True}, False), ({"replicated": 1}, True), (None, True)):
-        half, record, tail = sealed(metadata)
-        table = half.read()
+        buffer, record, tail = sealed(metadata)
+        table = buffer.read()
         assert (record.image_end == record.table_offset) == whole
         if not whole:
             assert record.image_end == table.entries[1].offset
@@ -166,24 +166,24 @@ def test_a_chunk_that_is_not_in_a_record_is_an_error_and_no_other_chunk() -> Non
     ("kept", "keep", "everywhere", "overwritten"),
     [
         ([], -1, set(), 0),
-        ([WholeParity(0, 1, 5)], -1, set(), 1),
-        ([WholeParity(1, 1, 5)], 5, set(), 0),
-        ([WholeParity(0, 1, 5), WholeParity(1, 1, 6)], -1, set(), 0),
-        ([WholeParity(0, 1, 6), WholeParity(1, 1, 5)], -1, set(), 1),
-        ([WholeParity(0, 1, 5), WholeParity(1, 1, 6)], 5, set(), 1),
-        ([WholeParity(0, 1, 5), WholeParity(1, 1, 6)], 6, set(), 0),
-        ([WholeParity(0, 1, 5), WholeParity(1, 1, 6)], -1, {(1, 5)}, 1),
-        ([WholeParity(0, 1, 5), WholeParity(1, 1, 6)], -1, {(1, 5), (1, 6)}, 0),
-        ([WholeParity(0, 1, 6), WholeParity(1, 2, 6)], 6, set(), 1),
-        ([WholeParity(0, 1, 6), WholeParity(1, 2, 6)], 6, {(2, 6)}, 0),
-        ([WholeParity(0, 2, 6), WholeParity(1, 1, 6)], 6, set(), 0),
-        ([WholeParity(0, 1, 9), WholeParity(1, 2, 6)], 6, set(), 0),
+        ([CompleteParity(0, 1, 5)], -1, set(), 1),
+        ([CompleteParity(1, 1, 5)], 5, set(), 0),
+        ([CompleteParity(0, 1, 5), CompleteParity(1, 1, 6)], -1, set(), 0),
+        ([CompleteParity(0, 1, 6), CompleteParity(1, 1, 5)], -1, set(), 1),
+        ([CompleteParity(0, 1, 5), CompleteParity(1, 1, 6)], 5, set(), 1),
+        ([CompleteParity(0, 1, 5), CompleteParity(1, 1, 6)], 6, set(), 0),
+        ([CompleteParity(0, 1, 5), CompleteParity(1, 1, 6)], -1, {(1, 5)}, 1),
+        ([CompleteParity(0, 1, 5), CompleteParity(1, 1, 6)], -1, {(1, 5), (1, 6)}, 0),
+        ([CompleteParity(0, 1, 6), CompleteParity(1, 2, 6)], 6, set(), 1),
+        ([CompleteParity(0, 1, 6), CompleteParity(1, 2, 6)], 6, {(2, 6)}, 0),
+        ([CompleteParity(0, 2, 6), CompleteParity(1, 1, 6)], 6, set(), 0),
+        ([CompleteParity(0, 1, 9), CompleteParity(1, 2, 6)], 6, set(), 0),
     ],
 )
 def test_the_retained_buffer_and_one_complete_everywhere_are_not_overwritten(
-    kept: list[WholeParity], keep: int, everywhere: set[tuple[int, int]], overwritten: int
+    kept: list[CompleteParity], keep: int, everywhere: set[tuple[int, int]], overwritten: int
 ) -> None:
-    assert choose_half(kept, keep, lambda number, step: (number, step) in everywhere) == overwritten
+    assert choose_buffer(kept, keep, lambda number, step: (number, step) in everywhere) == overwritten
 
 
 @pytest.mark.parametrize(
@@ -200,7 +200,7 @@ def test_the_retained_buffer_and_one_complete_everywhere_are_not_overwritten(
 def test_a_rebuilt_step_replaces_an_incomplete_buffer_or_else_the_older(
     held: list[tuple[int, str]], filled: int
 ) -> None:
-    there = [HalfInfo(3, half, step, state, 100) for half, (step, state) in enumerate(held)]
+    there = [BufferInfo(3, buffer, step, state, 100) for buffer, (step, state) in enumerate(held)]
     assert least_needed([0, 1], there) == filled
     assert least_needed([1], there) == 1, "the other one was not offered"
 
@@ -306,7 +306,7 @@ def test_a_chunk_of_parity_is_reported_complete_only_if_every_block_was_accepted
         return {}
 
     listener, address = listen("127.0.0.1")
-    key, options = Key("job", "token"), ProtectorOptions()
+    key, options = Key("job", "token"), ParityOptions()
     server = Server(listener, key.welcome, {op: (("peer",), take) for op in ("write", "written")}, limits=WIDE)
     serving = threading.Thread(target=server.run)
     serving.start()
@@ -329,7 +329,7 @@ def test_a_rebuild_of_another_step_ends_the_one_before_and_begins_when_that_has_
     unused: Any = None
     deadline = time.monotonic() + 20.0
     before, after = (
-        SlotRebuild(unused, unused, unused, RebuildCounters(), 1, step, 0, halves=(0, 1), deadline=deadline)
+        SlotRebuild(unused, unused, unused, RebuildCounters(), 1, step, 0, buffers=(0, 1), deadline=deadline)
         for step in (5, 4)
     )
 

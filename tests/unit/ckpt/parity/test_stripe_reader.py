@@ -13,10 +13,10 @@ import pytest
 
 from holdfast.ckpt.ipc.handshake import Key
 from holdfast.ckpt.ipc.rpc import WIDE, Server
-from holdfast.ckpt.memory.arena import ArenaEntry, Half, HalfState, HeaderWord, arena_bytes
+from holdfast.ckpt.memory.arena import ArenaBuffer, ArenaEntry, BufferState, HeaderWord, arena_bytes
 from holdfast.ckpt.parity.change_signal import ChangeCounter
-from holdfast.ckpt.parity.local_snapshots import Local, LocalHalf
-from holdfast.ckpt.parity.options import BLOCK_BYTES, ProtectorOptions
+from holdfast.ckpt.parity.local_snapshots import Local, LocalBuffer
+from holdfast.ckpt.parity.options import BLOCK_BYTES, ParityOptions
 from holdfast.ckpt.parity.peer_requests import PeerService
 from holdfast.ckpt.parity.peers import Peers
 from holdfast.ckpt.parity.seal_record import BlockDigests, SealRecord, blocks_of, measure
@@ -28,26 +28,26 @@ NO: Any = None
 """Stands in for collaborators that these tests do not use: the snapshot manager and the parity store."""
 
 
-def held(nbytes: int, seed: int) -> LocalHalf:
+def held(nbytes: int, seed: int) -> LocalBuffer:
     """A sealed buffer with its record, in memory of this process."""
     entries = [ArenaEntry("w", "weight", "U8", (nbytes,), 0, nbytes)]
-    half = Half(bytearray(arena_bytes(entries, None)), JOB)
-    half.format()
-    for entry in half.begin(7, bytes(32), 0, entries, None):
-        half.view(entry)[:] = random.Random(seed).randbytes(entry.nbytes)
-    half.finish()
-    end, length, data = map(half.word, (HeaderWord.TABLE_OFFSET, HeaderWord.TABLE_BYTES, HeaderWord.DATA_BYTES))
-    chunks, digest = measure(half.memory, [(0, nbytes)], first=4096, data_bytes=data)
+    buffer = ArenaBuffer(bytearray(arena_bytes(entries, None)), JOB)
+    buffer.format()
+    for entry in buffer.begin(7, bytes(32), 0, entries, None):
+        buffer.view(entry)[:] = random.Random(seed).randbytes(entry.nbytes)
+    buffer.finish()
+    end, length, data = map(buffer.word, (HeaderWord.TABLE_OFFSET, HeaderWord.TABLE_BYTES, HeaderWord.DATA_BYTES))
+    chunks, digest = measure(buffer.memory, [(0, nbytes)], first=4096, data_bytes=data)
     record = SealRecord(0, 7, 1, bytes(32).hex(), 0, end, length, data, end, digest, bytes(16).hex(), 1, chunks)
-    return LocalHalf(0, 0, 1, half, HalfState.SEALED, 7, 1, record)
+    return LocalBuffer(0, 0, 1, buffer, BufferState.SEALED, 7, 1, record)
 
 
 @dataclass
 class Machine:
     """A host that serves one buffer and records the corruption reports that it receives."""
 
-    held: LocalHalf
-    suspected: list[LocalHalf] = field(default_factory=list)
+    held: LocalBuffer
+    suspected: list[LocalBuffer] = field(default_factory=list)
     server: Server = NO
     address: str = ""
 
@@ -78,7 +78,7 @@ Start = Callable[..., tuple[list[Machine], Sources]]
 def start() -> Iterator[Start]:
     servers: list[Server] = []
 
-    def made(*nbytes: int, options: ProtectorOptions = ProtectorOptions()) -> tuple[list[Machine], Sources]:  # noqa: B008
+    def made(*nbytes: int, options: ParityOptions = ParityOptions()) -> tuple[list[Machine], Sources]:  # noqa: B008
         machines = [Machine(held(size, 5)) for size in nbytes]
         for machine in machines:
             machine.start(socket.create_server(("127.0.0.1", 0)))
@@ -146,15 +146,15 @@ def test_a_flipped_bit_anywhere_in_what_was_asked_for_at_once_is_found_at_its_bl
 def test_bytes_of_the_next_fill_are_never_returned_and_are_not_reported_as_corruption(start: Start) -> None:
     # More data is in flight than the sockets hold, so the buffer is overwritten while the host is sending. If this
     # thread is descheduled, that happens between two blocks, and the host reports at once that the data is gone.
-    machines, sources = start(20 * BLOCK_BYTES, options=ProtectorOptions(window=16))
+    machines, sources = start(20 * BLOCK_BYTES, options=ParityOptions(window=16))
     machine = machines[0]
     right = [machine.right(block) for block in range(20)]
     found = []
     with reader(sources, machines) as one:
         found.append(taken(one, 0))
         entries = [ArenaEntry("w", "weight", "U8", (20 * BLOCK_BYTES,), 0, 20 * BLOCK_BYTES)]
-        for entry in machine.held.half.begin(8, bytes(32), 0, entries, None):
-            machine.held.half.view(entry)[:] = bytes(entry.nbytes)
+        for entry in machine.held.buffer.begin(8, bytes(32), 0, entries, None):
+            machine.held.buffer.view(entry)[:] = bytes(entry.nbytes)
         with pytest.raises(SnapshotIncomplete, match=r"overwritten while it was read|not on this host"):
             found += [taken(one, block) for block in range(1, 20)]
     assert found == right[: len(found)]

@@ -102,12 +102,12 @@ def test_tensors_of_any_size_are_uploaded_from_ranges_that_cut_their_chunks(
 
 
 def test_an_outage_costs_one_checkpoint_and_retention_removes_what_it_left(
-    s3: Moto, shelf: Any, page: Any, monkeypatch: pytest.MonkeyPatch
+    s3: Moto, fake_manager: Any, page: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retry, "TRIES", 1)
     folder = s3.root / "run"
-    run, known = Run(shelf, page, folder, keep=1), KnownSteps(folder)
-    fill(shelf, 0, 10)
+    run, known = Run(fake_manager, page, folder, keep=1), KnownSteps(folder)
+    fill(fake_manager, 0, 10)
     run.await_(lambda: run.news and page.due == 20)
     assert list(known()) == [10]
 
@@ -123,7 +123,7 @@ def test_an_outage_costs_one_checkpoint_and_retention_removes_what_it_left(
         return None if request.path.endswith(".safetensors") else (503, "SlowDown")
 
     s3.intercept = outage
-    fill(shelf, 1, 20)
+    fill(fake_manager, 1, 20)
     run.await_(lambda: len(run.news) == 2 and page.due == 30)
     assert set(due_in_outage) == {NO_STEP}, "ranks retain no snapshot while the saver waits for the store"
     assert run.news[1]["storage"]
@@ -134,7 +134,7 @@ def test_an_outage_costs_one_checkpoint_and_retention_removes_what_it_left(
     s3.intercept = lambda _: None
     assert (folder / "step-00000020").files()
     s3.requests.clear()
-    fill(shelf, 0, 30)
+    fill(fake_manager, 0, 30)
     run.await_(lambda: len(run.news) == 3)
     assert run.end() == ["checkpoint_written 10", "checkpoint_failed 20", "checkpoint_written 30"]
     assert list(committed_steps(folder)) == [30]

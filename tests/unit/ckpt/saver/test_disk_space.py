@@ -15,7 +15,7 @@ from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.ckpt.universal.disk import Disk
 from holdfast.ckpt.universal.retention import Candidate, plan_prune, read_latest
 
-from support.fake_manager import Shelf
+from support.fake_manager import FakeManager
 from support.saver import Run, fill
 from support.saver_hosts import await_, check, keep
 
@@ -39,18 +39,18 @@ class Quota(Disk):
         self.left_after_removal.append(len(committed_steps(self.folder)))
 
 
-def train(run: Run, on: Shelf, steps: range) -> None:
+def train(run: Run, on: FakeManager, steps: range) -> None:
     for number, step in enumerate(steps):
         fill(on, number % 2, step)
         run.await_(lambda step=step: run.page.due == step + 10)
 
 
 @pytest.mark.parametrize("room", [2, 3])
-def test_every_due_step_is_written(room: int, shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:
+def test_every_due_step_is_written(room: int, fake_manager: FakeManager, page: SaverPage, tmp_path: Path) -> None:
     disk = Quota(tmp_path / "runs", room)
-    run = Run(shelf, page, disk.folder, disk, keep=room)
-    train(run, shelf, range(10, 60, 10))
-    fill(shelf, 1, 53)
+    run = Run(fake_manager, page, disk.folder, disk, keep=room)
+    train(run, fake_manager, range(10, 60, 10))
+    fill(fake_manager, 1, 53)
     assert run.end() == [f"checkpoint_written {step}" for step in (10, 20, 30, 40, 50, 53)]
     assert list(committed_steps(disk.folder)) == [40, 50, 53][-room:]
     assert min(disk.left_after_removal) == room - 1
@@ -61,34 +61,36 @@ def test_every_due_step_is_written(room: int, shelf: Shelf, page: SaverPage, tmp
 def test_room_is_made_before_the_write_if_free_space_shows_the_need(
     free: int,
     refused: int,
-    shelf: Shelf,
+    fake_manager: FakeManager,
     page: SaverPage,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("holdfast.ckpt.saver.disk_space.free_bytes", lambda path: free)
     disk = Quota(tmp_path / "runs", 2)
-    run = Run(shelf, page, disk.folder, disk, keep=2)
-    train(run, shelf, range(10, 40, 10))
+    run = Run(fake_manager, page, disk.folder, disk, keep=2)
+    train(run, fake_manager, range(10, 40, 10))
     run.end()
     assert (list(committed_steps(disk.folder)), disk.refused) == ([20, 30], refused)
 
 
-def test_the_only_checkpoint_stays(shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:
+def test_the_only_checkpoint_stays(fake_manager: FakeManager, page: SaverPage, tmp_path: Path) -> None:
     disk = Quota(tmp_path / "runs", 1)
-    run = Run(shelf, page, disk.folder, disk, keep=1)
-    train(run, shelf, range(10, 30, 10))
+    run = Run(fake_manager, page, disk.folder, disk, keep=1)
+    train(run, fake_manager, range(10, 30, 10))
     assert run.end()[:2] == ["checkpoint_written 10", "checkpoint_failed 20"]
     assert "the disk must hold two" in run.news[1]["reason"]
     assert (read_latest(disk.folder).name, run.saved, page.failed) == ("step-00000010", [False], True)
 
 
-def test_a_disk_that_others_fill_costs_one_old_checkpoint(shelf: Shelf, page: SaverPage, tmp_path: Path) -> None:
+def test_a_disk_that_others_fill_costs_one_old_checkpoint(
+    fake_manager: FakeManager, page: SaverPage, tmp_path: Path
+) -> None:
     disk = Quota(tmp_path / "runs", 9)
-    run = Run(shelf, page, disk.folder, disk, keep=3)
-    train(run, shelf, range(10, 50, 10))
+    run = Run(fake_manager, page, disk.folder, disk, keep=3)
+    train(run, fake_manager, range(10, 50, 10))
     disk.room = 0
-    train(run, shelf, range(50, 90, 10))
+    train(run, fake_manager, range(50, 90, 10))
     run.end()
     assert list(committed_steps(disk.folder)) == [30, 40]
 
@@ -96,16 +98,16 @@ def test_a_disk_that_others_fill_costs_one_old_checkpoint(shelf: Shelf, page: Sa
 @pytest.mark.parametrize("known", [False, True], ids=["found by the saver", "found by the manager"])
 def test_saving_an_older_step_instead_of_a_damaged_last_one_is_not_reported_as_success(
     known: bool,
-    shelf: Shelf,
+    fake_manager: FakeManager,
     page: SaverPage,
     tmp_path: Path,
 ) -> None:
-    fill(shelf, 0, 6)
-    fill(shelf, 1, 7)
-    shelf.half(1, 1).half.memory[4096 + 3] ^= 1
+    fill(fake_manager, 0, 6)
+    fill(fake_manager, 1, 7)
+    fake_manager.buffer(1, 1).buffer.memory[4096 + 3] ^= 1
     if known:
-        shelf.half(1, 1).half.condemn(shelf.list()[-1].fill)
-    run = Run(shelf, page, tmp_path / "runs")
+        fake_manager.buffer(1, 1).buffer.condemn(fake_manager.list()[-1].fill)
+    run = Run(fake_manager, page, tmp_path / "runs")
     assert (run.end()[-1], run.saved) == ("checkpoint_written 6", [False])
 
 

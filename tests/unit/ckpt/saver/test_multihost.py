@@ -161,16 +161,16 @@ def test_replicated_state_marked_as_such_is_saved_like_any_other(team: Any, runs
     hosts = team(None, None)
     for slot, host in enumerate(hosts):
         host.fill(slot, 0, 10, f"{slot}.w", replica=slot, replicas=2)
-        half = host.shelf.half(slot, 0).half
-        table = half.read(10)
+        buffer = host.fake_manager.buffer(slot, 0).buffer
+        table = buffer.read(10)
         marked = {"replicated": True, "blob": table.metadata}
-        kept = [bytes(half.view(entry)) for entry in table.entries]
-        for entry, data in zip(half.begin(10, bytes(32), 0, table.entries, marked), kept, strict=True):
-            half.view(entry)[:] = data
-        half.finish()
-        judged = half.judge()
+        kept = [bytes(buffer.view(entry)) for entry in table.entries]
+        for entry, data in zip(buffer.begin(10, bytes(32), 0, table.entries, marked), kept, strict=True):
+            buffer.view(entry)[:] = data
+        buffer.finish()
+        judged = buffer.judge()
         assert judged is not None
-        half.seal(judged[0], judged[1])  # type: ignore[arg-type]
+        buffer.seal(judged[0], judged[1])  # type: ignore[arg-type]
     hosts[0].page.reserved = 10
     await_(lambda: hosts[0].page.due == 20, hosts[0].news)
     check(runs / "step-00000010", 10, ["0.w", "1.w"])
@@ -345,13 +345,13 @@ def test_a_share_is_copied_on_a_host_where_it_is_complete_and_every_rank_needs_o
 
 def test_a_tie_between_stages_on_two_hosts_is_an_alias_only_if_both_copies_are_equal(team: Any, runs: Path) -> None:
     hosts = team(None, None)
-    for half, (step, second) in enumerate([(10, values("0.w", 10)), (20, values("0.w", 20) + np.float32(1e-3))]):
+    for buffer, (step, second) in enumerate([(10, values("0.w", 10)), (20, values("0.w", 20) + np.float32(1e-3))]):
         for slot, value in enumerate((values("0.w", step), second)):
             name = f"{slot}.w"
             where = origin(hosted=[slot], ties=[["0.w", "1.w"]])
             settings = {"lr": 0.1, "names": [name]}
             tensors = {(name, "weight"): value, (name, "exp_avg"): value * 0.5}
-            hosts[slot].shelf.fill(slot, half, step, tensors, groups=[settings], scalars={}, origin=where)
+            hosts[slot].fake_manager.fill(slot, buffer, step, tensors, groups=[settings], scalars={}, origin=where)
         hosts[0].page.reserved = step
         await_(lambda step=step: hosts[0].page.due == step + 10, hosts[0].news)
     first, later = (open_checkpoint(path) for path in committed_steps(runs).values())
@@ -366,7 +366,9 @@ def test_columns_of_two_hosts_and_a_shard_that_differs_between_replicas_are_all_
     shards = [(outer, whole[:, [0, 4, 5]]), (inner, whole[:, 1:4]), (inner, -whole[:, 1:4])]
     for slot, (host, (selection, shard)) in enumerate(zip(hosts, shards, strict=True)):
         where = {"origin": origin(hosted=[0], replica=slot, replicas=3), "groups": [], "scalars": {}}
-        host.shelf.fill(slot, 0, 10, {("w", "weight"): shard}, {("w", "weight"): (whole.shape, selection)}, **where)
+        host.fake_manager.fill(
+            slot, 0, 10, {("w", "weight"): shard}, {("w", "weight"): (whole.shape, selection)}, **where
+        )
     hosts[0].page.reserved = 10
     await_(lambda: hosts[0].page.due == 20, hosts[0].news)
     with Reader(open_checkpoint(runs / "step-00000010")) as reader:

@@ -123,16 +123,18 @@ def test_a_program_that_was_about_to_start_when_its_agent_was_killed_is_killed_t
 
 
 def test_the_parity_service_exits_when_the_script_reaches_its_next_trainer(tmp_path: Path) -> None:
-    protector = Protection(LocalJob("j", "t", tmp_path), "p", smp="s", bind="", on_refused=lambda why: None)
-    protector.command = ("sh", "-c", "exec sleep 100")
-    protector.child.start()
+    parity_service = Protection(
+        LocalJob("j", "t", tmp_path), "p", manager_socket="s", bind="", on_refused=lambda why: None
+    )
+    parity_service.command = ("sh", "-c", "exec sleep 100")
+    parity_service.child.start()
     try:
-        process = ProcessHandle(protector.child.pid)
-        protector.follow(2)
+        process = ProcessHandle(parity_service.child.pid)
+        parity_service.follow(2)
         assert process.exited(60)
         process.close()
     finally:
-        protector.close()
+        parity_service.close()
 
 
 # ---- signals -------------------------------------------------------------------------------------------------

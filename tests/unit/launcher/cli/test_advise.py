@@ -12,10 +12,10 @@ import pytest
 from holdfast.ckpt.parity.placement.place import place, survivable
 from holdfast.ckpt.parity.placement.redundancy import NONE, HostInfo, Redundancy, SlotInfo
 from holdfast.launcher.cli import main
-from holdfast.launcher.goodput_model import MONTH_S, UnitCosts, Workload, calibrated, estimate
+from holdfast.launcher.goodput_model import MONTH_S, LayerCosts, Workload, calibrated, estimate
 
 SMALL = Workload(hosts=8, ranks_per_host=1, state=1 << 20, step_s=1.0)
-COSTS = UnitCosts(rank_recovery_s=3.0, host_recovery_s=9.0, coordinator_s=0.0)
+COSTS = LayerCosts(rank_recovery_s=3.0, host_recovery_s=9.0, coordinator_s=0.0)
 JOB = ["advise", "--hosts", "64", "--state", "1T", "--step", "10s", "--host-failures", "10"]
 
 

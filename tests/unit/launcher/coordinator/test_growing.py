@@ -90,7 +90,7 @@ def test_a_new_rank_leaves_when_the_next_trainer_has_no_work_for_it(home: tuple[
 @pytest.mark.parametrize("interleave", [1, 2])
 def test_every_rank_has_work_in_one_stage_at_any_size_that_a_job_grows_to(interleave: int) -> None:
     partitioner = Partitioner(
-        2, home=stages_of(grid_plan(units=8, stages=2, microbatches=4, replicas=1, interleave=interleave))
+        2, home=stages_of(grid_plan(layers=8, stages=2, microbatches=4, replicas=1, interleave=interleave))
     )
     for size in range(3, partitioner.most_ranks() + 1):
         partition = partitioner._wanted(frozenset(range(size)), 2, None)

@@ -8,7 +8,7 @@ import pytest
 
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.placement.parity_placement import PLACEMENTS_KEPT, REBUILDS_TRIED, fitting
-from holdfast.launcher.coordinator.state.actions import Action, Probe, Record, StepDown, Tell, WelcomeAgent
+from holdfast.launcher.coordinator.state.actions import Action, Probe, Publish, Record, StepDown, WelcomeAgent
 from holdfast.launcher.coordinator.state.membership import State
 from holdfast.launcher.messages import SILENT_NS
 from holdfast.proto.messages import (
@@ -145,7 +145,7 @@ def test_a_host_that_comes_back_gets_a_new_number_and_is_refused_under_the_old_o
     actions = cluster.hello(told)
     assert actions[0] == WelcomeAgent(3)
     assert event(actions, "host_joined")["host"] == 3
-    assert 3 in topology_of(actions, 3).protectors
+    assert 3 in topology_of(actions, 3).parity_services
 
 
 def test_a_rank_that_left_but_did_not_end_is_started_again_where_its_host_is_lost() -> None:
@@ -174,7 +174,7 @@ def test_the_last_state_is_found_although_the_ranks_that_hold_it_have_left() -> 
     assert of(StopJob, actions) == []
     (form,) = of(Form, actions)
     assert isinstance(form, Form)
-    assert (form.resume_step, form.members[0].source.rung) == (UNTIL, "parity")
+    assert (form.resume_step, form.members[0].source.kind) == (UNTIL, "parity")
 
 
 def test_a_host_whose_ranks_have_all_ended_takes_nothing_with_it() -> None:
@@ -279,10 +279,10 @@ def test_a_generation_on_other_hosts_waits_until_every_required_agent_has_acknow
     assert laid is not None
     assert laid.number == 1, "the rebuild needs the old parity, so it must not be replaced yet"
     assert of(Form, cluster.learn(1)) == [], "one of them is missing"
-    stale = cluster.job.on_agent_learnt(1, cluster.job.term, told.number - 1)
-    foreign = cluster.job.on_agent_learnt(1, Term(3, "another"), told.number)
+    stale = cluster.job.on_agent_acknowledged(1, cluster.job.term, told.number - 1)
+    foreign = cluster.job.on_agent_acknowledged(1, Term(3, "another"), told.number)
     assert of(Form, stale + foreign) == []
-    actions = cluster.job.on_agent_learnt(1, cluster.job.term, told.number)
+    actions = cluster.job.on_agent_acknowledged(1, cluster.job.term, told.number)
     (form,) = of(Form, actions)
     assert isinstance(form, Form)
     assert form.generation == 2
@@ -332,7 +332,7 @@ def test_a_takeover_during_a_change_needs_both_memberships_until_the_newer_is_co
     number = published_state(actions).number
     assert number > 1 << 32, "higher than any number that its predecessor may have sent"
     for index in (0, 1, 2):
-        actions = job.on_agent_learnt(index, job.term, number)
+        actions = job.on_agent_acknowledged(index, job.term, number)
     assert job.quorum.committed == ({0: 0, 1: 1, 2: 2, 3: 0},)
     assert published_state(actions).before == ()
 
@@ -371,7 +371,7 @@ def test_hosts_that_all_ended_their_ranks_resume_together_under_the_next_coordin
         actions += job.on_agent_hello(cluster.now_ns, replace(host(index), index=-1), [])
     assert of(StepDown, actions) == []
     assert {adopt.rank for adopt in actions if isinstance(adopt, Adopt)} == {0, 1, 2}
-    assert topology_of(actions, 5).protectors == {n: f"host{n % 3}:3" for n in range(6)}, (
+    assert topology_of(actions, 5).parity_services == {n: f"host{n % 3}:3" for n in range(6)}, (
         "a host's shards are requested under the number that the placement has for it"
     )
 
@@ -386,10 +386,10 @@ def test_the_first_generation_gets_a_placement_that_is_sent_to_every_host() -> N
     assert form.placement == cluster.job.membership.generation == 1
     for me in range(3):
         told = topology_of(cluster.formed, me)
-        assert told.protectors == {h: f"host{h}:3" for h in range(3)}
+        assert told.parity_services == {h: f"host{h}:3" for h in range(3)}
         assert told.placement == published_state(cluster.formed).placements[0]
     order = [type(action) for action in cluster.formed]
-    assert order.index(Tell) < order.index(Form), "hosts get the placement before the ranks resume"
+    assert order.index(Publish) < order.index(Form), "hosts get the placement before the ranks resume"
 
 
 def test_a_placement_stays_while_hosts_and_sizes_do_and_then_gets_a_higher_number() -> None:
@@ -529,7 +529,7 @@ def test_a_lost_rank_is_rebuilt_from_what_others_hold() -> None:
     (form,) = of(Form, cluster.join({0: 5, 1: 5, 2: -1}))
     assert isinstance(form, Form)
     assert form.resume_step == 5
-    assert {rank: source.rung for rank, source in form.sources.items()} == {0: "live", 1: "live", 2: "parity"}
+    assert {rank: source.kind for rank, source in form.sources.items()} == {0: "live", 1: "live", 2: "parity"}
 
 
 def test_survivors_go_back_to_the_step_that_has_parity() -> None:
@@ -540,7 +540,7 @@ def test_survivors_go_back_to_the_step_that_has_parity() -> None:
     (form,) = of(Form, cluster.join({0: 5, 1: 5, 2: -1}))
     assert isinstance(form, Form)
     assert form.resume_step == 4
-    assert {rank: source.rung for rank, source in form.sources.items()} == {0: "snapshot", 1: "snapshot", 2: "parity"}
+    assert {rank: source.kind for rank, source in form.sources.items()} == {0: "snapshot", 1: "snapshot", 2: "parity"}
 
 
 def test_parity_of_another_step_does_not_help() -> None:

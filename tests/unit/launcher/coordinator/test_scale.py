@@ -19,16 +19,16 @@ from holdfast.launcher.messages import BEAT_NS, AgentHello, ClusterChange, Clust
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import (
+    Acknowledged,
     Fence,
     Form,
     HeldParity,
     Hello,
     Join,
-    Learnt,
+    LayerCost,
     RankExited,
     RankMessage,
     RankStarted,
-    UnitCost,
 )
 from holdfast.proto.net.codec import body_of, envelope
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
@@ -57,7 +57,7 @@ class Cluster:
             peers,
             dict.fromkeys(peers, frozenset({STEP})),
             stages=() if rank else tuple(Stage(1, ranks, (2,) * ON_HOST) for ranks in self._hosts),
-            costs={rank // ON_HOST: UnitCost(1.0, 1)},
+            costs={rank // ON_HOST: LayerCost(1.0, 1)},
             image_bytes=1 << 20,
             address=b"somewhere",
             links=(rank ^ 1, rank ^ ON_HOST),
@@ -77,7 +77,7 @@ class Cluster:
             case Fence(generation):
                 return [(at, replace(self.joins[at[0]], generation=generation)) for at in send.streams]
             case (ClusterState() as state) | ClusterChange(_, state):
-                return [(at, Learnt(state.term, state.number)) for at in send.streams]
+                return [(at, Acknowledged(state.term, state.number)) for at in send.streams]
             case Form(generation) as form:
                 self.form = form
                 for rank, join in self.joins.items():
@@ -104,7 +104,7 @@ class Cluster:
         self.lines, self.joins[rank] = 0, replace(self._join(rank), incarnation=1, live_step=NO_STEP, links=())
         host, hello = f"host-{rank // ON_HOST}", Hello(rank, 1, 1, rank // ON_HOST, len(self.joins))
         self.say([(host, RankExited(rank, 0, "SIGKILL")), (host, RankStarted(rank, 1, 2)), ((rank, 1), hello)])
-        assert self.form.sources[rank].rung == "snapshot"
+        assert self.form.sources[rank].kind == "snapshot"
         return self
 
 

@@ -87,7 +87,7 @@ class Cluster:
     def on_loop(self, work: Any) -> Any:
         return asyncio.run_coroutine_threadsafe(work, self.loop).result(DEADLINE_S)
 
-    def hear(self, control: Noting, rank: int, message: RankMessage) -> None:
+    def on_message(self, control: Noting, rank: int, message: RankMessage) -> None:
         """Deliver a message as if the rank had sent it on its own stream."""
 
         async def on_loop() -> None:
@@ -134,10 +134,10 @@ def test_agents_acknowledge_members_before_ranks_act_elect_the_next_leader_and_r
     first, second = leader.protocol, cluster.controls[1].protocol
     until(lambda: len(first.agents) == HOSTS, "agents")
     for rank in range(HOSTS):
-        cluster.hear(leader, rank, Hello(rank, 0, 1, rank, HOSTS))
+        cluster.on_message(leader, rank, Hello(rank, 0, 1, rank, HOSTS))
     for rank in range(HOSTS):
         held = {rank: frozenset({5})}
-        cluster.hear(leader, rank, Join(rank, 5, (rank,), held, generation=1, until=9, image_bytes=1000))
+        cluster.on_message(leader, rank, Join(rank, 5, (rank,), held, generation=1, until=9, image_bytes=1000))
     until(lambda: leader.forms, "Form")
     assert all(session._protocol.cluster.members for session in cluster.sessions), "each has it, or else no Form"
     until(lambda: all(not session._protocol.cluster.before for session in cluster.sessions), "word that it stands")

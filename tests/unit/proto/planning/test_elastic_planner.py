@@ -17,7 +17,7 @@ from holdfast.runtime.pipeline.schedule import make_schedule
 
 
 def grid(layers: int, stages: int, replicas: int, microbatches: int) -> tuple[Stage, ...]:
-    return stages_of(grid_plan(units=layers, stages=stages, replicas=replicas, microbatches=microbatches))
+    return stages_of(grid_plan(layers=layers, stages=stages, replicas=replicas, microbatches=microbatches))
 
 
 def alike(layers: int) -> Costs:
@@ -26,9 +26,9 @@ def alike(layers: int) -> Costs:
 
 def makespan(stages: tuple[Stage, ...]) -> float:
     world = 1 + max(rank for stage in stages for rank in stage.ranks)
-    layers = sum(stage.units for stage in stages)
+    layers = sum(stage.layers for stage in stages)
     plan = staged_plan(world, stages)
-    return make_schedule(plan, forward_cost=1 / 3, backward_cost=2 / 3, unit_costs=[1.0] * layers).makespan
+    return make_schedule(plan, forward_cost=1 / 3, backward_cost=2 / 3, layer_costs=[1.0] * layers).makespan
 
 
 @pytest.mark.parametrize("room", [None, 2])

@@ -108,7 +108,7 @@ def test_a_grid_that_does_not_fit_is_refused_with_one_that_does(
 
 
 def test_replicas_are_consecutive_and_take_blocks_of_microbatches() -> None:
-    plan = grid_plan(units=5, stages=2, replicas=2, microbatches=3)
+    plan = grid_plan(layers=5, stages=2, replicas=2, microbatches=3)
     first, second = (Path((Hop(r, (0, 1, 2)), Hop(r + 1, (3, 4)))) for r in (0, 2))
     assert plan.world_size == 4
     assert plan.paths == (first, first, second)
@@ -116,17 +116,17 @@ def test_replicas_are_consecutive_and_take_blocks_of_microbatches() -> None:
 
 
 def test_interleaved_chunks_of_a_rank_are_a_round_apart() -> None:
-    plan = grid_plan(units=8, stages=2, replicas=1, microbatches=2, interleave=2, schedule="gpipe")
+    plan = grid_plan(layers=8, stages=2, replicas=1, microbatches=2, interleave=2, schedule="gpipe")
     assert plan.paths[0] == Path((Hop(0, (0, 1)), Hop(1, (2, 3)), Hop(0, (4, 5)), Hop(1, (6, 7))))
     assert plan.hosted(0) == (0, 1, 4, 5)
     assert plan.schedule == "gpipe"
 
 
 def test_layers_are_cut_by_cost_or_by_an_explicit_split() -> None:
-    by_cost = grid_plan(units=4, stages=2, replicas=1, microbatches=1, costs=[3, 1, 1, 1])
-    by_split = grid_plan(units=4, stages=2, replicas=1, microbatches=1, split=[3, 1])
-    assert [hop.units for hop in by_cost.paths[0].hops] == [(0,), (1, 2, 3)]
-    assert [hop.units for hop in by_split.paths[0].hops] == [(0, 1, 2), (3,)]
+    by_cost = grid_plan(layers=4, stages=2, replicas=1, microbatches=1, costs=[3, 1, 1, 1])
+    by_split = grid_plan(layers=4, stages=2, replicas=1, microbatches=1, split=[3, 1])
+    assert [hop.layers for hop in by_cost.paths[0].hops] == [(0,), (1, 2, 3)]
+    assert [hop.layers for hop in by_split.paths[0].hops] == [(0, 1, 2), (3,)]
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def test_layers_are_cut_by_cost_or_by_an_explicit_split() -> None:
     ],
 )
 def test_an_impossible_plan_is_refused_in_one_sentence(wrong: dict[str, object], sentence: str) -> None:
-    asked: dict[str, object] = {"units": 6, "stages": 2, "replicas": 1, "microbatches": 4} | wrong
+    asked: dict[str, object] = {"layers": 6, "stages": 2, "replicas": 1, "microbatches": 4} | wrong
     with pytest.raises(ConfigError) as refused:
         grid_plan(**asked)  # type: ignore[arg-type]
     assert sentence in str(refused.value)
@@ -153,5 +153,5 @@ def test_an_impossible_plan_is_refused_in_one_sentence(wrong: dict[str, object],
 
 
 def test_the_plan_depends_only_on_the_arguments() -> None:
-    plans = [grid_plan(units=7, stages=3, replicas=2, microbatches=m, costs=[3, 1, 1, 1, 2, 2, 2]) for m in (8, 8, 9)]
+    plans = [grid_plan(layers=7, stages=3, replicas=2, microbatches=m, costs=[3, 1, 1, 1, 2, 2, 2]) for m in (8, 8, 9)]
     assert plans[0].digest() == plans[1].digest() != plans[2].digest()

@@ -91,5 +91,5 @@ def test_a_rejected_choice_reaches_the_coordinator() -> None:
 )
 def test_a_tied_weight_comes_from_its_best_copy(first: Source, last: Source, expected: object) -> None:
     sources = {0: first, 1: last}
-    inexact = {r: {f"{r}.w", f"{r}.bias"} for r, source in sources.items() if source.rung in ("stale", "neighbours")}
+    inexact = {r: {f"{r}.w", f"{r}.bias"} for r, source in sources.items() if source.kind in ("stale", "neighbours")}
     assert plan_routes(sources, [(0,), (1,)], [["0.w", "1.w"]], inexact) == expected

@@ -23,12 +23,12 @@ def report(
     ready: int = -1,
     held: dict[int, set[int]] | None = None,
     disk: set[int] | None = None,
-    units: dict[int, tuple[int, ...]] = EVEN,
+    layers: dict[int, tuple[int, ...]] = EVEN,
     peers: tuple[int, ...] = (),
 ) -> Join:
     """With `told`, a rank that has applied a step also has the result of its barrier."""
     kept = {slot: frozenset(steps) for slot, steps in (held or {}).items()}
-    kinds = {unit: KINDS[unit] for unit in units[rank % 4]}
+    kinds = {layer: KINDS[layer] for layer in layers[rank % 4]}
     return Join(rank, live, peers or (rank,), kept, frozenset(disk or ()), ready, live, kinds)
 
 
@@ -38,8 +38,8 @@ def resumed(mode: str, reports: list[Join], reachable: dict[int, frozenset[int]]
     return decision
 
 
-def rungs(decision: Resume) -> str:
-    return " ".join(source.rung for _, source in sorted(decision.sources.items()))
+def source_kinds(decision: Resume) -> str:
+    return " ".join(source.kind for _, source in sorted(decision.sources.items()))
 
 
 def lost(rank: int, **more: object) -> Join:
@@ -49,13 +49,13 @@ def lost(rank: int, **more: object) -> Join:
 def test_if_one_rank_has_applied_a_step_all_ranks_that_have_it_ready_apply_it_too() -> None:
     decision = resumed("neighbours", [report(0, 8), report(1, 7, ready=8), lost(2), report(3, 8)])
     assert decision.step == 8
-    assert rungs(decision) == "live ready neighbours live"
+    assert source_kinds(decision) == "live ready neighbours live"
 
 
 def test_if_no_rank_has_applied_a_step_it_is_redone_although_all_have_it_ready() -> None:
     decision = resumed("neighbours", [report(rank, 7, ready=8) if rank != 2 else lost(2) for rank in range(4)])
     assert decision.step == 7
-    assert rungs(decision) == "live live neighbours live"
+    assert source_kinds(decision) == "live live neighbours live"
 
 
 def test_a_step_that_only_the_dead_rank_had_applied_is_redone() -> None:
@@ -64,10 +64,10 @@ def test_a_step_that_only_the_dead_rank_had_applied_is_redone() -> None:
 
 
 def test_a_step_whose_barrier_result_is_lost_is_not_rolled_forward_to() -> None:
-    restored = Join(1, 8, (1,), {}, told_step=-1, units={2: "block"})
+    restored = Join(1, 8, (1,), {}, reported_step=-1, layers={2: "block"})
     decision = resumed("neighbours", [report(0, 7, ready=8), restored, report(2, 7, ready=8), report(3, 7, ready=8)])
     assert decision.step == 7
-    assert rungs(decision) == "live neighbours live live"
+    assert source_kinds(decision) == "live neighbours live live"
 
 
 @pytest.mark.parametrize("mode", ["neighbours", "neighbours+", "auto"])
@@ -77,7 +77,7 @@ def test_inner_stages_are_rebuilt_from_their_neighbours_also_two_beside_each_oth
 ) -> None:
     decision = resumed(mode, [lost(r) if r in gone else report(r, 9) for r in range(4)])
     assert decision.step == 9
-    assert {rank for rank, source in decision.sources.items() if source.rung == "neighbours"} == set(gone)
+    assert {rank for rank, source in decision.sources.items() if source.kind == "neighbours"} == set(gone)
 
 
 def test_the_holder_of_the_embedding_is_rebuilt_only_if_another_live_rank_has_that_too() -> None:
@@ -85,18 +85,18 @@ def test_the_holder_of_the_embedding_is_rebuilt_only_if_another_live_rank_has_th
     assert isinstance(plain, Impossible)
     assert plain.missing == (0,)
     assert plain.why == "stage 0 (rank 0): no live rank has layer 0, nor a layer of the same kind"
-    shadowed = [lost(0, units=SHADOWED), *(report(r, 9, units=SHADOWED) for r in (1, 2, 3))]
-    assert rungs(resumed("neighbours+", shadowed)) == "neighbours live live live"
-    both = [lost(0, units=SHADOWED), lost(1, units=SHADOWED), *(report(r, 9, units=SHADOWED) for r in (2, 3))]
+    shadowed = [lost(0, layers=SHADOWED), *(report(r, 9, layers=SHADOWED) for r in (1, 2, 3))]
+    assert source_kinds(resumed("neighbours+", shadowed)) == "neighbours live live live"
+    both = [lost(0, layers=SHADOWED), lost(1, layers=SHADOWED), *(report(r, 9, layers=SHADOWED) for r in (2, 3))]
     failed = decide("neighbours+", both)
     assert isinstance(failed, Impossible)
     assert failed.missing == (0, 1)
 
 
 def test_losing_both_ends_or_all_but_one_stage_gives_a_source_or_an_error_that_names_them() -> None:
-    ends = [lost(r, units=SHADOWED) if r in (0, 3) else report(r, 9, units=SHADOWED) for r in range(4)]
-    assert rungs(resumed("neighbours+", ends)) == "neighbours live live neighbours"
-    one = [lost(r, units=SHADOWED) if r != 1 else report(r, 9, units=SHADOWED) for r in range(4)]
+    ends = [lost(r, layers=SHADOWED) if r in (0, 3) else report(r, 9, layers=SHADOWED) for r in range(4)]
+    assert source_kinds(resumed("neighbours+", ends)) == "neighbours live live neighbours"
+    one = [lost(r, layers=SHADOWED) if r != 1 else report(r, 9, layers=SHADOWED) for r in range(4)]
     failed = decide("auto", one)
     assert isinstance(failed, Impossible)
     assert failed.missing == (2, 3), "the embedding is on rank 1 too, the head is nowhere"
@@ -109,7 +109,7 @@ def test_without_an_inexact_source_all_ranks_go_back_to_a_common_checkpoint() ->
     for mode in ("neighbours", "stale", "auto"):
         decision = resumed(mode, reports)
         assert decision.step == 6
-        assert rungs(decision) == "disk disk disk disk"
+        assert source_kinds(decision) == "disk disk disk disk"
 
 
 def test_an_embedding_continues_from_its_initial_weights_only_if_nothing_else_is_left() -> None:
@@ -117,8 +117,8 @@ def test_an_embedding_continues_from_its_initial_weights_only_if_nothing_else_is
         return [replace(lost(0, disk=disk), has_initial=True), *(report(r, 9, disk=disk) for r in (1, 2, 3))]
 
     for mode in ("neighbours", "auto"):
-        assert rungs(resumed(mode, reports(set()))) == "neighbours live live live"
-        assert rungs(resumed(mode, reports({4}))) == "disk disk disk disk"
+        assert source_kinds(resumed(mode, reports(set()))) == "neighbours live live live"
+        assert source_kinds(resumed(mode, reports({4}))) == "disk disk disk disk"
     for mode in ("exact", "stale"):
         assert isinstance(decide(mode, reports(set())), Impossible)
 
@@ -163,20 +163,23 @@ def test_a_live_replica_is_exact_in_every_mode() -> None:
 def test_auto_takes_exact_memory_then_stale_then_neighbours_for_each_lost_rank() -> None:
     held = {rank: {8, 9} for rank in range(4)}
     exact = [report(r, 9, held=held) if r != 2 else lost(2, held=held) for r in range(4)]
-    assert rungs(resumed("auto", exact)) == "live live snapshot live"
+    assert source_kinds(resumed("auto", exact)) == "live live snapshot live"
     back = [report(r, 9, held={r: {8}}) if r != 2 else lost(2, held={2: {8}}) for r in range(4)]
-    assert (resumed("auto", back).step, rungs(resumed("auto", back))) == (8, "snapshot snapshot snapshot snapshot")
+    assert (resumed("auto", back).step, source_kinds(resumed("auto", back))) == (
+        8,
+        "snapshot snapshot snapshot snapshot",
+    )
     mixed = [report(0, 9), lost(1, held={1: {5}}), lost(2), report(3, 9)]
     decision = resumed("auto", mixed)
     assert decision.step == 9
-    assert rungs(decision) == "live stale neighbours live"
+    assert source_kinds(decision) == "live stale neighbours live"
 
 
-def test_auto_prefers_the_inexact_rungs_to_a_checkpoint_but_not_to_one_of_the_present_step() -> None:
-    for disk, rung, step in (({4}, "neighbours", 9), ({4, 9}, "disk", 9)):
+def test_auto_prefers_the_inexact_sources_to_a_checkpoint_but_not_to_one_of_the_present_step() -> None:
+    for disk, kind, step in (({4}, "neighbours", 9), ({4, 9}, "disk", 9)):
         reports = [report(r, 9, disk=disk) if r != 2 else lost(2, disk=disk) for r in range(4)]
         decision = resumed("auto", reports)
-        assert (decision.step, decision.sources[2].rung) == (step, rung)
+        assert (decision.step, decision.sources[2].kind) == (step, kind)
 
 
 def test_in_exact_mode_a_ready_step_is_applied_unless_some_rank_has_lost_it() -> None:
@@ -189,7 +192,7 @@ def test_in_exact_mode_a_ready_step_is_applied_unless_some_rank_has_lost_it() ->
             assert decision.step == 7
         else:
             assert decision.step == 8
-            assert rungs(decision) == " ".join("live" if live == 8 else "ready" for live in (8, *lives))
+            assert source_kinds(decision) == " ".join("live" if live == 8 else "ready" for live in (8, *lives))
 
 
 def test_the_order_of_reports_changes_nothing() -> None:
@@ -204,5 +207,5 @@ def test_a_start_is_no_loss_in_any_mode() -> None:
         assert resumed(mode, [report(r, -1, disk={7}) for r in range(4)]).step == 7
 
 
-def test_ranks_with_the_same_units_are_one_stage() -> None:
+def test_ranks_with_the_same_layers_are_one_stage() -> None:
     assert stages([report(rank, 9) for rank in range(8)]) == {0: 0, 1: 1, 2: 2, 3: 3, 4: 0, 5: 1, 6: 2, 7: 3}

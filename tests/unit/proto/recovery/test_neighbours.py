@@ -12,9 +12,9 @@ from holdfast.proto.recovery.neighbours import (
     Addend,
     Average,
     Copy,
+    LayerLayout,
     NeighbourOptions,
     RebuildPlan,
-    UnitLayout,
     describe,
     plan_rebuild,
 )
@@ -25,27 +25,27 @@ FLOOR = 1e-4
 
 def pipeline(
     counts: list[int], *, edges: bool = True, shadows: Mapping[int, tuple[int, ...]] | None = None
-) -> UnitLayout:
+) -> LayerLayout:
     """One rank a stage with so many blocks each; embedding on the first rank, head on the last."""
     holders = [(rank,) for rank, count in enumerate(counts) for _ in range(count)]
     kinds = ["block"] * len(holders)
     if edges:
         holders = [(0,), *holders, (len(counts) - 1,)]
         kinds = ["embedding", *kinds, "head"]
-    for unit, ranks in (shadows or {}).items():
-        holders[unit] = ranks
-    return UnitLayout(tuple(kinds), tuple(holders))
+    for layer, ranks in (shadows or {}).items():
+        holders[layer] = ranks
+    return LayerLayout(tuple(kinds), tuple(holders))
 
 
 def others(stages: int, *lost: int) -> set[int]:
     return set(range(stages)) - set(lost)
 
 
-def weights_of(layout: UnitLayout, seed: int = 0) -> dict[int, dict[str, torch.Tensor]]:
+def weights_of(layout: LayerLayout, seed: int = 0) -> dict[int, dict[str, torch.Tensor]]:
     generator = torch.Generator().manual_seed(seed)
     return {
-        unit: {"w": torch.randn(4, 3, generator=generator), "norm": torch.randn(4, generator=generator)}
-        for unit in range(len(layout.kinds))
+        layer: {"w": torch.randn(4, 3, generator=generator), "norm": torch.randn(4, generator=generator)}
+        for layer in range(len(layout.kinds))
     }
 
 
@@ -55,18 +55,18 @@ def test_every_inner_stage_is_the_weighted_average_of_its_neighbours_layer_by_la
     layers = 2
     layout = pipeline([layers] * stages)
     tensors = weights_of(layout)
-    norms = {unit: 0.1 + unit / 7 for unit in range(len(layout.kinds))}
+    norms = {layer: 0.1 + layer / 7 for layer in range(len(layout.kinds))}
     for lost in range(1, stages - 1):
         plan = plan_rebuild(layout, lost, others(stages, lost), norms, NeighbourOptions(exponent=exponent))
         assert plan.missing == ()
         first = 1 + lost * layers
-        assert [recipe.unit for recipe in plan.recipes] == [first, first + 1]
+        assert [recipe.layer for recipe in plan.recipes] == [first, first + 1]
         # Plainly: the norm of a stage's gradient, to the power, plus a little.
         left_norm = (norms[first - 2] ** 2 + norms[first - 1] ** 2) ** 0.5
         right_norm = (norms[first + 2] ** 2 + norms[first + 3] ** 2) ** 0.5
         left, right = left_norm**exponent + FLOOR, right_norm**exponent + FLOOR
         for j, recipe in enumerate(plan.recipes):
-            made = combine(recipe, lambda unit, rank: tensors[unit])
+            made = combine(recipe, lambda layer, rank: tensors[layer])
             for name in ("w", "norm"):
                 a, b = tensors[first - layers + j][name], tensors[first + layers + j][name]
                 assert torch.equal(made[name], (a * left + b * right) / (left + right))
@@ -85,7 +85,7 @@ def test_first_and_last_stage_are_copies_of_the_stage_beside_them(stages: int) -
     )
 
 
-def test_a_unit_that_a_live_rank_hosts_too_is_taken_from_there_exactly() -> None:
+def test_a_layer_that_a_live_rank_hosts_too_is_taken_from_there_exactly() -> None:
     layout = pipeline([1] * 4, shadows={0: (0, 1), 5: (2, 3)})
     assert plan_rebuild(layout, 0, others(4, 0), {}).recipes == (
         Copy(0, 0, 1, exact=True),
@@ -100,7 +100,7 @@ def test_an_edge_without_another_live_holder_is_missing_and_nothing_is_made_up_f
     layout = pipeline([2, 2, 2])
     plan = plan_rebuild(layout, 0, others(3, 0), {})
     assert plan.missing == (0,)
-    assert [recipe.unit for recipe in plan.recipes] == [1, 2]
+    assert [recipe.layer for recipe in plan.recipes] == [1, 2]
     shadowed = pipeline([2, 2, 2], shadows={0: (0, 1)})
     assert plan_rebuild(shadowed, 0, others(3, 0, 1), {}).missing == (0,), "its shadow is lost too"
 
@@ -123,7 +123,7 @@ def test_adjacent_stages_lost_together_are_interpolated_by_depth_between_live_la
         4: ((1, weight * (1 - 3 / 5)), (6, weight * (3 / 5))),
         5: ((1, weight * (1 - 4 / 5)), (6, weight * (4 / 5))),
     }
-    found = {r.unit: tuple((t.unit, t.weight) for t in r.terms) for r in recipes if isinstance(r, Average)}
+    found = {r.layer: tuple((t.layer, t.weight) for t in r.terms) for r in recipes if isinstance(r, Average)}
     assert found == expected
 
 
@@ -146,20 +146,20 @@ def test_of_all_stages_but_one_the_one_that_is_left_is_copied_everywhere() -> No
 
 def test_uneven_stages_are_interpolated_by_depth_between_the_layers_beside_them() -> None:
     layout = pipeline([3, 3, 2, 2], edges=False)  # units 0 1 2 | 3 4 5 | 6 7 | 8 9
-    norms = {unit: float(unit + 1) for unit in range(10)}
+    norms = {layer: float(layer + 1) for layer in range(10)}
     left = (1 + 4 + 9) ** 0.5 + FLOOR
     right = (49 + 64) ** 0.5 + FLOOR
     recipes = plan_rebuild(layout, 1, others(4, 1), norms).recipes
     for recipe, share in zip(recipes, (1 / 4, 2 / 4, 3 / 4), strict=True):
         assert isinstance(recipe, Average)
-        assert [(t.unit, t.weight) for t in recipe.terms] == [(2, left * (1 - share)), (6, right * share)]
+        assert [(t.layer, t.weight) for t in recipe.terms] == [(2, left * (1 - share)), (6, right * share)]
 
 
 def test_the_copy_of_an_uneven_end_pairs_layers_of_equal_depth() -> None:
     recipes = plan_rebuild(pipeline([4, 2], edges=False), 0, {1}, {}).recipes
-    assert [(r.unit, r.from_unit) for r in recipes if isinstance(r, Copy)] == [(0, 4), (1, 4), (2, 5), (3, 5)]
+    assert [(r.layer, r.from_layer) for r in recipes if isinstance(r, Copy)] == [(0, 4), (1, 4), (2, 5), (3, 5)]
     recipes = plan_rebuild(pipeline([4, 2], edges=False), 1, {0}, {}).recipes
-    assert [(r.unit, r.from_unit) for r in recipes if isinstance(r, Copy)] == [(4, 0), (5, 2)]
+    assert [(r.layer, r.from_layer) for r in recipes if isinstance(r, Copy)] == [(4, 0), (5, 2)]
 
 
 def test_with_one_layer_a_stage_interpolation_is_the_average() -> None:
@@ -179,24 +179,24 @@ def test_a_stage_without_a_gradient_yet_counts_as_much_as_the_other() -> None:
 
 
 def test_chunks_of_an_interleaved_pipeline_are_stages_of_their_own() -> None:
-    layout = UnitLayout(("b",) * 8, ((0,), (0,), (1,), (1,), (0,), (0,), (1,), (1,)))
+    layout = LayerLayout(("b",) * 8, ((0,), (0,), (1,), (1,), (0,), (0,), (1,), (1,)))
     recipes = plan_rebuild(layout, 1, {0}, {}).recipes
-    assert [recipe.unit for recipe in recipes] == [2, 3, 6, 7]
+    assert [recipe.layer for recipe in recipes] == [2, 3, 6, 7]
     assert all(isinstance(recipe, Average) for recipe in recipes[:2])
     assert recipes[2:] == (Copy(6, 4, 0, exact=False), Copy(7, 5, 0, exact=False))
 
 
 def test_layers_without_state_are_no_edge_and_need_no_source() -> None:
     kinds = ("embed", "b", "", "b", "", "b", "head")
-    layout = UnitLayout(kinds, ((0,), (0,), (0,), (1,), (1,), (2,), (2,)))
+    layout = LayerLayout(kinds, ((0,), (0,), (0,), (1,), (1,), (2,), (2,)))
     assert layout.blocks == (1, 3, 5)
     plan = plan_rebuild(layout, 1, {0, 2}, {})
-    assert [recipe.unit for recipe in plan.recipes] == [3]
+    assert [recipe.layer for recipe in plan.recipes] == [3]
     assert plan.missing == ()
 
 
 def test_all_replicas_of_a_lost_stage_get_the_same_recipe() -> None:
-    layout = UnitLayout(("b",) * 3, ((0, 3), (1, 4), (2, 5)))
+    layout = LayerLayout(("b",) * 3, ((0, 3), (1, 4), (2, 5)))
     plans = [plan_rebuild(layout, rank, {0, 2, 3, 5}, {0: 0.5, 2: 0.7}) for rank in (1, 4)]
     assert plans[0] == plans[1]
 
@@ -216,7 +216,7 @@ def test_out_of_range_options_are_refused(wrong: dict[str, object]) -> None:
 def test_a_counter_is_not_averaged() -> None:
     tensors = {0: {"n": torch.tensor(5)}, 2: {"n": torch.tensor(9)}}
     recipe = Average(1, (Addend(0, 0, 0.1), Addend(2, 2, 0.4)))
-    assert combine(recipe, lambda unit, rank: tensors[unit]) == {"n": torch.tensor(9)}
+    assert combine(recipe, lambda layer, rank: tensors[layer]) == {"n": torch.tensor(9)}
 
 
 def test_the_description_names_the_ranks_and_their_shares() -> None:

@@ -10,9 +10,9 @@ from holdfast.proto.recovery.neighbours import (
     STAGES_MIN,
     Average,
     Copy,
+    LayerLayout,
     NeighbourOptions,
     RebuildPlan,
-    UnitLayout,
     partner,
     plan_rebuild,
 )
@@ -23,9 +23,9 @@ EACH = 2
 
 
 def plan_of(stages: int, *, replicas: int = 1, after: int = 2) -> Plan:
-    units = 1 + EACH * stages + after
+    layers = 1 + EACH * stages + after
     return swapped_plan(
-        units=units,
+        layers=layers,
         blocks=range(1, 1 + EACH * stages),
         stages=stages,
         replicas=replicas,
@@ -37,10 +37,10 @@ def plan_of(stages: int, *, replicas: int = 1, after: int = 2) -> Plan:
 def rebuild(
     plan: Plan, rank: int, *lost: int, options: NeighbourOptions | None = None, swapped: bool = True
 ) -> RebuildPlan:
-    hosted = {unit for path in plan.paths for hop in path.hops for unit in hop.units}
-    edges = [unit for unit in hosted if unit == 0 or unit > EACH * (len(plan.paths[0].hops))]
-    kinds = tuple(f"edge {unit}" if unit in edges else "block" for unit in range(plan.units))
-    layout = UnitLayout(kinds, tuple(plan.holders(unit) for unit in range(plan.units)))
+    hosted = {layer for path in plan.paths for hop in path.hops for layer in hop.layers}
+    edges = [layer for layer in hosted if layer == 0 or layer > EACH * (len(plan.paths[0].hops))]
+    kinds = tuple(f"edge {layer}" if layer in edges else "block" for layer in range(plan.layers))
+    layout = LayerLayout(kinds, tuple(plan.holders(layer) for layer in range(plan.layers)))
     live = set(range(plan.world_size)) - {rank, *lost}
     return plan_rebuild(layout, rank, live, {}, options, swapped=swapped)
 
@@ -62,10 +62,10 @@ def test_ends_are_copied_from_their_partners_and_the_middle_is_averaged(stages: 
     for stage in range(1, stages + 1):
         made = rebuild(plan, stage - 1, options=options)
         assert made.missing == ()
-        blocks = [r for r in made.recipes if 1 <= r.unit <= EACH * stages]
-        assert [r.unit for r in blocks] == [EACH * (stage - 1) + 1 + layer for layer in range(EACH)]
+        blocks = [r for r in made.recipes if 1 <= r.layer <= EACH * stages]
+        assert [r.layer for r in blocks] == [EACH * (stage - 1) + 1 + layer for layer in range(EACH)]
         found = [
-            (recipe.from_unit,) if isinstance(recipe, Copy) else tuple(term.unit for term in recipe.terms)
+            (recipe.from_layer,) if isinstance(recipe, Copy) else tuple(term.layer for term in recipe.terms)
             for recipe in blocks
         ]
         assert found == expected(stage, stages, averaged)
@@ -76,14 +76,14 @@ def test_ends_are_copied_from_their_partners_and_the_middle_is_averaged(stages: 
 def test_edges_are_restored_exactly_from_another_rank_that_hosts_them(stages: int) -> None:
     plan = plan_of(stages)
     head = (1 + EACH * stages, 2 + EACH * stages)
-    for rank, units, source in (
+    for rank, layers, source in (
         (0, (0,), 1),
         (1, (0,), 0),
         (stages - 1, head, stages - 2),
         (stages - 2, head, stages - 1),
     ):
         exact = [r for r in rebuild(plan, rank).recipes if isinstance(r, Copy) and r.exact]
-        assert exact == [Copy(unit, unit, source, exact=True) for unit in units]
+        assert exact == [Copy(layer, layer, source, exact=True) for layer in layers]
 
 
 def test_an_edge_is_lost_with_both_that_keep_it_and_both_ends_at_once_are_not() -> None:
@@ -97,19 +97,19 @@ def test_an_edge_is_lost_with_both_that_keep_it_and_both_ends_at_once_are_not() 
 def test_a_stage_whose_partner_is_lost_too_is_made_of_what_is_left() -> None:
     made = rebuild(plan_of(6), 1, 0)
     copies = [recipe for recipe in made.recipes if isinstance(recipe, Copy)]
-    assert [(copy.unit, copy.from_unit) for copy in copies] == [(3, 5), (4, 6)]
+    assert [(copy.layer, copy.from_layer) for copy in copies] == [(3, 5), (4, 6)]
 
 
 def test_stages_that_are_not_swapped_have_no_partners() -> None:
     made = rebuild(plan_of(6), 1, swapped=False)
-    assert all(isinstance(recipe, Average) for recipe in made.recipes if recipe.unit > 0)
+    assert all(isinstance(recipe, Average) for recipe in made.recipes if recipe.layer > 0)
     assert [partner(stage, 6) for stage in range(6)] == [1, 0, None, None, 5, 4]
     assert [partner(stage, STAGES_MIN - 1) for stage in range(3)] == [None, None, None]
 
 
 def test_a_replica_is_always_taken_exactly() -> None:
     made = rebuild(plan_of(4, replicas=2), 0)
-    assert made.recipes == tuple(Copy(unit, unit, 4 if unit else 1, exact=True) for unit in (0, 1, 2))
+    assert made.recipes == tuple(Copy(layer, layer, 4 if layer else 1, exact=True) for layer in (0, 1, 2))
 
 
 def test_an_unknown_value_of_partners_is_refused() -> None:

@@ -9,13 +9,13 @@ from holdfast.proto.errors import ConfigError
 from holdfast.runtime.comm.activations import HEADER_TENSORS, Wire
 from holdfast.runtime.pipeline.swapped_plan import swapped_plan
 
-from support.fake_group import Post
+from support.fake_group import FakeNetwork
 
-PLAN = swapped_plan(units=6, blocks=range(1, 5), stages=4, replicas=1, microbatches=4)
+PLAN = swapped_plan(layers=6, blocks=range(1, 5), stages=4, replicas=1, microbatches=4)
 CPU = torch.device("cpu")
 
 
-def pair(post: Post) -> tuple[Wire, Wire]:
+def pair(post: FakeNetwork) -> tuple[Wire, Wire]:
     first, second = (Wire(post.group(rank), PLAN, CPU) for rank in (0, 1))
     return first, second
 
@@ -32,7 +32,7 @@ def cross(wires: tuple[Wire, Wire], step: int, microbatch: int, *tensors: torch.
 
 def test_two_paths_may_send_different_tensors_at_one_hop_between_two_ranks() -> None:
     """Hop 0 ends after a frozen embedding in odd microbatches, and after a block in even ones."""
-    post = Post()
+    post = FakeNetwork()
     wires = pair(post)
     for microbatch, tensor in ((1, torch.rand(5)), (0, torch.rand(2, 3, requires_grad=True))) * 2:
         cross(wires, 1, microbatch, tensor)
@@ -41,7 +41,7 @@ def test_two_paths_may_send_different_tensors_at_one_hop_between_two_ranks() -> 
 
 def test_microbatches_of_any_length_cross_whatever_was_seen_before() -> None:
     """Covers shorter, longer and empty tensors and different numbers of dims, in the first run and in later ones."""
-    post = Post()
+    post = FakeNetwork()
     wires = pair(post)
     shapes = [(2, 3), (2, 1), (2, 9), (0, 3), (4,), (2, 3, 5), ()]
     for step in (1, 2, 3):
@@ -54,7 +54,7 @@ def test_microbatches_of_any_length_cross_whatever_was_seen_before() -> None:
 
 
 def test_a_known_shape_is_received_into_a_buffer_that_was_posted_in_advance() -> None:
-    post = Post()
+    post = FakeNetwork()
     wires = pair(post)
     cross(wires, 1, 0, torch.rand(7, 3))
     for wire in wires:
@@ -67,7 +67,7 @@ def test_a_known_shape_is_received_into_a_buffer_that_was_posted_in_advance() ->
 
 
 def test_more_tensors_cross_than_the_header_describes() -> None:
-    first, second = pair(Post())
+    first, second = pair(FakeNetwork())
     for step, longer in ((1, 0), (2, 3)):
         sent = tuple(torch.rand(index + longer) for index in range(HEADER_TENSORS + 5))
         for wire in (first, second):
@@ -78,7 +78,7 @@ def test_more_tensors_cross_than_the_header_describes() -> None:
 
 
 def test_unsupported_tensors_are_rejected_with_a_message() -> None:
-    first = pair(Post())[0]
+    first = pair(FakeNetwork())[0]
     first.send_forward((torch.rand(2, 3),), 1, 1, 0, 0)
     with pytest.raises(ConfigError, match=r"microbatch 2 leaves hop 0 as int64\[2\], but .* different dtypes"):
         first.send_forward((torch.ones(2, dtype=torch.int64),), 1, 1, 2, 0)

@@ -14,7 +14,7 @@ from torch import nn
 
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.layers.state import ModelState, build_unit, check_layers
+from holdfast.runtime.layers.state import ModelState, build_layer, check_layers
 from holdfast.runtime.trainer.loss_scaler import LossScaler
 from holdfast.runtime.trainer.rollback import Undo
 
@@ -27,7 +27,7 @@ def block() -> nn.Module:
 
 
 def make_state(make: Make, scheduler: Any = None, user: dict[str, Any] | None = None) -> ModelState:
-    modules = {unit: build_unit(block, unit, 0, CPU) for unit in (4, 2)}
+    modules = {layer: build_layer(block, layer, 0, CPU) for layer in (4, 2)}
     return ModelState(modules, make, scheduler, user or {})
 
 
@@ -108,20 +108,20 @@ def test_entry_names_contain_the_layer_the_path_and_the_kind() -> None:
     assert next(iter(state.parameters)) == (2, "0.weight"), "in the order of the units, whatever the dict's was"
 
 
-def test_a_unit_is_built_the_same_whatever_was_built_before_and_touches_no_generator() -> None:
+def test_a_layer_is_built_the_same_whatever_was_built_before_and_touches_no_generator() -> None:
     torch.manual_seed(1)
     random.seed(1)
     np.random.seed(1)
-    alone = build_unit(block, 3, 0, CPU)
+    alone = build_layer(block, 3, 0, CPU)
     drawn = (torch.rand(1).item(), random.random(), np.random.random())
     torch.manual_seed(1)
     random.seed(1)
     np.random.seed(1)
     assert drawn == (torch.rand(1).item(), random.random(), np.random.random())
-    build_unit(block, 2, 0, CPU)
-    again = build_unit(block, 3, 0, CPU)
+    build_layer(block, 2, 0, CPU)
+    again = build_layer(block, 3, 0, CPU)
     assert torch.equal(alone.get_parameter("0.weight"), again.get_parameter("0.weight"))
-    assert not torch.equal(again.get_parameter("0.weight"), build_unit(block, 4, 0, CPU).get_parameter("0.weight"))
+    assert not torch.equal(again.get_parameter("0.weight"), build_layer(block, 4, 0, CPU).get_parameter("0.weight"))
 
 
 def test_an_optimizer_made_for_the_whole_model_updates_what_is_trained_here() -> None:
@@ -195,7 +195,7 @@ def test_an_invalid_layer_is_reported_with_its_index() -> None:
     with pytest.raises(ConfigError, match="layers must be a list of modules"):
         check_layers(nn.Linear(1, 1))  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="layer 5 is neither a module nor a function that returns one"):
-        build_unit(lambda: 3, 5, 0, CPU)  # type: ignore[arg-type, return-value]
+        build_layer(lambda: 3, 5, 0, CPU)  # type: ignore[arg-type, return-value]
 
 
 def test_a_restored_loss_scale_grows_at_the_same_step_as_an_uninterrupted_one() -> None:

@@ -11,7 +11,7 @@ from torch.nn import functional as F
 from torch.utils.data import default_collate
 
 from support import zoo
-from support.threaded_job import Crew, assert_equal
+from support.threaded_job import ThreadedJob, assert_equal
 
 pytestmark = pytest.mark.job
 LABELS = [[-100] * 3] * 2 + [[0, 1, 2], [2, -100, 1], [-100, -100, 1], [-100] * 3, [1, 1, 0], [-100, 2, 0]]
@@ -47,7 +47,7 @@ class Net(nn.Module):
 
 
 def one_step(model, data, ranks, **options):
-    crew = Crew(
+    threaded = ThreadedJob(
         ranks,
         "exact",
         model=model,
@@ -58,17 +58,17 @@ def one_step(model, data, ranks, **options):
         microbatches=len(data) // 2,
         **options,
     )
-    crew.train(1)
-    return crew
+    threaded.train(1)
+    return threaded
 
 
-def assert_step_of(loss, model, crew):
+def assert_step_of(loss, model, threaded):
     loss.backward()
-    trained = crew.engines[0].model.module.state_dict()
+    trained = threaded.engines[0].model.module.state_dict()
     for name, before in model.named_parameters():
         expected = torch.zeros_like(before) if before.grad is None else before.grad
         torch.testing.assert_close(before.detach() - trained[name], expected, rtol=1e-4, atol=1e-6)
-    assert crew.engines[0].report.loss == pytest.approx(loss.item(), rel=1e-5)
+    assert threaded.engines[0].report.loss == pytest.approx(loss.item(), rel=1e-5)
 
 
 @pytest.mark.parametrize("terms", LOSSES)
@@ -83,7 +83,7 @@ def test_microbatches_with_few_or_no_labels_give_the_step_of_one_large_batch(ter
 def test_a_router_loss_counts_equally_for_each_microbatch_beside_padded_labels():
     model, data = zoo.build("mixtral", dropout=0.0), zoo.data("mixtral")[:6]
     data[2:4] = [sample | {"labels": torch.full_like(sample["labels"], -100)} for sample in data[2:4]]
-    crew = one_step(copy.deepcopy(model), data, 1)
+    threaded = one_step(copy.deepcopy(model), data, 1)
     whole = model.train()(**default_collate(data))
     routers = [model(**default_collate(data[at : at + 2])).aux_loss for at in range(0, 6, 2)]
-    assert_step_of(whole.loss + model.router_aux_loss_coef * (sum(routers) / 3 - whole.aux_loss), model, crew)
+    assert_step_of(whole.loss + model.router_aux_loss_coef * (sum(routers) / 3 - whole.aux_loss), model, threaded)

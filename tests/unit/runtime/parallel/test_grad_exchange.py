@@ -25,11 +25,11 @@ from holdfast.runtime.parallel.grad_norm import squared_norms
 from holdfast.runtime.parallel.grad_reducer import GradientReducer
 from holdfast.runtime.parallel.zero1_ranges import shard_layer
 
-from support.threaded_job import Post, PostGroup
+from support.threaded_job import FakeGroup, FakeNetwork
 
 pytestmark = pytest.mark.job
 
-UNITS = 3
+LAYERS = 3
 
 
 def parameters() -> list[nn.Parameter]:
@@ -44,50 +44,50 @@ def parameters() -> list[nn.Parameter]:
     ]
 
 
-def gradients(unit: int, microbatch: int) -> Values:
+def gradients(layer: int, microbatch: int) -> Values:
     """Gradients of widely varying magnitude. Some are missing in some microbatches, and one is always missing."""
-    generator = torch.Generator().manual_seed(100 * unit + microbatch)
+    generator = torch.Generator().manual_seed(100 * layer + microbatch)
     drawn: Values = [
         torch.randn(p.shape, generator=generator, dtype=p.dtype if p.is_complex() else torch.float32).to(p.dtype)
         * 10.0 ** (microbatch % 5)
         for p in parameters()
     ]
     drawn[5] = drawn[5].t().contiguous().t()  # type: ignore[union-attr]
-    if microbatch % 3 != unit:
+    if microbatch % 3 != layer:
         drawn[1] = None
     if microbatch == 1:
         drawn[0] = -torch.zeros(67, 131)
-    elif unit == 1:
+    elif layer == 1:
         drawn[0] = None
-    if unit == 2:
+    if layer == 2:
         drawn[3] = None
     return drawn
 
 
 def deal(owners: Sequence[int]) -> Plan:
     """Return a data-parallel plan in which rank `owners[m]` runs microbatch m."""
-    return Plan(max(owners) + 1, UNITS, tuple(Route((Hop(rank, tuple(range(UNITS))),)) for rank in owners))
+    return Plan(max(owners) + 1, LAYERS, tuple(Route((Hop(rank, tuple(range(LAYERS))),)) for rank in owners))
 
 
 def exchanged(
     plan: Plan, *, exact: bool = True, accumulate: int = 1, apart: dict[int, set[int]] | None = None
 ) -> tuple[list[dict[int, Values]], list[int]]:
     """Totals of every rank, and the bytes that each sent."""
-    post = Post(plan.world_size)
-    groups = [PostGroup(post, rank) for rank in range(plan.world_size)]
+    post = FakeNetwork(plan.world_size)
+    groups = [FakeGroup(post, rank) for rank in range(plan.world_size)]
     totals: list[Any] = [None] * plan.world_size
 
     def work(rank: int) -> None:
-        own = {unit: parameters() for unit in plan.worked(rank)}
+        own = {layer: parameters() for layer in plan.worked(rank)}
         reducer = GradientReducer(plan, rank, own, exact=exact, accumulate=accumulate, apart=apart)
         for _ in range(2):  # the second step starts with the first step's values in its buffers
             groups[rank].sent, totals[rank] = 0, None
             reducer.begin(SocketShares(groups[rank], eager_bytes=0))  # type: ignore[arg-type]
             for microbatch in sorted(range(plan.microbatches), reverse=accumulate == 1):
                 for hop in (hop for hop in plan.paths[microbatch].hops if hop.rank == rank):
-                    with reducer.collecting(microbatch, hop.units):
-                        for unit in hop.units:
-                            for parameter, gradient in zip(own[unit], gradients(unit, microbatch), strict=True):
+                    with reducer.collecting(microbatch, hop.layers):
+                        for layer in hop.layers:
+                            for parameter, gradient in zip(own[layer], gradients(layer, microbatch), strict=True):
                                 parameter.grad = gradient
             totals[rank] = reducer.finish()
 
@@ -103,10 +103,10 @@ def exchanged(
 def bits(total: dict[int, Values]) -> dict[tuple[int, int], Any]:
     """Return a comparable form that includes the sign of zeros and the strides, on which a norm may depend."""
     return {
-        (unit, index): None
+        (layer, index): None
         if value is None
         else (value.stride(), value.dtype, value.contiguous().view(-1).view(torch.uint8).tolist())
-        for unit, values in total.items()
+        for layer, values in total.items()
         for index, value in enumerate(values)
     }
 
@@ -130,7 +130,7 @@ def test_every_assignment_of_microbatches_gives_each_rank_the_bits_of_one_proces
 def test_layers_with_different_holders_are_reduced_separately() -> None:
     """Two stages beside one: the middle unit's holders are 0 and 2, the last one's 1 and 2."""
     two, one = (Hop(0, (0, 1)), Hop(1, (2,))), (Hop(2, (0, 1, 2)),)
-    found, _ = exchanged(Plan(3, UNITS, (Route(two), Route(two), Route(one))))
+    found, _ = exchanged(Plan(3, LAYERS, (Route(two), Route(two), Route(one))))
     alone, _ = exchanged(deal([0, 0, 0]))
     expected = bits(alone[0])
     for total in found:
@@ -152,7 +152,7 @@ def test_a_rank_sends_less_than_twice_its_gradients_however_many_replicas_there_
 ) -> None:
     monkeypatch.setattr(exchange, "ONE_HOP_BYTES", 0)
     _, sent = exchanged(deal(range(ranks)))
-    size = UNITS * sum(p.nbytes for p in parameters())
+    size = LAYERS * sum(p.nbytes for p in parameters())
     assert max(sent) < 2 * size
     assert sum(sent) / ranks <= 2 * (ranks - 1) / ranks * size * 1.05
 
@@ -160,19 +160,19 @@ def test_a_rank_sends_less_than_twice_its_gradients_however_many_replicas_there_
 def test_with_zero1_a_rank_receives_only_its_shards_and_sends_half_as_much(monkeypatch: pytest.MonkeyPatch) -> None:
     """A rank receives the shards that it updates, and complete gradients of parameters that are not in `apart`."""
     monkeypatch.setattr(exchange, "ONE_HOP_BYTES", 0)
-    plan, apart = deal(range(4)), {unit: {0, 1, 2} for unit in range(UNITS)}
+    plan, apart = deal(range(4)), {layer: {0, 1, 2} for layer in range(LAYERS)}
     whole, much = exchanged(plan)
     found, little = exchanged(plan, apart=apart)
     lying = [p.numel() for p in parameters()[:5]]
-    for unit in range(UNITS):
-        cuts = shard_layer(lying, 4, unit)
+    for layer in range(LAYERS):
+        cuts = shard_layer(lying, 4, layer)
         for rank, total in enumerate(found):
             for index in (0, 1, 2):
                 start, stop = cuts[index][rank]
-                value, part = whole[0][unit][index], total[unit][index]
+                value, part = whole[0][layer][index], total[layer][index]
                 assert (value is None) == (part is None)
                 assert value is None or torch.equal(value.reshape(-1)[start:stop], part)  # type: ignore[arg-type]
-            assert bits({unit: total[unit][3:]}) == bits({unit: whole[0][unit][3:]})
+            assert bits({layer: total[layer][3:]}) == bits({layer: whole[0][layer][3:]})
     assert sum(little) < 0.53 * sum(much)
 
 
@@ -195,9 +195,9 @@ def test_a_norm_does_not_depend_on_which_rank_measured_which_blocks(threads: int
 
 
 def test_a_layer_without_parameters_has_no_gradients_on_any_replica() -> None:
-    reducer = GradientReducer(deal([0, 1]), 1, {unit: [] for unit in range(UNITS)})
-    reducer.begin(SocketShares(PostGroup(Post(2), 1), eager_bytes=0))  # type: ignore[arg-type]
-    with reducer.collecting(1, range(UNITS)):
+    reducer = GradientReducer(deal([0, 1]), 1, {layer: [] for layer in range(LAYERS)})
+    reducer.begin(SocketShares(FakeGroup(FakeNetwork(2), 1), eager_bytes=0))  # type: ignore[arg-type]
+    with reducer.collecting(1, range(LAYERS)):
         pass
     assert reducer.finish() == {0: [], 1: [], 2: []}
 
@@ -228,7 +228,7 @@ def train(reducer, layers, microbatches, transport=None, forward=None):
     """Run one step, and return its gradients."""
     reducer.begin(transport or Recorded())
     for microbatch in microbatches:
-        with reducer.collecting(microbatch, range(UNITS)):
+        with reducer.collecting(microbatch, range(LAYERS)):
             (forward or layers)(torch.ones(2, 8, requires_grad=True)).sum().backward()
     return reducer.finish()
 
@@ -236,8 +236,8 @@ def train(reducer, layers, microbatches, transport=None, forward=None):
 def three_layers(plan, monkeypatch, **options):
     """Return three layers with one bucket each."""
     monkeypatch.setattr(reducing, "BUCKET_BYTES", 1)
-    layers = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(UNITS)))
-    return GradientReducer(plan, 0, {unit: [layers[unit].weight] for unit in range(UNITS)}, **options), layers
+    layers = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(LAYERS)))
+    return GradientReducer(plan, 0, {layer: [layers[layer].weight] for layer in range(LAYERS)}, **options), layers
 
 
 def test_a_bucket_is_reduced_while_the_backward_is_still_in_earlier_layers(monkeypatch) -> None:
@@ -256,7 +256,7 @@ def test_buffers_are_allocated_once_and_accumulate_bounds_their_number(accumulat
     reducer, layers = three_layers(deal([0] * 16), monkeypatch, accumulate=accumulate)
     for _ in range(3):
         train(reducer, layers, range(16))
-    assert sizes == [64] * copies * UNITS
+    assert sizes == [64] * copies * LAYERS
 
 
 def test_replicas_reuse_their_buffers_without_waiting_for_the_garbage_collector(monkeypatch) -> None:

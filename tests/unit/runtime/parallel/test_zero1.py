@@ -27,7 +27,7 @@ from holdfast.proto.planning.planner import grid_plan
 from holdfast.proto.recovery.resume_step import Resume, decide_resume
 from holdfast.runtime.comm.data_plane import SocketPlane
 from holdfast.runtime.comm.mailbox import complete
-from holdfast.runtime.layers.state import ModelState, build_unit
+from holdfast.runtime.layers.state import ModelState, build_layer
 from holdfast.runtime.parallel.zero1_check import HOLDERS, SHAPES, prove
 from holdfast.runtime.parallel.zero1_ranges import GRAIN, grain_of, shard_layer
 from holdfast.runtime.rank.session import Session
@@ -37,7 +37,7 @@ from holdfast.runtime.trainer.engine import Engine
 from holdfast.runtime.trainer.worker import Worker
 
 from support.models import save
-from support.threaded_job import Crew
+from support.threaded_job import ThreadedJob
 from support.variants import long_except
 
 pytestmark = pytest.mark.job
@@ -66,7 +66,7 @@ def test_holders_of_a_layer_have_nearly_equal_shares(holders: int) -> None:
     parts = shard_layer(sizes, holders)
     loads = [sum(each[holder][1] - each[holder][0] for each in parts) for holder in range(holders)]
     assert max(loads) - min(loads) <= max(grain_of(size) for size in sizes)
-    firsts = [shard_layer([GRAIN], holders, unit)[0] for unit in range(holders)]
+    firsts = [shard_layer([GRAIN], holders, layer)[0] for layer in range(holders)]
     assert len(set(firsts)) == holders, "a small parameter of each layer lies on another holder"
 
 
@@ -171,9 +171,9 @@ class Joined:
 
 
 def make_state(make: Make, holders: int = 1, rank: int = 0, scheduler: Any = None) -> ModelState:
-    state = ModelState({unit: build_unit(Scaled, unit, 0, CPU) for unit in (0, 1, 2)}, make, scheduler, {})
+    state = ModelState({layer: build_layer(Scaled, layer, 0, CPU) for layer in (0, 1, 2)}, make, scheduler, {})
     if holders > 1:
-        state.shard(grid_plan(units=3, stages=1, replicas=holders, microbatches=holders), rank, proven=False)
+        state.shard(grid_plan(layers=3, stages=1, replicas=holders, microbatches=holders), rank, proven=False)
     return state
 
 
@@ -276,9 +276,9 @@ def test_engines_that_receive_only_their_gradient_shards_train_and_clip_like_one
     data = [(torch.randn(300, generator=torch.Generator().manual_seed(i)), torch.zeros(300)) for i in range(8)]
     common = {"layers": [Turned, Turned], "loss": nn.functional.mse_loss, "data": data, "clip_norm": 0.01}
     common |= {"optimizer": lambda p: torch.optim.AdamW(p, lr=1e-2), "microbatch_size": 1, "microbatches": 4}
-    alone, sharded = Crew(1, "exact", **common), Crew(3, "exact", stages=1, zero=1, **common)
-    for crew in (alone, sharded):
-        crew.train(3)
+    alone, sharded = ThreadedJob(1, "exact", **common), ThreadedJob(3, "exact", stages=1, zero=1, **common)
+    for threaded in (alone, sharded):
+        threaded.train(3)
     assert [len(engine.state.shards.apart) for engine in sharded.engines if engine.state.shards] == [2, 2, 2]
     expected = {entry.name: entry.tensor for entry in alone.engines[0].state.entries() if entry.state == "weight"}
     for engine in sharded.engines:
@@ -440,7 +440,7 @@ def test_a_rank_whose_weights_mix_two_steps_has_no_live_state(monkeypatch: pytes
 
 
 def test_a_rank_with_shards_cannot_be_restored_from_a_peer() -> None:
-    plan = grid_plan(units=3, stages=1, replicas=2, microbatches=2)
+    plan = grid_plan(layers=3, stages=1, replicas=2, microbatches=2)
     for holders, peers in ((1, (0, 1)), (2, (0,))):
         state = make_state(OPTIMIZERS["adamw"], holders)
         rank: Any = SimpleNamespace(config=replace(config(), zero=holders - 1), state=state, plan=plan, rank=0)

@@ -6,11 +6,11 @@ import torch
 from torch import nn
 
 from holdfast.proto.planning.plan import Hop, Path, Plan, Shadow
-from holdfast.runtime.layers.state import ModelState, build_unit
+from holdfast.runtime.layers.state import ModelState, build_layer
 from holdfast.runtime.pipeline.shadow_layers import Gradients, Link, Shadows, cross, plan_links
 from holdfast.runtime.pipeline.swapped_plan import swapped_plan
 
-from support.fake_group import Post
+from support.fake_group import FakeNetwork
 
 WORDS, DIM = 11, 6
 
@@ -29,11 +29,11 @@ class Head(nn.Module):
 
 
 LAYERS = [lambda: nn.Embedding(WORDS, DIM), *[lambda: nn.Linear(DIM, DIM)] * 4, Head]
-PLAN = swapped_plan(units=6, blocks=range(1, 5), stages=4, replicas=1, microbatches=4, shadows=True)
+PLAN = swapped_plan(layers=6, blocks=range(1, 5), stages=4, replicas=1, microbatches=4, shadows=True)
 
 
 def state_of(plan: Plan, rank: int, seed: int = 0) -> ModelState:
-    modules = {unit: build_unit(LAYERS[unit], unit, seed, torch.device("cpu")) for unit in plan.hosted(rank)}
+    modules = {layer: build_layer(LAYERS[layer], layer, seed, torch.device("cpu")) for layer in plan.hosted(rank)}
     return ModelState(modules, lambda p: torch.optim.AdamW(p, lr=0.1), None, {})
 
 
@@ -41,9 +41,9 @@ def states_of(plan: Plan) -> dict[int, ModelState]:
     return {rank: state_of(plan, rank) for rank in range(plan.world_size)}
 
 
-def hand_on(plan: Plan, states: dict[int, ModelState], gradients: dict[int, Gradients]) -> Post:
+def hand_on(plan: Plan, states: dict[int, ModelState], gradients: dict[int, Gradients]) -> FakeNetwork:
     """Run one step's transfers, senders first, and check that every message is consumed."""
-    post = Post()
+    post = FakeNetwork()
     for rank in sorted(states, key=lambda rank: rank in {shadow.rank for shadow in plan.shadows}):
         Shadows(plan, rank, states[rank]).hand_on(post.group(rank), gradients[rank])
     assert not any(post.boxes.values())
@@ -69,9 +69,9 @@ def test_a_shadow_has_its_workers_weights_optimizer_state_and_buffers_at_every_s
         hand_on(PLAN, states, gradients)
         for rank, state in states.items():
             state.apply_gradients(gradients[rank])
-        for unit, worker, shadow in ((0, 0, 1), (5, 3, 2)):
+        for layer, worker, shadow in ((0, 0, 1), (5, 3, 2)):
             mine, its = (
-                {(e.name, e.state): e.tensor for e in states[rank].entries() if e.name.startswith(f"{unit}.")}
+                {(e.name, e.state): e.tensor for e in states[rank].entries() if e.name.startswith(f"{layer}.")}
                 for rank in (worker, shadow)
             )
             assert mine.keys() == its.keys()
@@ -90,7 +90,7 @@ def test_a_step_costs_one_gradient_of_each_edge_and_no_other_byte_moves() -> Non
 
 
 def test_without_shadows_nothing_is_sent() -> None:
-    plan = swapped_plan(units=6, blocks=range(1, 5), stages=4, replicas=1, microbatches=4)
+    plan = swapped_plan(layers=6, blocks=range(1, 5), stages=4, replicas=1, microbatches=4)
     states = states_of(plan)
     post = hand_on(plan, states, {rank: made_up(s, plan.worked(rank), 1) for rank, s in states.items()})
     assert dict(post.nbytes) == {}
@@ -101,7 +101,7 @@ def test_shadows_start_from_their_workers_weights_even_if_modules_were_made_diff
     states[3].modules[5].seen += 4
     assert not torch.equal(states[0].modules[0].weight, states[1].modules[0].weight)
     own = states[1].modules[PLAN.worked(1)[0]].weight.clone()
-    post = Post()
+    post = FakeNetwork()
     for rank in (0, 3, 1, 2):
         Shadows(PLAN, rank, states[rank]).start(post.group(rank))
     assert not any(post.boxes.values())
@@ -113,7 +113,7 @@ def test_shadows_start_from_their_workers_weights_even_if_modules_were_made_diff
 
 
 def test_every_replicas_shadow_is_served_by_its_own_worker() -> None:
-    plan = swapped_plan(units=6, blocks=range(1, 5), stages=4, replicas=2, microbatches=4, shadows=True)
+    plan = swapped_plan(layers=6, blocks=range(1, 5), stages=4, replicas=2, microbatches=4, shadows=True)
     assert plan_links(plan) == (Link(0, 0, 1), Link(0, 4, 5), Link(5, 3, 2), Link(5, 7, 6))
 
 
@@ -125,8 +125,8 @@ def test_more_shadows_than_workers_take_turns() -> None:
 
 
 def test_a_layer_may_have_thousands_of_tensors() -> None:
-    post, links = Post(), [Link(0, 0, 1), Link(1, 0, 1)]
-    tensors = {unit: [torch.full((1,), 2000.0 * unit + i) for i in range(2000)] for unit in (0, 1)}
+    post, links = FakeNetwork(), [Link(0, 0, 1), Link(1, 0, 1)]
+    tensors = {layer: [torch.full((1,), 2000.0 * layer + i) for i in range(2000)] for layer in (0, 1)}
     cross(post.group(0), links, tensors)
-    found = cross(post.group(1), links, {unit: [torch.zeros(1)] * 2000 for unit in (0, 1)})
+    found = cross(post.group(1), links, {layer: [torch.zeros(1)] * 2000 for layer in (0, 1)})
     assert torch.equal(torch.cat([*found[0], *found[1]]), torch.arange(4000.0))

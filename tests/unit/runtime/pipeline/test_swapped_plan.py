@@ -12,7 +12,7 @@ from holdfast.proto.planning.plan import Hop, Path, Plan, Shadow, longest_run
 from holdfast.proto.planning.planner import grid_plan
 from holdfast.runtime.pipeline.swapped_plan import alone, swap_costs, swapped_plan
 
-FOUR: dict[str, Any] = {"units": 10, "blocks": range(1, 9), "stages": 4, "replicas": 1, "microbatches": 4}
+FOUR: dict[str, Any] = {"layers": 10, "blocks": range(1, 9), "stages": 4, "replicas": 1, "microbatches": 4}
 
 
 def plain(stages: int, each: int, before: int, after: int, odd: bool) -> list[tuple[int, list[int]]]:
@@ -32,20 +32,20 @@ def plain(stages: int, each: int, before: int, after: int, odd: bool) -> list[tu
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_odd_microbatches_visit_the_ends_in_reverse_and_even_ones_in_order(stages: int, replicas: int) -> None:
     each, before, after, microbatches = 2, 1, 2, 14
-    units = before + stages * each + after
+    layers = before + stages * each + after
     plan = swapped_plan(
-        units=units, blocks=range(before, units - after), stages=stages, replicas=replicas, microbatches=microbatches
+        layers=layers, blocks=range(before, layers - after), stages=stages, replicas=replicas, microbatches=microbatches
     )
     shares = {1: [14], 3: [5, 5, 4]}[replicas]
     replica_of = [replica for replica, share in enumerate(shares) for _ in range(share)]
     for microbatch, path in enumerate(plan.paths):
         expected = plain(stages, each, before, after, microbatch % 2 == 1)
         first = replica_of[microbatch] * stages
-        assert [(hop.rank, list(hop.units)) for hop in path.hops] == [(first + rank, u) for rank, u in expected]
+        assert [(hop.rank, list(hop.layers)) for hop in path.hops] == [(first + rank, u) for rank, u in expected]
 
 
-def test_ranks_work_on_the_same_units_as_in_the_chain() -> None:
-    chain = grid_plan(units=10, stages=4, replicas=1, microbatches=4, split=[3, 2, 2, 3])
+def test_ranks_work_on_the_same_layers_as_in_the_chain() -> None:
+    chain = grid_plan(layers=10, stages=4, replicas=1, microbatches=4, split=[3, 2, 2, 3])
     plan = swapped_plan(**FOUR)
     assert [plan.worked(rank) for rank in range(4)] == [chain.hosted(rank) for rank in range(4)]
     assert plan.shadows == ()
@@ -53,10 +53,10 @@ def test_ranks_work_on_the_same_units_as_in_the_chain() -> None:
 
 
 def test_the_partners_shadow_the_edges_in_every_replica() -> None:
-    plan = swapped_plan(**(FOUR | {"units": 11, "replicas": 2, "shadows": True}))
+    plan = swapped_plan(**(FOUR | {"layers": 11, "replicas": 2, "shadows": True}))
     assert set(plan.shadows) == {
         *(Shadow(0, rank) for rank in (1, 5)),
-        *(Shadow(unit, rank) for unit in (9, 10) for rank in (2, 6)),
+        *(Shadow(layer, rank) for layer in (9, 10) for rank in (2, 6)),
     }
     assert plan.hosted(1) == (0, 3, 4)
     assert plan.worked(1) == (3, 4)
@@ -68,13 +68,13 @@ def test_the_partners_shadow_the_edges_in_every_replica() -> None:
 
 
 def test_a_model_of_blocks_alone_has_no_edges_to_keep() -> None:
-    plan = swapped_plan(units=8, blocks=range(8), stages=4, replicas=1, microbatches=2, shadows=True)
+    plan = swapped_plan(layers=8, blocks=range(8), stages=4, replicas=1, microbatches=2, shadows=True)
     assert plan.shadows == ()
     assert [hop.rank for hop in plan.paths[1].hops] == [1, 0, 3, 2]
 
 
 def test_blocks_are_spread_evenly_regardless_of_the_edge_layers() -> None:
-    plan = swapped_plan(units=14, blocks=range(3, 13), stages=4, replicas=1, microbatches=2)
+    plan = swapped_plan(layers=14, blocks=range(3, 13), stages=4, replicas=1, microbatches=2)
     assert [plan.worked(rank) for rank in range(4)] == [tuple(range(0, 6)), (6, 7, 8), (9, 10), (11, 12, 13)]
 
 

@@ -11,7 +11,7 @@ import pytest
 from holdfast.launcher.coordinator.script.retention import Retention
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Holds, Keep
-from holdfast.runtime.protect.snapshot.snapshots import free_half
+from holdfast.runtime.protect.snapshot.snapshots import free_buffer
 
 
 def held(step: int, *steps: int) -> Holds:
@@ -24,7 +24,7 @@ def test_a_step_is_free_once_all_are_past_a_newer_one_that_all_hold() -> None:
     keep = keeping.heard(1, held(5, 4, 5))
     assert keep is not None
     assert (keep.decided, keep.steps, keep.sealed) == (5, {5}, 5)
-    assert free_half({0: 4, 1: 5}, keep) == 0
+    assert free_buffer({0: 4, 1: 5}, keep) == 0
 
 
 def test_a_step_that_one_rank_skipped_is_not_retained_and_the_previous_one_is() -> None:
@@ -33,13 +33,13 @@ def test_a_step_that_one_rank_skipped_is_not_retained_and_the_previous_one_is() 
     keep = keeping.heard(1, held(6, 4, 5))
     assert keep is not None
     assert keep.steps == {5}
-    assert free_half({0: 5, 1: 6}, keep) == 1
-    assert free_half({0: 4, 1: 5}, keep) == 0
+    assert free_buffer({0: 5, 1: 6}, keep) == 1
+    assert free_buffer({0: 4, 1: 5}, keep) == 0
 
 
 def test_a_rank_that_is_ahead_drops_nothing_that_was_not_decided_on() -> None:
-    assert free_half({0: 7, 1: 8}, Keep(1, 6, frozenset({6}))) is None
-    assert free_half({0: NO_STEP, 1: 8}, Keep(1, 6, frozenset({6}))) == 0
+    assert free_buffer({0: 7, 1: 8}, Keep(1, 6, frozenset({6}))) is None
+    assert free_buffer({0: NO_STEP, 1: 8}, Keep(1, 6, frozenset({6}))) == 0
 
 
 def test_the_step_that_the_saver_copies_stays() -> None:
@@ -56,12 +56,12 @@ def test_the_last_step_is_decided_again_once_all_ranks_have_repeated_their_repor
     assert keeping.heard(0, waiting) is None
     keep = keeping.heard(1, waiting)
     assert keep is not None
-    assert free_half({0: 8, 1: 9}, keep) is None
+    assert free_buffer({0: 8, 1: 9}, keep) is None
     assert keeping.heard(0, replace(waiting, last=True)) is None
     assert keeping.heard(0, replace(waiting, last=True)) is None, "one rank reports twice"
     keep = keeping.heard(1, replace(waiting, last=True))
     assert keep is not None
-    assert free_half({0: 8, 1: 9}, keep) == 1, "there is no further step that parity could come to"
+    assert free_buffer({0: 8, 1: 9}, keep) == 1, "there is no further step that parity could come to"
 
 
 class Rank:
@@ -78,9 +78,9 @@ class Rank:
         return Holds(1, self.step - 1, frozenset(self.steps.values()) - {NO_STEP})
 
     def copy(self) -> None:
-        half = free_half(self.steps, self.keep)
-        if half is not None and self.step not in self.steps.values():
-            self.steps[half] = self.step
+        buffer = free_buffer(self.steps, self.keep)
+        if buffer is not None and self.step not in self.steps.values():
+            self.steps[buffer] = self.step
 
 
 @pytest.mark.parametrize("lockstep", [True, False])

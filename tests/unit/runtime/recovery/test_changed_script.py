@@ -14,7 +14,7 @@ from holdfast.runtime.protect.state.script_state import ScriptState
 from holdfast.runtime.trainer.rollback import Undo
 
 from support.keeping import Keeper, save
-from support.threaded_job import Crew
+from support.threaded_job import ThreadedJob
 
 pytestmark = pytest.mark.job
 STORED = Path(__file__).parents[3] / "compatibility" / "stored" / "a6affdf6" / "checkpoints" / "step-00000004"
@@ -54,8 +54,8 @@ class Loop:
         return self
 
     def saved(self, host, folder):
-        Keeper(self.state, 0, 1, host.smp).keep()
-        return save(host.smp, self.state.step, 1, folder)
+        Keeper(self.state, 0, 1, host.manager_socket).keep()
+        return save(host.manager_socket, self.state.step, 1, folder)
 
     def resume(self, checkpoint):
         return Keeper(self.state, 0, 1, "").resume(4, checkpoint)
@@ -135,8 +135,8 @@ def arguments(**more):
     }
 
 
-def samples(crew, steps):
-    source, count = crew.engines[0].feed.source, crew.arguments["microbatches"]
+def samples(threaded, steps):
+    source, count = threaded.engines[0].prefetcher.source, threaded.arguments["microbatches"]
     return [index for step in steps for microbatch in range(count) for index in source.samples(step, microbatch)]
 
 
@@ -145,25 +145,30 @@ def test_a_trainer_reports_the_settings_of_all_stages_in_one_message(host, tmp_p
         is_last = parameters.named_parameters()[0][0].startswith("1.")
         return torch.optim.AdamW(parameters, lr=0.05, weight_decay=0.2 if is_last else 0.01)
 
-    first = Crew(2, "exact", smp=host.smp, **arguments(loss_scale=8.0))
+    first = ThreadedJob(2, "exact", manager_socket=host.manager_socket, **arguments(loss_scale=8.0))
     first.train(4)
-    order, checkpoint = samples(first, range(1, 9)), save(host.smp, first.leave(), 2, tmp_path)
+    order, checkpoint = samples(first, range(1, 9)), save(host.manager_socket, first.leave(), 2, tmp_path)
     changed = arguments(loss_scale=2.0, clip_norm=1.0, microbatch_size=3, optimizer=last_decays)
     with caplog.at_level(logging.WARNING):
-        crew = Crew(2, "exact", resume=4, checkpoint=checkpoint, **changed)
+        threaded = ThreadedJob(2, "exact", resume=4, checkpoint=checkpoint, **changed)
     (message,) = caplog.messages
     for name, before, now in (("loss_scale", 8.0, 2.0), ("clip_norm", None, 1.0), ("microbatch_size", 2, 3)):
         assert f"{name} is {before} in the checkpoint and {now} here (the script's applies)" in message
     assert "weight_decay is 0.01 in the checkpoint and 0.2 here (the script's applies)" in message
-    assert [(e.scaler.scale, e.state.groups()[0]["weight_decay"]) for e in crew.engines] == [(2.0, 0.01), (2.0, 0.2)]
-    assert samples(crew, (5, 6)) == order[16:28]
+    assert [(e.scaler.scale, e.state.groups()[0]["weight_decay"]) for e in threaded.engines] == [
+        (2.0, 0.01),
+        (2.0, 0.2),
+    ]
+    assert samples(threaded, (5, 6)) == order[16:28]
 
 
 @pytest.mark.parametrize(("size", "count"), [(2, 2), (3, 1)])
 def test_a_checkpoint_of_an_earlier_release_resumes_at_its_sample(size, count):
-    order = samples(Crew(1, "exact", **arguments()), range(1, 9))
-    crew = Crew(1, "exact", resume=4, checkpoint=STORED, **arguments(microbatch_size=size, microbatches=count))
-    assert samples(crew, (5, 6)) == order[16:][: 2 * size * count]
+    order = samples(ThreadedJob(1, "exact", **arguments()), range(1, 9))
+    threaded = ThreadedJob(
+        1, "exact", resume=4, checkpoint=STORED, **arguments(microbatch_size=size, microbatches=count)
+    )
+    assert samples(threaded, (5, 6)) == order[16:][: 2 * size * count]
 
 
 class Resizing(Observed):
@@ -173,10 +178,10 @@ class Resizing(Observed):
 
 
 def test_a_step_that_resizes_a_buffer_in_place_can_be_undone():
-    crew = Crew(2, "exact", **arguments(layers=[Resizing(), nn.Linear(3, 2)]))
-    state = crew.engines[0].state
+    threaded = ThreadedJob(2, "exact", **arguments(layers=[Resizing(), nn.Linear(3, 2)]))
+    state = threaded.engines[0].state
     before = Undo(state, torch.device("cpu"))
-    crew.train(1)
+    threaded.train(1)
     assert state.buffers(0)[0].shape == (3,)
     before.restore()
     assert state.buffers(0)[0].shape == (0,)
@@ -186,7 +191,9 @@ def test_a_trainer_restores_a_resized_buffer(host, tmp_path):
     def options():
         return arguments(layers=[Observed(), nn.Linear(3, 2)])
 
-    first = Crew(1, "exact", smp=host.smp, **options())
+    first = ThreadedJob(1, "exact", manager_socket=host.manager_socket, **options())
     first.train(2)
-    crew = Crew(1, "exact", resume=2, checkpoint=save(host.smp, first.leave(), 1, tmp_path), **options())
-    assert crew.engines[0].state.buffers(0)[0].equal(first.engines[0].state.buffers(0)[0])
+    threaded = ThreadedJob(
+        1, "exact", resume=2, checkpoint=save(host.manager_socket, first.leave(), 1, tmp_path), **options()
+    )
+    assert threaded.engines[0].state.buffers(0)[0].equal(first.engines[0].state.buffers(0)[0])

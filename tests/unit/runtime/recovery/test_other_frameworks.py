@@ -18,7 +18,7 @@ from holdfast.ckpt.formats.resuming import step_of
 from holdfast.runtime.protect.state.script_state import ScriptState
 
 from support.keeping import Keeper, save
-from support.threaded_job import Crew
+from support.threaded_job import ThreadedJob
 
 pytestmark = [pytest.mark.job, pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
 SAVED, STEPS = 4, 7
@@ -97,7 +97,7 @@ def converted(run, folder):
 def trainer(path, ranks=2, step=SAVED, **more):
     options = {"model": Tied(2), "optimizer": adamw, "scheduler": schedule, "loss": nn.functional.cross_entropy}
     options |= {"data": [(row, row) for row in ROWS], "shuffle": False, "microbatch_size": 2, "microbatches": 2}
-    return Crew(ranks, "exact", resume=step, checkpoint=path, **options | more)
+    return ThreadedJob(ranks, "exact", resume=step, checkpoint=path, **options | more)
 
 
 @pytest.mark.parametrize("write", [torch_file, dcp_folder, converted])
@@ -113,8 +113,8 @@ def test_weights_optimizer_step_and_schedule_continue(write, tmp_path, caplog):
 
     for layout in ({"stages": 2}, {"stages": 1, "zero": 1}):
         caplog.clear()
-        (crew := trainer(path, **layout)).train(STEPS)
-        assert crew.losses == pytest.approx(expected, abs=1e-5)
+        (threaded := trainer(path, **layout)).train(STEPS)
+        assert threaded.losses == pytest.approx(expected, abs=1e-5)
         assert ["Not carried over: the random generators. " in message for message in caplog.messages] == [True]
 
 
@@ -122,20 +122,22 @@ def test_each_api_continues_the_checkpoint_of_the_other(host, tmp_path):
     expected = Plain(0).train(0, STEPS)
     state = (loop := Plain(0)).state()
     state.step = len(loop.train(0, 2))
-    Keeper(state, 0, 1, host.smp).keep()
-    (crew := trainer(save(host.smp, 2, 1, tmp_path), step=2, smp=host.smp)).train(SAVED)
-    (loop := Plain(1)).resume(save(host.smp, crew.leave(), 2, tmp_path))
-    assert crew.losses | loop.train(SAVED, STEPS) == pytest.approx({n: expected[n] for n in range(3, 8)}, abs=1e-5)
+    Keeper(state, 0, 1, host.manager_socket).keep()
+    (threaded := trainer(save(host.manager_socket, 2, 1, tmp_path), step=2, manager_socket=host.manager_socket)).train(
+        SAVED
+    )
+    (loop := Plain(1)).resume(save(host.manager_socket, threaded.leave(), 2, tmp_path))
+    assert threaded.losses | loop.train(SAVED, STEPS) == pytest.approx({n: expected[n] for n in range(3, 8)}, abs=1e-5)
 
 
 def test_float32_weights_become_the_masters_of_a_bfloat16_trainer(tmp_path):
     (original := Plain(0)).train(0, SAVED)
     path, weight = torch_file(original, tmp_path), original.model.blocks[2][0].weight
-    crew = trainer(path, dtype=torch.bfloat16, master_weights=True)
-    found = {e.state: e.tensor for e in crew.engines[1].entries() if e.name.endswith("blocks.2.0.weight")}
+    threaded = trainer(path, dtype=torch.bfloat16, master_weights=True)
+    found = {e.state: e.tensor for e in threaded.engines[1].entries() if e.name.endswith("blocks.2.0.weight")}
     expected = {"weight": weight.bfloat16(), "fp32": weight, **original.optimizer.state[weight]}
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
-    crew.train(STEPS)
+    threaded.train(STEPS)
     assert "the precision of its F32 weights" in Plain(1, model=Tied(1).bfloat16()).resume(path)
 
 
@@ -144,8 +146,8 @@ def test_weights_alone_start_at_step_0_and_the_message_names_the_rest(tmp_path):
     expected = Plain(0).train(0, 2)
     assert "the optimizer state, which it does not have" in (loop := Plain(1)).resume(tmp_path, step=0)
     assert loop.train(0, 2) == expected
-    (crew := trainer(tmp_path, step=0)).train(2)
-    assert crew.losses == pytest.approx(expected, abs=1e-5)
+    (threaded := trainer(tmp_path, step=0)).train(2)
+    assert threaded.losses == pytest.approx(expected, abs=1e-5)
 
 
 def test_only_a_frozen_weight_may_be_missing(tmp_path):
@@ -157,10 +159,10 @@ def test_only_a_frozen_weight_may_be_missing(tmp_path):
     (model := Tied(2)).blocks[1].requires_grad_(False)
     expected = copy.deepcopy(model)
     expected.load_state_dict(torch.load(tmp_path / "a.pt"), strict=False)
-    (crew := trainer(tmp_path / "a.pt", step=0, model=copy.deepcopy(model))).train(1)
+    (threaded := trainer(tmp_path / "a.pt", step=0, model=copy.deepcopy(model))).train(1)
     assert "keep the script's values" in (loop := Plain(1, model=model)).resume(tmp_path / "a.pt", step=0)
     torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=0)
-    assert crew.losses == pytest.approx(loop.train(0, 1), abs=1e-5)
+    assert threaded.losses == pytest.approx(loop.train(0, 1), abs=1e-5)
 
 
 def test_another_optimizer_an_ambiguous_model_and_a_replaced_file_are_refused(tmp_path):

@@ -17,7 +17,7 @@ from torch import nn
 
 from holdfast.ckpt.memory import parallel
 from holdfast.ckpt.memory.budget import PARITY_SLOT
-from holdfast.ckpt.memory.client import SmpClient
+from holdfast.ckpt.memory.client import ManagerClient
 from holdfast.ckpt.memory.deadlines import SLOWEST_BYTES_PER_S
 from holdfast.ckpt.memory.digest import Prefix, RunningDigest, block_sum, digest_from, digest_while
 from holdfast.ckpt.parity.seal_record import measure
@@ -65,7 +65,7 @@ class Rank(StateOwner):
         self.tensors = {"trained": torch.zeros(10), "frozen": frozen}
         self.loaded: list[Any] = []
         self._ranks = ranks
-        own = Identity(rank, rank, ranks, 0, JOB, TOKEN, "", host.smp, "", "", snapshots=True)
+        own = Identity(rank, rank, ranks, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True)
         self.session: Any = FakeSession(replace(own, **identity))
         self.device = Counting()
         self.snapshots = Snapshots(self, self.session, self.device, every=1, exact=True)
@@ -95,7 +95,7 @@ class Rank(StateOwner):
             self.step, self.device.copied = self.step + 1, 0
             self.tensors["trained"].fill_(self.step)
             self.snapshots.begin(self.step)
-            self.snapshots.fence()
+            self.snapshots.wait_before_update()
         return self.device.copied
 
     def restore(self, step: int) -> None:
@@ -117,11 +117,11 @@ def mapped_weight(folder: Path) -> torch.Tensor:
 def flip(host: Host, step: int, name: str, at: int = 0, slot: int = 0) -> None:
     """Damage one byte of an entry in a sealed snapshot."""
     assert host.writer is not None
-    half = next(half.half for half in host.writer.list() if (half.slot, half.step) == (slot, step))
-    host.writer.open(slot, half).close()
-    with host.writer.arena(slot, half, 1) as mapped:
-        entry = next(entry for entry in mapped.half.read().entries if name in (entry.name, entry.state))
-        mapped.half.view(entry)[at] ^= 1
+    buffer = next(buffer.index for buffer in host.writer.list() if (buffer.slot, buffer.step) == (slot, step))
+    host.writer.open(slot, buffer).close()
+    with host.writer.arena(slot, buffer, 1) as mapped:
+        entry = next(entry for entry in mapped.buffer.read().entries if name in (entry.name, entry.state))
+        mapped.buffer.view(entry)[at] ^= 1
 
 
 # ---- frozen weights -------------------------------------------------------------------------------------
@@ -176,8 +176,8 @@ def test_memory_that_cannot_be_tracked_is_copied_at_every_step(host: Host) -> No
 
 
 def test_damage_to_frozen_weights_is_not_sealed_by_later_snapshots_and_is_repaired(host: Host, tmp_path: Path) -> None:
-    assert host.protector is not None
-    host.protector.kill()  # it might find the damage first
+    assert host.parity_service is not None
+    host.parity_service.kill()  # it might find the damage first
     rank = Rank(host, weight := mapped_weight(tmp_path))
     rank.train(2)
     flip(host, 1, "frozen")
@@ -191,8 +191,8 @@ def test_damage_to_frozen_weights_is_not_sealed_by_later_snapshots_and_is_repair
 
 
 def test_damage_to_frozen_weights_is_repaired_before_any_reader_finds_it(host: Host, tmp_path: Path) -> None:
-    assert host.protector is not None
-    host.protector.kill()
+    assert host.parity_service is not None
+    host.parity_service.kill()
     rank = Rank(host, weight := mapped_weight(tmp_path))
     rank.train(2)
     flip(host, 2, "frozen")
@@ -208,7 +208,7 @@ def test_a_script_marks_the_weights_that_need_no_gradient() -> None:
     assert [entry.frozen for entry in state.entries()] == [True, False]
 
 
-def test_the_protector_reads_frozen_blocks_once_and_checks_them_then() -> None:
+def test_the_parity_service_reads_frozen_blocks_once_and_checks_them_then() -> None:
     data = memoryview(bytearray(torch.randint(256, (4096 + 4 * MIB,), dtype=torch.uint8).numpy()))
     frozen = Prefix(2, digest_from(block_sum(data[4096:], range(2))))
     ranges, where = [(0, MIB + 4096), (MIB + 4096, 4 * MIB)], {"first": 4096, "data_bytes": 4 * MIB}
@@ -254,13 +254,13 @@ def test_a_recomputed_step_does_not_stay_in_a_spare(host: Host) -> None:
 
 
 def test_without_memory_for_a_spare_the_snapshot_is_skipped(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    rank, asked, arena = lagging(host), [], SmpClient.arena
+    rank, asked, arena = lagging(host), [], ManagerClient.arena
 
-    def too_large(client: SmpClient, slot: int, half: int, nbytes: int, node: int | None = None) -> Any:
-        asked.append(half)
-        return arena(client, slot, half, 1 << 50)
+    def too_large(client: ManagerClient, slot: int, buffer: int, nbytes: int, node: int | None = None) -> Any:
+        asked.append(buffer)
+        return arena(client, slot, buffer, 1 << 50)
 
-    monkeypatch.setattr(SmpClient, "arena", too_large)
+    monkeypatch.setattr(ManagerClient, "arena", too_large)
     rank.train(3)
     assert (rank.snapshots.skipped, rank.snapshots.held()[0][0], asked) == (3, {1, 2}, [2])
 
@@ -274,7 +274,7 @@ def test_the_need_of_the_host_is_printed_once(host: Host, capsys: pytest.Capture
     host.writer.expect(PARITY_SLOT, 5_000_000)
     for rank in ranks:
         rank.snapshots.resumed(0, [Holdings()])
-        rank.snapshots.fence()
+        rank.snapshots.wait_before_update()
     (line,) = capsys.readouterr().err.splitlines()
     assert "needs 15.9 MB of this host's memory (2 snapshots of 2 ranks 5.9 MB, parity 10.0 MB)" in line
 
@@ -320,8 +320,8 @@ def replicas(host: Host) -> list[Rank]:
 
 def test_ranks_that_restore_together_verify_each_snapshot_once(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     assert host.writer is not None
-    ranks, both, verified = replicas(host), threading.Barrier(2, timeout=60), SmpClient.verified
-    monkeypatch.setattr(SmpClient, "verified", lambda *call: (both.wait(), verified(*call), both.wait()))
+    ranks, both, verified = replicas(host), threading.Barrier(2, timeout=60), ManagerClient.verified
+    monkeypatch.setattr(ManagerClient, "verified", lambda *call: (both.wait(), verified(*call), both.wait()))
     other = threading.Thread(target=ranks[1].restore, args=(1,))
     other.start()
     ranks[0].restore(1)
@@ -334,15 +334,15 @@ def test_ranks_that_restore_together_verify_each_snapshot_once(host: Host, monke
 
 @pytest.mark.parametrize("reader", [0, 1])
 def test_damaged_weights_leave_no_state_whichever_rank_kept_them(host: Host, reader: int) -> None:
-    assert host.protector is not None
-    host.protector.kill()  # it might find the damage first
+    assert host.parity_service is not None
+    host.parity_service.kill()  # it might find the damage first
     rank = replicas(host)[reader]
     assert host.writer is not None
-    flip(host, 1, "frozen", slot=max(host.writer.list(), key=lambda half: half.nbytes).slot)
+    flip(host, 1, "frozen", slot=max(host.writer.list(), key=lambda buffer: buffer.nbytes).slot)
     with pytest.raises(SnapshotCorrupt):
         rank.restore(1)
     assert rank.step == NO_STEP
-    assert [half.state for half in host.writer.list()].count("CORRUPT") == 1
+    assert [buffer.state for buffer in host.writer.list()].count("CORRUPT") == 1
 
 
 def test_damaged_metadata_never_reaches_the_owner(host: Host) -> None:
@@ -358,7 +358,7 @@ def test_unverified_state_is_not_trained_from(host: Host, monkeypatch: pytest.Mo
         raise PeerLost("lost the snapshot manager")
 
     rank = replicas(host)[0]
-    monkeypatch.setattr(SmpClient, "verify", lost)
+    monkeypatch.setattr(ManagerClient, "verify", lost)
     with pytest.raises(PeerLost):
         rank.restore(1)
     assert rank.step == NO_STEP

@@ -113,19 +113,19 @@ def test_without_a_saver_nothing_is_due(tmp_path: Path) -> None:
 @pytest.mark.parametrize("copy_steps", [0, 1, 3, 7])
 def test_every_due_step_outlives_a_copy_of_any_length_and_snapshots_continue_afterwards(copy_steps: int) -> None:
     """A model of one rank and a saver whose copy takes the given number of steps."""
-    halves, due, copying, saved, left_out = [NO_STEP, NO_STEP], 10, -1, [], 0
+    buffers, due, copying, saved, left_out = [NO_STEP, NO_STEP], 10, -1, [], 0
     for step in range(1, 60):
-        sealed = max(halves)
-        half = choose(halves, step, kept(sealed, due=due))
-        if half is None:
+        sealed = max(buffers)
+        buffer = choose(buffers, step, kept(sealed, due=due))
+        if buffer is None:
             left_out += 1
         else:
-            halves[half] = step
-        target = next((held for held in sorted(halves) if held >= due), None)
+            buffers[buffer] = step
+        target = next((held for held in sorted(buffers) if held >= due), None)
         if target is not None and copying < 0:
             copying = step
         if copying >= 0 and step - copying >= copy_steps:
-            assert target in halves
+            assert target in buffers
             saved.append(target)
             due, copying = due + 10, -1
     assert saved == [10, 20, 30, 40, 50]
@@ -194,9 +194,9 @@ def test_groups_with_equal_settings_merge_in_another_layout_whichever_rank_held_
         for slot in range(3)
     }
 
-    def groups(*units: int) -> list[dict[str, Any]]:
-        names = [f"{unit}.w" for unit in units]
-        own = {"groups": [{"names": names}], "origin": {"hosted": units, "replica": 0}}
+    def groups(*layers: int) -> list[dict[str, Any]]:
+        names = [f"{layer}.w" for layer in layers]
+        own = {"groups": [{"names": names}], "origin": {"hosted": layers, "replica": 0}}
         owner: Any = SimpleNamespace(metadata=lambda: own, entries=list)
         found: list[dict[str, Any]] = compose(owner, old, lambda name, state: rates[name])["groups"]
         return found

@@ -13,11 +13,11 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from holdfast.ckpt.parity.store import WholeParity as ParityHalf
-from holdfast.ckpt.parity.store import choose_half as choose_parity_half
+from holdfast.ckpt.parity.store import CompleteParity as ParityBuffer
+from holdfast.ckpt.parity.store import choose_buffer as choose_parity_buffer
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.recovery.durability import PATIENCE, Durability, Holdings, newest_common
-from holdfast.runtime.snapshot.double_buffer import choose_half, choose_protected_half
+from holdfast.runtime.snapshot.double_buffer import choose_buffer, choose_protected_buffer
 
 NO = NO_STEP
 
@@ -26,7 +26,7 @@ NO = NO_STEP
 
 
 @pytest.mark.parametrize(
-    ("steps", "sealed", "protected", "half"),
+    ("steps", "sealed", "protected", "buffer"),
     [
         ([NO, NO], NO, NO, 0),  # nothing yet
         ([0, NO], 0, NO, 1),  # the first has no parity yet: the other half is empty
@@ -41,22 +41,22 @@ NO = NO_STEP
         ([6, 5], 5, 5, 0),  # 6 is not complete on every rank, so the job cannot resume from it
     ],
 )
-def test_a_half_that_recovery_may_need_is_not_overwritten(
-    steps: list[int], sealed: int, protected: int, half: int | None
+def test_a_buffer_that_recovery_may_need_is_not_overwritten(
+    steps: list[int], sealed: int, protected: int, buffer: int | None
 ) -> None:
-    assert choose_protected_half(steps, max(steps) + 1, sealed=sealed, protected=protected) == half
+    assert choose_protected_buffer(steps, max(steps) + 1, sealed=sealed, protected=protected) == buffer
 
 
 def test_after_a_time_limit_new_snapshots_replace_those_that_wait_for_parity() -> None:
     late = 5 + PATIENCE
-    assert choose_protected_half([3, 5], late, sealed=5, protected=3) is None
-    assert choose_protected_half([3, 5], late + 1, sealed=5, protected=3) == 1, "never the one that is protected"
-    assert choose_protected_half([3, 5], late + 1, sealed=5, protected=NO) == 0, "never the newest that all hold"
+    assert choose_protected_buffer([3, 5], late, sealed=5, protected=3) is None
+    assert choose_protected_buffer([3, 5], late + 1, sealed=5, protected=3) == 1, "never the one that is protected"
+    assert choose_protected_buffer([3, 5], late + 1, sealed=5, protected=NO) == 0, "never the newest that all hold"
 
 
 def test_the_resume_step_and_the_last_step_are_kept_at_once() -> None:
-    assert choose_protected_half([3, 5], 6, sealed=5, protected=3, must=True) == 1
-    assert choose_protected_half([3, 5], 6, sealed=5, protected=NO, must=True) == 0
+    assert choose_protected_buffer([3, 5], 6, sealed=5, protected=3, must=True) == 1
+    assert choose_protected_buffer([3, 5], 6, sealed=5, protected=NO, must=True) == 0
 
 
 @given(st.lists(st.integers(NO, 30), min_size=2, max_size=2), st.integers(0, 40), st.booleans(), st.data())
@@ -65,11 +65,11 @@ def test_the_protected_step_is_never_overwritten_and_the_common_step_only_when_l
 ) -> None:
     sealed, protected = data.draw(st.sampled_from([*steps, NO])), data.draw(st.sampled_from([*steps, NO]))
     step = max(*steps, 0) + ahead
-    half = choose_protected_half(steps, step, sealed=sealed, protected=protected, must=must)
-    if half is None:
+    buffer = choose_protected_buffer(steps, step, sealed=sealed, protected=protected, must=must)
+    if buffer is None:
         assert not must or {sealed, protected} >= set(steps), "what must be kept is left out only if there is no room"
         return
-    overwritten = steps[half]
+    overwritten = steps[buffer]
     assert overwritten in (NO, sealed) or overwritten != protected
     assert overwritten == NO or overwritten != protected
     late = must or (sealed != NO and step - sealed > PATIENCE)
@@ -80,7 +80,7 @@ def test_the_protected_step_is_never_overwritten_and_the_common_step_only_when_l
 @given(st.lists(st.integers(NO, 30), min_size=2, max_size=2, unique=True), st.data())
 def test_without_parity_the_newest_step_that_all_hold_stays(steps: list[int], data: st.DataObject) -> None:
     keep = data.draw(st.sampled_from([*steps, NO]))
-    assert steps[choose_half(steps, keep)] in (NO, *(step for step in steps if step != keep))
+    assert steps[choose_buffer(steps, keep)] in (NO, *(step for step in steps if step != keep))
 
 
 # ---- reports at the barrier --------------------------------------------------------------------------------
@@ -119,7 +119,7 @@ class Model:
 
     ranks: int
     step: int = 0
-    halves: list[list[int]] = field(default_factory=list)
+    buffers: list[list[int]] = field(default_factory=list)
     parity: list[list[int]] = field(default_factory=list)
     filling: list[tuple[int, int] | None] = field(default_factory=list)
     keep: int = NO
@@ -127,13 +127,13 @@ class Model:
     late: int = 0
 
     def __post_init__(self) -> None:
-        self.halves = [[NO, NO] for _ in range(self.ranks)]
+        self.buffers = [[NO, NO] for _ in range(self.ranks)]
         self.parity = [[NO, NO] for _ in range(self.ranks)]
         self.filling = [None] * self.ranks
 
     def held(self) -> set[int]:
         """Return the steps that are complete on every rank."""
-        return set(self.halves[0]).intersection(*self.halves[1:]) - {NO}
+        return set(self.buffers[0]).intersection(*self.buffers[1:]) - {NO}
 
     def protected(self) -> set[int]:
         """Return the steps that survive the loss of any host: held by all ranks, with parity on all hosts."""
@@ -141,30 +141,32 @@ class Model:
 
     def barrier(self) -> None:
         """Commit a step on all ranks, and snapshot it if the rule allows."""
-        rows = [Holdings(*self.halves[rank], 1, max(self.parity[rank])) for rank in range(self.ranks)]
+        rows = [Holdings(*self.buffers[rank], 1, max(self.parity[rank])) for rank in range(self.ranks)]
         self.kept = Durability.of(rows, 1, self.kept)
         self.step += 1
-        half = choose_protected_half(self.halves[0], self.step, sealed=self.kept.sealed, protected=self.kept.protected)
-        if half is not None:
+        buffer = choose_protected_buffer(
+            self.buffers[0], self.step, sealed=self.kept.sealed, protected=self.kept.protected
+        )
+        if buffer is not None:
             self.late += self.kept.sealed != NO and self.step - self.kept.sealed > PATIENCE
             for rank in range(self.ranks):
-                self.halves[rank][half] = self.step
+                self.buffers[rank][buffer] = self.step
             self.keep = max(self.keep, self.kept.protected)
 
     def encode(self, host: int) -> None:
         """Finish a host's current encoding if the ranks still hold that step, and start on their newest common step."""
         if self.filling[host] is not None:
-            half, step = self.filling[host]
+            buffer, step = self.filling[host]
             self.filling[host] = None
             if step in self.held():
-                self.parity[host][half] = step
-        newest = newest_common(self.halves)
+                self.parity[host][buffer] = step
+        newest = newest_common(self.buffers)
         if newest == NO or newest in self.parity[host] or max(self.parity[host]) > self.keep >= 0:
             return  # nothing to do, or the buffer to overwrite is about to be reported to the ranks
-        whole = [ParityHalf(half, 1, step) for half, step in enumerate(self.parity[host]) if step != NO]
-        half = choose_parity_half(whole, self.keep, lambda _, step: all(step in p for p in self.parity))
-        self.parity[host][half] = NO
-        self.filling[host] = half, newest
+        whole = [ParityBuffer(buffer, 1, step) for buffer, step in enumerate(self.parity[host]) if step != NO]
+        buffer = choose_parity_buffer(whole, self.keep, lambda _, step: all(step in p for p in self.parity))
+        self.parity[host][buffer] = NO
+        self.filling[host] = buffer, newest
 
 
 RANKS = 3
@@ -175,7 +177,7 @@ MOVES = st.lists(st.integers(0, RANKS), min_size=1, max_size=120)
 def _play(moves: list[int]) -> None:
     model = Model(RANKS)
     for at, move in enumerate(moves):
-        before, sealed, late = model.protected(), newest_common(model.halves), model.late
+        before, sealed, late = model.protected(), newest_common(model.buffers), model.late
         if move == 0:
             model.barrier()
         else:
@@ -185,7 +187,7 @@ def _play(moves: list[int]) -> None:
             assert told in before, f"move {at}: {told} is called protected, but only {before} is; {model}"
             assert told in model.protected(), f"move {at}: what is called protected was overwritten; {model}"
         if model.late == late and sealed != NO:
-            assert newest_common(model.halves) >= sealed, f"move {at}: what all held was overwritten; {model}"
+            assert newest_common(model.buffers) >= sealed, f"move {at}: what all held was overwritten; {model}"
 
 
 @settings(max_examples=600, deadline=None, derandomize=True, phases=(Phase.generate,))

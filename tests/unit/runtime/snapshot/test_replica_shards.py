@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from holdfast.ckpt.memory.arena import Half, HeaderWord, arena_bytes
+from holdfast.ckpt.memory.arena import ArenaBuffer, HeaderWord, arena_bytes
 from holdfast.ckpt.memory.metadata import unmarked
 from holdfast.ckpt.memory.table import HEADER_BYTES
 from holdfast.ckpt.parity.peers import Sealed
@@ -51,23 +51,23 @@ def state(seed: int) -> list[Entry]:
     ]
 
 
-def snapshot(entries: list[Entry], extra: torch.Tensor, *, clear: bool = True) -> tuple[Half, bytes]:
+def snapshot(entries: list[Entry], extra: torch.Tensor, *, clear: bool = True) -> tuple[ArenaBuffer, bytes]:
     """Return a buffer that its owner filled over another step's layout, and its image."""
     entries = [*entries, Entry("rng", "extra", extra)]
     listed = [arena_entry(entry) for entry in entries]
     memory = bytearray(arena_bytes(listed, None))
-    half = Half(memory, JOB)
-    half.format()
-    half.memory[HEADER_BYTES:] = b"\xee" * (half.nbytes - HEADER_BYTES)
-    placed = half.begin(7, bytes(32), 0, listed, marked([1], replicated=True))
+    buffer = ArenaBuffer(memory, JOB)
+    buffer.format()
+    buffer.memory[HEADER_BYTES:] = b"\xee" * (buffer.nbytes - HEADER_BYTES)
+    placed = buffer.begin(7, bytes(32), 0, listed, marked([1], replicated=True))
     if clear:
-        clear_gaps(half, placed)
+        clear_gaps(buffer, placed)
     for one, entry in zip(placed, entries, strict=True):
         if entry.tensor.numel():
-            tensor_of(half.view(one), one.dtype, one.shape).copy_(entry.tensor)
-    half.finish()
-    end = image_end_of(half.read(7), half.word(HeaderWord.TABLE_OFFSET))
-    return half, bytes(memory[HEADER_BYTES:end])
+            tensor_of(buffer.view(one), one.dtype, one.shape).copy_(entry.tensor)
+    buffer.finish()
+    end = image_end_of(buffer.read(7), buffer.word(HeaderWord.TABLE_OFFSET))
+    return buffer, bytes(memory[HEADER_BYTES:end])
 
 
 def whole(image: TensorImage, seed: int) -> bytes:

@@ -25,7 +25,7 @@ from holdfast.runtime.state.owner import Entry, StateOwner
 
 from support.protected import JOB, TOKEN, Host
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
-from support.threaded_job import Crew, FakeSession, assert_equal
+from support.threaded_job import FakeSession, ThreadedJob, assert_equal
 
 pytestmark = pytest.mark.job
 
@@ -75,7 +75,7 @@ class Plain(StateOwner):
 
 
 def test_a_module_with_an_optimizer_is_restored_from_the_shares_of_two_processes(host: Host) -> None:
-    identity = Identity(0, 0, 2, 0, JOB, TOKEN, "", host.smp, "", "", snapshots=True)
+    identity = Identity(0, 0, 2, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True)
 
     def begun(rank: int, incarnation: int) -> tuple[Plain, Snapshots, Memory]:
         torch.manual_seed(incarnation)
@@ -91,12 +91,12 @@ def test_a_module_with_an_optimizer_is_restored_from_the_shares_of_two_processes
             owner.train()
             snapshots.heard(told)
             snapshots.begin(owner.step)
-            snapshots.fence()
+            snapshots.wait_before_update()
     survivor = ranks[1][0]
     replacement, snapshots, memory = begun(0, 1)
     assert snapshots.held() == {0: {0: {4, 5}, 1: {4, 5}}}
     sources = memory.restore(Form(2, (Participant(0, 1, 0, Source("snapshot")),), 5))
-    assert [(source.rung, source.pieces) for source in sources] == [("snapshot", 8)]
+    assert [(source.kind, source.pieces) for source in sources] == [("snapshot", 8)]
     for owner in (replacement, survivor):
         owner.train()
     assert (replacement.step, replacement.seen) == (6, [1, 2, 3, 4, 5, 6])
@@ -107,7 +107,7 @@ def test_a_module_with_an_optimizer_is_restored_from_the_shares_of_two_processes
 def test_a_buffer_that_the_next_forward_changes_before_the_copy_is_snapshotted_unchanged(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    session: Any = FakeSession(Identity(0, 0, 1, 0, JOB, TOKEN, "", host.smp, "", "", snapshots=True))
+    session: Any = FakeSession(Identity(0, 0, 1, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True))
     owner, mean, loaded, held_back = Plain(), torch.ones(3), [], []
     monkeypatch.setattr(owner, "peers", lambda: (0,))
     monkeypatch.setattr(owner, "entries", lambda: [Entry("mean", "buffer", mean, early=True)])
@@ -119,14 +119,14 @@ def test_a_buffer_that_the_next_forward_changes_before_the_copy_is_snapshotted_u
     snapshots.begin(1)
     mean.add_(1)
     Snapshots._start(snapshots, *held_back.pop())
-    snapshots.fence()
+    snapshots.wait_before_update()
     Memory(owner, snapshots, session).restore(Form(2, (Participant(0, 0, 0, Source("snapshot")),), 1))
     assert loaded == [1, 1, 1]
 
 
 def test_the_state_is_not_read_for_parity_after_training_ends(host: Host) -> None:
     """The script may then modify the state, and replicas would appear to differ."""
-    session: Any = FakeSession(Identity(0, 0, 2, 0, JOB, TOKEN, "", host.smp, "", "", snapshots=True))
+    session: Any = FakeSession(Identity(0, 0, 2, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True))
     snapshots = Snapshots(Plain(), session, CpuDevice(), every=1, exact=True)
     client: Any = SimpleNamespace(withdraw=lambda slot, order: None)
     delivery = snapshots.redundancy._delivery = Delivery(client, 0)
@@ -156,7 +156,7 @@ class Locking(CpuDevice):
 
 
 def test_arenas_are_page_locked_before_the_first_copy_and_no_more_when_they_are_unmapped(host: Host) -> None:
-    session: Any = FakeSession(Identity(0, 0, 1, 0, JOB, TOKEN, "", host.smp, "", "", snapshots=True))
+    session: Any = FakeSession(Identity(0, 0, 1, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True))
     owner, device = Plain(), Locking()
     owner.peers = lambda: (0,)  # type: ignore[method-assign]
     snapshots = Snapshots(owner, session, device, every=1, exact=True)
@@ -169,7 +169,7 @@ def test_arenas_are_page_locked_before_the_first_copy_and_no_more_when_they_are_
             owner.optimizer = torch.optim.AdamW(owner.module.parameters())
         owner.train()
         snapshots.begin(owner.step)
-        snapshots.fence()
+        snapshots.wait_before_update()
     assert (snapshots.skipped, len(device.locked)) == (0, 2)
     assert sum(device.locked.values()) > sum(reserved.values()) > 0
     snapshots.leave()
@@ -205,18 +205,18 @@ def test_snapshots_from_one_plan_restore_bit_identically_under_another(
         "microbatches": 4,
     }
 
-    def ranks(layout: dict[str, int], **more: Any) -> Crew:
-        return Crew(layout["stages"] * layout.get("replicas", 1), "exact", **common, **layout, **more)
+    def ranks(layout: dict[str, int], **more: Any) -> ThreadedJob:
+        return ThreadedJob(layout["stages"] * layout.get("replicas", 1), "exact", **common, **layout, **more)
 
-    whole, first = ranks({"stages": 1}), ranks(before, smp=host.smp)
+    whole, first = ranks({"stages": 1}), ranks(before, manager_socket=host.manager_socket)
     whole.train(9)
     first.train(4)
-    second = ranks(after, smp=host.smp, resume=first.leave())
-    assert {source.rung for restored in second.restored.values() for source in restored.sources} == {"snapshot"}
+    second = ranks(after, manager_socket=host.manager_socket, resume=first.leave())
+    assert {source.kind for restored in second.restored.values() for source in restored.sources} == {"snapshot"}
     second.train(7)
     second.dead = {1}  # the snapshots taken since then belong to the new plan
     second.recover()
-    assert second.restored[1].sources[0].rung in ("snapshot", "peer")
+    assert second.restored[1].sources[0].kind in ("snapshot", "peer")
     second.train(9)
     second.losses |= first.losses
     if "zero" not in after:
@@ -245,18 +245,18 @@ class Torn:
 
 
 def test_a_reported_step_is_snapshotted_even_if_the_next_steps_data_cannot_be_read(host: Host) -> None:
-    def alone(data: Torn, **more: Any) -> Crew:
+    def alone(data: Torn, **more: Any) -> ThreadedJob:
         make: Any = {"layers": [lambda: nn.Linear(DIM, DIM)], "loss": nn.functional.mse_loss, "microbatches": 2}
-        return Crew(
+        return ThreadedJob(
             1, "exact", data=data, optimizer=lambda found: torch.optim.AdamW(found), microbatch_size=2, **make, **more
         )
 
-    whole, torn = alone(Torn()), alone(Torn(fails=8), smp=host.smp)
+    whole, torn = alone(Torn()), alone(Torn(fails=8), manager_socket=host.manager_socket)
     whole.train(6)
     with pytest.raises(OSError, match="stale file handle"):
         torn.train(6)
     assert torn.leave() == 3
-    second = alone(Torn(), smp=host.smp, resume=3)
+    second = alone(Torn(), manager_socket=host.manager_socket, resume=3)
     second.train(6)
     assert second.losses == {step: loss for step, loss in whole.losses.items() if step > 3}
     assert torch.equal(second.state()["0.weight@weight"], whole.state()["0.weight@weight"])
@@ -267,10 +267,10 @@ def test_a_reported_step_is_snapshotted_even_if_the_next_steps_data_cannot_be_re
 
 def test_a_snapshot_copied_after_a_recovery_is_marked_as_owed(host: Host) -> None:
     """A job that is stopped at that moment waits for the copy (launcher/agent/ranks/failure_detector.py)."""
-    crew = Crew(
+    threaded = ThreadedJob(
         2,
         "exact",
-        smp=host.smp,
+        manager_socket=host.manager_socket,
         layers=[lambda: nn.Linear(DIM, DIM)] * 2,
         loss=nn.functional.mse_loss,
         optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.1),
@@ -278,18 +278,18 @@ def test_a_snapshot_copied_after_a_recovery_is_marked_as_owed(host: Host) -> Non
         microbatch_size=2,
         microbatches=2,
     )
-    crew.deaf = {1: 3}
-    crew.train(9)
-    worker, go_on = crew.workers[1], threading.Event()
+    threaded.deaf = {1: 3}
+    threaded.train(9)
+    worker, go_on = threaded.workers[1], threading.Event()
 
     class Slow:
         def at(self, point: str, *where: int) -> None:
             assert point != "snapshot" or go_on.wait(60)
 
     worker.session.injector = Slow()  # type: ignore[assignment]
-    crew.recover()
+    threaded.recover()
     page = worker.session.lease.page
     assert (worker.step, page.get(Word.OWED)) == (3, 1)
     go_on.set()
-    worker.snapshots.fence()
+    worker.snapshots.wait_before_update()
     assert page.get(Word.OWED) == 0

@@ -21,7 +21,7 @@ from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.guard.diagnosis import differs
 from holdfast.runtime.trainer.guard.suspicion import Judgement, judge
 
-from support.threaded_job import Crew
+from support.threaded_job import ThreadedJob
 
 pytestmark = pytest.mark.job
 LONG = "HOLDFAST_LONG" in os.environ
@@ -98,7 +98,7 @@ class RunningLoss(nn.Module):
         return loss + 1e-3 * self.total
 
 
-def crew(stages: int = 2, replicas: int = 2, *, norm: bool = False, **changed: Any) -> Crew:
+def threaded(stages: int = 2, replicas: int = 2, *, norm: bool = False, **changed: Any) -> ThreadedJob:
     arguments = {
         "layers": None if "model" in changed else [lambda: Block(norm=norm)] * LAYERS,
         "loss": lambda output, target: nn.functional.mse_loss(output.float(), target),
@@ -107,14 +107,14 @@ def crew(stages: int = 2, replicas: int = 2, *, norm: bool = False, **changed: A
         "split": [LAYERS // stages] * stages,
     }
     sizes = {"microbatch_size": SIZE, "microbatches": MICROBATCHES, "stages": stages, "replicas": replicas}
-    return Crew(stages * replicas, "exact", keep_every=1, shuffle=False, **sizes, **arguments | changed)
+    return ThreadedJob(stages * replicas, "exact", keep_every=1, shuffle=False, **sizes, **arguments | changed)
 
 
-def redos(job: Crew) -> list[StepRedone]:
+def redos(job: ThreadedJob) -> list[StepRedone]:
     return [redone for worker in job.workers for redone in worker.session.redos]
 
 
-def assert_same(job: Crew, plain: Crew) -> None:
+def assert_same(job: ThreadedJob, plain: ThreadedJob) -> None:
     """Rank by rank, because replicas have their own buffers and shards."""
     for one, other in zip(job.engines, plain.engines, strict=True):
         pairs = zip(one.entries(), other.entries(), strict=True)
@@ -137,14 +137,14 @@ VARIANTS: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("variant", list(VARIANTS)[: None if LONG else 2])
 def test_seeded_transient_faults_change_no_bit_and_name_the_right_rank(variant: str) -> None:
     steps, chance = 10 if LONG else 3, random.Random(variant)
-    job, plain = crew(**VARIANTS[variant]), crew(**VARIANTS[variant])
+    job, plain = threaded(**VARIANTS[variant]), threaded(**VARIANTS[variant])
     faults = []
     for step in range(1, steps + 1):
         microbatch = chance.randrange(MICROBATCHES)
         hop = chance.choice(job.engines[0].plan.paths[microbatch].hops)
         at = chance.choice([f"forward:{microbatch}", f"backward:{microbatch}", "exchange"])
         kind = chance.choice(["nan", "flip"])
-        faults.append(f"rank={hop.rank},step={step},at={at},kind={kind},layer={chance.choice(hop.units)}")
+        faults.append(f"rank={hop.rank},step={step},at={at},kind={kind},layer={chance.choice(hop.layers)}")
     job.train(steps, faults)
     plain.train(steps)
     assert_same(job, plain)
@@ -157,7 +157,7 @@ def test_seeded_transient_faults_change_no_bit_and_name_the_right_rank(variant: 
 
 
 def test_a_fault_in_the_redo_is_named_too() -> None:
-    job, plain = crew(), crew()
+    job, plain = threaded(), threaded()
     job.train(1, [f"rank=3,step=1,at=backward:2,kind={kind},layer=3" for kind in ("nan", "flip")])
     plain.train(1)
     assert_same(job, plain)
@@ -166,12 +166,12 @@ def test_a_fault_in_the_redo_is_named_too() -> None:
 
 @pytest.mark.parametrize("variant", [{"norm": True, "loss": RunningLoss()}, {"model": Net()}])
 def test_a_sample_that_gives_nan_is_named_and_skipped_or_stops_the_job(variant: dict[str, Any]) -> None:
-    job = crew(data=Samples(math.nan), skip_nonfinite=True, **variant)
+    job = threaded(data=Samples(math.nan), skip_nonfinite=True, **variant)
     job.train(4)
     assert redos(job) == [StepRedone(1, 3, "loss", "data", "skipped", -1, 2, 0, (20, 21))]
     assert all(entry.tensor.isfinite().all() for engine in job.engines for entry in engine.entries())
     assert math.isfinite(job.losses[4])
-    job, plain = crew(data=Samples(math.nan), **variant), crew(**variant)
+    job, plain = threaded(data=Samples(math.nan), **variant), threaded(**variant)
     with pytest.raises(JobFailed, match=r"step 3 had a non-finite loss \(microbatch 2, layer 0, samples \[20, 21\]\)"):
         job.train(4)
     plain.train(2)
@@ -179,7 +179,7 @@ def test_a_sample_that_gives_nan_is_named_and_skipped_or_stops_the_job(variant: 
 
 
 def test_a_layer_whose_backward_gives_nan_is_named() -> None:
-    job = crew(skip_nonfinite=True)
+    job = threaded(skip_nonfinite=True)
     for engine in job.engines[1::2]:
         engine.state.modules[2].hook = lambda y: y + (y * 0).sqrt()
     job.train(1)
@@ -188,7 +188,7 @@ def test_a_layer_whose_backward_gives_nan_is_named() -> None:
 
 def test_a_microbatch_without_labels_has_a_nan_loss_and_training_continues() -> None:
     data = [(torch.full((DIM,), index / 8), -100 if index in (2, 3) else index % DIM) for index in range(16)]
-    job = crew(1, 2, data=data, loss=nn.functional.cross_entropy)
+    job = threaded(1, 2, data=data, loss=nn.functional.cross_entropy)
     job.train(2)
     assert redos(job) == [StepRedone(1, 1, "loss", "data", "continued", -1, 1, 3, (2, 3))]
     assert math.isfinite(job.losses[2])
@@ -196,7 +196,7 @@ def test_a_microbatch_without_labels_has_a_nan_loss_and_training_continues() -> 
 
 
 def test_a_device_that_repeats_its_error_is_blamed_and_its_replacement_computes_the_step() -> None:
-    job, plain = crew(norm=True), crew(norm=True)
+    job, plain = threaded(norm=True), threaded(norm=True)
     job.train(1)
     job.engines[2].state.modules[1].hook = lambda y: y * math.nan
     with pytest.raises(DeviceFault, match="rank 2, microbatch 2, layer 1"):
@@ -214,7 +214,7 @@ def test_a_device_that_repeats_its_error_is_blamed_and_its_replacement_computes_
 @pytest.mark.parametrize("missed", [1, 2])
 def test_a_rank_that_misses_a_barrier_commits_only_the_redo(missed: int) -> None:
     """It misses the result of the first pass, or the last message of the redo, which the other rank commits."""
-    job, plain = crew(2, 1, norm=True), crew(2, 1, norm=True)
+    job, plain = threaded(2, 1, norm=True), threaded(2, 1, norm=True)
     job.train(1)
     gather, calls, committed = job.groups[1].allgather_bytes, [], threading.Event()
 
@@ -243,7 +243,7 @@ def test_a_rank_that_misses_a_barrier_commits_only_the_redo(missed: int) -> None
 @pytest.mark.parametrize(("on_spike", "action"), [("apply", "continued"), ("skip", "skipped")])
 def test_spikes_are_redone_on_request_also_after_a_recovery(on_spike: str, action: str) -> None:
     options = {"data": Samples(300.0, 53), "spike_factor": 10, "on_spike": on_spike, "norm": True}
-    job, plain = crew(1, 2, **options), crew(1, 2, **options)
+    job, plain = threaded(1, 2, **options), threaded(1, 2, **options)
     job.train(8, ["rank=0,step=6,at=commit,kind=kill"])
     job.recover()
     job.train(8)
@@ -252,7 +252,7 @@ def test_spikes_are_redone_on_request_also_after_a_recovery(on_spike: str, actio
     assert [(one.step, one.trigger, one.cause, one.action) for one in redos(job)] == [(7, "spike", "data", action)]
     assert redos(job)[0].samples == (52, 53)
     if on_spike == "apply":
-        unguarded = crew(1, 2, data=Samples(300.0, 53), norm=True)
+        unguarded = threaded(1, 2, data=Samples(300.0, 53), norm=True)
         unguarded.train(8)
         assert job.losses == unguarded.losses
 

@@ -22,10 +22,10 @@ from holdfast.proto.messages import Restored
 from holdfast.runtime.data.digest import digest
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.layout import Layout
-from holdfast.runtime.trainer.prefetch import Feed
+from holdfast.runtime.trainer.prefetch import Prefetcher
 
 from support import warm
-from support.threaded_job import Crew, assert_equal
+from support.threaded_job import ThreadedJob, assert_equal
 
 
 class Buffered:
@@ -74,13 +74,13 @@ class Keeps(nn.Module):
         return number, self.weight(number if hidden is None else hidden)
 
 
-def make(data: Any, wrong: list[bool]) -> Crew:
+def make(data: Any, wrong: list[bool]) -> ThreadedJob:
     def loss(outputs: Any, target: torch.Tensor) -> torch.Tensor:
         number, hidden = outputs
         wrong.append(not torch.equal(number, target))
         return hidden.square().mean()  # type: ignore[no-any-return]
 
-    return Crew(
+    return ThreadedJob(
         2,
         "exact",
         keep_every=1,
@@ -100,27 +100,27 @@ def test_ranks_that_read_different_data_fail_with_an_error_that_names_the_step()
 
 def test_a_rank_that_lost_its_data_gets_the_same_from_one_that_has_it() -> None:
     wrong: list[bool] = []
-    crew, whole = make(Buffered(), wrong), make(Buffered(), wrong)
+    threaded, whole = make(Buffered(), wrong), make(Buffered(), wrong)
     for faults in (["rank=0,step=4,at=backward:0"], ["rank=0,step=6,at=commit"]):
-        crew.train(9, faults)
-        crew.recover()
-    crew.train(8)
+        threaded.train(9, faults)
+        threaded.recover()
+    threaded.train(8)
     whole.train(8)
-    assert_equal(crew, whole)
-    assert [engine.lossy.since for engine in crew.engines] == [0, 0]
+    assert_equal(threaded, whole)
+    assert [engine.lossy.since for engine in threaded.engines] == [0, 0]
     assert not any(wrong)
 
 
 def test_data_that_no_rank_still_has_makes_the_recovery_inexact_without_mismatching_targets() -> None:
     wrong: list[bool] = []
-    crew = make(Buffered(), wrong)
-    crew.train(9, ["rank=0,step=3,at=backward:0"])
-    crew.recover()
-    crew.train(9, ["rank=1,step=4,at=backward:0"])  # rank 0 was receiving its data from this rank
-    crew.recover()
-    assert [engine.lossy.since for engine in crew.engines] == [4, 4]
-    crew.train(6)
-    assert crew.engines[0].metadata()["lossy"]["since"] == 4
+    threaded = make(Buffered(), wrong)
+    threaded.train(9, ["rank=0,step=3,at=backward:0"])
+    threaded.recover()
+    threaded.train(9, ["rank=1,step=4,at=backward:0"])  # rank 0 was receiving its data from this rank
+    threaded.recover()
+    assert [engine.lossy.since for engine in threaded.engines] == [4, 4]
+    threaded.train(6)
+    assert threaded.engines[0].metadata()["lossy"]["since"] == 4
     assert len(wrong) >= 12
     assert not any(wrong)
 
@@ -155,26 +155,26 @@ class Telling(Buffered):
 def test_reading_modifies_a_user_object_once_per_step() -> None:
     """Step 2's data is read before step 1 is snapshotted, and a rank that has it does not read it again."""
 
-    def make_feed() -> tuple[Feed, Seen]:
+    def make_prefetcher() -> tuple[Prefetcher, Seen]:
         seen = Seen()
         given: dict[str, Any] = {"loss": print, "optimizer": print, "microbatch_size": 1, "microbatches": 3}
         config = TrainerConfig(layers=[Keeps], data=Telling(seen), state={"seen": seen}, **given)
-        return Feed(config, Layout.of(config, [Keeps], 1, "exact").training(), 0), seen
+        return Prefetcher(config, Layout.of(config, [Keeps], 1, "exact").training(), 0), seen
 
     group: Any = None
-    survivor, seen = make_feed()
+    survivor, seen = make_prefetcher()
     for step in (1, 2):
         survivor.begin(step, group)
     assert seen.count == 6
     kept = survivor.metadata(1)
     assert kept["user"] == {"seen": {"count": 3}}
-    for feed, counted in ((survivor, seen), make_feed()):
+    for prefetcher, counted in ((survivor, seen), make_prefetcher()):
         counted.load_state_dict(kept["user"]["seen"])
-        feed.load(1, kept)
-        assert feed.tell(1) == "gives"
-        feed.begin(2, group)
+        prefetcher.load(1, kept)
+        assert prefetcher.tell(1) == "gives"
+        prefetcher.begin(2, group)
         assert counted.count == 6
-        assert feed.metadata(1) == kept
+        assert prefetcher.metadata(1) == kept
 
 
 def test_the_coordinator_reports_a_recovery_with_different_data_as_not_exact() -> None:

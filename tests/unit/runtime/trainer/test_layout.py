@@ -19,7 +19,7 @@ from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.layout import Layout, kinds_of
 
 LAYERS = [lambda: nn.Embedding(9, 4), *[lambda: nn.Linear(4, 4)] * 8, lambda: nn.Linear(4, 9)]
-SWAPPED: dict[str, Any] = {"units": 10, "blocks": range(1, 9), "stages": 4, "replicas": 1, "microbatches": 6}
+SWAPPED: dict[str, Any] = {"layers": 10, "blocks": range(1, 9), "stages": 4, "replicas": 1, "microbatches": 6}
 
 
 def config(**arguments: Any) -> TrainerConfig:
@@ -29,18 +29,20 @@ def config(**arguments: Any) -> TrainerConfig:
 
 def test_the_default_layout_is_a_chain() -> None:
     layout = Layout.of(config(stages=2, interleave=2, schedule="gpipe"), LAYERS, 4, "exact")
-    chain: dict[str, Any] = {"units": 10, "stages": 2, "replicas": 2, "interleave": 2, "schedule": "gpipe"}
+    chain: dict[str, Any] = {"layers": 10, "stages": 2, "replicas": 2, "interleave": 2, "schedule": "gpipe"}
     assert layout.training() == grid_plan(microbatches=6, **chain)
     assert layout.validation(3) == grid_plan(microbatches=3, **chain)
     assert layout.validation(1).microbatches == 2  # at least one per replica
     assert layout.costs is None
 
 
-def test_swapped_stages_validate_in_order_on_the_units_that_ranks_work_on() -> None:
+def test_swapped_stages_validate_in_order_on_the_layers_that_ranks_work_on() -> None:
     layout = Layout.of(config(swap=True, shadows=True), LAYERS, 4, "exact")
     assert layout.training() == swapped_plan(**SWAPPED, shadows=True)
     validation = layout.validation(5)
-    assert {tuple(unit for hop in path.hops for unit in hop.units) for path in validation.paths} == {tuple(range(10))}
+    assert {tuple(layer for hop in path.hops for layer in hop.layers) for path in validation.paths} == {
+        tuple(range(10))
+    }
     assert [validation.hosted(r) for r in range(4)] == [layout.training().worked(r) for r in range(4)]
     assert layout.costs == (0, *[1] * 8, 0)
 

@@ -20,7 +20,7 @@ from holdfast.runtime.trainer.config import TrainerConfig
 from support.keeping import save
 from support.mixed_precision import arguments, assert_same, by_hand, layers, state_of, trained
 from support.scripts.lossy import DIM, WORDS, Block
-from support.threaded_job import Crew
+from support.threaded_job import ThreadedJob
 
 pytestmark = pytest.mark.job
 
@@ -33,20 +33,20 @@ def expected():
     return state_of(trained(1, STEPS, **arguments()))
 
 
-def enter(crew, rung, step, now=INITIAL_PARTITION, before=INITIAL_PARTITION):
+def enter(threaded, kind, step, now=INITIAL_PARTITION, before=INITIAL_PARTITION):
     """Start a generation in which every rank of the partition `now` restores `step` from `rung`."""
-    crew.leave()
-    ranks = sorted(rank for stage in now.stages for rank in stage.ranks) or range(len(crew.workers))
-    members = tuple(Participant(rank, 0, 0, Source(rung)) for rank in ranks)
-    crew.enter(Form(crew.generation + 1, members, step, partition=now, kept=before))
+    threaded.leave()
+    ranks = sorted(rank for stage in now.stages for rank in stage.ranks) or range(len(threaded.workers))
+    members = tuple(Participant(rank, 0, 0, Source(kind)) for rank in ranks)
+    threaded.enter(Form(threaded.generation + 1, members, step, partition=now, kept=before))
 
 
 def resumed(folder, step, ranks, **options):
-    crew = Crew(ranks, "exact", **options)
-    for worker in crew.workers:
+    threaded = ThreadedJob(ranks, "exact", **options)
+    for worker in threaded.workers:
         worker.checkpoints._folder = folder
-    enter(crew, "disk", step)
-    return crew
+    enter(threaded, "disk", step)
+    return threaded
 
 
 @pytest.mark.parametrize(
@@ -62,11 +62,11 @@ def test_the_trainer_equals_a_hand_written_loop_with_master_weights(dtype, more)
     untied = layers(dtype)
     del untied[4]
     options = arguments(layers=untied, microbatches=1, shuffle=False, clip_norm=0.1, **more)
-    crew, norms = Crew(1, "exact", **options), []
+    threaded, norms = ThreadedJob(1, "exact", **options), []
     for step in range(1, 5):
-        crew.train(step)
-        norms.append(crew.engines[0].report.grad_norm)
-    assert_same(state_of(crew), by_hand(options, 4, norms))
+        threaded.train(step)
+        norms.append(threaded.engines[0].report.grad_norm)
+    assert_same(state_of(threaded), by_hand(options, 4, norms))
 
 
 def test_updates_too_small_for_bfloat16_add_up_in_the_masters():
@@ -89,10 +89,10 @@ def test_every_layout_gives_the_same_bits(expected, ranks, layout):
 
 
 def test_zero1_stores_each_element_of_a_master_once_and_snapshots_are_sized_for_it(expected):
-    crew = Crew(2, "exact", **arguments(stages=1, zero=1))
-    predicted = [{(e.name, e.state): e.tensor.nbytes for e in engine.future_entries()} for engine in crew.engines]
-    crew.train(1)
-    found = [{(e.name, e.state): e.tensor.nbytes for e in g.entries() if e.state != "weight"} for g in crew.engines]
+    threaded = ThreadedJob(2, "exact", **arguments(stages=1, zero=1))
+    predicted = [{(e.name, e.state): e.tensor.nbytes for e in engine.future_entries()} for engine in threaded.engines]
+    threaded.train(1)
+    found = [{(e.name, e.state): e.tensor.nbytes for e in g.entries() if e.state != "weight"} for g in threaded.engines]
     assert found == predicted
     held = [sum(size for (_, state), size in sizes.items() if state == "fp32") for sizes in found]
     assert sum(held) == sum(tensor.nbytes for name, tensor in expected.items() if name.endswith("@fp32"))
@@ -116,44 +116,44 @@ def test_only_16_bit_parameters_that_the_optimizer_updates_have_masters():
 
 def test_dynamic_loss_scaling_skips_an_overflow_without_touching_the_masters():
     options = arguments(layers=layers(torch.float16), loss_scale="dynamic")
-    crew = trained(1, 12, **options)
-    crew.engines[0].scaler.scale = 2.0**40
-    before = {name: tensor.clone() for name, tensor in state_of(crew).items()}
-    crew.train(13)
-    assert crew.engines[0].report.skipped
-    assert_same(state_of(crew), before)
+    threaded = trained(1, 12, **options)
+    threaded.engines[0].scaler.scale = 2.0**40
+    before = {name: tensor.clone() for name, tensor in state_of(threaded).items()}
+    threaded.train(13)
+    assert threaded.engines[0].report.skipped
+    assert_same(state_of(threaded), before)
 
 
 @pytest.mark.parametrize(
-    ("zero", "at", "rung"), [(0, "backward", "peer"), (0, "applied", "peer"), (1, "applied", "snapshot")]
+    ("zero", "at", "kind"), [(0, "backward", "peer"), (0, "applied", "peer"), (1, "applied", "snapshot")]
 )
-def test_a_killed_rank_gets_its_masters_back(expected, zero, at, rung):
-    crew = Crew(4, "exact", keep_every=zero, **arguments(**GRID, zero=zero))
-    crew.train(STEPS, [f"rank=1,step=4,at={at}"])
-    assert crew.recover().sources[1].rung == rung
-    crew.train(STEPS)
-    assert_same(state_of(crew), expected)
+def test_a_killed_rank_gets_its_masters_back(expected, zero, at, kind):
+    threaded = ThreadedJob(4, "exact", keep_every=zero, **arguments(**GRID, zero=zero))
+    threaded.train(STEPS, [f"rank=1,step=4,at={at}"])
+    assert threaded.recover().sources[1].kind == kind
+    threaded.train(STEPS)
+    assert_same(state_of(threaded), expected)
 
 
 @pytest.mark.parametrize("zero", [0, 1])
 def test_masters_move_with_their_layers(host, expected, zero):
-    crew = trained(4, 2, smp=host.smp, **arguments(**GRID, zero=zero))
+    threaded = trained(4, 2, manager_socket=host.manager_socket, **arguments(**GRID, zero=zero))
     three = Partition(2, (Stage(2, (1,), (4,)), Stage(4, (0, 2), (2, 2))))
-    enter(crew, "snapshot", 2, three)
-    crew.train(4)
-    enter(crew, "snapshot", 4, Partition(3), three)
-    crew.train(STEPS)
-    assert_same(state_of(crew), expected)
+    enter(threaded, "snapshot", 2, three)
+    threaded.train(4)
+    enter(threaded, "snapshot", 4, Partition(3), three)
+    threaded.train(STEPS)
+    assert_same(state_of(threaded), expected)
 
 
 def test_a_stage_that_is_rebuilt_from_its_neighbours_starts_its_masters_from_the_new_weights():
     made = [lambda: nn.Embedding(WORDS, DIM).bfloat16(), *[lambda: Block().bfloat16()] * 3]
-    crew = Crew(3, "neighbours", **arguments(layers=made, split=[2, 1, 1]))
-    crew.train(4, ["rank=1,step=3,at=forward"])
-    assert crew.recover().sources[1].rung == "neighbours"
-    rebuilt = state_of(crew)["2.linear.weight"].float()
-    crew.train(3)
-    state = state_of(crew)
+    threaded = ThreadedJob(3, "neighbours", **arguments(layers=made, split=[2, 1, 1]))
+    threaded.train(4, ["rank=1,step=3,at=forward"])
+    assert threaded.recover().sources[1].kind == "neighbours"
+    rebuilt = state_of(threaded)["2.linear.weight"].float()
+    threaded.train(3)
+    state = state_of(threaded)
     assert 0 < (state["2.linear.weight@fp32"] - rebuilt).abs().max() < 0.002
     assert state["2.linear.weight@fp32"].bfloat16().equal(state["2.linear.weight"])
 
@@ -162,28 +162,28 @@ def test_a_stage_that_is_rebuilt_from_its_neighbours_starts_its_masters_from_the
 
 
 def checkpoint(host, folder, ranks, step, **options):
-    crew = trained(ranks, step, smp=host.smp, **options)
-    return save(host.smp, crew.leave(), ranks, folder), state_of(crew)
+    threaded = trained(ranks, step, manager_socket=host.manager_socket, **options)
+    return save(host.manager_socket, threaded.leave(), ranks, folder), state_of(threaded)
 
 
 def test_a_checkpoint_resumes_in_other_layouts_with_the_same_bits(host, tmp_path, expected):
     checkpoint(host, tmp_path, 4, 3, **arguments(**GRID, zero=1))
     for ranks, layout in ((2, {}), (3, {"stages": 1, "zero": 1})):
-        crew = resumed(tmp_path, 3, ranks, **arguments(**layout))
-        crew.train(STEPS)
-        assert_same(state_of(crew), expected)
+        threaded = resumed(tmp_path, 3, ranks, **arguments(**layout))
+        threaded.train(STEPS)
+        assert_same(state_of(threaded), expected)
 
 
 def test_one_rank_restores_from_a_checkpoint_while_the_other_keeps_its_live_state(host, tmp_path, expected):
     checkpoint(host, tmp_path, 2, 3, **arguments())
-    crew = Crew(2, "exact", **arguments())
-    crew.train(3)
-    crew.workers[1] = crew._worker(1, incarnation=1)
-    crew.workers[1].checkpoints._folder = tmp_path
+    threaded = ThreadedJob(2, "exact", **arguments())
+    threaded.train(3)
+    threaded.workers[1] = threaded._worker(1, incarnation=1)
+    threaded.workers[1].checkpoints._folder = tmp_path
     members = (Participant(0, 0, 0, Source("live")), Participant(1, 1, 0, Source("disk")))
-    crew.enter(Form(crew.generation + 1, members, 3))
-    crew.train(STEPS)
-    assert_same(state_of(crew), expected)
+    threaded.enter(Form(threaded.generation + 1, members, 3))
+    threaded.train(STEPS)
+    assert_same(state_of(threaded), expected)
 
 
 @pytest.mark.parametrize("written", [False, True])
@@ -220,7 +220,7 @@ def of_model(**more):
     return arguments(model=Net(), dtype=torch.bfloat16, layers=None, **more)
 
 
-class Unseeded(Crew):
+class Unseeded(ThreadedJob):
     """Each rank builds different weights, and so does a replacement. Some differ only in the bits that are rounded."""
 
     def _worker(self, rank, incarnation):
@@ -238,21 +238,21 @@ def model_after_two_steps():
 
 
 def test_masters_start_from_the_unrounded_weights_of_rank_0(model_after_two_steps):
-    crew = Unseeded(4, "exact", **of_model(**GRID, zero=1))
-    masters = {name[2:].removesuffix("@fp32"): t for name, t in state_of(crew).items() if name.endswith("@fp32")}
+    threaded = Unseeded(4, "exact", **of_model(**GRID, zero=1))
+    masters = {name[2:].removesuffix("@fp32"): t for name, t in state_of(threaded).items() if name.endswith("@fp32")}
     torch.testing.assert_close(masters, dict(Net().named_parameters()), rtol=0, atol=0)
-    enter(crew, "live", 0, Partition(2, (Stage(2, (3,), (4,)), Stage(4, (1, 2), (2, 2)))))
-    crew.train(2)
-    assert_same(state_of(crew), model_after_two_steps)
-    assert not any(engine.model.weights.unrounded for engine in crew.engines)
+    enter(threaded, "live", 0, Partition(2, (Stage(2, (3,), (4,)), Stage(4, (1, 2), (2, 2)))))
+    threaded.train(2)
+    assert_same(state_of(threaded), model_after_two_steps)
+    assert not any(engine.model.weights.unrounded for engine in threaded.engines)
 
 
 def test_the_unrounded_start_survives_the_loss_of_rank_0_in_the_first_update(host, model_after_two_steps):
-    crew = Unseeded(4, "exact", smp=host.smp, **of_model(**GRID, zero=1))
-    crew.train(2, ["rank=0,step=1,at=applied"])
-    assert crew.recover().step == 0
-    crew.train(2)
-    assert_same(state_of(crew), model_after_two_steps)
+    threaded = Unseeded(4, "exact", manager_socket=host.manager_socket, **of_model(**GRID, zero=1))
+    threaded.train(2, ["rank=0,step=1,at=applied"])
+    assert threaded.recover().step == 0
+    threaded.train(2)
+    assert_same(state_of(threaded), model_after_two_steps)
 
 
 def test_the_checkpoint_tools_treat_the_masters_as_master_copies(host, tmp_path):

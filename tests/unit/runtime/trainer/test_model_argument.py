@@ -18,7 +18,7 @@ from holdfast.runtime.model.weight_residency import is_absent
 from holdfast.runtime.trainer.initial_weights import choose_sources
 
 from support import zoo
-from support.threaded_job import Crew, assert_equal
+from support.threaded_job import ThreadedJob, assert_equal
 
 pytestmark = pytest.mark.job
 
@@ -35,15 +35,15 @@ def arguments(name="llama", **more):
     }
 
 
-def repartition(crew, now, before, rungs, step):
-    for rank in crew.present:
-        crew.workers[rank].snapshots.fence()
-    members = tuple(Participant(rank, 0, 0, Source(rung)) for rank, rung in sorted(rungs.items()))
-    crew.enter(Form(crew.generation + 1, members, step, partition=now, kept=before))
+def repartition(threaded, now, before, source_kinds, step):
+    for rank in threaded.present:
+        threaded.workers[rank].snapshots.wait_before_update()
+    members = tuple(Participant(rank, 0, 0, Source(kind)) for rank, kind in sorted(source_kinds.items()))
+    threaded.enter(Form(threaded.generation + 1, members, step, partition=now, kept=before))
 
 
-def assert_holds_own_weights_only(crew):
-    for engine in crew.engines:
+def assert_holds_own_weights_only(threaded):
+    for engine in threaded.engines:
         own = {name for _, name in engine.state.parameters}
         assert {name for name, p in engine.model.module.named_parameters() if not is_absent(p)} == own
         assert engine.model.weights.known <= own
@@ -51,17 +51,17 @@ def assert_holds_own_weights_only(crew):
 
 @pytest.mark.parametrize("name", ["llama", "t5", "handwritten"])
 def test_layers_of_a_model_move_to_other_ranks_and_back_with_the_same_bits(host, name):
-    alone = Crew(1, "exact", **arguments(name))
+    alone = ThreadedJob(1, "exact", **arguments(name))
     alone.train(5)
-    crew = Crew(3, "exact", smp=host.smp, **arguments(name, split=[2, 2, 2]))
-    crew.train(2)
+    threaded = ThreadedJob(3, "exact", manager_socket=host.manager_socket, **arguments(name, split=[2, 2, 2]))
+    threaded.train(2)
     two = Partition(2, (Stage(1, (2,), (4,)), Stage(5, (0,), (4,))))
-    repartition(crew, two, INITIAL_PARTITION, {0: "snapshot", 2: "snapshot"}, 2)
-    crew.train(4)
-    assert_holds_own_weights_only(crew)
-    repartition(crew, Partition(3, (Stage(6, (0,), (4,)),)), two, {0: "snapshot"}, 4)
-    crew.train(5)
-    assert_equal(crew, alone)
+    repartition(threaded, two, INITIAL_PARTITION, {0: "snapshot", 2: "snapshot"}, 2)
+    threaded.train(4)
+    assert_holds_own_weights_only(threaded)
+    repartition(threaded, Partition(3, (Stage(6, (0,), (4,)),)), two, {0: "snapshot"}, 4)
+    threaded.train(5)
+    assert_equal(threaded, alone)
 
 
 class Small(torch.nn.Module):
@@ -92,21 +92,24 @@ class Scaled(torch.nn.Linear):
 @pytest.mark.parametrize("detach", [False, True])
 def test_buffers_recomputed_blocks_and_unused_gradients_do_not_depend_on_the_cut(detach):
     options = arguments("handwritten", model=Small(detach), checkpoint_activations=True)
-    alone, crew = Crew(1, "exact", **options), Crew(2, "exact", **options, split=[2, 2])
-    for one in (alone, crew):
+    alone, threaded = ThreadedJob(1, "exact", **options), ThreadedJob(2, "exact", **options, split=[2, 2])
+    for one in (alone, threaded):
         one.train(2)
-    assert_equal(crew, alone)
-    assert torch.equal(crew.workers[0].collect().tensors["mean"], alone.engines[0].model.module.mean)
+    assert_equal(threaded, alone)
+    assert torch.equal(threaded.workers[0].collect().tensors["mean"], alone.engines[0].model.module.mean)
 
 
 def test_zero1_trains_every_copy_of_a_tied_weight_although_the_script_refers_to_one():
     def by_name(parameters):
         return torch.optim.AdamW(dict(parameters.named_parameters()).items(), lr=0.01)
 
-    alone, crew = Crew(1, "exact", **arguments()), Crew(2, "exact", **arguments(stages=1, zero=1, optimizer=by_name))
-    for one in (alone, crew):
+    alone, threaded = (
+        ThreadedJob(1, "exact", **arguments()),
+        ThreadedJob(2, "exact", **arguments(stages=1, zero=1, optimizer=by_name)),
+    )
+    for one in (alone, threaded):
         one.train(3)
-    assert crew.losses == alone.losses
+    assert threaded.losses == alone.losses
 
 
 def test_layers_move_when_the_data_is_a_stream(host):
@@ -125,12 +128,15 @@ def test_layers_move_when_the_data_is_a_stream(host):
             self.position = state["position"]
 
     options = arguments("handwritten", data=Stream())
-    alone, crew = Crew(1, "exact", **options), Crew(2, "exact", smp=host.smp, **options)
+    alone, threaded = (
+        ThreadedJob(1, "exact", **options),
+        ThreadedJob(2, "exact", manager_socket=host.manager_socket, **options),
+    )
     alone.train(4)
-    crew.train(2)
-    repartition(crew, Partition(2, (Stage(6, (0,), (4,)),)), INITIAL_PARTITION, {0: "snapshot"}, 2)
-    crew.train(4)
-    assert_equal(crew, alone)
+    threaded.train(2)
+    repartition(threaded, Partition(2, (Stage(6, (0,), (4,)),)), INITIAL_PARTITION, {0: "snapshot"}, 2)
+    threaded.train(4)
+    assert_equal(threaded, alone)
 
 
 def test_a_later_trainer_takes_over_the_model_and_the_earlier_one_is_refused():
@@ -145,26 +151,26 @@ def test_a_later_trainer_takes_over_the_model_and_the_earlier_one_is_refused():
 
 
 def test_a_repartition_before_the_first_step_starts_from_the_weights_of_rank_0():
-    alone = Crew(1, "exact", **arguments())
+    alone = ThreadedJob(1, "exact", **arguments())
     alone.train(2)
 
-    class Unseeded(Crew):
+    class Unseeded(ThreadedJob):
         def _worker(self, rank, incarnation):
             self.arguments["model"] = zoo.build("llama", dropout=0.0)
             for parameter in self.arguments["model"].parameters():
                 parameter.data.add_(rank)
             return super()._worker(rank, incarnation)
 
-    crew = Unseeded(3, "exact", **arguments(split=[2, 2, 2]))
+    threaded = Unseeded(3, "exact", **arguments(split=[2, 2, 2]))
     repartition(
-        crew,
+        threaded,
         Partition(2, (Stage(2, (2,), (4,)), Stage(4, (1,), (4,)))),
         INITIAL_PARTITION,
         {0: "live", 1: "live", 2: "live"},
         0,
     )
-    crew.train(2)
-    assert_equal(crew, alone)
+    threaded.train(2)
+    assert_equal(threaded, alone)
 
 
 def test_an_initial_value_comes_from_the_lowest_synchronised_rank_or_else_from_any_rank():
@@ -175,56 +181,65 @@ def test_an_initial_value_comes_from_the_lowest_synchronised_rank_or_else_from_a
 
 
 def test_a_lost_block_of_a_model_is_rebuilt_from_its_neighbours():
-    crew = Crew(4, "neighbours", **arguments(split=[2, 1, 1, 2], neighbours=NeighbourOptions(rebuild="average")))
-    crew.train(9, ["rank=1,step=3,at=forward"])
+    threaded = ThreadedJob(
+        4, "neighbours", **arguments(split=[2, 1, 1, 2], neighbours=NeighbourOptions(rebuild="average"))
+    )
+    threaded.train(9, ["rank=1,step=3,at=forward"])
     name = "model.layers.{}.mlp.up_proj.weight"
     below, above = (
-        crew.engines[rank].model.module.get_parameter(name.format(block)).clone() for rank, block in ((0, 0), (2, 2))
+        threaded.engines[rank].model.module.get_parameter(name.format(block)).clone()
+        for rank, block in ((0, 0), (2, 2))
     )
-    exponent = crew.engines[0].config.neighbours.exponent
-    norms = crew.engines[0].lossy.norms[1] ** exponent, crew.engines[2].lossy.norms[3] ** exponent
-    assert crew.recover().sources[1].rung == "neighbours"
-    rebuilt = crew.engines[1].model.module.get_parameter(name.format(1))
+    exponent = threaded.engines[0].config.neighbours.exponent
+    norms = threaded.engines[0].lossy.norms[1] ** exponent, threaded.engines[2].lossy.norms[3] ** exponent
+    assert threaded.recover().sources[1].kind == "neighbours"
+    rebuilt = threaded.engines[1].model.module.get_parameter(name.format(1))
     torch.testing.assert_close(rebuilt, (below * norms[0] + above * norms[1]) / sum(norms))
-    crew.train(12)
-    assert crew.losses[12] < crew.losses[1]
+    threaded.train(12)
+    assert threaded.losses[12] < threaded.losses[1]
 
 
 def test_swapped_stages_run_a_models_blocks_in_the_swapped_order_and_rebuild_the_first_stage():
-    alone, chain = Crew(1, "exact", **arguments(stages=4, swap=True)), Crew(1, "exact", **arguments())
-    crew = Crew(4, "neighbours+", **arguments())
-    for one in (alone, chain, crew):
+    alone, chain = ThreadedJob(1, "exact", **arguments(stages=4, swap=True)), ThreadedJob(1, "exact", **arguments())
+    threaded = ThreadedJob(4, "neighbours+", **arguments())
+    for one in (alone, chain, threaded):
         one.train(2)
-    assert_equal(crew, alone)
-    assert crew.losses[1] != chain.losses[1]
-    crew.train(9, ["rank=0,step=3,at=forward"])
-    assert crew.recover().sources[0].rung == "neighbours"
-    crew.train(12)
-    assert crew.losses[12] < crew.losses[1]
+    assert_equal(threaded, alone)
+    assert threaded.losses[1] != chain.losses[1]
+    threaded.train(9, ["rank=0,step=3,at=forward"])
+    assert threaded.recover().sources[0].kind == "neighbours"
+    threaded.train(12)
+    assert threaded.losses[12] < threaded.losses[1]
 
 
 @pytest.mark.parametrize("layout", [{"stages": 2, "replicas": 2}, {"stages": 2, "interleave": 2}])
 def test_accumulated_groups_give_the_same_bits_in_every_layout(layout):
     options = arguments(microbatches=12, accumulate=3)
-    alone, crew = Crew(1, "exact", **options), Crew(2 * layout.get("replicas", 1), "exact", **options, **layout)
-    tree = Crew(1, "exact", **options | {"accumulate": 1})
-    for one in (alone, crew, tree):
+    alone, threaded = (
+        ThreadedJob(1, "exact", **options),
+        ThreadedJob(2 * layout.get("replicas", 1), "exact", **options, **layout),
+    )
+    tree = ThreadedJob(1, "exact", **options | {"accumulate": 1})
+    for one in (alone, threaded, tree):
         one.train(2)
-    assert_equal(crew, alone)
+    assert_equal(threaded, alone)
     assert any(not torch.equal(tensor, tree.state()[name]) for name, tensor in alone.state().items())
 
 
 def test_a_repartition_assigns_complete_groups_of_accumulated_microbatches(host):
     options = arguments(microbatches=12, accumulate=3)
-    alone, crew = Crew(1, "exact", **options), Crew(4, "exact", smp=host.smp, stages=1, **options)
-    alone.train(2)
-    crew.train(1)
-    assert crew.engines[0].stages() == (Stage(6, (0, 1, 2, 3), (1, 1, 1, 1)),)
-    repartition(
-        crew, Partition(2, (Stage(6, (0, 1, 2), (2, 1, 1)),)), INITIAL_PARTITION, dict.fromkeys(range(3), "live"), 1
+    alone, threaded = (
+        ThreadedJob(1, "exact", **options),
+        ThreadedJob(4, "exact", manager_socket=host.manager_socket, stages=1, **options),
     )
-    crew.train(2)
-    assert_equal(crew, alone)
+    alone.train(2)
+    threaded.train(1)
+    assert threaded.engines[0].stages() == (Stage(6, (0, 1, 2, 3), (1, 1, 1, 1)),)
+    repartition(
+        threaded, Partition(2, (Stage(6, (0, 1, 2), (2, 1, 1)),)), INITIAL_PARTITION, dict.fromkeys(range(3), "live"), 1
+    )
+    threaded.train(2)
+    assert_equal(threaded, alone)
 
 
 def test_losses_of_padded_microbatches_are_those_of_a_plain_loop_over_the_whole_batch():

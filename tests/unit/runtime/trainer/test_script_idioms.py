@@ -17,7 +17,7 @@ from holdfast.runtime import Trainer
 from holdfast.runtime.layers.state import resting
 from holdfast.runtime.trainer.config import TrainerConfig
 
-from support.threaded_job import Crew, assert_equal
+from support.threaded_job import ThreadedJob, assert_equal
 
 pytestmark = pytest.mark.job
 
@@ -37,7 +37,7 @@ class Samples:
         return torch.randn(self.shape, generator=torch.Generator().manual_seed(index)), index % CLASSES
 
 
-def crew(layers: list[nn.Module], stages: int = 2, replicas: int = 1, **more: Any) -> Crew:
+def threaded(layers: list[nn.Module], stages: int = 2, replicas: int = 1, **more: Any) -> ThreadedJob:
     torch.manual_seed(0)
     given: dict[str, Any] = {
         "loss": functional.cross_entropy,
@@ -46,7 +46,7 @@ def crew(layers: list[nn.Module], stages: int = 2, replicas: int = 1, **more: An
         "microbatch_size": 2,
         "microbatches": 4,
     }
-    return Crew(
+    return ThreadedJob(
         stages * replicas, "exact", keep_every=1, layers=layers, stages=stages, replicas=replicas, **(given | more)
     )
 
@@ -120,10 +120,10 @@ def turned() -> list[nn.Module]:
     ids=["an output that nothing uses", "channels last", "transposed"],
 )
 def test_a_stage_boundary_does_not_change_results(layers: list[nn.Module], shape: Any, stages: list[int]) -> None:
-    alone = crew(layers, 1, data=Samples(*shape))
+    alone = threaded(layers, 1, data=Samples(*shape))
     alone.train(STEPS)
     for count in stages:
-        ranks = crew(layers, count, data=Samples(*shape))
+        ranks = threaded(layers, count, data=Samples(*shape))
         ranks.train(STEPS)
         assert_equal(ranks, alone)
 
@@ -136,10 +136,10 @@ def test_explicit_evaluation_mode_is_preserved_and_a_loaded_model_is_put_in_trai
     norm[1].running_mean.fill_(0.3)
     norm[1].eval()
     cold = nn.Sequential(body(), nn.Dropout()).requires_grad_(False).eval()
-    ranks = crew([norm, cold, head()], validation=Samples(DIM), validate_every=1)
+    ranks = threaded([norm, cold, head()], validation=Samples(DIM), validate_every=1)
     ranks.train(2)
     modules: dict[int, Any] = {
-        unit: module for engine in ranks.engines for unit, module in engine.state.modules.items()
+        layer: module for engine in ranks.engines for layer, module in engine.state.modules.items()
     }
     assert torch.equal(modules[0][1].running_mean, torch.full((DIM,), 0.3))
     assert [modules[0].training, modules[0][1].training, modules[1].training] == [True, False, False]
@@ -152,10 +152,10 @@ def test_a_repartition_preserves_modes_and_does_not_rebuild_layers_that_stay() -
     resting(loaded, {0: loaded[0]})
     loaded[0].train()  # as its first step does
     assert resting(loaded, {0: loaded[0], 1: loaded[1]}) == []
-    engine = crew([body, body, body, head]).engines[0]
+    engine = threaded([body, body, body, head]).engines[0]
     before = engine.state.modules
     engine.follow(Partition(2, (Stage(3, (0,), (4,)), Stage(1, (1,), (4,)))))
-    assert [module is before.get(unit) for unit, module in engine.state.modules.items()] == [True, True, False]
+    assert [module is before.get(layer) for layer, module in engine.state.modules.items()] == [True, True, False]
 
 
 class Langevin(torch.optim.SGD):
@@ -171,7 +171,7 @@ def test_an_update_draws_the_same_random_numbers_in_whatever_process_it_runs() -
     layers, found = [body(), head()], []
     for seed in (1, 2):
         random.seed(seed)
-        ranks = crew(layers, 1, optimizer=lambda parameters: Langevin(parameters, lr=0.1))
+        ranks = threaded(layers, 1, optimizer=lambda parameters: Langevin(parameters, lr=0.1))
         ranks.train(2)
         found.append(ranks.state())
     assert all(torch.equal(value, found[1][name]) for name, value in found[0].items())
@@ -215,7 +215,7 @@ class Centred(nn.Module):
 def test_state_that_layers_and_the_loss_modify_survives_a_kill(lost: int) -> None:
     """Checks both the lost rank and the survivor that repeats the interrupted step."""
     layers = [Average(), Average(), head()]
-    whole, broken = (crew(layers, loss=Centred()) for _ in range(2))
+    whole, broken = (threaded(layers, loss=Centred()) for _ in range(2))
     whole.train(STEPS)
     broken.train(STEPS, [f"rank={lost},step=3,at=exchange"])
     broken.recover()
@@ -235,7 +235,7 @@ def test_a_stateful_loss_does_not_overwrite_a_state_entry_named_loss() -> None:
 
 def test_a_learning_rate_override_is_reapplied_when_its_step_is_repeated() -> None:
     """A survivor that is rolled back by two steps repeats them within one run()."""
-    (worker,) = crew([head()], 1).workers
+    (worker,) = threaded([head()], 1).workers
     engine = worker.engine
     assert engine.state.optimizer is not None
     (group,) = engine.state.optimizer.param_groups

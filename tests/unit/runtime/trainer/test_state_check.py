@@ -13,7 +13,7 @@ from holdfast.proto.errors import JobFailed
 from holdfast.proto.recovery.resume_step import Resume
 
 from support.protected import Host
-from support.threaded_job import Crew, assert_equal
+from support.threaded_job import ThreadedJob, assert_equal
 
 pytestmark = pytest.mark.job
 DIM = 4
@@ -31,7 +31,7 @@ class Masked(nn.Linear):
         return (super().forward(x) + self.mask).softmax(-1)
 
 
-def crew(stages: int, replicas: int, **changed: Any) -> Crew:
+def threaded(stages: int, replicas: int, **changed: Any) -> ThreadedJob:
     arguments = {
         "layers": [lambda: nn.Linear(DIM, DIM)] * 2,
         "loss": lambda output, target: nn.functional.mse_loss(output.float(), target),
@@ -39,10 +39,10 @@ def crew(stages: int, replicas: int, **changed: Any) -> Crew:
         "data": DATA,
     }
     sizes = {"microbatch_size": 2, "microbatches": 2, "stages": stages, "replicas": replicas}
-    return Crew(stages * replicas, "exact", **sizes, **arguments | changed)
+    return ThreadedJob(stages * replicas, "exact", **sizes, **arguments | changed)
 
 
-def spoil(job: Crew, rank: int, name: str, state: str, value: float) -> None:
+def spoil(job: ThreadedJob, rank: int, name: str, state: str, value: float) -> None:
     """Make the rank's next update write `value` into a tensor."""
     engine = job.engines[rank]
 
@@ -53,7 +53,7 @@ def spoil(job: Crew, rank: int, name: str, state: str, value: float) -> None:
     hook = engine.state.optimizer.register_step_post_hook(write)
 
 
-def resumed_step(job: Crew) -> int:
+def resumed_step(job: ThreadedJob) -> int:
     decision = job.recover()
     assert isinstance(decision, Resume)
     return decision.step
@@ -61,7 +61,7 @@ def resumed_step(job: Crew) -> int:
 
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_replica_also_checks_what_another_one_snapshots(host: Host, rank: int) -> None:
-    job, plain = crew(1, 2, smp=host.smp), crew(1, 2)
+    job, plain = threaded(1, 2, manager_socket=host.manager_socket), threaded(1, 2)
     job.train(1)
     spoil(job, rank, "0.weight", "exp_avg_sq", math.inf)
     job.train(4)
@@ -72,7 +72,10 @@ def test_a_replica_also_checks_what_another_one_snapshots(host: Host, rank: int)
 
 
 def test_steps_are_not_skipped_because_of_a_bad_update_between_two_snapshots(host: Host) -> None:
-    job, plain = crew(2, 1, smp=host.smp, snapshot_every=4, skip_nonfinite=True), crew(2, 1)
+    job, plain = (
+        threaded(2, 1, manager_socket=host.manager_socket, snapshot_every=4, skip_nonfinite=True),
+        threaded(2, 1),
+    )
     job.train(1)
     spoil(job, 1, "1.weight", "weight", math.nan)
     job.train(6)
@@ -86,14 +89,14 @@ def test_steps_are_not_skipped_because_of_a_bad_update_between_two_snapshots(hos
 
 
 def test_a_job_without_snapshots_does_not_skip_every_step_after_a_bad_update() -> None:
-    job = crew(1, 1, skip_nonfinite=True)
+    job = threaded(1, 1, skip_nonfinite=True)
     spoil(job, 0, "1.weight", "weight", math.nan)
     with pytest.raises(JobFailed, match="step 1 had non-finite weights"):
         job.train(4)
 
 
 def test_no_rank_retains_a_snapshot_that_was_computed_from_the_bad_state_of_another(host: Host) -> None:
-    job = crew(2, 1, smp=host.smp, snapshot_every=4)
+    job = threaded(2, 1, manager_socket=host.manager_socket, snapshot_every=4)
     job.train(1)
     spoil(job, 1, "1.weight", "exp_avg_sq", math.inf)
     job.train(6)
@@ -103,7 +106,14 @@ def test_no_rank_retains_a_snapshot_that_was_computed_from_the_bad_state_of_anot
 
 def test_a_weight_that_starts_infinite_and_its_master_are_no_fault_until_they_have_nans(host: Host) -> None:
     data = [(x.bfloat16(), y) for x, y in DATA]
-    job = crew(2, 1, smp=host.smp, layers=[lambda: Masked().bfloat16()] * 2, data=data, master_weights=True)
+    job = threaded(
+        2,
+        1,
+        manager_socket=host.manager_socket,
+        layers=[lambda: Masked().bfloat16()] * 2,
+        data=data,
+        master_weights=True,
+    )
     job.train(2)
     job.leave()
     job.dead = {0, 1}
@@ -116,10 +126,10 @@ def test_a_weight_that_starts_infinite_and_its_master_are_no_fault_until_they_ha
 
 def test_the_check_of_the_state_can_be_turned_off(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOLDFAST_CHECK_FINITE", "off")
-    job = crew(1, 1, smp=host.smp, layers=[Masked] * 2)
+    job = threaded(1, 1, manager_socket=host.manager_socket, layers=[Masked] * 2)
     spoil(job, 0, "1.bias", "weight", -math.inf)
     job.train(3)
-    job.workers[0].snapshots.fence()
+    job.workers[0].snapshots.wait_before_update()
     assert 3 in job.workers[0].snapshots.steps()
     assert job.workers[0].session.redos == []
 
@@ -148,6 +158,6 @@ class Tracking(nn.Linear):
 
 @pytest.mark.parametrize("place", ["buffer", "extra"])
 def test_a_nan_that_no_weight_shows_is_not_snapshotted(host: Host, place: str) -> None:
-    job = crew(1, 1, smp=host.smp, layers=[lambda: Tracking(place)])
+    job = threaded(1, 1, manager_socket=host.manager_socket, layers=[lambda: Tracking(place)])
     job.train(6)
     assert resumed_step(job) == 2

@@ -16,7 +16,7 @@ from torch import nn
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.layers.tied_weights import find_ties, join_ties, living, reject_hidden_ties, separate
 
-from support.threaded_job import Crew
+from support.threaded_job import ThreadedJob
 
 pytestmark = pytest.mark.job
 
@@ -126,10 +126,10 @@ def models() -> dict[str, list[nn.Module]]:
     }
 
 
-def crew(layers: list[nn.Module], layout: dict[str, Any], **more: Any) -> Crew:
+def threaded(layers: list[nn.Module], layout: dict[str, Any], **more: Any) -> ThreadedJob:
     given: dict[str, Any] = {"data": Sentences(), "loss": next_word, "optimizer": adamw, "shuffle": False}
     given |= {"microbatch_size": SIZE, "microbatches": MICROBATCHES, "clip_norm": 0.5, **layout, **more}
-    return Crew(layout.get("stages", 1) * layout.get("replicas", 1), "exact", layers=layers, **given)
+    return ThreadedJob(layout.get("stages", 1) * layout.get("replicas", 1), "exact", layers=layers, **given)
 
 
 def plain(layers: list[nn.Module], optimizer: Make = adamw, data: Any = None) -> list[float]:
@@ -154,7 +154,7 @@ def plain(layers: list[nn.Module], optimizer: Make = adamw, data: Any = None) ->
 def assert_as_a_plain_loop(layers: list[nn.Module], optimizer: Make = adamw) -> None:
     """Compare in float64: a plain loop sums in a different order, and the float32 error depends on the CPU."""
     precise = [layer.double() for layer in copy.deepcopy(layers)]
-    ranks = crew(precise, LAYOUTS[0], optimizer=optimizer)
+    ranks = threaded(precise, LAYOUTS[0], optimizer=optimizer)
     ranks.train(STEPS)
     assert list(ranks.losses.values()) == pytest.approx(plain(precise, optimizer), rel=1e-12)
 
@@ -164,7 +164,7 @@ def test_every_layout_gives_the_bits_of_one_rank_and_the_losses_of_a_plain_loop(
     assert_as_a_plain_loop(models()[name])
     alone: dict[int, float] = {}
     for layout in LAYOUTS:
-        ranks = crew(models()[name], layout)
+        ranks = threaded(models()[name], layout)
         ranks.train(STEPS)
         alone = alone or ranks.losses
         assert ranks.losses == alone, layout
@@ -194,7 +194,7 @@ class Long:
 def test_microbatches_may_have_any_length() -> None:
     layers, runs = models()["one block four times"], []
     for layout in LAYOUTS:
-        ranks = crew(layers, layout, data=Long(), validation=Long(), validate_every=2)
+        ranks = threaded(layers, layout, data=Long(), validation=Long(), validate_every=2)
         ranks.train(STEPS)
         runs.append(ranks.losses)
     assert all(losses == runs[0] for losses in runs)
@@ -246,7 +246,7 @@ def test_stages_may_have_different_groups_and_rates_and_optimizers_see_only_the_
     alone: dict[int, float] = {}
     for layout in LAYOUTS[:4]:
         Both.made.clear()
-        ranks = crew(layers, layout, optimizer=optimizer)
+        ranks = threaded(layers, layout, optimizer=optimizer)
         ranks.train(STEPS)
         alone = alone or ranks.losses
         assert ranks.losses == alone, layout
@@ -264,7 +264,7 @@ def test_one_parameter_that_would_be_updated_in_two_ways_is_refused() -> None:
     with pytest.raises(
         ConfigError, match=r"optimizer's lr is 0\.0\d+ for 0\.weight on rank 0, and 0\.1 for 3\.weight on rank 1"
     ):
-        crew([words, block(), nn.Tanh(), Head(words)], {"stages": 2, "split": [3, 1]}, optimizer=uneven)
+        threaded([words, block(), nn.Tanh(), Head(words)], {"stages": 2, "split": [3, 1]}, optimizer=uneven)
 
 
 # ---- a step whose total count is zero ---------------------------------------------------------------------------
@@ -290,7 +290,7 @@ class Silent(Sentences):
 @pytest.mark.parametrize("layout", LAYOUTS[:4], ids=str)
 def test_a_step_with_a_count_of_zero_is_skipped_and_reported_as_skipped(layout: dict[str, Any]) -> None:
     layers = [nn.Embedding(WORDS, DIM), block(), nn.Linear(DIM, WORDS)]
-    ranks = crew(layers, layout, data=Silent(), loss=masked, validation=Silent(), validate_every=1)
+    ranks = threaded(layers, layout, data=Silent(), loss=masked, validation=Silent(), validate_every=1)
     ranks.train(1)
     before = {name: tensor.clone() for name, tensor in ranks.state().items()}
     ranks.train(2)
@@ -318,14 +318,14 @@ def test_an_unregistered_weight_is_rejected_in_every_layout() -> None:
     words = nn.Embedding(WORDS, DIM)
     for layout in LAYOUTS[:2]:
         with pytest.raises(ConfigError, match=r"layer 2 \(Borrower\) uses a parameter of shape \[11, 8\] that is not"):
-            crew([words, block(), Borrower(words)], layout).train(1)
+            threaded([words, block(), Borrower(words)], layout).train(1)
     with pytest.raises(ConfigError, match="the loss uses a parameter of shape"):
-        crew([words, block()], LAYOUTS[0], loss=lambda x, y: next_word(x @ words.weight.T, y)).train(1)
+        threaded([words, block()], LAYOUTS[0], loss=lambda x, y: next_word(x @ words.weight.T, y)).train(1)
 
 
 def test_a_lost_rank_recovers_its_tied_weights() -> None:
     layers = models()["one block four times"]
-    whole, broken = (crew(layers, {"stages": 2}, keep_every=1) for _ in range(2))
+    whole, broken = (threaded(layers, {"stages": 2}, keep_every=1) for _ in range(2))
     whole.train(STEPS)
     broken.train(STEPS, ["rank=1,step=3,at=backward"])
     assert broken.dead == {1}
@@ -346,7 +346,7 @@ def test_overlapping_names_of_a_parameter_merge_into_one_tie() -> None:
 
 
 def test_tied_weights_on_one_rank_share_memory_and_optimizer_state() -> None:
-    engine = crew(models()["one block four times"], {"stages": 1}).engines[0]
+    engine = threaded(models()["one block four times"], {"stages": 1}).engines[0]
     assert engine.state.optimizer is not None
     assert len(engine.state.parameters) == 1 + 4 * 4 + 1
     assert len(engine.state.optimizer.param_groups[0]["params"]) == 1 + 4
@@ -356,20 +356,20 @@ def test_tied_weights_on_one_rank_share_memory_and_optimizer_state() -> None:
 def test_invalid_ties_are_rejected_with_a_message() -> None:
     one = block()
     with pytest.raises(ConfigError, match="layer 2 shares weights with layer 0, and the function of layer 2"):
-        crew([lambda: one, block(), lambda: one], {"stages": 1})  # type: ignore[list-item]
+        threaded([lambda: one, block(), lambda: one], {"stages": 1})  # type: ignore[list-item]
     declared = nn.Linear(DIM, DIM)
     declared.holdfast_ties = {"weight": (0, "wight")}  # type: ignore[assignment]
     with pytest.raises(ConfigError, match=r"1\.weight is tied to 0\.wight, and there is no such parameter"):
-        crew([block(), declared], {"stages": 1})
+        threaded([block(), declared], {"stages": 1})
     declared.holdfast_ties = {"weight": (0, "0.weight")}  # type: ignore[assignment]
     with pytest.raises(ConfigError, match=r"1\.weight is tied to 0\.0\.weight, which has a different shape or dtype"):
-        crew([block(), declared], {"stages": 1})
+        threaded([block(), declared], {"stages": 1})
     declared.holdfast_ties = {"weight": (0, "1.weight")}  # type: ignore[assignment]
     frozen(declared)
     with pytest.raises(
         ConfigError, match=r"0\.1\.weight and 1\.weight are one parameter, but requires_grad is set for"
     ):
-        crew([block(), declared], {"stages": 1})
+        threaded([block(), declared], {"stages": 1})
 
 
 def test_a_layer_function_that_returns_a_weight_shared_with_another_rank_is_rejected() -> None:
@@ -395,9 +395,9 @@ def test_a_layer_function_that_returns_a_weight_shared_with_another_rank_is_reje
         return made[-1]
 
     fine: list[Any] = [lambda: model["words"], kept, lambda: model["block"], nn.Tanh]
-    for unit in range(len(fine)):
+    for layer in range(len(fine)):
         before = {id(parameter) for parameter in living(nn.Parameter)}
-        reject_hidden_ties(fine, {unit: fine[unit]()}, before, 0)
+        reject_hidden_ties(fine, {layer: fine[layer]()}, before, 0)
     assert len(made) == 3, "made for its own rank, and for two that have parts of a model; never twice for one"
 
 
@@ -427,11 +427,11 @@ def test_the_job_starts_from_the_weights_of_rank_0_however_each_rank_seeded_its_
     runs = []
     for layout in (LAYOUTS[0], LAYOUTS[4]):
         Seeded.ranks = 0
-        ranks = crew(Seeded(), layout)
+        ranks = threaded(Seeded(), layout)
         weights = {name: value.clone() for name, value in ranks.state().items()}
         ranks.train(2)
-        hosted = [(unit, module) for engine in ranks.engines for unit, module in engine.state.modules.items()]
-        tied = [module.get_parameter("weight") for unit, module in hosted if unit in (0, 1, 4)]
+        hosted = [(layer, module) for engine in ranks.engines for layer, module in engine.state.modules.items()]
+        tied = [module.get_parameter("weight") for layer, module in hosted if layer in (0, 1, 4)]
         assert all(torch.equal(weight, tied[0]) for weight in tied), layout
         runs.append((weights, ranks.losses))
     (weights, losses), (expected, alone) = runs
@@ -461,7 +461,7 @@ class Annealed(nn.Module):
 def test_a_modules_extra_state_is_restored(lost: int) -> None:
     """Checks both the lost rank and the survivor that repeats the interrupted step."""
     layers = [nn.Embedding(WORDS, DIM), block(), Annealed(), nn.Linear(DIM, WORDS)]
-    whole, broken = (crew(layers, {"stages": 2}, keep_every=1) for _ in range(2))
+    whole, broken = (threaded(layers, {"stages": 2}, keep_every=1) for _ in range(2))
     whole.train(STEPS)
     broken.train(STEPS, [f"rank={lost},step=3,at=backward"])
     broken.recover()
@@ -497,7 +497,7 @@ def test_a_recovery_is_not_reported_as_exact_if_a_layer_has_untracked_state(
         where.partition(",")[0]
     )
     layers = [nn.Embedding(WORDS, DIM), nn.Sequential(Counting(where)), block(), nn.Linear(DIM, WORDS)]
-    ranks = crew(layers, {"stages": 2}, keep_every=1)
+    ranks = threaded(layers, {"stages": 2}, keep_every=1)
     ranks.train(5)
     assert [record.message.partition(": changed by forward")[0] for record in caplog.records] == [named] * bool(named)
     ranks.train(9, ["rank=0,step=7,at=backward"])
@@ -508,7 +508,7 @@ def test_a_recovery_is_not_reported_as_exact_if_a_layer_has_untracked_state(
 
 def test_sparse_gradients_are_refused_in_one_line() -> None:
     with pytest.raises(ConfigError, match=r"layer 0 \(Embedding\) has an embedding with sparse=True"):
-        crew([nn.Embedding(WORDS, DIM, sparse=True), nn.Linear(DIM, WORDS)], LAYOUTS[0])
+        threaded([nn.Embedding(WORDS, DIM, sparse=True), nn.Linear(DIM, WORDS)], LAYOUTS[0])
 
 
 def test_scanning_for_live_instances_does_not_disturb_other_threads() -> None:

@@ -23,9 +23,9 @@ from holdfast.launcher.agent.control.protocol import (
 from holdfast.launcher.coordinator.rpc.protocol import ELECT_NS
 from holdfast.launcher.messages import FOLLOWER, SILENT_NS, ClusterState, Host
 from holdfast.proto.messages import (
+    Acknowledged,
     AgentWelcome,
     Beat,
-    Learnt,
     Promise,
     Promised,
     RankExited,
@@ -76,9 +76,9 @@ class Agent(AgentProtocol):
         self.steps = self.walk(self.now_ns)
         assert next(self.steps) == Dial("a")
         self.opened(self.now_ns, ())
-        assert self.hear(AgentWelcome(0), known("a", "b", "c")) == [Learnt(Term(), 1)]
+        assert self.on_message(AgentWelcome(0), known("a", "b", "c")) == [Acknowledged(Term(), 1)]
 
-    def hear(self, *orders: Any) -> list[Any]:
+    def on_message(self, *orders: Any) -> list[Any]:
         return [deed for order in orders for deed in self.on_order(self.now_ns, order)]
 
     def next_call(self) -> str:
@@ -113,7 +113,7 @@ def test_after_a_short_partition_an_agent_returns_to_its_leader_without_an_elect
 def test_an_old_leader_that_answers_late_does_not_take_an_agent_from_the_new_one() -> None:
     agent = Agent("b")
     assert agent.next_call() == "b"
-    agent.hear(AgentWelcome(0, term=Term(1)))
+    agent.on_message(AgentWelcome(0, term=Term(1)))
     assert agent.on_answer("a", 0) == []
 
 
@@ -121,7 +121,7 @@ def test_an_agent_whose_leader_falls_silent_asks_the_next_coordinator_and_is_led
     agent = Agent("b", "c")
     assert SILENT_NS < agent.patience_ns() <= SILENT_NS + RETRY_NS
     assert agent.next_call() == "b"
-    assert agent.hear(AgentWelcome(0)) == [Led("b")]
+    assert agent.on_message(AgentWelcome(0)) == [Led("b")]
     assert agent.address == "b"
 
 
@@ -160,7 +160,7 @@ def test_an_agent_that_missed_an_election_leaves_its_follower_for_the_leader_tha
 def test_heartbeats_that_were_queued_while_an_agent_was_frozen_renew_no_lease() -> None:
     agent = Agent()
     agent.now_ns += 10 * S
-    agent.hear(Beat(), Beat())
+    agent.on_message(Beat(), Beat())
     assert agent.silence_ns(agent.now_ns) == 10 * S
     assert HangUp() in agent.on_beat(agent.now_ns)
 
@@ -176,14 +176,14 @@ def test_an_agent_that_no_coordinator_accepts_does_not_spin(there: str, called: 
 
 def test_a_leader_that_steps_down_ends_the_ranks_of_its_hosts_at_once() -> None:
     fenced = AgentWelcome(-1, fenced=True)
-    assert Agent().hear(fenced) == [fenced], "the other hosts assume that these ranks have exited"
+    assert Agent().on_message(fenced) == [fenced], "the other hosts assume that these ranks have exited"
 
 
 def test_a_coordinator_without_a_quorum_keeps_its_agents_but_renews_no_lease() -> None:
     for alone, silence_ns in ((True, S), (False, 0)):
         agent = Agent()
         agent.now_ns += S
-        agent.hear(Beat(alone))
+        agent.on_message(Beat(alone))
         assert agent.silence_ns(agent.now_ns) == silence_ns
         assert agent.patience_ns() > SILENT_NS
 
@@ -193,17 +193,17 @@ def test_a_coordinator_without_a_quorum_keeps_its_agents_but_renews_no_lease() -
 
 def test_an_agent_acknowledges_promises_and_cluster_states() -> None:
     term = Term(3)
-    said = Agent().hear(Promise(term), AgentWelcome(0, term=term), known("a", "b", term=3))
-    assert said == [Promised(term), Learnt(term, 1)]
+    said = Agent().on_message(Promise(term), AgentWelcome(0, term=term), known("a", "b", term=3))
+    assert said == [Promised(term), Acknowledged(term, 1)]
 
 
 def test_an_agent_that_promised_a_term_ignores_an_older_coordinator() -> None:
     """It neither follows that coordinator nor counts it as a leader, and it repeats the promise when it reconnects."""
     agent = Agent("b")
-    agent.hear(Promise(Term(3, "x")))
+    agent.on_message(Promise(Term(3, "x")))
     assert agent.next_call() == "b"
     agent.now_ns += S
-    assert agent.hear(AgentWelcome(0, term=Term(2, "y"))) == [HangUp()]
+    assert agent.on_message(AgentWelcome(0, term=Term(2, "y"))) == [HangUp()]
     assert (agent.address, agent.silence_ns(agent.now_ns) >= S) == ("a", True)
     (hello,) = agent.opened(agent.now_ns, ())
     assert hello.promised == Term(3, "x")  # type: ignore[union-attr]
@@ -212,7 +212,7 @@ def test_an_agent_that_promised_a_term_ignores_an_older_coordinator() -> None:
 def test_the_cluster_state_of_the_newer_coordinator_is_kept() -> None:
     agent = Agent()
     told = known("a", "b", term=2), known("a", "c", term=2), known("a", "d", term=1)
-    assert agent.hear(*told) == [Learnt(Term(2), 1)] * 2
+    assert agent.on_message(*told) == [Acknowledged(Term(2), 1)] * 2
     assert agent.cluster is told[1], "from one coordinator, the last state wins"
 
 

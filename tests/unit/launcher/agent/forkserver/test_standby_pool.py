@@ -21,8 +21,8 @@ from holdfast.launcher.agent.event_loop import Loop
 from holdfast.launcher.agent.forkserver import standby_pool as standby
 from holdfast.launcher.agent.forkserver.recorded_imports import Imported, script_arguments
 from holdfast.launcher.agent.forkserver.run_script import HEADER, Assignment
-from holdfast.launcher.agent.forkserver.standby_pool import Standby, StandbyPool, Zygote, early_environment
-from holdfast.launcher.agent.ranks.spawner import Program, Starter
+from holdfast.launcher.agent.forkserver.standby_pool import ForkServer, Standby, StandbyPool, early_environment
+from holdfast.launcher.agent.ranks.spawner import Program, Spawner
 from holdfast.launcher.agent.ranks.watcher import Slot
 from holdfast.launcher.processes import append_logs
 
@@ -81,7 +81,7 @@ def test_a_standby_that_closes_its_socket_after_the_assignment_counts_as_started
 # ---- all ranks of a start at once ------------------------------------------------------------------------------
 
 
-class FakeZygote(Zygote):
+class FakeForkServer(ForkServer):
     """A fake fork server. The test holds the other end of the socket, and nothing is forked."""
 
     def __init__(self) -> None:
@@ -103,25 +103,31 @@ class FakeZygote(Zygote):
 
 
 @pytest.fixture
-def zygote(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeZygote]:
+def fork_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeForkServer]:
     monkeypatch.setattr(standby, "kill_group", lambda pid: None)
-    made = FakeZygote()
+    made = FakeForkServer()
     yield made
     for one in (made.theirs, made.control, *made.asked):
         one.close()
 
 
 @pytest.fixture
-def pool(zygote: FakeZygote, monkeypatch: pytest.MonkeyPatch) -> Iterator[StandbyPool]:
-    def no_other(*arguments: Any) -> Zygote:
+def pool(fork_server: FakeForkServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[StandbyPool]:
+    def no_other(*arguments: Any) -> ForkServer:
         raise AssertionError("it fits")
 
-    monkeypatch.setattr(standby, "Zygote", no_other)
+    monkeypatch.setattr(standby, "ForkServer", no_other)
     loop = Loop(lambda error: None)
     environment = {"A": "b", "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM"}
     told: list[int] = []
     made = StandbyPool(
-        loop, target=1, preload=(), environment=environment, on_ready=told.append, on_change=lambda: None, early=zygote
+        loop,
+        target=1,
+        preload=(),
+        environment=environment,
+        on_ready=told.append,
+        on_change=lambda: None,
+        early=fork_server,
     )
     made.start()
     loop.start()
@@ -130,8 +136,10 @@ def pool(zygote: FakeZygote, monkeypatch: pytest.MonkeyPatch) -> Iterator[Standb
     made.close()
 
 
-def test_a_claim_gets_the_requested_standbys_once_they_are_ready(pool: StandbyPool, zygote: FakeZygote) -> None:
-    forks = threading.Thread(target=lambda: [zygote.fork() for _ in range(3)])
+def test_a_claim_gets_the_requested_standbys_once_they_are_ready(
+    pool: StandbyPool, fork_server: FakeForkServer
+) -> None:
+    forks = threading.Thread(target=lambda: [fork_server.fork() for _ in range(3)])
     forks.start()
     given = pool.claim(3, 10.0)
     forks.join()
@@ -141,10 +149,10 @@ def test_a_claim_gets_the_requested_standbys_once_they_are_ready(pool: StandbyPo
         one.socket.close()
 
 
-def test_a_claim_gets_none_when_the_fork_server_dies(pool: StandbyPool, zygote: FakeZygote) -> None:
+def test_a_claim_gets_none_when_the_fork_server_dies(pool: StandbyPool, fork_server: FakeForkServer) -> None:
     def fork_once_and_die() -> None:
-        zygote.fork()
-        zygote.theirs.close()
+        fork_server.fork()
+        fork_server.theirs.close()
 
     dying = threading.Thread(target=fork_once_and_die)
     dying.start()
@@ -152,19 +160,21 @@ def test_a_claim_gets_none_when_the_fork_server_dies(pool: StandbyPool, zygote: 
     dying.join()
 
 
-def test_a_claim_that_waits_too_long_gets_none_and_takes_none_later(pool: StandbyPool, zygote: FakeZygote) -> None:
+def test_a_claim_that_waits_too_long_gets_none_and_takes_none_later(
+    pool: StandbyPool, fork_server: FakeForkServer
+) -> None:
     assert pool.claim(2, 0.05) == []
-    zygote.fork()
-    zygote.fork()
+    fork_server.fork()
+    fork_server.fork()
     assert len(pool.claim(2, 10.0)) == 2, "they were ready for the next one"
 
 
-def test_a_restart_waits_for_the_fork_server_that_is_importing_the_ranks_modules(zygote: FakeZygote) -> None:
-    loop, starter, changed = Loop(lambda error: None), Starter(), threading.Semaphore(0)
-    starter.pool = StandbyPool(
-        loop, target=1, preload=(), environment={"A": "b"}, on_ready=id, on_change=changed.release, early=zygote
+def test_a_restart_waits_for_the_fork_server_that_is_importing_the_ranks_modules(fork_server: FakeForkServer) -> None:
+    loop, spawner, changed = Loop(lambda error: None), Spawner(), threading.Semaphore(0)
+    spawner.pool = StandbyPool(
+        loop, target=1, preload=(), environment={"A": "b"}, on_ready=id, on_change=changed.release, early=fork_server
     )
-    starter.programs[0] = Program(
+    spawner.programs[0] = Program(
         command=(), environment={}, stdout="", stderr="", error_file="", python=(("x",), False)
     )
     slot = Slot.vacant(0, 0, 0, 0)
@@ -174,28 +184,28 @@ def test_a_restart_waits_for_the_fork_server_that_is_importing_the_ranks_modules
         loop.post(lambda: result.set_result(call()))
         return result.result(60.0)
 
-    starter.pool.start()
+    spawner.pool.start()
     loop.start()
     try:
-        zygote.fork()
+        fork_server.fork()
         assert changed.acquire(timeout=60.0)
-        in_loop(lambda: starter.learn(0, ["transformers"], {}, 1))
-        assert in_loop(lambda: starter.launch(slot)) is None, "the standby that is ready would import it all itself"
-        request, (descriptor,), _, _ = socket.recv_fds(zygote.theirs, 64, 1)
+        in_loop(lambda: spawner.learn(0, ["transformers"], {}, 1))
+        assert in_loop(lambda: spawner.launch(slot)) is None, "the standby that is ready would import it all itself"
+        request, (descriptor,), _, _ = socket.recv_fds(fork_server.theirs, 64, 1)
         assert (request, json.loads(os.pread(descriptor, 999, 0))[0]) == (standby.LEARN, ["transformers"])
         os.close(descriptor)
-        zygote.fork()
+        fork_server.fork()
         assert changed.acquire(timeout=60.0)
-        assert in_loop(lambda: starter.launch(slot)).source == "standby"
-        assert [bool(one.recv(1)) for one in zygote.asked] == [False, True], "the older one was discarded"
+        assert in_loop(lambda: spawner.launch(slot)).source == "standby"
+        assert [bool(one.recv(1)) for one in fork_server.asked] == [False, True], "the older one was discarded"
     finally:
         loop.stop()
-        starter.close()
+        spawner.close()
         slot.page.close()
 
 
 def test_a_fork_server_with_another_environment_is_not_used() -> None:
-    fake = FakeZygote()
+    fake = FakeForkServer()
     assert fake.fits({"A": "b"}, ())
     assert not fake.fits({"A": "b", "OMP_NUM_THREADS": "1"}, ())
     assert not fake.fits({"A": "b"}, ("numpy",))
@@ -215,7 +225,7 @@ def test_a_fork_server_with_another_environment_is_not_used() -> None:
 
 SLOW_TO_END = """
 import os, socket, time
-from holdfast.launcher.agent.forkserver import server as zygote
+from holdfast.launcher.agent.forkserver import server as fork_server
 from holdfast.launcher.processes import become_subreaper
 
 become_subreaper()  # as the agent is
@@ -223,14 +233,14 @@ control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 if os.fork() == 0:
     control.close()
     end = os._exit
-    os._exit = lambda code: (time.sleep(0.5), end(code))  # the process between zygote and standby, on a busy machine
-    agent = zygote.serve(theirs, os.close)
+    os._exit = lambda code: (time.sleep(0.5), end(code))  # the process between fork_server and standby, on a busy machine
+    agent = fork_server.serve(theirs, os.close)
     agent.send(b"%d" % os.getpid())
     agent.recv(1)
     end(7)
 theirs.close()
 ours, standby = socket.socketpair()
-socket.send_fds(control, [zygote.FORK], [standby.fileno()])
+socket.send_fds(control, [fork_server.FORK], [standby.fileno()])
 standby.close()
 pid = int(ours.recv(64))
 ended, _ = os.waitpid(pid, os.WNOHANG)  # ChildProcessError if it is not our child yet
@@ -248,9 +258,9 @@ def test_a_standby_is_ready_only_when_the_agent_can_wait_for_it() -> None:
 
 WARM_UP = """
 import os, torch
-from holdfast.launcher.agent.forkserver import server as zygote
+from holdfast.launcher.agent.forkserver import server as fork_server
 before = torch.get_num_threads(), len(os.listdir("/proc/self/task"))
-zygote.warm_up()
+fork_server.warm_up()
 print(before == (torch.get_num_threads(), len(os.listdir("/proc/self/task"))))
 """
 
@@ -277,12 +287,12 @@ MODULES = {
 }
 LEARN = """
 import json, os, sys
-from holdfast.launcher.agent.forkserver import server as zygote
+from holdfast.launcher.agent.forkserver import server as fork_server
 
-os.environ["SCRATCH"] = "/of/the/zygote"
-learnt = zygote.Imported(tuple(sys.argv[1].split(",")), {"CALM_MODE": "quiet"}, ("SCRATCH",))
-wrong = zygote.import_learnt(learnt, ())
-print(json.dumps([sorted(wrong), [name for name in learnt.modules if name in sys.modules]]))
+os.environ["SCRATCH"] = "/of/the/fork_server"
+recorded = fork_server.Imported(tuple(sys.argv[1].split(",")), {"CALM_MODE": "quiet"}, ("SCRATCH",))
+wrong = fork_server.import_recorded(recorded, ())
+print(json.dumps([sorted(wrong), [name for name in recorded.modules if name in sys.modules]]))
 print(getattr(sys.modules.get("calm"), "MODE", None))
 """
 
@@ -338,11 +348,11 @@ HARMLESS = {
 }
 BECOME = """
 import os, sys
-from holdfast.launcher.agent.forkserver import learnt_imports, run_script
+from holdfast.launcher.agent.forkserver import recorded_imports, run_script
 
-learnt_imports.THREAD_END_S = 60.0  # on a busy machine a joined thread is slow to exit
+recorded_imports.THREAD_END_S = 60.0  # on a busy machine a joined thread is slow to exit
 of_ranks = {"ALREADY": "on import", "OF_THE_SCRIPT": "1"}
-assert learnt_imports.import_learnt(learnt_imports.Imported(tuple(sys.argv[1:]), of_ranks, ()), ()) == {}
+assert recorded_imports.import_recorded(recorded_imports.Imported(tuple(sys.argv[1:]), of_ranks, ()), ()) == {}
 run_script.become(run_script.Assignment({"LOCAL_RANK": "3", "MASTER_PORT": "2"}, ["train.py"], False, os.getcwd()))
 print(*map(os.environ.get, ("SET", "ALREADY", "MASTER_PORT", "OF_THE_SCRIPT")), sep=",")
 print(sys.modules["torchmetrics.utilities.prints"].rank_zero_only.rank)
@@ -384,10 +394,10 @@ def test_only_variables_that_all_ranks_set_alike_are_set_for_standbys() -> None:
 
 
 WITHOUT_TORCH = """
-from holdfast.launcher.agent.forkserver import server as zygote
+from holdfast.launcher.agent.forkserver import server as fork_server
 
-zygote.preload = lambda modules, argv: None
-zygote.main()
+fork_server.preload = lambda modules, argv: None
+fork_server.main()
 """
 
 
@@ -395,28 +405,28 @@ zygote.main()
 def test_the_fork_server_restarts_once_without_the_packages_that_cannot_be_shared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], running: bool
 ) -> None:
-    start = Zygote.start
+    start = ForkServer.start
 
     def start_without_torch(command: list[str], *others: Any) -> subprocess.Popen[bytes]:
         return start([*command[:2], "-c", WITHOUT_TORCH, *command[4:]], *others)
 
-    monkeypatch.setattr(Zygote, "start", staticmethod(start_without_torch))
+    monkeypatch.setattr(ForkServer, "start", staticmethod(start_without_torch))
     for name, text in MODULES.items():
         (tmp_path / f"{name}.py").write_text(text)
-    learnt = Imported(tuple(MODULES), {}, ("SCRATCH",))
-    zygote = Zygote({**importing_from(tmp_path), "SCRATCH": "x"}, learnt=None if running else learnt)
+    recorded = Imported(tuple(MODULES), {}, ("SCRATCH",))
+    fork_server = ForkServer({**importing_from(tmp_path), "SCRATCH": "x"}, recorded=None if running else recorded)
     if running:
-        zygote.learn(learnt)
+        fork_server.learn(recorded)
     ours, theirs = socket.socketpair()
     try:
         with theirs:
-            socket.send_fds(zygote.control, [standby.FORK], [theirs.fileno()])
+            socket.send_fds(fork_server.control, [standby.FORK], [theirs.fileno()])
         ours.settimeout(120.0)
         pid = json.loads(ours.recv(4096))["ready"]
         assert len(os.listdir(f"/proc/{pid}/task")) == 1
     finally:
         ours.close()
-        zygote.close()
+        fork_server.close()
     assert capfd.readouterr().err.count("last\n") == 2, "it is imported each time"
 
 

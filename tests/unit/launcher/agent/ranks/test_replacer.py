@@ -8,7 +8,7 @@ import pytest
 
 from holdfast.launcher.agent.ranks.job_status import JobStatus
 from holdfast.launcher.agent.ranks.replacer import Replacer
-from holdfast.launcher.agent.ranks.spawner import Starter
+from holdfast.launcher.agent.ranks.spawner import Spawner
 from holdfast.launcher.agent.ranks.watcher import Slot, SlotState
 from holdfast.launcher.options import JobOptions
 from holdfast.proto.messages import Adopt
@@ -21,12 +21,12 @@ class Agent:
         self.slots, self.started = {rank: Slot.vacant(rank, rank, 0, 0) for rank in (0, 1)}, []
         self.slots[0].state = self.slots[1].state = SlotState.LOST
         watcher = SimpleNamespace(slots=self.slots)
-        self.starter, self.status = Starter(), JobStatus(watcher)
+        self.spawner, self.status = Spawner(), JobStatus(watcher)
         self.replacer = Replacer(
             JobOptions(budget=3),
             None,
             watcher=watcher,
-            starter=self.starter,
+            spawner=self.spawner,
             processes=SimpleNamespace(launch=self.launch, terminate=lambda slot: None, is_released=None),
             status=self.status,
             held=tuple,
@@ -36,7 +36,7 @@ class Agent:
 
     def launch(self, slot):
         slot.state, slot.incarnation = SlotState.RUNNING, slot.incarnation + 1
-        self.started.append((slot.rank, slot.incarnation, self.starter.store))
+        self.started.append((slot.rank, slot.incarnation, self.spawner.store))
 
     def order(self, rank, incarnation, store, alone=False):
         self.replacer.adopt(Adopt(0, rank, incarnation, True, store, (2, 0, 1), 2, 0, alone))

@@ -128,7 +128,7 @@ def test_after_a_takeover_a_host_still_names_its_own_coordinator() -> None:
     supervisor._session = session
     supervisor.on_coordinator_moved("leader:1")
     (hello,) = session._protocol.opened(0, [])
-    assert (hello.host.coordinator, supervisor.starter.coordinator) == ("own:1", "leader:1")
+    assert (hello.host.coordinator, supervisor.spawner.coordinator) == ("own:1", "leader:1")
 
 
 def test_a_host_that_is_fenced_right_after_a_replacement_continues_as_a_spare() -> None:
@@ -138,7 +138,7 @@ def test_a_host_that_is_fenced_right_after_a_replacement_continues_as_a_spare() 
     supervisor.attach({}, [], {}, 0)
     slot = supervisor.watcher.slots[0] = Slot.vacant(0, 0, 1, 0)
     supervisor._managed = True
-    supervisor.starter.refill_after(slot)
+    supervisor.spawner.refill_after(slot)
     supervisor.fence("the other hosts declared this host lost")
     supervisor._tick()
     assert not supervisor.has_ranks
@@ -159,18 +159,18 @@ def test_ranks_that_arrive_together_wait_for_forks_while_forks_keep_arriving(mon
     now, forks, fresh = [0.0], list[object](), SimpleNamespace(proc=SimpleNamespace(pid=1))
     monkeypatch.setattr(starter_module, "time", SimpleNamespace(monotonic=lambda: now[0]))
     monkeypatch.setattr(starter_module, "spawn_rank", lambda *_, **__: fresh)
-    starter = starter_module.Starter()
-    starter.pool = SimpleNamespace(
+    spawner = starter_module.Spawner()
+    spawner.pool = SimpleNamespace(
         warm=True, learning=False, assign=lambda *_, **__: forks.pop() if forks else None, refill=dict
     )
     program = starter_module.Program(
         command=("python",), environment={}, stdout="", stderr="", error_file="", python=((), False)
     )
-    starter.programs, sources = dict.fromkeys(range(5), program), dict[int, str]()
+    spawner.programs, sources = dict.fromkeys(range(5), program), dict[int, str]()
     for turn in range(8):
         now[0] += 0.6 * starter_module.FORK_WAIT_S
         forks += [object()] * (0 < turn < 5)
-        for rank in sorted(starter.programs.keys() - sources.keys()):
-            if started := starter.launch(SimpleNamespace(local_rank=rank, incarnation=0, adopted=True)):
+        for rank in sorted(spawner.programs.keys() - sources.keys()):
+            if started := spawner.launch(SimpleNamespace(local_rank=rank, incarnation=0, adopted=True)):
                 sources[rank] = started.source
     assert list(sources.values()) == ["standby"] * 4 + ["fresh"]

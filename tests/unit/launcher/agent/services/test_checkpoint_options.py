@@ -149,7 +149,7 @@ def test_the_event_log_gets_all_saver_reports_and_the_terminal_only_the_first_fa
 ) -> None:
     saving = ask("--checkpoint-dir", str(tmp_path / "runs"))
     events = tmp_path / "events.jsonl"
-    process = SaverProcess(LocalJob("j", "t", tmp_path), saving, smp="s", world_size=1, events=events)  # type: ignore[arg-type]
+    process = SaverProcess(LocalJob("j", "t", tmp_path), saving, manager_socket="s", world_size=1, events=events)  # type: ignore[arg-type]
     for first in (True, False):
         process.on_news({"event": "checkpoint_failed", "step": 5, "reason": "no space left", "first": first})
     process.on_news({"event": "checkpoint_written", "step": 6, "path": ""})
@@ -165,7 +165,7 @@ def test_an_unsaved_final_step_is_reported_even_if_the_reason_was_reported_befor
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     saving, events = ask("--checkpoint-dir", str(tmp_path / "runs")), tmp_path / "events.jsonl"
-    process = SaverProcess(LocalJob("j", "t", tmp_path), saving, smp="s", world_size=1, events=events)  # type: ignore[arg-type]
+    process = SaverProcess(LocalJob("j", "t", tmp_path), saving, manager_socket="s", world_size=1, events=events)  # type: ignore[arg-type]
     process.on_news({"event": "checkpoint_failed", "step": 5, "reason": "no space left", "first": True})
     process._closing_s = 1.0
     for step in (9, 8):  # step 8 is the fallback after step 9 has failed
@@ -188,7 +188,7 @@ def test_a_failed_final_save_of_one_trainer_does_not_block_the_next_trainers_che
     started = tmp_path / "started"
     saving: Any = ask("--checkpoint-dir", str(tmp_path / "runs"))
     here, events = LocalJob("j", "t", tmp_path), tmp_path / "events.jsonl"
-    process = SaverProcess(here, saving, smp="s", world_size=1, events=events)
+    process = SaverProcess(here, saving, manager_socket="s", world_size=1, events=events)
     process.command = ("sh", "-c", f'echo "$*" >> {started}; exit 1')
     process.child.start()
     process.child.watch(Loop())  # type: ignore[arg-type]

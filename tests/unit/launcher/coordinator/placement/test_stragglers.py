@@ -41,7 +41,7 @@ def test_a_slow_stage_gets_less_to_compute(slowdown: int) -> None:
     paced = Paced(CHAIN)
     assert len(of(Fence, paced.report([1, slowdown, 1, 1], 50))) == 1
     (stage,) = [stage for stage in paced.job.partitioner.now.stages if 1 in stage.ranks]
-    assert stage.units * stage.microbatches[stage.ranks.index(1)] <= 6 * 16 / 2
+    assert stage.layers * stage.microbatches[stage.ranks.index(1)] <= 6 * 16 / 2
 
 
 def test_a_job_of_fixed_size_only_reports_a_straggler() -> None:

@@ -49,7 +49,7 @@ class Rank:
     async def say(self, message: Any) -> None:
         await self.call.write(envelope(pb.RankMessage, message))
 
-    async def hear(self) -> Any:
+    async def on_message(self) -> Any:
         return body_of(RankOrder, await self.call.read())
 
 
@@ -64,10 +64,10 @@ def test_ranks_join_through_their_hosts_coordinator_and_their_disconnects_are_no
             ranks = [Rank(rank, standby.address, leader.address) for rank in (0, 1)]
             for rank in ranks:
                 await rank.say(Hello(rank.rank, 0, 1, 0, 2))
-                assert isinstance(await rank.hear(), Fence)
+                assert isinstance(await rank.on_message(), Fence)
             for rank in ranks:
                 await rank.say(Join(rank.rank, -1, (rank.rank,), {}, generation=1))
-            assert [type(await rank.hear()) for rank in ranks] == [Form, Form]
+            assert [type(await rank.on_message()) for rank in ranks] == [Form, Form]
             ranks[0].call.cancel()
             while job.ranks[0].connected:
                 await asyncio.sleep(0.001)
@@ -82,7 +82,7 @@ def test_a_rank_that_does_not_belong_to_the_job_gets_the_refusal(tmp_path: Path)
             rank = Rank(5, standby.address, leader.address)
             await rank.say(Hello(5, 0, 1, 0, 9))
             with pytest.raises(grpc.aio.AioRpcError, match="does not belong"):
-                await rank.hear()
+                await rank.on_message()
 
     run(work())
 
@@ -93,7 +93,7 @@ def test_the_ranks_streams_end_when_the_leader_is_gone(tmp_path: Path) -> None:
             async with coordinator(tmp_path, Job(2)) as leader:
                 rank = Rank(0, standby.address, leader.address)
                 await rank.say(Hello(0, 0, 1, 0, 2))
-                assert isinstance(await rank.hear(), Fence)
+                assert isinstance(await rank.on_message(), Fence)
             assert await rank.call.read() is grpc.aio.EOF
 
     run(work())

@@ -27,7 +27,7 @@ class Script:
         self.join(*RANKS)
 
     def say(self, rank: int, message: CanStay | CannotStay) -> list[Action]:
-        return self.job.on_staying(S, rank, self.job.ranks[rank].incarnation, message)
+        return self.job.on_keep_report(S, rank, self.job.ranks[rank].incarnation, message)
 
     def join(self, *ranks: int, store: str = "") -> list[Action]:
         job, actions = self.job, list[Action]()
@@ -40,7 +40,7 @@ class Script:
             joined = Join(rank, -1, (rank,), {rank: self.held[rank]}, **own)
             actions += job.on_join(S, rank, job.membership.generation, joined)
         for index in RANKS:
-            actions += job.on_agent_learnt(index, job.term, job.publisher.number)
+            actions += job.on_agent_acknowledged(index, job.term, job.publisher.number)
         return actions
 
     def lose(self, rank: int, *, finished: bool = False) -> list[Action]:
@@ -93,7 +93,7 @@ def test_a_refusal_lasts_as_long_as_the_process_that_made_it() -> None:
     script = Script()
     assert script.say(2, CannotStay(1, "has no guard")) == []
     assert started(script.lose(1)) == ALL
-    assert script.job.on_staying(S, 2, 0, CannotStay(1, "has no guard", waits=True)) == []
+    assert script.job.on_keep_report(S, 2, 0, CannotStay(1, "has no guard", waits=True)) == []
     (form,) = of(Form, script.join(*RANKS))
     assert (form.store, script.commit()["why_not_kept"]) == ("", "rank 2 has no guard")
     assert started(script.lose(1)) == [(1, True)]

@@ -55,7 +55,7 @@ class Script:
             )
             actions = self.job.on_join(S, rank, self.job.membership.generation, joined)
         for told in self.job.book.all.values():  # the required agents acknowledge it
-            actions += self.job.on_agent_learnt(told.index, self.job.term, self.job.publisher.number)
+            actions += self.job.on_agent_acknowledged(told.index, self.job.term, self.job.publisher.number)
         return actions
 
     def exited(self, rank: int) -> list[Action]:

@@ -89,7 +89,7 @@ def test_the_job_records_announces_and_shows_a_recovery_that_was_not_exact() -> 
         actions: list[object] = []
         for rank, step in live.items():
             join = Join(
-                rank, step, (rank,), {}, units={rank: "block"}, incarnation=int(step < 0), until=9, recovery="auto"
+                rank, step, (rank,), {}, layers={rank: "block"}, incarnation=int(step < 0), until=9, recovery="auto"
             )
             actions += job.on_join(3, rank, generation, join)
         return actions

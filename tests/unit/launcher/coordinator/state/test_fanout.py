@@ -21,22 +21,22 @@ def formed(sources: dict[int, Source], ranks: range = range(64), **more: object)
 def test_only_the_sender_and_the_receiver_of_state_are_listed_to_each_other() -> None:
     forms = formed({5: Source("peer", peer=9), 11: Source("snapshot")})
     assert forms[5].sources[5] == forms[9].sources[5] == Source("peer", peer=9)
-    assert forms[11].sources[11].rung == "snapshot"
+    assert forms[11].sources[11].kind == "snapshot"
     assert not forms[0].members
-    assert forms[0].sources[0].rung == "live"
+    assert forms[0].sources[0].kind == "live"
     assert all(form.ranks == tuple(range(64)) for form in forms.values())
 
 
 def test_all_ranks_learn_that_one_needs_the_barrier_result() -> None:
     forms = formed({3: Source("ready"), 4: Source("ready")})
-    assert all("ready" in {source.rung for source in form.sources.values()} for form in forms.values())
-    assert forms[4].sources[4].rung == forms[3].sources[3].rung == "ready"
+    assert all("ready" in {source.kind for source in form.sources.values()} for form in forms.values())
+    assert forms[4].sources[4].kind == forms[3].sources[3].kind == "ready"
 
 
 def test_all_ranks_learn_that_one_restores_from_disk() -> None:
     sources = {3: Source("disk"), 4: Source("disk"), 5: Source("ready"), 6: Source("peer", peer=3)}
     forms = formed(sources)
-    assert all({"disk", "ready"} <= {source.rung for source in form.sources.values()} for form in forms.values())
+    assert all({"disk", "ready"} <= {source.kind for source in form.sources.values()} for form in forms.values())
     assert {rank: forms[rank].sources[rank] for rank in sources} == sources
     assert forms[3].sources[6] == sources[6]
     assert all(len(form.members) == len(form.sources) <= 3 for form in forms.values())

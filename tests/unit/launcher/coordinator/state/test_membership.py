@@ -128,8 +128,8 @@ def test_a_recovery_ends_with_the_first_commit_and_reports_its_spans() -> None:
     replace(job, 1)
     job.on_join(1_000_013, 0, 2, joined(0, live=5))
     job.on_join(2_000_010, 1, 2, joined(1, 1, live=0))
-    for rank, rung in ((0, "live"), (1, "snapshot")):
-        job.on_restored(rank, Restored(2, 5, (Fetched(rung, 10, 1),), restored_ns=3_000_010))
+    for rank, kind in ((0, "live"), (1, "snapshot")):
+        job.on_restored(rank, Restored(2, 5, (Fetched(kind, 10, 1),), restored_ns=3_000_010))
     actions = job.on_committed(0, 2, 6, 5_000_010, 1.0, True)
     (record,), (line,) = of(Record, actions), of(Announce, actions)
     assert isinstance(record, Record)

@@ -72,18 +72,20 @@ def test_hosts_that_ended_their_ranks_cannot_speak_for_the_dead() -> None:
     st.data(),
 )
 def test_every_electing_quorum_includes_a_host_that_acknowledged_the_new_members(
-    voters: dict[int, int], learnt: set[int], asking: set[int], data: st.DataObject
+    voters: dict[int, int], acknowledged: set[int], asking: set[int], data: st.DataObject
 ) -> None:
     """`learnt` holds all hosts that were alive and not evicted then. Evicted hosts had terminated their ranks."""
-    dead_then = data.draw(st.sets(st.integers(0, 5))) - learnt - asking
-    given_up = set(voters.values()) - learnt - dead_then
-    if not has_quorum(voters, learnt, dead_then):
+    dead_then = data.draw(st.sets(st.integers(0, 5))) - acknowledged - asking
+    given_up = set(voters.values()) - acknowledged - dead_then
+    if not has_quorum(voters, acknowledged, dead_then):
         return
-    dead_now = dead_then | data.draw(st.sets(st.sampled_from(sorted(learnt)))) if learnt else dead_then
+    dead_now = dead_then | data.draw(st.sets(st.sampled_from(sorted(acknowledged)))) if acknowledged else dead_then
     here = asking - dead_now
     former = here & given_up
     if may_elect(voters, here - former, former, dead_now) and set(voters.values()) - dead_now:
-        assert here & learnt, f"{here} (ended their ranks: {former}) elect and know nothing of what {learnt} learnt"
+        assert here & acknowledged, (
+            f"{here} (ended their ranks: {former}) elect and know nothing of what {acknowledged} learnt"
+        )
 
 
 def test_before_the_first_generation_no_leader_is_elected() -> None:
@@ -156,22 +158,24 @@ def proposal() -> JointQuorum:
 
 def test_new_members_are_committed_when_all_live_hosts_of_both_memberships_acknowledge_them() -> None:
     quorum = proposal()
-    quorum.learnt = {0: 7, 1: 6, 4: 8}
+    quorum.acknowledged = {0: 7, 1: 6, 4: 8}
     assert quorum.missing({0, 1, 2, 4}) == {1, 2}
-    quorum.learnt[1] = 9
-    assert not quorum.is_learnt({0, 1, 2, 4}, quorum.knowing(), ()), "host 2 is alive, and a majority is not enough"
+    quorum.acknowledged[1] = 9
+    assert not quorum.is_acknowledged({0, 1, 2, 4}, quorum.knowing(), ()), (
+        "host 2 is alive, and a majority is not enough"
+    )
     assert quorum.missing({0, 1, 4}) == set(), "host 2 was declared lost"
-    assert quorum.is_learnt({0, 1, 4}, quorum.knowing(), ())
+    assert quorum.is_acknowledged({0, 1, 4}, quorum.knowing(), ())
     quorum.commit()
     assert (quorum.committed, quorum.proposed, quorum.before) == (({0: 0, 1: 1, 2: 4},), None, ())
 
 
 def test_a_minority_cannot_commit_whichever_hosts_were_evicted() -> None:
     quorum = proposal()
-    quorum.learnt = {0: 7, 4: 7}
+    quorum.acknowledged = {0: 7, 4: 7}
     assert quorum.missing({0, 4}) == set()
-    assert not quorum.is_learnt({0, 4}, {0, 4}, ())
-    assert quorum.is_learnt({0, 4}, {0, 4}, {1, 2})
+    assert not quorum.is_acknowledged({0, 4}, {0, 4}, ())
+    assert quorum.is_acknowledged({0, 4}, {0, 4}, {1, 2})
 
 
 def test_a_withdrawn_proposal_has_no_voters() -> None:

@@ -150,14 +150,14 @@ class Heads:
 
 def test_gradients_of_zeros_gradients_that_pile_up_and_a_rate_of_numpy_come_back(host: Host, tmp_path: Path) -> None:
     unbroken = Heads(0)
-    keeper = Keeper(unbroken.state, 0, 1, host.smp)
+    keeper = Keeper(unbroken.state, 0, 1, host.manager_socket)
     unbroken.train(3)
     keeper.keep()
-    save(host.smp, 3, 1, tmp_path)
+    save(host.manager_socket, 3, 1, tmp_path)
     unbroken.train(2)
     for way in ("from_memory", "from_disk"):
         script = Heads(1)
-        getattr(Keeper(script.state, 0, 1, host.smp, tmp_path), way)(3)
+        getattr(Keeper(script.state, 0, 1, host.manager_socket, tmp_path), way)(3)
         assert type(script.adam.param_groups[0]["lr"]) is np.float32
         script.train(2)
         torch.testing.assert_close(bits(script.state), bits(unbroken.state), rtol=0, atol=0)
@@ -165,16 +165,16 @@ def test_gradients_of_zeros_gradients_that_pile_up_and_a_rate_of_numpy_come_back
 
 def test_a_new_process_resumes_bit_identically_from_memory_and_from_disk(host: Host, tmp_path: Path) -> None:
     unbroken = Script(0)
-    keeper = Keeper(unbroken.state, 0, 1, host.smp)
+    keeper = Keeper(unbroken.state, 0, 1, host.manager_socket)
     unbroken.train(3)
     keeper.keep()
-    save(host.smp, 3, 1, tmp_path)
+    save(host.manager_socket, 3, 1, tmp_path)
     unbroken.train(2)
     expected = bits(unbroken.state)
     for way in ("from_memory", "from_disk"):
         script = Script(1)
         parameters = [id(parameter) for parameter in script.model.parameters()]
-        getattr(Keeper(script.state, 0, 1, host.smp, tmp_path), way)(3)
+        getattr(Keeper(script.state, 0, 1, host.manager_socket, tmp_path), way)(3)
         assert script.state.step == 3
         assert [id(parameter) for parameter in script.model.parameters()] == parameters
         script.train(2)
@@ -383,8 +383,8 @@ def test_weights_that_each_rank_has_for_itself_come_back_from_disk_to_that_rank(
     before = [script(rank, 1 + rank) for rank in range(3)]
     for rank, state in enumerate(before):
         state.step = 3
-        Keeper(state, rank, 3, host.smp).keep()
-    save(host.smp, 3, 3, tmp_path)
+        Keeper(state, rank, 3, host.manager_socket).keep()
+    save(host.manager_socket, 3, 3, tmp_path)
     for rank, state in enumerate(before):
         again = script(rank, 0)
         Keeper(again, rank, 3, "", tmp_path).from_disk(3)
@@ -409,7 +409,7 @@ def test_a_change_before_the_optimizers_step_never_gets_into_the_snapshot_of_the
     host: Host, change: str
 ) -> None:
     script = Script(0)
-    session: Any = Keeper(script.state, 0, 1, host.smp).session
+    session: Any = Keeper(script.state, 0, 1, host.manager_socket).session
     snapshots = ScriptSnapshots(script.state, session, CpuDevice(), every=1, tell=lambda holds: None)
     for step in (1, 2):
         script.train(1)
@@ -419,11 +419,11 @@ def test_a_change_before_the_optimizers_step_never_gets_into_the_snapshot_of_the
         with torch.no_grad():
             CHANGES[change](script)
         snapshots.kept(Keep(decided=step - 1))
-        snapshots.whole()
+        snapshots.wait_for_copy()
         assert (step in snapshots.steps()) == (step == 2), "the first one is dropped"
-        snapshots.fence()
+        snapshots.wait_before_update()
     again = Script(1)
-    Keeper(again.state, 0, 1, host.smp).from_memory(2)
+    Keeper(again.state, 0, 1, host.manager_socket).from_memory(2)
     torch.testing.assert_close(bits(again.state), expected, rtol=0, atol=0)
     assert again.state.metadata()["early"] == script.state.metadata()["early"] != []
 
@@ -442,20 +442,20 @@ def test_the_loop_waits_for_a_free_buffer_only_if_that_helps(
 ) -> None:
     monkeypatch.setattr("holdfast.runtime.protect.snapshot.snapshots.SOON_S", 0.001)
     script = Script(0)
-    session: Any = Keeper(script.state, 0, 1, host.smp).session
+    session: Any = Keeper(script.state, 0, 1, host.manager_socket).session
     snapshots = ScriptSnapshots(script.state, session, CpuDevice(), every=1, tell=lambda holds: None)
     monkeypatch.setattr(snapshots, "holdings", lambda: now)
     both = Keep(1, decided, frozenset({1, 2}), sealed=2, protected=1, placement=1)
     for number, decision in ((1, Keep()), (2, Keep()), (3, both)):
         snapshots.kept(decision)
         snapshots.begin(number)
-        snapshots.fence()
+        snapshots.wait_before_update()
     assert (sorted(snapshots.steps()), snapshots.skipped, snapshots._late) == ([1, 2], int(decided < 2), waits)
     assert snapshots.held()[0][0] == ({1, 2} if decided < 2 else {1, 2, 3}), "a spare takes it, once it gets no half"
     for number in (4, 5):
         snapshots.begin(number)
         session.lease.on_hold()
-        snapshots.fence()
+        snapshots.wait_before_update()
         assert sorted(snapshots.steps()) == [2, number], "a stopped job keeps its last step, and the one that all have"
         assert sorted(ScriptSnapshots.holdings(snapshots)[:2]) == [1, 2], "other hosts still retain the protected one"
 
@@ -463,7 +463,7 @@ def test_the_loop_waits_for_a_free_buffer_only_if_that_helps(
 def test_parity_has_room_for_gradients_that_pile_up(host: Host) -> None:
     model = nn.Sequential(nn.Linear(200, 200), nn.Linear(200, 1))
     optimizer = torch.optim.SGD(model[1].parameters())
-    snapshots = Keeper(protect(model=model, optimizer=optimizer), 0, 1, host.smp).snapshots
+    snapshots = Keeper(protect(model=model, optimizer=optimizer), 0, 1, host.manager_socket).snapshots
     planned, _ = snapshots._whole(at_most=True)
     model(torch.ones(200)).backward()
     optimizer.step()

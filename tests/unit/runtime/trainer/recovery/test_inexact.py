@@ -22,16 +22,16 @@ SCHEDULERS: list[Callable[[torch.optim.Optimizer], Any]] = [
 ]
 
 
-def parameters(units: int) -> dict[int, list[nn.Parameter]]:
+def parameters(layers: int) -> dict[int, list[nn.Parameter]]:
     generator = torch.Generator().manual_seed(3)
-    return {unit: [nn.Parameter(torch.randn(5, generator=generator)) for _ in range(2)] for unit in range(units)}
+    return {layer: [nn.Parameter(torch.randn(5, generator=generator)) for _ in range(2)] for layer in range(layers)}
 
 
 def train(model: dict[int, list[nn.Parameter]], optimizer: torch.optim.Optimizer, scheduler: Any, steps: int) -> None:
     for step in range(steps):
-        for unit, listed in model.items():
+        for layer, listed in model.items():
             for parameter in listed:
-                parameter.grad = torch.sin(parameter.detach() * (unit + 2) + step)
+                parameter.grad = torch.sin(parameter.detach() * (layer + 2) + step)
         optimizer.step()
         scheduler.step()
 
@@ -49,20 +49,20 @@ def test_rebuilt_layers_learn_as_if_in_a_group_with_a_higher_rate_under_any_sche
     scheduler = make(optimizer)
     train(ours, optimizer, scheduler, 6)
     rates = {}
-    for unit, listed in plain.items():  # each stage with an optimizer of its own
+    for layer, listed in plain.items():  # each stage with an optimizer of its own
         alone = torch.optim.AdamW(listed, lr=0.1)
         clock = make(alone)
         for step in range(6):
             for parameter in listed:
-                parameter.grad = torch.sin(parameter.detach() * (unit + 2) + step)
+                parameter.grad = torch.sin(parameter.detach() * (layer + 2) + step)
             (group,) = alone.param_groups
             lr = group["lr"]
-            group["lr"] = lr * 1.5 if unit in boosts.since else lr
+            group["lr"] = lr * 1.5 if layer in boosts.since else lr
             alone.step()
             group["lr"] = lr
             clock.step()
-        rates[unit] = alone.param_groups[0]["lr"]
-    assert all(torch.equal(a, b) for unit in ours for a, b in zip(ours[unit], plain[unit], strict=True))
+        rates[layer] = alone.param_groups[0]["lr"]
+    assert all(torch.equal(a, b) for layer in ours for a, b in zip(ours[layer], plain[layer], strict=True))
     assert optimizer.param_groups is whole
     assert {whole[0]["lr"]} == set(rates.values()), "the script's rate is what it would have been"
 

@@ -27,7 +27,7 @@ from holdfast.runtime.trainer.worker import Worker
 
 from support.protected import Host
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
-from support.threaded_job import Crew, FakeSession, PostGroup, assert_equal
+from support.threaded_job import FakeGroup, FakeSession, ThreadedJob, assert_equal
 
 pytestmark = pytest.mark.job
 
@@ -52,36 +52,38 @@ def arguments(**more: Any) -> dict[str, Any]:
     }
 
 
-def go_over(crew: Crew, now: Partition, before: Partition, rungs: dict[int, str], step: int = 0) -> None:
+def go_over(
+    threaded: ThreadedJob, now: Partition, before: Partition, source_kinds: dict[int, str], step: int = 0
+) -> None:
     """Start a new generation with the partition `now`."""
-    step = step or max(worker.step for worker in crew.workers)
-    for rank in crew.present:
-        crew.workers[rank].snapshots.fence()
-    members = tuple(Participant(rank, 0, 0, Source(rung)) for rank, rung in sorted(rungs.items()))  # type: ignore[arg-type]
-    crew.enter(Form(crew.generation + 1, members, step, partition=now, kept=before))
+    step = step or max(worker.step for worker in threaded.workers)
+    for rank in threaded.present:
+        threaded.workers[rank].snapshots.wait_before_update()
+    members = tuple(Participant(rank, 0, 0, Source(kind)) for rank, kind in sorted(source_kinds.items()))  # type: ignore[arg-type]
+    threaded.enter(Form(threaded.generation + 1, members, step, partition=now, kept=before))
 
 
 @pytest.mark.parametrize("zero", [0, 1])
 def test_layers_and_microbatches_go_to_other_ranks_and_back_with_the_same_bits(host: Host, zero: int) -> None:
-    alone = Crew(1, "exact", **arguments())
+    alone = ThreadedJob(1, "exact", **arguments())
     alone.train(12)
-    crew = Crew(4, "exact", smp=host.smp, **arguments(stages=2, replicas=2, zero=zero))
-    crew.train(3)
+    threaded = ThreadedJob(4, "exact", manager_socket=host.manager_socket, **arguments(stages=2, replicas=2, zero=zero))
+    threaded.train(3)
     # Rank 3 is lost: the other replica of its stage takes its microbatches, and nothing moves.
     first = Partition(2, (Stage(3, (0, 2), (4, 4)), Stage(3, (1,), (8,))))
     stay = "snapshot" if zero else "live"
-    go_over(crew, first, INITIAL_PARTITION, {0: stay, 1: stay, 2: stay})
-    crew.train(6)
+    go_over(threaded, first, INITIAL_PARTITION, {0: stay, 1: stay, 2: stay})
+    threaded.train(6)
     # Then three ranks share the layers.
     second = Partition(3, (Stage(2, (0,), (8,)), Stage(2, (1,), (8,)), Stage(2, (2,), (8,))))
-    go_over(crew, second, first, {0: "snapshot", 1: "snapshot", 2: "snapshot"})
-    crew.train(9)
+    go_over(threaded, second, first, {0: "snapshot", 1: "snapshot", 2: "snapshot"})
+    threaded.train(9)
     # Rank 3 returns.
-    go_over(crew, Partition(4), second, dict.fromkeys(range(4), "snapshot"))
-    crew.train(12)
-    assert crew.losses == alone.losses
+    go_over(threaded, Partition(4), second, dict.fromkeys(range(4), "snapshot"))
+    threaded.train(12)
+    assert threaded.losses == alone.losses
     if not zero:
-        assert_equal(crew, alone)
+        assert_equal(threaded, alone)
 
 
 # ---- how layers move ------------------------------------------------------------------------------------------
@@ -93,7 +95,7 @@ class Image(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.conv = nn.Conv2d(2, 2, 3, padding=1).to(memory_format=torch.channels_last)
-        # Avoid the global RNG, which the threads of a Crew share.
+        # Avoid the global RNG, which the threads of a ThreadedJob share.
         self.register_buffer("table", torch.linspace(0, 1, DIM), persistent=False)
 
     def forward(self, h: torch.Tensor) -> torch.Tensor:
@@ -141,39 +143,41 @@ def test_layers_move_between_any_partitions_from_live_ranks_and_from_snapshots(
     host: Host, model: str, seed: int
 ) -> None:
     draw, now = random.Random(f"{model} {seed}"), INITIAL_PARTITION
-    alone = Crew(1, "exact", **arguments(**MODELS[model]()))
+    alone = ThreadedJob(1, "exact", **arguments(**MODELS[model]()))
     alone.train(12)
-    crew = Crew(4, "exact", smp=host.smp, **arguments(stages=2, replicas=2, **MODELS[model]()))
-    crew.train(2)
+    threaded = ThreadedJob(
+        4, "exact", manager_socket=host.manager_socket, **arguments(stages=2, replicas=2, **MODELS[model]())
+    )
+    threaded.train(2)
     for step in range(4, 13, 2):
         before, now = now, any_partition(step, draw)
         ranks = [rank for stage in now.stages for rank in stage.ranks]
-        crew.leave()
-        for rank in [rank for rank in ranks if rank not in crew.present or draw.random() < 0.2]:
-            crew.workers[rank] = crew._worker(rank, 1)
-        go_over(crew, now, before, dict.fromkeys(ranks, "snapshot"), step - 2)
-        crew.train(step)
-    assert crew.losses == alone.losses
+        threaded.leave()
+        for rank in [rank for rank in ranks if rank not in threaded.present or draw.random() < 0.2]:
+            threaded.workers[rank] = threaded._worker(rank, 1)
+        go_over(threaded, now, before, dict.fromkeys(ranks, "snapshot"), step - 2)
+        threaded.train(step)
+    assert threaded.losses == alone.losses
     if "ZeRO" not in model:
-        assert_equal(crew, alone)
+        assert_equal(threaded, alone)
 
 
 @pytest.fixture
-def two(host: Host) -> Crew:
+def two(host: Host) -> ThreadedJob:
     """A pipeline after its third step."""
-    crew = Crew(2, "exact", smp=host.smp, **arguments())
-    crew.train(3)
-    return crew
+    threaded = ThreadedJob(2, "exact", manager_socket=host.manager_socket, **arguments())
+    threaded.train(3)
+    return threaded
 
 
-def assert_ends_as_one_rank(crew: Crew) -> None:
-    alone = Crew(1, "exact", **arguments())
-    for one in (alone, crew):
+def assert_ends_as_one_rank(threaded: ThreadedJob) -> None:
+    alone = ThreadedJob(1, "exact", **arguments())
+    for one in (alone, threaded):
         one.train(6)
-    assert_equal(crew, alone)
+    assert_equal(threaded, alone)
 
 
-def test_only_the_layer_that_moves_is_sent_and_those_that_stay_are_not_copied(two: Crew) -> None:
+def test_only_the_layer_that_moves_is_sent_and_those_that_stay_are_not_copied(two: ThreadedJob) -> None:
     def memory() -> dict[tuple[str, str], int]:
         return {
             (e.name, e.state): e.tensor.data_ptr() for one in two.engines for e in one.entries() if e.name[0] != "3"
@@ -181,8 +185,8 @@ def test_only_the_layer_that_moves_is_sent_and_those_that_stay_are_not_copied(tw
 
     before, moving = memory(), [entry.tensor.nbytes for entry in two.engines[1].entries() if entry.name[0] == "3"]
     go_over(two, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
-    assert {one.rung: one.nbytes for one in two.restored[0].sources}["peer"] == sum(moving)
-    assert [one.rung for one in two.restored[1].sources] == ["live"]
+    assert {one.kind: one.nbytes for one in two.restored[0].sources}["peer"] == sum(moving)
+    assert [one.kind for one in two.restored[1].sources] == ["live"]
     assert_ends_as_one_rank(two)
     assert memory() == before
 
@@ -192,7 +196,9 @@ def delay_moments(monkeypatch: pytest.MonkeyPatch, until: Callable[[], object]) 
     monkeypatch.setattr(migration, "in_background", lambda work, *rest: start(lambda: (until(), work())[1], *rest))
 
 
-def test_the_next_step_computes_while_optimizer_state_is_in_transit(two: Crew, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_next_step_computes_while_optimizer_state_is_in_transit(
+    two: ThreadedJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
     computed, waited = threading.Event(), list[bool]()
     delay_moments(monkeypatch, lambda: waited.append(computed.wait(30)))
     go_over(two, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
@@ -202,7 +208,7 @@ def test_the_next_step_computes_while_optimizer_state_is_in_transit(two: Crew, m
 
 
 def test_a_rank_whose_optimizer_state_never_arrived_is_restored_from_snapshots(
-    two: Crew, monkeypatch: pytest.MonkeyPatch
+    two: ThreadedJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def giver_is_dead() -> None:
         with two.post.changed:
@@ -216,11 +222,11 @@ def test_a_rank_whose_optimizer_state_never_arrived_is_restored_from_snapshots(
         assert two.workers[0].report().live_step == NO_STEP
     two.workers[1] = two._worker(1, 1)
     go_over(two, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"}, 3)
-    assert [one.rung for one in two.restored[0].sources] == ["snapshot"]
+    assert [one.kind for one in two.restored[0].sources] == ["snapshot"]
     assert_ends_as_one_rank(two)
 
 
-def test_a_sender_keeps_its_state_when_the_receiver_dies(two: Crew, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_sender_keeps_its_state_when_the_receiver_dies(two: ThreadedJob, monkeypatch: pytest.MonkeyPatch) -> None:
     def refused(shipment: Any) -> None:
         raise PeerLost("the taker is dead")
 
@@ -236,18 +242,21 @@ def test_a_sender_keeps_its_state_when_the_receiver_dies(two: Crew, monkeypatch:
 def test_buffers_follow_the_replica_index(host: Host, back: int) -> None:
     """Rank 2 was the second replica, and becomes the first."""
     layers = [lambda: nn.Embedding(WORDS, DIM), lambda: nn.BatchNorm1d(Pairs(words=True)[0][0].numel()), *[Block] * 4]
-    crew, plain = (
-        Crew(4, "exact", smp=smp, **arguments(layers=layers, stages=2, replicas=2)) for smp in (host.smp, "")
+    threaded, plain = (
+        ThreadedJob(4, "exact", manager_socket=manager_socket, **arguments(layers=layers, stages=2, replicas=2))
+        for manager_socket in (host.manager_socket, "")
     )
-    crew.train(3 + back)
+    threaded.train(3 + back)
     plain.train(3)
-    go_over(crew, Partition(2, (Stage(6, (2, 3), (4, 4)),)), INITIAL_PARTITION, {2: "snapshot", 3: "snapshot"}, 3)
+    go_over(threaded, Partition(2, (Stage(6, (2, 3), (4, 4)),)), INITIAL_PARTITION, {2: "snapshot", 3: "snapshot"}, 3)
     for now, before in ((2, 0), (3, 2)):
-        found, expected = (one.workers[rank].engine.state.buffers(1) for one, rank in ((crew, now), (plain, before)))
+        found, expected = (
+            one.workers[rank].engine.state.buffers(1) for one, rank in ((threaded, now), (plain, before))
+        )
         assert all(map(torch.equal, found, expected))
 
 
-def test_a_rank_whose_optimizer_state_arrived_before_a_failure_has_valid_state(two: Crew) -> None:
+def test_a_rank_whose_optimizer_state_arrived_before_a_failure_has_valid_state(two: ThreadedJob) -> None:
     go_over(two, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
     assert [worker.report().live_step for worker in two.workers] == [3, 3]
     go_over(two, UNEVEN, INITIAL_PARTITION, {0: "live", 1: "live"})
@@ -256,16 +265,16 @@ def test_a_rank_whose_optimizer_state_arrived_before_a_failure_has_valid_state(t
 
 @pytest.mark.parametrize("thread", ["Thread", "holdfast-migration"], ids=["weights", "moments"])
 def test_a_bit_flipped_in_transit_is_detected_before_training(
-    two: Crew, monkeypatch: pytest.MonkeyPatch, thread: str
+    two: ThreadedJob, monkeypatch: pytest.MonkeyPatch, thread: str
 ) -> None:
-    isend = PostGroup.isend
+    isend = FakeGroup.isend
 
-    def flipping(group: PostGroup, tensor: torch.Tensor, dst: int, tag: int) -> Any:
+    def flipping(group: FakeGroup, tensor: torch.Tensor, dst: int, tag: int) -> Any:
         hit = tag == MOVES[migration._DATA] and threading.current_thread().name.startswith(thread)
         return isend(group, tensor ^ 1 if hit else tensor, dst, tag)
 
     with monkeypatch.context() as patched:
-        patched.setattr(PostGroup, "isend", flipping)
+        patched.setattr(FakeGroup, "isend", flipping)
         go_over(two, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
         if thread != "Thread":
             two.train(4)
@@ -281,26 +290,34 @@ def test_weights_that_the_optimizers_function_writes_to_come_from_snapshots(host
             parameter.data.mul_(0.5)
         return torch.optim.AdamW(parameters)
 
-    crew, alone = (Crew(n, "exact", smp=smp, **arguments(optimizer=halving)) for n, smp in ((2, host.smp), (1, "")))
-    crew.train(3)
-    go_over(crew, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
-    for one in (crew, alone):
+    threaded, alone = (
+        ThreadedJob(n, "exact", manager_socket=manager_socket, **arguments(optimizer=halving))
+        for n, manager_socket in ((2, host.manager_socket), (1, ""))
+    )
+    threaded.train(3)
+    go_over(threaded, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
+    for one in (threaded, alone):
         one.train(5)
-    assert_equal(crew, alone)
+    assert_equal(threaded, alone)
 
 
 def test_an_optimizer_that_leaves_out_a_parameter_after_a_move_is_refused(host: Host) -> None:
     each = len(list(Block().parameters()))
-    crew = Crew(2, "exact", smp=host.smp, **arguments(optimizer=lambda p: torch.optim.AdamW(p[: 2 * each + 2])))
-    crew.train(3)
+    threaded = ThreadedJob(
+        2,
+        "exact",
+        manager_socket=host.manager_socket,
+        **arguments(optimizer=lambda p: torch.optim.AdamW(p[: 2 * each + 2])),
+    )
+    threaded.train(3)
     with pytest.raises(ConfigError, match=r"3\..* was trained before the repartition"):
-        go_over(crew, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
+        go_over(threaded, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
 
 
 def test_an_optimizer_that_looks_for_the_scripts_own_tied_weight_finds_it_after_a_move(host: Host) -> None:
-    def made(ranks: int, smp: str) -> Crew:
-        crew = Crew(ranks, "exact", smp=smp, **arguments())
-        for rank in crew.present:
+    def made(ranks: int, manager_socket: str) -> ThreadedJob:
+        threaded = ThreadedJob(ranks, "exact", manager_socket=manager_socket, **arguments())
+        for rank in threaded.present:
             torch.manual_seed(0)
             layers = [nn.Embedding(WORDS, DIM), *(nn.Linear(DIM, DIM, bias=False) for _ in range(5))]
             for layer in layers[2:]:
@@ -309,16 +326,16 @@ def test_an_optimizer_that_looks_for_the_scripts_own_tied_weight_finds_it_after_
             given = arguments(
                 layers=layers, optimizer=lambda ps, own=own: torch.optim.AdamW([p for p in ps if p in own])
             )
-            crew.workers[rank] = Worker(TrainerConfig(**given), FakeSession(replace(crew.identity, rank=rank)))  # type: ignore[arg-type]
-        go_over(crew, INITIAL_PARTITION, INITIAL_PARTITION, dict.fromkeys(crew.present, "live"))
-        crew.train(3)
-        return crew
+            threaded.workers[rank] = Worker(TrainerConfig(**given), FakeSession(replace(threaded.identity, rank=rank)))  # type: ignore[arg-type]
+        go_over(threaded, INITIAL_PARTITION, INITIAL_PARTITION, dict.fromkeys(threaded.present, "live"))
+        threaded.train(3)
+        return threaded
 
-    crew, alone = made(2, host.smp), made(1, "")
-    go_over(crew, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
-    for one in (crew, alone):
+    threaded, alone = made(2, host.manager_socket), made(1, "")
+    go_over(threaded, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
+    for one in (threaded, alone):
         one.train(5)
-    assert_equal(crew, alone)
+    assert_equal(threaded, alone)
 
 
 def test_layers_whose_functions_return_existing_modules_can_leave_and_return(host: Host) -> None:
@@ -326,18 +343,21 @@ def test_layers_whose_functions_return_existing_modules_can_leave_and_return(hos
         torch.manual_seed(0)
         return made_before()
 
-    alone, crew = Crew(1, "exact", **arguments(layers=handing_out())), Crew(2, "exact", smp=host.smp, **arguments())
-    for rank in crew.present:
-        crew.arguments["layers"] = handing_out()
-        crew.workers[rank] = crew._worker(rank, 0)
-    go_over(crew, INITIAL_PARTITION, INITIAL_PARTITION, {0: "live", 1: "live"})
-    crew.train(2)
-    go_over(crew, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
-    crew.train(4)
-    go_over(crew, Partition(3), UNEVEN, {0: "snapshot", 1: "snapshot"})
-    for one in (crew, alone):
+    alone, threaded = (
+        ThreadedJob(1, "exact", **arguments(layers=handing_out())),
+        ThreadedJob(2, "exact", manager_socket=host.manager_socket, **arguments()),
+    )
+    for rank in threaded.present:
+        threaded.arguments["layers"] = handing_out()
+        threaded.workers[rank] = threaded._worker(rank, 0)
+    go_over(threaded, INITIAL_PARTITION, INITIAL_PARTITION, {0: "live", 1: "live"})
+    threaded.train(2)
+    go_over(threaded, UNEVEN, INITIAL_PARTITION, {0: "snapshot", 1: "snapshot"})
+    threaded.train(4)
+    go_over(threaded, Partition(3), UNEVEN, {0: "snapshot", 1: "snapshot"})
+    for one in (threaded, alone):
         one.train(6)
-    assert_equal(crew, alone)
+    assert_equal(threaded, alone)
 
 
 def rates_by_shape(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
@@ -347,9 +367,9 @@ def rates_by_shape(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
     return torch.optim.AdamW(groups)
 
 
-def set_by_hand(crew: Crew, step: int) -> None:
+def set_by_hand(threaded: ThreadedJob, step: int) -> None:
     """Apply the overrides that every rank's loop makes before `step`."""
-    for engine in crew.engines:
+    for engine in threaded.engines:
         for group in engine.state.optimizer.param_groups:  # type: ignore[union-attr]
             group["lr"], group["betas"] = group["base"] / step, (0.9 - group["base"] / step, 0.99)
         engine.adjustments.record_for(step)
@@ -367,21 +387,25 @@ def set_by_hand(crew: Crew, step: int) -> None:
 def test_optimizer_overrides_move_with_their_layers_or_the_step_is_reported_as_not_exact(
     host: Host, stages: tuple[Stage, ...], exact: bool
 ) -> None:
-    crew, alone = (
-        Crew(n, "exact", smp=smp, **arguments(optimizer=rates_by_shape)) for n, smp in ((2, host.smp), (1, ""))
+    threaded, alone = (
+        ThreadedJob(n, "exact", manager_socket=manager_socket, **arguments(optimizer=rates_by_shape))
+        for n, manager_socket in ((2, host.manager_socket), (1, ""))
     )
     for step in range(1, 6):
-        for one in (crew, alone):
+        for one in (threaded, alone):
             set_by_hand(one, step)
         if step == 4:
             go_over(
-                crew, Partition(2, stages), INITIAL_PARTITION, {r: "snapshot" for stage in stages for r in stage.ranks}
+                threaded,
+                Partition(2, stages),
+                INITIAL_PARTITION,
+                {r: "snapshot" for stage in stages for r in stage.ranks},
             )
-        for one in (crew, alone):
+        for one in (threaded, alone):
             one.train(step)
-    notes = [crew.restored[rank].note for rank in crew.present]
+    notes = [threaded.restored[rank].note for rank in threaded.present]
     if exact:
-        assert_equal(crew, alone)
+        assert_equal(threaded, alone)
     assert notes == (
         [""] * len(notes) if exact else ["the loop's optimizer settings for 0.weight in step 4 were lost with its rank"]
     )
@@ -401,10 +425,10 @@ def test_an_elastic_job_refuses_in_its_first_step_an_optimizer_that_stacks_the_s
         return Stacked([{"params": [p]} for p in parameters] if each else parameters)
 
     layers = [lambda: nn.Linear(DIM, DIM, bias=False)] * 2
-    crew = Crew(1, "exact", **arguments(layers=layers, data=Pairs(words=False), optimizer=stacked))
-    crew.engines[0]._identity = replace(crew.identity, elastic=True)
+    threaded = ThreadedJob(1, "exact", **arguments(layers=layers, data=Pairs(words=False), optimizer=stacked))
+    threaded.engines[0]._identity = replace(threaded.identity, elastic=True)
     with nullcontext() if each else pytest.raises(ConfigError, match="one momentum for all parameters of a group"):
-        crew.train(1)
+        threaded.train(1)
 
 
 @pytest.mark.parametrize(
@@ -420,6 +444,6 @@ def test_an_elastic_job_refuses_in_its_first_step_an_optimizer_that_stacks_the_s
 )
 def test_the_choice_of_senders_for_a_layer(live: set[int], alike: bool, zero: bool, expected: list[int]) -> None:
     before, after = (
-        grid_plan(units=4, stages=2, replicas=2, microbatches=4, split=split) for split in ([2, 2], [3, 1])
+        grid_plan(layers=4, stages=2, replicas=2, microbatches=4, split=split) for split in ([2, 2], [3, 1])
     )
     assert migration.givers(before, after, 2, 2, live, alike=alike, zero=zero) == expected
