@@ -25,13 +25,13 @@ def measure(rank: Rank, width: int, units: int, rounds: int) -> dict[str, Any]:
     from torch import nn
 
     from holdfast.proto.planning.planner import grid_plan
-    from holdfast.runtime.layers.state import ModelState, build_unit
+    from holdfast.runtime.layers.state import ModelState, build_layer
 
     torch.set_num_threads(1)
     plan = grid_plan(layers=units, stages=1, replicas=rank.world_size, microbatches=rank.world_size)
     states: dict[str, ModelState] = {}
     for kind in ("whole", "zero1"):
-        modules = {u: build_unit(lambda: nn.Linear(width, width), u, 0, torch.device("cpu")) for u in range(units)}
+        modules = {u: build_layer(lambda: nn.Linear(width, width), u, 0, torch.device("cpu")) for u in range(units)}
         states[kind] = ModelState(modules, lambda p: torch.optim.AdamW(p, lr=1e-3), None, {})
     states["zero1"].shard(plan, rank.rank, proven=False)
     group = rank.group()
