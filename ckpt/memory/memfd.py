@@ -3,8 +3,8 @@
     manager  create(nbytes) ──▶ memfd, populated, size sealed ─┬─ fd ──▶ a rank maps it writable
                                                                └─ read-only fd ──▶ a reader maps a private view
 
-The memory exists as long as any process holds a descriptor or a mapping. Only MappedBuffer, which combines a descriptor,
-its mapping and a ArenaBuffer, depends on the contents. Invariants:
+The memory exists as long as any process holds a descriptor or a mapping. Only MappedBuffer, which combines a
+descriptor, its mapping and a ArenaBuffer, depends on the contents. Invariants:
 
 * the size of memory from create() never changes, so no process can cause a SIGBUS in another that maps it; a seal
   enforces this where the platform has seals;

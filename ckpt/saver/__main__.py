@@ -1,6 +1,6 @@
 """Entry point of the checkpoint saver process.
 
-    python -m holdfast.ckpt.saver --manager-socket NAME --job ID --page FILE --dir FOLDER --every N --keep N --keep-best N
+    python -m holdfast.ckpt.saver --manager-socket NAME --job ID --page F --dir FOLDER --every N --keep N --keep-best N
                                   --world-size N --start STEP --token-env VARIABLE [--news-fd N] [--nice N]
                                   [--compression none|zstd]
                                   [--trainer N]                      which of the script's trainers to save

@@ -31,8 +31,9 @@ POLL_S: Final = 0.02
 class DeferredSignals:
     """Replaces the default action of stop signals with a callback, so that a snapshot copy can finish first.
 
-    Ranks use it under an agent (Stopping) and under other launchers (protect/snapshot/external_launcher.py). A handler that the
-    script has set is left alone, and forked children, such as data loader workers, get the default action back.
+    Ranks use it under an agent (Stopping) and under other launchers (protect/snapshot/external_launcher.py). A handler
+    that the script has set is left alone, and forked children, such as data loader workers, get the default action
+    back.
     """
 
     def __init__(self, on_signal: Callable[[int], object]) -> None:

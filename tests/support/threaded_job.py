@@ -1,8 +1,8 @@
 """All ranks of a job as workers in one process, one thread each, with deaths at scripted points. No agent.
 
-    crew = ThreadedJob(4, "neighbours", layers=...)     workers over a Post: it carries their messages, and breaks when one
-    crew.train(9, ["rank=2,step=5,at=forward"])  dies; until all are there, or all others have stopped
-    crew.recover()                               what the coordinator decides and the ranks then do: all the real code
+    job = ThreadedJob(4, "neighbours", layers=...)   workers on a FakeNetwork, which breaks when one of them dies
+    job.train(9, ["rank=2,step=5,at=forward"])       until all are there, or all others have stopped
+    job.recover()                                    the real decisions of the coordinator, and the real restore
 
 What is faked: processes, sockets, who tells whom that somebody died, and snapshots (copies in a dict, every so
 often, unless there is a manager).

@@ -5,7 +5,8 @@
                                                                  ├─ repeated, and a place is free ▶ TRY_ELSEWHERE
                                                                  └─ repeated, and none is ────────▶ GIVE_UP
 
-A *place* is a local rank, together with the GPU that this number selects. coordinator/events/bad_devices.py moves the rank.
+A *place* is a local rank, together with the GPU that this number selects. coordinator/events/bad_devices.py moves the
+rank.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
     loop 1 ends ──▶ the script continues ──▶ loop 2 releases loop 1, and joins as the script's next trainer
 
-Each loop has its own steps, snapshots and checkpoints (launcher/coordinator/generation/trainer_sequence.py). In a restarted
-script, a loop that had ended restores its final state without the other ranks, and must not train.
+Each loop has its own steps, snapshots and checkpoints (launcher/coordinator/generation/trainer_sequence.py). In a
+restarted script, a loop that had ended restores its final state without the other ranks, and must not train.
 """
 
 from __future__ import annotations

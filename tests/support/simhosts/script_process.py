@@ -166,7 +166,7 @@ class ScriptProcess(Process):
         self.later(self.world.step_ns(), lambda: self.world.stores.all_reduce(self, "gradients", reduced))
 
     def update(self, until_ns: int) -> None:
-        """Wait for the previous state's copy (ScriptSnapshots.wait_before_update), then apply the step and commit it."""
+        """Wait for the previous state's copy, then apply the step and commit it."""
         assert self.form is not None
         while self.superseded:
             self.machine.put(self.rank, self.superseded.pop(), NO_STEP)

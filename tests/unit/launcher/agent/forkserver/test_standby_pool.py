@@ -233,7 +233,7 @@ control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 if os.fork() == 0:
     control.close()
     end = os._exit
-    os._exit = lambda code: (time.sleep(0.5), end(code))  # the process between fork_server and standby, on a busy machine
+    os._exit = lambda code: (time.sleep(0.5), end(code))  # the intermediate process, on a busy machine
     agent = fork_server.serve(theirs, os.close)
     agent.send(b"%d" % os.getpid())
     agent.recv(1)
