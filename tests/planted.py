@@ -88,7 +88,7 @@ agent: a promised term is not recorded
     launcher/agent/control/protocol.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
     self.promised = max(self.promised, term) ─▶ pass
 coordinator: a rank from an old generation is treated as a member of the current one
-    launcher/coordinator/job.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
+    launcher/coordinator/events/rank_events.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
      or not is_current: ─▶ :
 saver: a step that only one rank holds is treated as complete
     ckpt/saver/step_selection.py ─▶ unit/ckpt/saver/test_service.py

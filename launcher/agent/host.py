@@ -273,9 +273,9 @@ class HostServices:
             supervisor.on_topology = daemons.parity_service.topology
         supervisor.on_trainer = [daemons.follow]
         supervisor.on_checkpoints = partial(daemons.enable_checkpoints, self._parts.loop)
-        supervisor.held = daemons.manager_socket.held
-        supervisor.spawner.on_started, daemons.manager_socket.ranks = (
-            daemons.manager_socket.rank_started,
+        supervisor.held = daemons.manager.held
+        supervisor.spawner.on_started, daemons.manager.ranks = (
+            daemons.manager.rank_started,
             supervisor.pids,
         )
         daemons.coordinator.on_moved = self._on_own_coordinator_restarted
@@ -290,7 +290,7 @@ class HostServices:
                 settings=self.run.settings,
                 argv=self.site.argv,
                 environment={**os.environ},
-                on_ready=self._parts.daemons.manager_socket.rank_started,
+                on_ready=self._parts.daemons.manager.rank_started,
                 on_change=supervisor.on_pool_change,
                 early=self.run.fork_server,
             )

@@ -63,7 +63,7 @@ class HostDaemons:
         argv += ["--events", str(self.events), *([] if site.leads else ["--standby"])]
         argv += ["--max-ranks", str(max_ranks)]
         self.coordinator = Coordinator(self._local, (site.leads and options.bind) or join(site.address, 0), argv)
-        self.manager_socket = SnapshotManager(self._local, f"{job}-smp-{label}")
+        self.manager = SnapshotManager(self._local, f"{job}-smp-{label}")
         self.parity_service: Protection | None = None
         self.saver: SaverProcess | None = None
 
@@ -90,17 +90,17 @@ class HostDaemons:
         """
         if self.saving.folder is not None:  # first: it may wait for storage, and a manager without a lease soon exits
             self.saver = self.make_saver(self.saving)
-        self.manager_socket.cleanup += cleanup
-        self.manager_socket.child.start()
+        self.manager.cleanup += cleanup
+        self.manager.child.start()
         if self._site.several and self._redundancy != "none":
             self.parity_service = Protection(
                 self._local,
                 f"{self._local.job}-protect-{self._label}",
-                manager_socket=self.manager_socket.name,
+                manager_socket=self.manager.name,
                 bind=join(self._site.address, 0),
                 on_refused=on_parity_refused,
             )
-        self.manager_socket.child.await_up()
+        self.manager.child.await_up()
         if self.saver is not None:
             self.saver.child.start()
         if self.parity_service is not None:
@@ -126,7 +126,7 @@ class HostDaemons:
         return SaverProcess(
             local,
             saving,
-            manager_socket=self.manager_socket.name,
+            manager_socket=self.manager.name,
             world_size=site.world_size,
             events=self.events,
             host=host,
@@ -169,5 +169,5 @@ class HostDaemons:
             shutil.rmtree(self._local.directory, ignore_errors=True)
 
     def _services(self) -> list[Service]:
-        services = (self.coordinator, self.manager_socket, self.parity_service, self.saver)
+        services = (self.coordinator, self.manager, self.parity_service, self.saver)
         return [service for service in services if service is not None]

@@ -51,7 +51,7 @@ class RankEnvironment:
             variables[GLOO] = interface
         if daemons.parity_service is not None:
             variables[env.PARITY_SERVICE] = daemons.parity_service.name
-        variables[env.SNAPSHOT_MANAGER] = daemons.manager_socket.name
+        variables[env.SNAPSHOT_MANAGER] = daemons.manager.name
         variables[env.SAVER] = str(daemons.saver_page)
         if daemons.saver is not None:
             variables[env.CHECKPOINTS] = str(daemons.saving.folder)

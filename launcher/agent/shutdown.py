@@ -114,7 +114,7 @@ class HostShutdown:
             stack.callback(job_registry.remove, self._job)
             stack.callback(parts.memory.close)
             stack.callback(self._kill_untracked_ranks)
-            stack.callback(daemons.manager_socket.close)
+            stack.callback(daemons.manager.close)
             stack.callback(self._save_memory_folder)
             # A stopped host leaves the job only after it has saved. The other hosts, which may be stopped later or not
             # at all, then retain that step and write their part of it instead of rolling back to a recoverable step.
@@ -143,9 +143,9 @@ class HostShutdown:
     def _save_snapshot(self, *, finished: bool, idle: bool) -> None:
         """Write the newest snapshot after the ranks have exited, with the running saver or with a temporary one."""
         run, daemons, supervisor = self._run, self._parts.daemons, self._parts.supervisor
-        manager_socket, saver, saving = daemons.manager_socket, daemons.saver, daemons.saving
+        manager, saver, saving = daemons.manager, daemons.saver, daemons.saving
         if self._deadline is None:
-            timeout_s = END_S + allowance_s(sum(buffer.nbytes for buffer in manager_socket.buffers()))
+            timeout_s = END_S + allowance_s(sum(buffer.nbytes for buffer in manager.buffers()))
         else:
             timeout_s = max(1.0, self._deadline - time.monotonic())
         if self._handed_over:
@@ -159,12 +159,7 @@ class HostShutdown:
             run.saved = True  # a spare that never had ranks has no state
         elif finished or self._has_other_hosts():
             return  # a script that finished has had time to save its own results
-        elif (
-            saving.rescue
-            and run.folder is not None
-            and run.events is not None
-            and (buffers := manager_socket.buffers())
-        ):
+        elif saving.rescue and run.folder is not None and run.events is not None and (buffers := manager.buffers()):
             run.saved = True  # unless there is a new step
             if any(buffer.step > max(saving.start, 0) for buffer in buffers):
                 saver = daemons.make_saver(saving.into(run.folder))

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.placement.rank_assignment import RankAssignment
 from holdfast.launcher.coordinator.placement.repartition import Division, Partitioner
@@ -113,7 +114,7 @@ def test_the_wait_for_a_host_begins_when_too_few_ranks_are_left() -> None:
     job = Job(3, min_ranks=2, wait_ns=10 * S)
     job.assignment.unassign(0, 2)
     job.assignment.unassign(100 * S, 1)
-    assert [bool(job.on_tick(at * S)) for at in (101, 111)] == [False, True]
+    assert [bool(dispatch.on_tick(job, at * S)) for at in (101, 111)] == [False, True]
 
 
 FOUND = {

@@ -15,6 +15,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from holdfast.launcher.coordinator import dispatch
+from holdfast.launcher.coordinator.events import rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.membership import State
 from holdfast.proto.ids import NO_STEP
@@ -82,7 +84,7 @@ class World:
                 return
             self.now_ns, _, call = heapq.heappop(self.queue)
             call()
-        raise AssertionError(f"seed {self.seed}: no end after 200000 events; {self.coordinator.status()}")
+        raise AssertionError(f"seed {self.seed}: no end after 200000 events; {dispatch.status(self.coordinator)}")
 
     def tell(self, actions: list[object]) -> None:
         for action in actions:
@@ -109,13 +111,14 @@ class World:
         def hello() -> None:
             if process.alive:
                 self.tell(
-                    self.coordinator.on_rank_hello(
+                    rank_events.on_rank_hello(
+                        self.coordinator,
                         self.now_ns,
                         Hello(rank, process.incarnation, 1, 0, self.coordinator.membership.world_size, 0, NO_STEP),
                     )
                 )
 
-        self.tell(self.coordinator.on_rank_started(self.now_ns, rank, process.incarnation, 1, 0, "fresh"))
+        self.tell(rank_events.on_rank_started(self.coordinator, self.now_ns, rank, process.incarnation, 1, 0, "fresh"))
         self.soon(hello, 40.0)
 
     def kill(self, rank: int | None = None) -> None:
@@ -129,8 +132,10 @@ class World:
 
         def heard() -> None:
             self.tell(
-                self.coordinator.on_rank_exited(
-                    self.now_ns, RankExited(rank, process.incarnation, "SIGKILL", detected_ns=self.now_ns)
+                rank_events.on_rank_exited(
+                    self.coordinator,
+                    self.now_ns,
+                    RankExited(rank, process.incarnation, "SIGKILL", detected_ns=self.now_ns),
                 )
             )
             self.processes[rank] = Process(process.incarnation + 1)
@@ -155,7 +160,9 @@ class World:
         joined = Join(rank, process.live, (rank,), held, incarnation=process.incarnation, until=UNTIL)
         self.soon(
             lambda: (
-                self.tell(self.coordinator.on_join(self.now_ns, rank, generation, joined)) if process.alive else None
+                self.tell(rank_events.on_join(self.coordinator, self.now_ns, rank, generation, joined))
+                if process.alive
+                else None
             )
         )
 
@@ -181,7 +188,7 @@ class World:
         process.live, process.generation, process.waiting_for = form.resume_step, form.generation, 0
         if form.solo:
             process.done = True
-            self.tell(self.coordinator.on_goodbye(self.now_ns, rank, process.incarnation, process.live))
+            self.tell(rank_events.on_goodbye(self.coordinator, self.now_ns, rank, process.incarnation, process.live))
             return
         self.gate(process, rank, form.generation)
 
@@ -228,7 +235,7 @@ class World:
             return
         if process.live == UNTIL:
             process.done = True
-            self.tell(self.coordinator.on_goodbye(self.now_ns, rank, process.incarnation, UNTIL))
+            self.tell(rank_events.on_goodbye(self.coordinator, self.now_ns, rank, process.incarnation, UNTIL))
             return
         process.live += 1
         self.snapshot(process, rank, keep)
@@ -265,7 +272,9 @@ def test_seeds_all_end_at_the_last_step_whatever_dies_when() -> None:
         world = simulate(seed, size=2 + seed % 4, kills=seed % 9)
         assert world.stopped is None, f"SIM_SEED={seed}: {world.stopped}"
         for rank, process in world.processes.items():
-            assert process.done, f"SIM_SEED={seed}: rank {rank} hangs at {process}; {world.coordinator.status()}"
+            assert process.done, (
+                f"SIM_SEED={seed}: rank {rank} hangs at {process}; {dispatch.status(world.coordinator)}"
+            )
             assert process.live == UNTIL, f"SIM_SEED={seed}: rank {rank} ended at step {process.live}"
         survived += len(world.forms) - 1
     if len(SEEDS) > 1:
@@ -300,9 +309,9 @@ def test_a_connection_that_breaks_without_a_death_forms_the_same_members_again()
     job.ranks[0].finished = False
     before = job.membership.generation
     assert job.membership.state is State.RUNNING
-    job.on_suspect(5, 0, before, "connection broke")
-    assert job.on_tick(6) == []
-    due = job.next_tick_ns()
+    job.membership.on_suspect(5, 0, before, "connection broke")
+    assert dispatch.on_tick(job, 6) == []
+    due = dispatch.next_tick_ns(job)
     assert due is not None
-    assert any(isinstance(action, Fence) for action in job.on_tick(due))
+    assert any(isinstance(action, Fence) for action in dispatch.on_tick(job, due))
     assert job.membership.generation == before + 1

@@ -12,7 +12,7 @@ from collections import Counter
 import pytest
 
 from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
-from holdfast.launcher.coordinator.events.host_events import HostEvents
+from holdfast.launcher.coordinator.events import host_events
 
 from support.simhosts import world as world_module
 from support.simhosts.network import MS, S
@@ -77,7 +77,7 @@ def test_a_slow_start_without_a_fault_completes() -> None:
 
 MUTANTS = {
     "agents wait without a deadline": (StartupDeadlines, "overdue", lambda *_, **__: ""),
-    "ranks that were never reported have no host": (HostEvents, "_assign_founders", lambda *_: []),
+    "ranks that were never reported have no host": (host_events, "_assign_founders", lambda *_: []),
     "a restarted first coordinator always stands by": (world_module, "has_formed", lambda _: True),
 }
 

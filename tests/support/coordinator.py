@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from holdfast.launcher.coordinator import dispatch
+from holdfast.launcher.coordinator.events import elastic, host_events, rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Action, Publish, Record
 from holdfast.launcher.messages import ClusterState, Host, Topology
@@ -75,18 +77,20 @@ class Cluster:
         self.formed = self.join({rank: live for rank in range(ranks)})
 
     def hello(self, reported: Host, ranks: list[tuple[int, int, int]] | None = None) -> list[Action]:
-        return self.job.on_agent_hello(self.now_ns, reported, ranks or [])
+        return dispatch.on_agent_hello(self.job, self.now_ns, reported, ranks or [])
 
     def rank_hello(self, rank: int, generation: int = 0) -> list[Action]:
         slot = self.job.ranks[rank]
-        return self.job.on_rank_hello(
-            self.now_ns, Hello(rank, slot.incarnation, 1, slot.host, self.job.membership.world_size, generation, 0)
+        return rank_events.on_rank_hello(
+            self.job,
+            self.now_ns,
+            Hello(rank, slot.incarnation, 1, slot.host, self.job.membership.world_size, generation, 0),
         )
 
     def start(self, rank: int) -> None:
         """Start a process for the rank on its assigned host, and connect it."""
         slot = self.job.ranks[rank]
-        self.job.on_rank_started(self.now_ns, rank, slot.incarnation, 7, slot.host, "standby")
+        rank_events.on_rank_started(self.job, self.now_ns, rank, slot.incarnation, 7, slot.host, "standby")
         self.rank_hello(rank)
 
     def joined(self, rank: int, live: int) -> Join:
@@ -114,20 +118,22 @@ class Cluster:
     def join(self, live: dict[int, int]) -> list[Action]:
         actions: list[Action] = []
         for rank, step in live.items():
-            actions += self.job.on_join(self.now_ns, rank, self.job.membership.generation, self.joined(rank, step))
+            actions += rank_events.on_join(
+                self.job, self.now_ns, rank, self.job.membership.generation, self.joined(rank, step)
+            )
         return [*actions, *self.learn()]
 
     def learn(self, *but: int) -> list[Action]:
         """Let the connected agents acknowledge the newest cluster state."""
         actions: list[Action] = []
         for index in [i for i, known in self.job.book.all.items() if known.connected and i not in but]:
-            actions += self.job.on_agent_acknowledged(index, self.job.term, self.job.publisher.number)
+            actions += self.job.publisher.on_agent_acknowledged(index, self.job.term, self.job.publisher.number)
         return actions
 
     def kill(self, index: int) -> list[Action]:
         """Kill a host: its stream ends, and its liveness port refuses connections."""
-        actions = self.job.on_agent_gone(self.now_ns, index)
-        return [*actions, *self.job.on_probe(self.now_ns, index, refused=True)]
+        actions = host_events.on_agent_gone(self.job, self.now_ns, index)
+        return [*actions, *host_events.on_probe(self.job, self.now_ns, index, refused=True)]
 
     def beat(self, *indices: int) -> None:
         for index in indices:
@@ -139,7 +145,7 @@ class Cluster:
         for _ in range(int(2 * seconds)):
             self.now_ns += S // 2
             self.beat(*beating)
-            actions += self.job.on_tick(self.now_ns)
+            actions += dispatch.on_tick(self.job, self.now_ns)
         return actions
 
 
@@ -162,7 +168,7 @@ class Paced(Cluster):
 
     def train(self) -> None:
         for step in (6, 7):
-            self.job.on_committed(0, self.job.membership.generation, step, self.now_ns, 1.0, step == 6)
+            rank_events.on_committed(self.job, 0, self.job.membership.generation, step, self.now_ns, 1.0, step == 6)
 
     def report(self, seconds: Sequence[float], times: int = 1) -> list[Action]:
         """Let every rank report `times` times and follow each fence."""
@@ -172,8 +178,8 @@ class Paced(Cluster):
             for stage in job.partitioner.stages(job.partitioner.now):
                 layers, begin = range(begin, begin + stage.layers), begin + stage.layers
                 for rank in stage.ranks:
-                    actions += job.on_pace(
-                        self.now_ns, rank, Pace(generation, dict.fromkeys(layers, seconds[rank]), 0.9)
+                    actions += elastic.on_pace(
+                        job, self.now_ns, rank, Pace(generation, dict.fromkeys(layers, seconds[rank]), 0.9)
                     )
             while job.membership.generation > generation:
                 generation = job.membership.generation

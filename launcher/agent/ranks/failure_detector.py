@@ -2,7 +2,7 @@
 
     /proc/PID/stat ──┐
     pidfd            ├──▶ Sample ──▶ judge(sample, limits) ──▶ Verdict(health, reason, proof)
-    lease page       │           └─▶ assess(sample, limits) ─▶ RankStall, for coordinator/events/hangs.py
+    lease page       │           └─▶ assess(sample, limits) ─▶ RankStall, for coordinator/recovery/hangs.py
     activity.py    ──┘
     deaths so far  ─────▶ decide_replacement(...)          ──▶ Replace | Refuse(reason)
 

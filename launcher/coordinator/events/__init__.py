@@ -1,1 +1,1 @@
-"""Decides what follows from lost hosts, bad devices, hangs, drains and new capacity. No I/O."""
+"""Decides what follows from the events of ranks, hosts and devices, and from drains. No I/O."""

@@ -11,18 +11,15 @@ is under suspicion at a time, and each excludes at most one device that passed i
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from holdfast.proto.bad_device import BadDevice, contradicted_by
 from holdfast.proto.messages import AgentFailed, Announce, StopJob
 
 from ...messages import Host
-from ..placement.cluster_publisher import ClusterPublisher
-from ..placement.rank_assignment import RankAssignment
+from ..job import Job
 from ..state.actions import Action, Record
-from ..state.hosts import HostBook
-from ..state.membership import Membership
-from .host_events import HostEvents
+from . import host_events
 
 
 def clear(host: Host, chosen: Callable[[BadDevice], bool]) -> list[Action]:
@@ -55,75 +52,71 @@ def _announce(host: Host, bad: BadDevice) -> list[Action]:
     return [Record(_event("device_excluded", host, bad)), Announce(f"{device} is excluded: {bad.reason}")]
 
 
-@dataclass(slots=True)
-class BadDevices:
-    """Handles the agents' reports about devices, and settles a suspicion."""
+def on_failed(job: Job, now_ns: int, index: int, failed: AgentFailed) -> list[Action]:
+    """Take a rank off the device that its agent has excluded or suspects."""
+    host = job.book.all.get(index)
+    bad = failed.device
+    assignment = job.assignment
+    if host is None or bad is None or (bad.suspected and job.script_is_blamed):
+        return []
+    host.held = failed.held  # even if the rank was already reassigned after a takeover
+    known = any(one.place == bad.place for one in host.bad_devices)
+    bad = replace(bad, step=max(bad.step, job.membership.step))
+    if bad.suspected and not known and (stop := _stop_if_it_followed(job, bad)):
+        return stop
+    if not known:
+        host.bad_devices += (bad,)
+    if job.ranks[bad.rank].host != index:
+        return [*([] if known else _announce(host, bad)), job.publisher.publish()]
+    retired = assignment.retire(now_ns, [bad.rank])
+    stranded = not assignment.can_continue_without(assignment.waiting) and not assignment.has_room()
+    if stranded and bad.suspected:  # the place that the agent saw has been taken meanwhile
+        return [*clear(host, lambda one: one.suspected), job.publisher.publish(), StopJob(1, failed.reason)]
+    actions = [*_announce(host, bad), *retired, job.publisher.publish()]
+    if stranded and not host.liveness_port:  # no host can join a single-host job
+        reason = f"rank {bad.rank} has no healthy device left: {summary(job)}"
+        # A job that began with this device excluded would end in the same way every time that it is requeued.
+        return [*actions, StopJob(1, reason, interrupted=not known)]
+    actions += host_events.relocate(job, now_ns)
+    if any(rank == bad.rank for rank, _ in assignment.deadlines()):
+        actions.append(Announce(f"rank {bad.rank} is waiting for a host with a healthy device"))
+    return actions
 
-    _membership: Membership
-    _book: HostBook
-    _assignment: RankAssignment
-    _publisher: ClusterPublisher
-    _hosts: HostEvents
-    _script_is_blamed: bool = False  # the job is stopping, and other ranks may still report the same error
 
-    def on_failed(self, now_ns: int, index: int, failed: AgentFailed) -> list[Action]:
-        """Take a rank off the device that its agent has excluded or suspects."""
-        host, bad, assignment = self._book.all.get(index), failed.device, self._assignment
-        if host is None or bad is None or (bad.suspected and self._script_is_blamed):
-            return []
-        host.held = failed.held  # even if the rank was already reassigned after a takeover
-        known = any(one.place == bad.place for one in host.bad_devices)
-        bad = replace(bad, step=max(bad.step, self._membership.step))
-        if bad.suspected and not known and (stop := self._stop_if_it_followed(bad)):
-            return stop
-        if not known:
-            host.bad_devices += (bad,)
-        if self._membership.ranks[bad.rank].host != index:
-            return [*([] if known else _announce(host, bad)), self._publisher.publish()]
-        retired = assignment.retire(now_ns, [bad.rank])
-        stranded = not assignment.can_continue_without(assignment.waiting) and not assignment.has_room()
-        if stranded and bad.suspected:  # the place that the agent saw has been taken meanwhile
-            return [*clear(host, lambda one: one.suspected), self._publisher.publish(), StopJob(1, failed.reason)]
-        actions = [*_announce(host, bad), *retired, self._publisher.publish()]
-        if stranded and not host.liveness_port:  # no host can join a single-host job
-            reason = f"rank {bad.rank} has no healthy device left: {self.summary()}"
-            # A job that began with this device excluded would end in the same way every time that it is requeued.
-            return [*actions, StopJob(1, reason, interrupted=not known)]
-        actions += self._hosts.relocate(now_ns)
-        if any(rank == bad.rank for rank, _ in assignment.deadlines()):
-            actions.append(Announce(f"rank {bad.rank} is waiting for a host with a healthy device"))
-        return actions
+def on_progress(job: Job, step: int) -> list[Action]:
+    """Exclude a suspected device once training has passed the step in which its rank failed."""
+    return _confirm(job, lambda bad: bad.is_passed(step))
 
-    def on_progress(self, step: int) -> list[Action]:
-        """Exclude a suspected device once training has passed the step in which its rank failed."""
-        return self._confirm(lambda bad: bad.is_passed(step))
 
-    def on_finished(self, rank: int) -> list[Action]:
-        """Exclude a suspected device whose rank has run to the end of the script elsewhere."""
-        return self._confirm(lambda bad: bad.rank == rank)
+def on_finished(job: Job, rank: int) -> list[Action]:
+    """Exclude a suspected device whose rank has run to the end of the script elsewhere."""
+    return _confirm(job, lambda bad: bad.rank == rank)
 
-    def summary(self) -> str:
-        """The excluded devices, for the message that ends a job. Empty if there are none."""
-        rows = [row for row in device_rows(self._book.live().values()) if row["state"] == "excluded"]
-        return "; ".join("device {device} of host {name} is excluded ({reason})".format(**row) for row in rows)
 
-    def _stop_if_it_followed(self, bad: BadDevice) -> list[Action]:
-        hosts = self._book.live().values()
-        earlier = contradicted_by(bad.error, bad.step, (one for host in hosts for one in host.bad_devices))
-        if not earlier:
-            return []
-        self._script_is_blamed = True
-        cleared = [action for host in hosts for action in clear(host, earlier.__contains__)]
-        reason = f"{bad.reason}; two devices that passed their checks have failed, so the cause is not a device"
-        return [*cleared, self._publisher.publish(), StopJob(1, reason)]
+def summary(job: Job) -> str:
+    """The excluded devices, for the message that ends a job. Empty if there are none."""
+    rows = [row for row in device_rows(job.book.live().values()) if row["state"] == "excluded"]
+    return "; ".join("device {device} of host {name} is excluded ({reason})".format(**row) for row in rows)
 
-    def _confirm(self, is_settled: Callable[[BadDevice], bool]) -> list[Action]:
-        actions: list[Action] = []
-        for host in self._book.all.values():
-            for bad in host.bad_devices:
-                if bad.suspected and not host.lost and is_settled(bad):
-                    reason = f"{bad.reason}, and the error did not recur elsewhere"
-                    excluded = replace(bad, suspected=False, reason=reason)
-                    host.bad_devices = tuple(excluded if one is bad else one for one in host.bad_devices)
-                    actions += _announce(host, excluded)
-        return [*actions, self._publisher.publish()] if actions else []
+
+def _stop_if_it_followed(job: Job, bad: BadDevice) -> list[Action]:
+    hosts = job.book.live().values()
+    earlier = contradicted_by(bad.error, bad.step, (one for host in hosts for one in host.bad_devices))
+    if not earlier:
+        return []
+    job.script_is_blamed = True
+    cleared = [action for host in hosts for action in clear(host, earlier.__contains__)]
+    reason = f"{bad.reason}; two devices that passed their checks have failed, so the cause is not a device"
+    return [*cleared, job.publisher.publish(), StopJob(1, reason)]
+
+
+def _confirm(job: Job, is_settled: Callable[[BadDevice], bool]) -> list[Action]:
+    actions: list[Action] = []
+    for host in job.book.all.values():
+        for bad in host.bad_devices:
+            if bad.suspected and not host.lost and is_settled(bad):
+                reason = f"{bad.reason}, and the error did not recur elsewhere"
+                excluded = replace(bad, suspected=False, reason=reason)
+                host.bad_devices = tuple(excluded if one is bad else one for one in host.bad_devices)
+                actions += _announce(host, excluded)
+    return [*actions, job.publisher.publish()] if actions else []

@@ -5,20 +5,16 @@ stop notice ─▶ heard ─▶ draining ─▶ released     or refused, if the 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from typing import Final
 
 from holdfast.proto.bad_device import BadDevice
 from holdfast.proto.messages import Announce
 
 from ...messages import Host, Notice
-from ..generation.start import GenerationStarter
-from ..placement.cluster_publisher import ClusterPublisher
-from ..placement.planned_change import PlannedChange
-from ..placement.rank_assignment import RankAssignment
+from ..generation import start
+from ..job import Job
 from ..state.actions import Action, Record
-from ..state.hosts import HostBook
-from ..state.membership import Membership, State
+from ..state.membership import State
 from .bad_devices import clear
 
 GATHER_NS: Final = 500_000_000
@@ -32,100 +28,94 @@ def _devices_named(target: str, host: Host) -> list[BadDevice]:
     return [bad for bad in host.bad_devices if target in ("", host.name, bad.device, f"{host.name}/{bad.device}")]
 
 
-@dataclass(frozen=True, slots=True)
-class Drains:
-    """Handles drain requests and stop notices."""
+def on_drain(job: Job, now_ns: int, target: str, *, undo: bool) -> tuple[list[Action], str, str]:
+    """Drain `target`, a rank number or a host name, or undo that.
 
-    _membership: Membership
-    _book: HostBook
-    _assignment: RankAssignment
-    _planned: PlannedChange
-    _publisher: ClusterPublisher
-    _starter: GenerationStarter
-    _noticed_ns: dict[int, int] = field(default_factory=dict)  # host -> when its stop notice first arrived
+    Returns:
+        The actions, the reason for a refusal (empty if accepted), and a description for the operator.
+    """
+    records = job.ranks
+    named = [host for host in job.book.live().values() if host.name == target]
+    ranks = [rank for rank, record in records.items() if record.host in {host.index for host in named}]
+    if target.isdecimal() and int(target) in records:
+        ranks = [int(target)] if records[int(target)].host in job.book.all else []
+        named = [job.book.all[records[rank].host] for rank in ranks]
+    if undo:
+        return _undo(job, now_ns, target, named)
+    without = {*job.assignment.absent(), *ranks}
+    left, fewest = job.membership.world_size - len(without), job.assignment.min_ranks
+    if not ranks:
+        return [], f"{target!r} is not an active rank or host; see holdfast status", ""
+    if not job.assignment.can_continue_without(without):
+        least = f"it needs --min-ranks {fewest}" if fewest else "it was started without --min-ranks"
+        return [], f"the job cannot continue with {left} ranks: {least}", ""
+    for host in named:
+        own = {rank for rank in ranks if records[rank].host == host.index}
+        host.drained += len(own)
+        host.drained_ranks |= own
+    job.assignment.leaving.update(ranks)
+    job.planned.reason = f"rank {', '.join(map(str, ranks))} on {named[0].name} is leaving"
+    description = f"{job.planned.reason}; {left} ranks continue"
+    return start.begin_planned(job, now_ns), "", description
 
-    def on_drain(self, now_ns: int, target: str, *, undo: bool) -> tuple[list[Action], str, str]:
-        """Drain `target`, a rank number or a host name, or undo that.
 
-        Returns:
-            The actions, the reason for a refusal (empty if accepted), and a description for the operator.
-        """
-        records, assignment = self._membership.ranks, self._assignment
-        named = [host for host in self._book.live().values() if host.name == target]
-        ranks = [rank for rank, record in records.items() if record.host in {host.index for host in named}]
-        if target.isdecimal() and int(target) in records:
-            ranks = [int(target)] if records[int(target)].host in self._book.all else []
-            named = [self._book.all[records[rank].host] for rank in ranks]
-        if undo:
-            return self._undo(now_ns, target, named)
-        without = {*assignment.absent(), *ranks}
-        left, fewest = self._membership.world_size - len(without), assignment.min_ranks
-        if not ranks:
-            return [], f"{target!r} is not an active rank or host; see holdfast status", ""
-        if not assignment.can_continue_without(without):
-            least = f"it needs --min-ranks {fewest}" if fewest else "it was started without --min-ranks"
-            return [], f"the job cannot continue with {left} ranks: {least}", ""
-        for host in named:
-            own = {rank for rank in ranks if records[rank].host == host.index}
-            host.drained += len(own)
-            host.drained_ranks |= own
-        assignment.leaving.update(ranks)
-        self._planned.reason = f"rank {', '.join(map(str, ranks))} on {named[0].name} is leaving"
-        description = f"{self._planned.reason}; {left} ranks continue"
-        return self._starter.begin_planned(now_ns), "", description
+def _undo(job: Job, now_ns: int, target: str, named: list[Host]) -> tuple[list[Action], str, str]:
+    """Undo a drain, and clear bad devices. `target` may also be HOST/DEVICE or a device; empty means all hosts.
 
-    def _undo(self, now_ns: int, target: str, named: list[Host]) -> tuple[list[Action], str, str]:
-        """Undo a drain, and clear bad devices. `target` may also be HOST/DEVICE or a device; empty means all hosts.
+    `named` holds the hosts of that name, or that rank's current host. A rank's current host may differ from the one
+    that it was drained from: rank 0 takes another rank's place.
+    """
+    records = job.ranks
+    leaving = job.assignment.leaving
+    hosts = list(job.book.live().values())
+    repaired = [(host, chosen) for host in hosts if (chosen := _devices_named(target, host))]
+    if target.isdecimal() and int(target) in records:
+        named = [host for host in hosts if int(target) in host.drained_ranks] or named or hosts
+    elif target and not named and not repaired:
+        return [], f"{target!r} is not a rank or host of this job, nor a bad device; see holdfast status", ""
+    back = [host for host in (named if target else hosts) if host.drained and not host.notice]
+    for host in back:
+        host.drained, host.drained_ranks = 0, frozenset()
+    leaving -= {rank for rank in leaving if records[rank].host in {host.index for host in back}}
+    actions = [action for host, chosen in repaired for action in clear(host, chosen.__contains__)]
+    actions += [job.publisher.publish()] if repaired else []  # an agent chooses a rank's place by this list
+    devices = [f"{host.name}/{bad.device}" for host, chosen in repaired for bad in chosen]
+    names = ", ".join([*(host.name for host in back), *devices])
+    description = f"{names} is available again" if names else "nothing is drained there"
+    return [*actions, *start.place_waiting(job, now_ns), job.publisher.publish()], "", description
 
-        `named` holds the hosts of that name, or that rank's current host. A rank's current host may differ from the one
-        that it was drained from: rank 0 takes another rank's place.
-        """
-        records, leaving, hosts = self._membership.ranks, self._assignment.leaving, list(self._book.live().values())
-        repaired = [(host, chosen) for host in hosts if (chosen := _devices_named(target, host))]
-        if target.isdecimal() and int(target) in records:
-            named = [host for host in hosts if int(target) in host.drained_ranks] or named or hosts
-        elif target and not named and not repaired:
-            return [], f"{target!r} is not a rank or host of this job, nor a bad device; see holdfast status", ""
-        back = [host for host in (named if target else hosts) if host.drained and not host.notice]
-        for host in back:
-            host.drained, host.drained_ranks = 0, frozenset()
-        leaving -= {rank for rank in leaving if records[rank].host in {host.index for host in back}}
-        actions = [action for host, chosen in repaired for action in clear(host, chosen.__contains__)]
-        actions += [self._publisher.publish()] if repaired else []  # an agent chooses a rank's place by this list
-        devices = [f"{host.name}/{bad.device}" for host, chosen in repaired for bad in chosen]
-        names = ", ".join([*(host.name for host in back), *devices])
-        description = f"{names} is available again" if names else "nothing is drained there"
-        return [*actions, *self._starter.place_waiting(now_ns), self._publisher.publish()], "", description
 
-    def on_leaving(self, now_ns: int, index: int) -> list[Action]:
-        """Advance the handover of a host with a stop notice. Its agent repeats the notice with every heartbeat."""
-        membership, assignment = self._membership, self._assignment
-        host = self._book.all.get(index)
-        if host is None or host.lost or host.notice in ("released", "refused"):
-            return []
-        noticed_ns = self._noticed_ns.setdefault(index, now_ns)
-        if not host.notice:
-            host.drained = host.capacity
-            return [*self._answer(host, "heard"), *self.on_leaving(now_ns, index)]
-        ranks = {rank for rank, record in membership.ranks.items() if record.host == index}
-        needless = not ranks and membership.state is State.RUNNING and self._planned.is_snapshotted
-        places = sum(one.places for one in self._book.live().values())
-        if not assignment.can_continue_without(range(places, membership.world_size)) or membership.is_done():
-            return self._answer(host, "released" if needless else "refused")
-        if needless and not self._planned.reason:
-            return self._answer(host, "released")
-        if not ranks or now_ns - noticed_ns < GATHER_NS:
-            return []
-        actions = assignment.retire(now_ns, ranks & assignment.coming)
-        assignment.leaving.update(ranks - assignment.waiting.keys())
-        if assignment.leaving and membership.state is State.RUNNING:
-            self._planned.reason = f"host {host.name} has a stop notice"
-        if actions or host.notice != "draining":
-            actions += [*self._starter.place_waiting(now_ns), *self._answer(host, "draining")]
-        return [*actions, *self._starter.begin_planned(now_ns)]
+def on_leaving(job: Job, now_ns: int, index: int) -> list[Action]:
+    """Advance the handover of a host with a stop notice. Its agent repeats the notice with every heartbeat."""
+    membership = job.membership
+    assignment = job.assignment
+    host = job.book.all.get(index)
+    if host is None or host.lost or host.notice in ("released", "refused"):
+        return []
+    noticed_ns = job.noticed_ns.setdefault(index, now_ns)
+    if not host.notice:
+        host.drained = host.capacity
+        return [*_answer(job, host, "heard"), *on_leaving(job, now_ns, index)]
+    ranks = {rank for rank, record in membership.ranks.items() if record.host == index}
+    needless = not ranks and membership.state is State.RUNNING and job.planned.is_snapshotted
+    places = sum(one.places for one in job.book.live().values())
+    if not assignment.can_continue_without(range(places, membership.world_size)) or membership.is_done():
+        return _answer(job, host, "released" if needless else "refused")
+    if needless and not job.planned.reason:
+        return _answer(job, host, "released")
+    if not ranks or now_ns - noticed_ns < GATHER_NS:
+        return []
+    actions = assignment.retire(now_ns, ranks & assignment.coming)
+    assignment.leaving.update(ranks - assignment.waiting.keys())
+    if assignment.leaving and membership.state is State.RUNNING:
+        job.planned.reason = f"host {host.name} has a stop notice"
+    if actions or host.notice != "draining":
+        actions += [*start.place_waiting(job, now_ns), *_answer(job, host, "draining")]
+    return [*actions, *start.begin_planned(job, now_ns)]
 
-    def _answer(self, host: Host, notice: Notice) -> list[Action]:
-        host.notice = notice
-        event = Record({"event": "stop_notice", "host": host.index, "name": host.name, "state": notice})
-        lines = [Announce(f"host {host.name} has handed over its ranks and is leaving")] if notice == "released" else []
-        return [event, *lines, self._publisher.publish()]
+
+def _answer(job: Job, host: Host, notice: Notice) -> list[Action]:
+    host.notice = notice
+    event = Record({"event": "stop_notice", "host": host.index, "name": host.name, "state": notice})
+    lines = [Announce(f"host {host.name} has handed over its ranks and is leaving")] if notice == "released" else []
+    return [event, *lines, job.publisher.publish()]

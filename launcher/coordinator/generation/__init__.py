@@ -1,1 +1,1 @@
-"""Ends a generation, forms the next one, and reports the recovery. No I/O."""
+"""Ends a generation and forms the next one. No I/O."""

@@ -20,47 +20,28 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any, Final
 
-from holdfast.proto.bad_steps import StepRedone
-from holdfast.proto.fingerprint import Fingerprint
-from holdfast.proto.keep_ranks import CannotStay, CanStay
 from holdfast.proto.messages import (
-    Acknowledged,
-    Address,
     Addresses,
     Adopt,
-    AgentFailed,
     AgentWelcome,
     Announce,
     Beat,
-    Committed,
     Fence,
     Form,
-    Goodbye,
     Hello,
-    Holds,
     InjectOrder,
     JobDone,
-    Join,
     Keep,
-    Leaving,
-    Pace,
     Promise,
     Promised,
-    RankExited,
     RankMessage,
     RankOrder,
     RankStarted,
-    Ready,
-    Restored,
     Retire,
-    Retired,
     StopJob,
-    Suspect,
     Term,
-    WhereAre,
 )
-from holdfast.proto.nonfinite import NonFinite
-from holdfast.proto.stalls import KillRank, Stalls
+from holdfast.proto.stalls import KillRank
 
 from ...messages import (
     BEAT_NS,
@@ -74,9 +55,10 @@ from ...messages import (
     ClusterState,
     Host,
     Topology,
-    WarmRanks,
     ping_timeout_ns,
 )
+from .. import dispatch
+from ..events import drain, host_events, rank_events
 from ..job import Job
 from ..state.actions import Action, Probe, Publish, Record, StepDown, WelcomeAgent
 from ..state.hosts import PROBE_NS
@@ -189,10 +171,10 @@ class CoordinatorProtocol:
         elif self.job is not None and caller is not None and self._is_newest(caller):
             if isinstance(caller, AgentCaller):
                 del self.agents[caller.host.index]
-                self._do(self.job.on_agent_gone(now_ns, caller.host.index))
+                self._do(host_events.on_agent_gone(self.job, now_ns, caller.host.index))
             else:
                 del self._ranks[caller.hello.rank]
-                self._do(self.job.on_session_lost(caller.hello.rank, caller.hello.incarnation))
+                self._do(rank_events.on_session_lost(self.job, caller.hello.rank, caller.hello.incarnation))
         return self._take_outputs()
 
     def on_probe(self, now_ns: int, host: int, *, refused: bool) -> list[Output]:
@@ -200,7 +182,7 @@ class CoordinatorProtocol:
         self._notice_freeze(now_ns)
         self._probed[host] = now_ns + PROBE_NS  # otherwise each result would trigger new probes of all other hosts
         if self.job is not None:
-            self._do(self.job.on_probe(now_ns, host, refused=refused))
+            self._do(host_events.on_probe(self.job, now_ns, host, refused=refused))
         elif refused:
             self._election.dead.add(host)
             self._elect(now_ns)
@@ -225,7 +207,7 @@ class CoordinatorProtocol:
         self._notice_freeze(now_ns)
         if self.job is None:
             return self._take_outputs(), "this coordinator is not the leader", ""
-        actions, refused, description = self.job.on_drain(now_ns, target, undo=undo)
+        actions, refused, description = drain.on_drain(self.job, now_ns, target, undo=undo)
         self._do(actions)
         return self._take_outputs(), refused, description
 
@@ -244,13 +226,13 @@ class CoordinatorProtocol:
                 beat = Beat(job.is_alone(now_ns), job.managed, job.membership.together, stalled=bool(job.hangs.stall))
                 self._send_to_hosts(self.agents, replace(beat, outage_ns=_outage_ns(job, now_ns)))
         if self.job is not None:
-            self._do(self.job.on_tick(now_ns))
+            self._do(dispatch.on_tick(self.job, now_ns))
         return self._take_outputs()
 
     def next_tick_ns(self) -> float:
         """When `on_tick` is next due."""
         if self.job is not None:
-            return min(self._beat_ns, self.job.next_tick_ns() or inf)
+            return min(self._beat_ns, dispatch.next_tick_ns(self.job) or inf)
         return min([*self._probed.values(), *(caller.until_ns for caller in self._asking)], default=inf)
 
     def _take_outputs(self) -> list[Output]:
@@ -298,26 +280,26 @@ class CoordinatorProtocol:
         if isinstance(caller, AgentCaller):
             ranks = [(started.rank, started.incarnation, started.pid) for started in caller.ranks]
             job.recall(now_ns, caller.cluster)
-            actions = job.on_agent_hello(now_ns, caller.host, ranks, caller.cluster.incarnations)
+            actions = dispatch.on_agent_hello(job, now_ns, caller.host, ranks, caller.cluster.incarnations)
             index = caller.host.index
             if WelcomeAgent(index, fenced=True) in actions:  # its number may belong to another host
                 return self._send(AgentWelcome(index, True, job.term), [caller])
             self.agents[index] = caller
             for one in caller.ranks:
                 if one.store and one.incarnation == job.ranks[one.rank].incarnation:
-                    actions += job.on_store(one.store, warm=one.source == "warm")
-            if len(actions) == 2 and isinstance(tell := actions[1], Publish) and tell.cluster.members:
+                    actions += job.restart.on_store(one.store, warm=one.source == "warm")
+            if len(actions) == 2 and isinstance(update := actions[1], Publish) and update.cluster.members:
                 # A member has only reconnected, as all do after a takeover. The others hear of it with a heartbeat.
                 self._do(actions[:1])
-                self._unsent = tell
-                self._tell(tell, [caller])
+                self._unsent = update
+                self._publish(update, [caller])
                 actions = []
         else:
             hello = caller.hello
             if hello.incarnation < job.ranks[hello.rank].incarnation:
                 return self._end(caller.stream)  # the process has been replaced
             self._ranks[hello.rank] = caller
-            actions = job.on_rank_hello(now_ns, hello)
+            actions = rank_events.on_rank_hello(job, now_ns, hello)
         self._do(actions)
         for message in caller.backlog:
             self._dispatch(now_ns, caller, message)
@@ -336,11 +318,15 @@ class CoordinatorProtocol:
             del self.agents[caller.host.index]
             self._send(AgentWelcome(caller.host.index, True, job.term), [caller])
         elif isinstance(caller, AgentCaller):
-            self._do(dispatch_agent(job, caller.host.index, message, now_ns, foreign=self._is_foreign(caller.host)))
+            self._do(
+                dispatch.on_agent_message(
+                    job, caller.host.index, message, now_ns, foreign=self._is_foreign(caller.host)
+                )
+            )
         else:
             rank, incarnation = caller.hello.rank, caller.hello.incarnation
             foreign = self._is_foreign(job.book.all.get(job.ranks[rank].host))
-            self._do(dispatch_rank(job, rank, incarnation, message, now_ns, foreign=foreign))
+            self._do(dispatch.on_rank_message(job, rank, incarnation, message, now_ns, foreign=foreign))
 
     def _is_foreign(self, host: Host | None) -> bool:
         """Whether that is another host, whose monotonic clock is not comparable with this one."""
@@ -399,7 +385,7 @@ class CoordinatorProtocol:
             self._admit(now_ns, caller)
         for host in sorted(self._election.dead):
             if self.job is not None:
-                self._do(self.job.on_probe(now_ns, host, refused=True))
+                self._do(host_events.on_probe(self.job, now_ns, host, refused=True))
         self._election = Election()
         for rank in callers:
             if isinstance(rank, RankCaller):
@@ -450,23 +436,25 @@ class CoordinatorProtocol:
 
     def _inform(self) -> None:
         """Send the pending cluster state to the agents that lack it."""
-        tell, self._unsent = self._unsent, None
-        if tell is not None:
-            self._tell(tell, [caller for caller in self.agents.values() if caller.knows is not tell.cluster])
+        update, self._unsent = self._unsent, None
+        if update is not None:
+            self._publish(update, [caller for caller in self.agents.values() if caller.knows is not update.cluster])
 
-    def _tell(self, tell: Publish, agents: list[AgentCaller]) -> None:
+    def _publish(self, update: Publish, agents: list[AgentCaller]) -> None:
         """Send a cluster state. An agent that has an earlier one from this stream gets only the changes."""
         groups: dict[int, list[AgentCaller]] = {}
         for caller in agents:
             groups.setdefault(caller.knows.number if caller.knows is not None else -1, []).append(caller)
         for callers in groups.values():
             known = callers[0].knows
-            self._send(tell.cluster if known is None else ClusterChange.of(known, tell.cluster), callers)
+            self._send(update.cluster if known is None else ClusterChange.of(known, update.cluster), callers)
             for caller in callers:
-                caller.knows = tell.cluster
-        if replace(tell.topology, number=self._topology.number) != self._topology:
-            self._topology = tell.topology
-        late = [caller for caller in agents if caller.placed is not self._topology and caller.host.index in tell.hosts]
+                caller.knows = update.cluster
+        if replace(update.topology, number=self._topology.number) != self._topology:
+            self._topology = update.topology
+        late = [
+            caller for caller in agents if caller.placed is not self._topology and caller.host.index in update.hosts
+        ]
         self._send(self._topology, late)
         for caller in late:
             caller.placed = self._topology
@@ -488,80 +476,3 @@ def _outage_ns(job: Job, now_ns: int) -> int:
     """How long the current outage has lasted, or 0. Agents pass it on, in case this leader does not see its end."""
     starts = [host.missed_ns or host.heard_ns for host in job.book.live().values() if not host.answers]
     return now_ns - min([job.recoveries.began_ns or now_ns, *starts])
-
-
-def dispatch_rank(
-    job: Job, rank: int, incarnation: int, message: RankMessage, now_ns: int, *, foreign: bool
-) -> list[Action]:
-    """Pass a rank's message to the job. With `foreign`, its timestamps come from another host's clock."""
-    match message:
-        case Join():
-            return job.on_join(now_ns, rank, message.generation, message)
-        case Address() | WhereAre():
-            return job.on_address(rank, message)
-        case Restored():
-            return job.on_restored(rank, replace(message, restored_ns=now_ns) if foreign else message)
-        case Committed(generation, step, loss, first):
-            committed_ns = now_ns if foreign else message.committed_ns
-            actions = job.on_committed(rank, generation, step, committed_ns, loss, first)
-            actions += job.on_protected(message.protected_placement, message.protected_step)
-            if rank == 0:
-                actions += job.on_progress(now_ns, message)
-            if message.replica_mismatch:
-                actions += job.on_mismatch(rank, step, message.replica_mismatch)
-            return actions
-        case Suspect(generation, what):
-            return job.on_suspect(now_ns, rank, generation, what)
-        case Pace():
-            return job.on_pace(now_ns, rank, message)
-        case StepRedone():
-            return job.on_step_redone(message)
-        case NonFinite():
-            return job.on_nonfinite(now_ns, rank, message)
-        case CanStay() | CannotStay():
-            return job.on_keep_report(now_ns, rank, incarnation, message)
-        case Ready():
-            return job.on_ready(now_ns, rank)
-        case Goodbye(_, step, ledger):
-            return job.on_goodbye(now_ns, rank, incarnation, step, ledger)
-        case Holds():
-            actions = job.on_fingerprint(now_ns, rank, message.fingerprint) if message.fingerprint else []
-            return [*actions, *job.on_holds(rank, message)]
-        case Fingerprint():
-            return job.on_fingerprint(now_ns, rank, message)
-    return []
-
-
-def dispatch_agent(job: Job, host: int, message: AgentMessage, now_ns: int, *, foreign: bool) -> list[Action]:
-    """Pass an agent's message to the job. With `foreign`, its timestamps come from another host's clock."""
-    job.book.beat(now_ns, host)
-    match message:
-        case RankStarted(rank, incarnation, pid, source, store):
-            actions = job.on_rank_started(now_ns, rank, incarnation, pid, host, source)
-            # The store of a superseded start order is ignored.
-            current = store and incarnation == job.ranks[rank].incarnation
-            return [*actions, *job.on_store(store, warm=source == "warm")] if current else actions
-        case WarmRanks():
-            return job.on_warm_ranks(host, message)
-        case RankExited(detected_ns=detected_ns, last_progress_ns=progress_ns):
-            if foreign:
-                progress_ns = now_ns - (detected_ns - progress_ns) if progress_ns else 0
-                message = replace(message, detected_ns=now_ns, last_progress_ns=progress_ns)
-            return job.on_rank_exited(now_ns, message)
-        case AgentFailed(device=device) if device is not None:
-            return job.on_device_failed(now_ns, host, message)
-        case AgentFailed(reason, _, rank, held) if rank >= 0:
-            return job.on_rank_failed(now_ns, host, rank, reason, held)
-        case AgentFailed(reason, waits):
-            return job.on_agent_failed(host, reason, waits=waits)
-        case Retired(held):
-            job.book.all[host].held = held
-        case Beat():
-            return job.on_beat(now_ns, host, message)
-        case Stalls():
-            return job.hangs.on_stalls(now_ns, host, message)
-        case Leaving():
-            return job.on_leaving(now_ns, host)
-        case Acknowledged(term, number):
-            return job.on_agent_acknowledged(host, term, number)
-    return []

@@ -27,6 +27,7 @@ from holdfast.proto.net.tls.credentials import tls_options
 
 from ...event_log import EventLog
 from ...messages import AgentMessage
+from .. import dispatch
 from ..state.actions import Probe, Record
 from ..state.fanout import rank_messages
 from .protocol import CoordinatorProtocol, End, Output, Send
@@ -120,7 +121,7 @@ class Control(control_pb2_grpc.ControlServicer):
         job = self.protocol.job
         if job is None:
             return pb.StatusReply(job=self._name, standby=True)
-        return pb.StatusReply(job=self._name, tls_options=tls_options(), **job.status())
+        return pb.StatusReply(job=self._name, tls_options=tls_options(), **dispatch.status(job))
 
     async def Inject(self, request: Any, context: Any) -> Any:
         """Forward a fault order to the agent of the rank's host."""

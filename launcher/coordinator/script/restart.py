@@ -19,7 +19,7 @@ from holdfast.proto.messages import Adopt
 from ...messages import WarmRanks
 from ..placement.cluster_publisher import ClusterPublisher
 from ..placement.rank_assignment import RankAssignment
-from ..state.actions import Action
+from ..state.actions import Action, Record
 from ..state.membership import Membership, State
 from .kept_ranks import KeptRanks
 
@@ -120,6 +120,12 @@ class ScriptRestart:
         self._store, self._warm = store, warm
         absent, ranks = self._assignment.absent(), self._membership.ranks
         return self.start_orders([rank for rank, record in ranks.items() if not record.alive and rank not in absent])
+
+    def on_warm_ranks(self, host: int, warm: WarmRanks) -> list[Action]:
+        """The warm standbys of a host are ready, or no longer are."""
+        self.standbys[host] = warm
+        fields = {"host": host, "ranks": list(warm.ranks), "private_bytes": warm.private_bytes}
+        return [Record({"event": "warm_standbys", **fields})] if warm.ranks else []
 
     def start_orders(self, ranks: Collection[int]) -> list[Action]:
         """Orders to start `ranks` as part of the restart. Until the store is open, only the first can start."""

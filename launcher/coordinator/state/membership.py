@@ -157,10 +157,11 @@ class Membership:
 
     # ---- broken connections -------------------------------------------------------------------------
 
-    def suspect(self, now_ns: int, generation: int, reason: str) -> None:
+    def on_suspect(self, now_ns: int, rank: int, generation: int, what: str) -> list[Action]:
         """Start the grace period for a broken connection. Agents usually report the dead rank within milliseconds."""
         if self.is_running(generation) and self._suspected is None:
-            self._suspected = (now_ns + SUSPECT_GRACE_NS, generation, reason)
+            self._suspected = (now_ns + SUSPECT_GRACE_NS, generation, f"rank {rank}: {what}")
+        return []
 
     def suspicion_deadline_ns(self) -> int | None:
         """When the grace period ends, or None if there is none."""

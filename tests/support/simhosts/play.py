@@ -6,6 +6,8 @@ import os
 import random
 from collections.abc import Callable, Sequence
 
+from holdfast.launcher.coordinator import dispatch
+
 from ..variants import sample_size
 from .network import MS, S
 from .scenario import Scenario
@@ -32,7 +34,7 @@ def simulate(seed: int, make_scenario: Callable[[int], Scenario], *, spares: boo
     world = World(seed, make_scenario(seed), spares=spares).run()
     if not world.done and world.stopped is None:
         leader = world.leader()
-        status = leader.job.status() if leader is not None and leader.job is not None else "there is no leader"
+        status = dispatch.status(leader.job) if leader is not None and leader.job is not None else "there is no leader"
         may_decide = (world.scenario.hosts == 1 and not world.exits) or world.quorum_is_left()
         assert not may_decide, f"{world}: hangs; {status}"
     return world

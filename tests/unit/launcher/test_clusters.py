@@ -29,6 +29,7 @@ from holdfast.launcher.agent.telemetry.metrics import METRICS, exposition, servi
 from holdfast.launcher.cli import usage
 from holdfast.launcher.cli.arguments import job_options, parse_on_cluster
 from holdfast.launcher.cli.run import build_parser
+from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.hosts import HostBook
 from holdfast.launcher.messages import Host
@@ -203,7 +204,7 @@ def test_liveness_follows_the_agent_and_only_the_leader_has_the_jobs_metrics() -
         for bind, why in ((f"127.0.0.1:{port}", "cannot listen"), ("http", "must be PORT or HOST:PORT")):
             with pytest.raises(ConfigError, match=why), serving(bind, alive.pop, lambda: None):
                 pass
-    assert "\nholdfast_step -1.0\n" in exposition(Job(2).status())
+    assert "\nholdfast_step -1.0\n" in exposition(dispatch.status(Job(2)))
 
 
 @pytest.mark.parametrize(("left_s", "has_state", "stops"), [(10, False, False), (10, True, True), (600, True, False)])

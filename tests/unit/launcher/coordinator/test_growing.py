@@ -6,6 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from holdfast.launcher.coordinator import dispatch
+from holdfast.launcher.coordinator.events import elastic, rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.placement.repartition import Partitioner
 from holdfast.proto.messages import Adopt, Fence, Join, Retire, StopJob
@@ -33,7 +35,7 @@ class Small(Cluster):
         return replace(super().joined(rank, live), stages=self.home)
 
     def shown(self) -> tuple[list[int], list[int]]:
-        status = self.job.status()
+        status = dispatch.status(self.job)
         return [row["rank"] for row in status["ranks"]], status["waiting"]
 
 
@@ -49,16 +51,16 @@ def test_a_trainer_whose_layers_cannot_move_neither_grows_nor_waits_for_hosts() 
     small = Small(home=())
     assert sorted(small.job.membership.members) == [0, 1]
     assert of(Adopt, small.hello(host(2))) == []
-    assert of(StopJob, small.job.on_tick(2 * S)) == []
+    assert of(StopJob, dispatch.on_tick(small.job, 2 * S)) == []
 
 
 def test_a_coordinator_that_took_over_asks_for_the_stages_when_a_host_has_room() -> None:
     job = Job.from_cluster(2, Small().job.publisher.publish().cluster, S, min_ranks=2, max_ranks=5)
     for index in range(2):
-        job.on_agent_hello(S, host(index), [(index, 0, 1)])
-    assert of(Fence, job.on_committed(0, job.membership.generation, 8, S, 1.0, False)) == []
-    job.on_agent_hello(S, host(2), [])
-    assert of(Fence, job.on_committed(0, job.membership.generation, 16, S, 1.0, False))
+        dispatch.on_agent_hello(job, S, host(index), [(index, 0, 1)])
+    assert of(Fence, rank_events.on_committed(job, 0, job.membership.generation, 8, S, 1.0, False)) == []
+    dispatch.on_agent_hello(job, S, host(2), [])
+    assert of(Fence, rank_events.on_committed(job, 0, job.membership.generation, 16, S, 1.0, False))
 
 
 def test_a_new_rank_that_comes_after_the_first_trainer_leaves_again() -> None:
@@ -66,8 +68,10 @@ def test_a_new_rank_that_comes_after_the_first_trainer_leaves_again() -> None:
     job = small.job
     small.hello(host(2))
     small.start(2)
-    job.on_join(S, 0, job.membership.generation, replace(small.joined(0, 0), trainer=2))
-    assert of(Retire, job.on_join(S, 2, job.membership.generation, small.joined(2, 0))) == [Retire(2, 2, 1)]
+    rank_events.on_join(job, S, 0, job.membership.generation, replace(small.joined(0, 0), trainer=2))
+    assert of(Retire, rank_events.on_join(job, S, 2, job.membership.generation, small.joined(2, 0))) == [
+        Retire(2, 2, 1)
+    ]
     assert of(Adopt, small.hello(host(3))) == []
 
 
@@ -77,13 +81,13 @@ def test_a_new_rank_leaves_when_the_next_trainer_has_no_work_for_it(home: tuple[
     job = small.job
     small.hello(host(2))
     small.start(2)
-    job.on_ready(S, 2)
-    job.on_committed(0, job.membership.generation, 5, S, 1.0, False)
+    elastic.on_ready(job, S, 2)
+    rank_events.on_committed(job, 0, job.membership.generation, 5, S, 1.0, False)
     small.join({0: 5, 1: 5, 2: 0})
     assert sorted(job.membership.members) == [0, 1, 2]
     small.home, small.held = home, {}
     for rank in (0, 0, 1, 2):  # the first join begins the trainer
-        job.on_join(S, rank, job.membership.generation, replace(small.joined(rank, 0), trainer=2))
+        rank_events.on_join(job, S, rank, job.membership.generation, replace(small.joined(rank, 0), trainer=2))
     assert (job.membership.trainer, sorted(job.membership.members)) == (2, [0, 1])
 
 

@@ -6,6 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from holdfast.launcher.coordinator import dispatch
+from holdfast.launcher.coordinator.events import host_events, rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.placement.parity_placement import PLACEMENTS_KEPT, REBUILDS_TRIED, fitting
 from holdfast.launcher.coordinator.state.actions import Action, Probe, Publish, Record, StepDown, WelcomeAgent
@@ -43,9 +45,9 @@ from support.coordinator import (
 
 def test_a_host_whose_port_refuses_is_lost_at_once_and_its_rank_moves_with_a_new_incarnation() -> None:
     cluster = Cluster()
-    (probe,) = of(Probe, cluster.job.on_agent_gone(cluster.now_ns + S, 2))
+    (probe,) = of(Probe, host_events.on_agent_gone(cluster.job, cluster.now_ns + S, 2))
     assert probe == Probe(2, "host2:1")
-    actions = cluster.job.on_probe(cluster.now_ns + S, 2, refused=True)
+    actions = host_events.on_probe(cluster.job, cluster.now_ns + S, 2, refused=True)
     assert of(Adopt, actions) == [Adopt(0, 2, 1)]
     (fence,) = of(Fence, actions)
     assert isinstance(fence, Fence)
@@ -57,16 +59,16 @@ def test_a_host_whose_port_refuses_is_lost_at_once_and_its_rank_moves_with_a_new
 
 def test_a_host_that_answers_at_its_port_is_not_lost() -> None:
     cluster = Cluster()
-    cluster.job.on_agent_gone(cluster.now_ns, 2)
-    assert cluster.job.on_probe(cluster.now_ns, 2, refused=False) == []
+    host_events.on_agent_gone(cluster.job, cluster.now_ns, 2)
+    assert host_events.on_probe(cluster.job, cluster.now_ns, 2, refused=False) == []
     assert not cluster.job.book.all[2].lost
 
 
 def test_a_refusal_that_comes_after_the_agent_is_back_proves_nothing() -> None:
     cluster = Cluster()
-    cluster.job.on_agent_gone(cluster.now_ns, 2)
+    host_events.on_agent_gone(cluster.job, cluster.now_ns, 2)
     cluster.hello(host(2), [(2, 0, 1)])
-    assert cluster.job.on_probe(cluster.now_ns, 2, refused=True) == []
+    assert host_events.on_probe(cluster.job, cluster.now_ns, 2, refused=True) == []
 
 
 def test_a_silent_host_is_probed_and_declared_lost_only_when_its_lease_expires() -> None:
@@ -86,8 +88,8 @@ def test_ranks_that_wait_for_a_silent_hosts_snapshots_resume_when_it_answers(hos
     job, silent = cluster.job, cluster.job.book.all[0]
     silent.held = (HeldBefore(0, dict.fromkeys(range(hosts), frozenset({6}))),)
     cluster.now_ns = silent.asked_ns = cluster.now_ns + S
-    job.on_rank_exited(cluster.now_ns, RankExited(0, 0, "SIGKILL"))
-    job.on_rank_started(cluster.now_ns, 0, 1, 7, 0, "standby")
+    rank_events.on_rank_exited(job, cluster.now_ns, RankExited(0, 0, "SIGKILL"))
+    rank_events.on_rank_started(job, cluster.now_ns, 0, 1, 7, 0, "standby")
     cluster.rank_hello(0)
     assert of(Form, cluster.join(dict.fromkeys(range(hosts), 5))) == []
     assert of(Form, [*cluster.pass_time(0.5, *range(hosts)), *cluster.learn()])
@@ -119,9 +121,9 @@ def test_hosts_that_are_all_proven_dead_are_evicted_together() -> None:
     cluster = Cluster(5, redundancy="rs:2+3")
     actions: list[Action] = []
     for index in (0, 1, 2):
-        actions += cluster.job.on_agent_gone(cluster.now_ns, index)
+        actions += host_events.on_agent_gone(cluster.job, cluster.now_ns, index)
     for index in (0, 1, 2):
-        actions += cluster.job.on_probe(cluster.now_ns, index, refused=True)
+        actions += host_events.on_probe(cluster.job, cluster.now_ns, index, refused=True)
     assert of(StepDown, actions) == []
     assert {adopt.rank for adopt in actions if isinstance(adopt, Adopt)} == {0, 1, 2}
 
@@ -131,7 +133,7 @@ def test_a_host_evicted_for_its_silence_counts_as_dead_once_its_port_refuses() -
     cluster = Cluster(3)
     cluster.pass_time(7, 0, 1)
     assert cluster.job.book.all[2].lost
-    cluster.job.on_probe(cluster.now_ns, 2, refused=True)
+    host_events.on_probe(cluster.job, cluster.now_ns, 2, refused=True)
     assert cluster.job.book.dead() == {2}
 
 
@@ -152,7 +154,7 @@ def test_a_rank_that_left_but_did_not_end_is_started_again_where_its_host_is_los
     """It had sent Goodbye, but the part of its script after training still has to run."""
     cluster = Cluster()
     for rank in range(3):
-        cluster.job.on_goodbye(cluster.now_ns, rank, 0, UNTIL)
+        rank_events.on_goodbye(cluster.job, cluster.now_ns, rank, 0, UNTIL)
     cluster.kill(2)
     cluster.held = {index: {index: frozenset({UNTIL})} for index in range(2)}
     cluster.start(2)
@@ -166,7 +168,7 @@ def test_a_rank_that_left_but_did_not_end_is_started_again_where_its_host_is_los
 def test_the_last_state_is_found_although_the_ranks_that_hold_it_have_left() -> None:
     cluster = Cluster(3, redundancy="xor")
     for rank in (0, 1):
-        cluster.job.on_rank_exited(cluster.now_ns, RankExited(rank, 0, "exit 0", finished=True))
+        rank_events.on_rank_exited(cluster.job, cluster.now_ns, RankExited(rank, 0, "exit 0", finished=True))
     cluster.kill(2)
     cluster.held, cluster.parity = {}, {}  # the joining ranks report no snapshots
     cluster.start(2)
@@ -179,7 +181,7 @@ def test_the_last_state_is_found_although_the_ranks_that_hold_it_have_left() -> 
 
 def test_a_host_whose_ranks_have_all_ended_takes_nothing_with_it() -> None:
     cluster = Cluster()
-    cluster.job.on_rank_exited(cluster.now_ns, RankExited(2, 0, "exit 0", finished=True))
+    rank_events.on_rank_exited(cluster.job, cluster.now_ns, RankExited(2, 0, "exit 0", finished=True))
     actions = cluster.kill(2)
     assert of(Adopt, actions) == of(Fence, actions) == []
 
@@ -187,15 +189,16 @@ def test_a_host_whose_ranks_have_all_ended_takes_nothing_with_it() -> None:
 def test_the_job_is_done_when_every_rank_has_ended_wherever_it_ran() -> None:
     cluster = Cluster()
     ended = [
-        cluster.job.on_rank_exited(cluster.now_ns, RankExited(rank, 0, "exit 0", finished=True)) for rank in range(3)
+        rank_events.on_rank_exited(cluster.job, cluster.now_ns, RankExited(rank, 0, "exit 0", finished=True))
+        for rank in range(3)
     ]
     assert [len(of(JobDone, actions)) for actions in ended] == [0, 0, 1]
 
 
 def test_a_host_that_cannot_continue_ends_the_job_with_its_name() -> None:
-    (told,) = Cluster().job.on_agent_failed(1, "its folder is another", waits=True)
+    (told,) = host_events.on_agent_failed(Cluster().job, 1, "its folder is another", waits=True)
     assert told == StopJob(1, "host host1: its folder is another", but=-1), "it exits only when it gets the order"
-    (stop,) = Cluster().job.on_agent_failed(1, "rank 1 died 3 times at step 4")
+    (stop,) = host_events.on_agent_failed(Cluster().job, 1, "rank 1 died 3 times at step 4")
     assert isinstance(stop, StopJob)
     assert stop.reason == "host host1: rank 1 died 3 times at step 4"
 
@@ -207,9 +210,9 @@ def test_ranks_wait_for_a_host_with_room_if_that_is_asked_for() -> None:
     cluster = Cluster(spread=False)
     actions = cluster.kill(2)
     assert of(Adopt, actions) == []
-    assert cluster.job.status()["waiting"] == [2]
+    assert dispatch.status(cluster.job)["waiting"] == [2]
     assert of(Adopt, cluster.hello(host(-1, name="spare"))) == [Adopt(3, 2, 1)]
-    assert cluster.job.status()["waiting"] == []
+    assert dispatch.status(cluster.job)["waiting"] == []
 
 
 @pytest.mark.parametrize("ranks", [2, 3])
@@ -219,7 +222,7 @@ def test_a_host_that_never_comes_ends_the_job_at_its_deadline(ranks: int) -> Non
     cluster.kill(ranks - 1)
     others = range(ranks - 1)
     assert of(StopJob, cluster.pass_time(19, *others)) == []
-    due = cluster.job.next_tick_ns()
+    due = dispatch.next_tick_ns(cluster.job)
     assert due is not None
     assert due > cluster.now_ns, "the timer sleeps until then"
     stops = of(StopJob, cluster.pass_time(2, *others))
@@ -238,11 +241,11 @@ def test_messages_from_older_incarnations_change_nothing() -> None:
     job, now_ns = cluster.job, cluster.now_ns
     before = (job.membership.generation, job.membership.state, dict(job.membership.members))
     stale = replace(cluster.joined(2, 5), incarnation=0)
-    assert job.on_join(now_ns, 2, job.membership.generation, stale) == []
-    assert job.on_rank_started(now_ns, 2, 0, 1, 2, "fresh") == []
-    assert job.on_rank_hello(now_ns, Hello(2, 0, 1, 2, job.membership.world_size, 1, 5)) == []
-    assert job.on_rank_exited(now_ns, RankExited(2, 0, "SIGKILL")) == []
-    assert job.on_session_lost(2, 0) == []
+    assert rank_events.on_join(job, now_ns, 2, job.membership.generation, stale) == []
+    assert rank_events.on_rank_started(job, now_ns, 2, 0, 1, 2, "fresh") == []
+    assert rank_events.on_rank_hello(job, now_ns, Hello(2, 0, 1, 2, job.membership.world_size, 1, 5)) == []
+    assert rank_events.on_rank_exited(job, now_ns, RankExited(2, 0, "SIGKILL")) == []
+    assert rank_events.on_session_lost(job, 2, 0) == []
     assert (job.membership.generation, job.membership.state, dict(job.membership.members)) == before
     assert job.ranks[2].host == 0
     assert job.ranks[2].connected
@@ -252,7 +255,7 @@ def test_a_join_of_a_generation_that_another_coordinator_began_begins_a_newer_on
     """That coordinator is gone and only the rank saw the generation, so it would wait for its Form forever."""
     cluster = Cluster()
     job = cluster.job
-    actions = job.on_join(cluster.now_ns, 1, 7, cluster.joined(1, 5))
+    actions = rank_events.on_join(job, cluster.now_ns, 1, 7, cluster.joined(1, 5))
     (fence,) = of(Fence, actions)
     assert isinstance(fence, Fence)
     assert fence.generation == 8
@@ -269,7 +272,7 @@ def test_a_generation_on_other_hosts_waits_until_every_required_agent_has_acknow
     joins = {rank: cluster.joined(rank, 5 if rank < 3 else -1) for rank in range(4)}
     actions: list[Action] = []
     for rank, joined in joins.items():
-        actions += cluster.job.on_join(cluster.now_ns, rank, cluster.job.membership.generation, joined)
+        actions += rank_events.on_join(cluster.job, cluster.now_ns, rank, cluster.job.membership.generation, joined)
     assert of(Form, actions) == []
     told = published_state(actions)
     assert (told.incarnations[3], told.members[3]) == (1, 0)
@@ -279,10 +282,10 @@ def test_a_generation_on_other_hosts_waits_until_every_required_agent_has_acknow
     assert laid is not None
     assert laid.number == 1, "the rebuild needs the old parity, so it must not be replaced yet"
     assert of(Form, cluster.learn(1)) == [], "one of them is missing"
-    stale = cluster.job.on_agent_acknowledged(1, cluster.job.term, told.number - 1)
-    foreign = cluster.job.on_agent_acknowledged(1, Term(3, "another"), told.number)
+    stale = cluster.job.publisher.on_agent_acknowledged(1, cluster.job.term, told.number - 1)
+    foreign = cluster.job.publisher.on_agent_acknowledged(1, Term(3, "another"), told.number)
     assert of(Form, stale + foreign) == []
-    actions = cluster.job.on_agent_acknowledged(1, cluster.job.term, told.number)
+    actions = cluster.job.publisher.on_agent_acknowledged(1, cluster.job.term, told.number)
     (form,) = of(Form, actions)
     assert isinstance(form, Form)
     assert form.generation == 2
@@ -293,12 +296,12 @@ def test_a_generation_on_other_hosts_waits_until_every_required_agent_has_acknow
 
 def test_a_rank_that_restarts_on_its_own_host_needs_no_acknowledgements() -> None:
     cluster = Cluster(3, redundancy="xor")
-    cluster.job.on_rank_exited(cluster.now_ns, RankExited(2, 0, "SIGKILL"))
-    cluster.job.on_rank_started(cluster.now_ns, 2, 1, 7, 2, "standby")
+    rank_events.on_rank_exited(cluster.job, cluster.now_ns, RankExited(2, 0, "SIGKILL"))
+    rank_events.on_rank_started(cluster.job, cluster.now_ns, 2, 1, 7, 2, "standby")
     actions: list[Action] = []
     for rank in range(3):
         joined = cluster.joined(rank, 5 if rank < 2 else -1)
-        actions += cluster.job.on_join(cluster.now_ns, rank, cluster.job.membership.generation, joined)
+        actions += rank_events.on_join(cluster.job, cluster.now_ns, rank, cluster.job.membership.generation, joined)
     assert len(of(Form, actions)) == 1, "no round trip more than the joins"
 
 
@@ -307,7 +310,7 @@ def test_a_host_lost_before_it_acknowledged_is_not_waited_for_and_the_old_form_i
     cluster.kill(3)
     cluster.start(3)
     for rank in range(4):
-        cluster.job.on_join(cluster.now_ns, rank, 2, cluster.joined(rank, 5 if rank < 3 else -1))
+        rank_events.on_join(cluster.job, cluster.now_ns, rank, 2, cluster.joined(rank, 5 if rank < 3 else -1))
     actions = [*cluster.kill(2), *cluster.learn()]
     assert of(Form, actions) == []
     assert published_state(actions).before == ()
@@ -323,16 +326,16 @@ def test_a_takeover_during_a_change_needs_both_memberships_until_the_newer_is_co
     cluster.start(3)
     told: list[Action] = []
     for rank in range(4):
-        told += cluster.job.on_join(cluster.now_ns, rank, 2, cluster.joined(rank, 5 if rank < 3 else -1))
+        told += rank_events.on_join(cluster.job, cluster.now_ns, rank, 2, cluster.joined(rank, 5 if rank < 3 else -1))
     job = Job.from_cluster(4, published_state(told), cluster.now_ns, term=Term(1, "c1"), lease_ns=LEASE_NS)
     assert job.quorum.committed == ({0: 0, 1: 1, 2: 2, 3: 3}, {0: 0, 1: 1, 2: 2, 3: 0})
     actions: list[Action] = []
     for index in (0, 1, 2):
-        actions += job.on_agent_hello(cluster.now_ns, host(index), [(index, 0, 1)])
+        actions += dispatch.on_agent_hello(job, cluster.now_ns, host(index), [(index, 0, 1)])
     number = published_state(actions).number
     assert number > 1 << 32, "higher than any number that its predecessor may have sent"
     for index in (0, 1, 2):
-        actions = job.on_agent_acknowledged(index, job.term, number)
+        actions = job.publisher.on_agent_acknowledged(index, job.term, number)
     assert job.quorum.committed == ({0: 0, 1: 1, 2: 2, 3: 0},)
     assert published_state(actions).before == ()
 
@@ -341,13 +344,13 @@ def test_the_first_members_are_voters_before_their_generation_is_committed() -> 
     """They may elect another coordinator as soon as they have received the cluster state."""
     job = Job(3, lease_ns=LEASE_NS)
     for index in range(3):
-        job.on_agent_hello(S, host(index), [(index, 0, 1)])
-    job.on_rank_hello(S, Hello(0, 0, 1, 0, job.membership.world_size, 0, 0))
+        dispatch.on_agent_hello(job, S, host(index), [(index, 0, 1)])
+    rank_events.on_rank_hello(job, S, Hello(0, 0, 1, 0, job.membership.world_size, 0, 0))
     for rank in range(3):
-        actions = job.on_join(S, rank, 1, Join(rank, 0, (rank,), {}, until=UNTIL))
+        actions = rank_events.on_join(job, S, rank, 1, Join(rank, 0, (rank,), {}, until=UNTIL))
     assert of(Form, actions) == []
     job.book.beat(8 * S, 0)
-    assert of(StepDown, job.on_tick(8 * S))
+    assert of(StepDown, dispatch.on_tick(job, 8 * S))
 
 
 # ---- hosts that ended their ranks themselves ----------------------------------------------------------------------
@@ -368,7 +371,7 @@ def test_hosts_that_all_ended_their_ranks_resume_together_under_the_next_coordin
     job = Job.from_cluster(3, published_state(cluster.formed), cluster.now_ns, term=Term(1, "c1"), lease_ns=LEASE_NS)
     actions: list[Action] = []
     for index in range(3):
-        actions += job.on_agent_hello(cluster.now_ns, replace(host(index), index=-1), [])
+        actions += dispatch.on_agent_hello(job, cluster.now_ns, replace(host(index), index=-1), [])
     assert of(StepDown, actions) == []
     assert {adopt.rank for adopt in actions if isinstance(adopt, Adopt)} == {0, 1, 2}
     assert topology_of(actions, 5).parity_services == {n: f"host{n % 3}:3" for n in range(6)}, (
@@ -395,7 +398,7 @@ def test_the_first_generation_gets_a_placement_that_is_sent_to_every_host() -> N
 def test_a_placement_stays_while_hosts_and_sizes_do_and_then_gets_a_higher_number() -> None:
     cluster = Cluster(3, redundancy="rs:2+1")
     job = cluster.job
-    job.on_suspect(cluster.now_ns, 0, 1, "connection broke")
+    job.membership.on_suspect(cluster.now_ns, 0, 1, "connection broke")
     cluster.pass_time(1, 0, 1, 2)
     actions = cluster.join({0: 5, 1: 5, 2: 5})
     (form,) = of(Form, actions)
@@ -438,7 +441,7 @@ def test_a_single_surviving_host_continues_without_parity() -> None:
     (form,) = of(Form, cluster.join({0: 5, 1: -1}))
     assert isinstance(form, Form)
     assert form.placement == 0
-    assert cluster.job.status()["redundancy"] is None
+    assert dispatch.status(cluster.job)["redundancy"] is None
 
 
 @pytest.mark.parametrize(
@@ -481,7 +484,7 @@ def test_copies_of_stages_are_stored_on_hosts_without_an_adjacent_stage() -> Non
 
 
 def tolerated(job: Job) -> object:
-    found = job.status()["redundancy"]
+    found = dispatch.status(job)["redundancy"]
     assert isinstance(found, dict)
     return found["losses_tolerated"]
 
@@ -489,36 +492,36 @@ def tolerated(job: Job) -> object:
 def test_status_promises_nothing_before_parity_is_there() -> None:
     cluster = Cluster(4, redundancy="rs:2+2")
     assert tolerated(cluster.job) == 0
-    (record,) = of(Record, cluster.job.on_protected(1, 5))
+    (record,) = of(Record, cluster.job.parity.on_protected(1, 5))
     assert isinstance(record, Record)
     assert record.event == {"event": "protected", "placement": 1, "step": 5, "losses_tolerated": 2}
     assert tolerated(cluster.job) == 2
-    assert cluster.job.on_protected(1, 6) == [], "once a placement"
+    assert cluster.job.parity.on_protected(1, 6) == [], "once a placement"
 
 
 def test_status_counts_lost_hosts_until_redundancy_is_complete_again() -> None:
     cluster = Cluster(4, redundancy="rs:2+2")
-    cluster.job.on_protected(1, 5)
+    cluster.job.parity.on_protected(1, 5)
     cluster.kill(3)
     assert tolerated(cluster.job) == 1
     cluster.start(3)
     cluster.join({0: 5, 1: 5, 2: 5, 3: -1})
     assert tolerated(cluster.job) == 0, "a new placement, without any parity yet"
-    cluster.job.on_protected(1, 6)
+    cluster.job.parity.on_protected(1, 6)
     assert tolerated(cluster.job) == 0, "of the old placement"
-    cluster.job.on_protected(2, 6)
+    cluster.job.parity.on_protected(2, 6)
     assert tolerated(cluster.job) == 2
-    status = cluster.job.status()["redundancy"]
+    status = dispatch.status(cluster.job)["redundancy"]
     assert isinstance(status, dict)
     assert (status["code"], status["placement"], status["protected_step"]) == ("rs:1+2", 2, 6)
 
 
 def test_status_shows_when_parity_lags_too_far_behind_to_protect_anything() -> None:
     cluster = Cluster(4, redundancy="rs:2+2")
-    cluster.job.on_protected(1, 5)
-    cluster.job.on_protected(0, -1)
+    cluster.job.parity.on_protected(1, 5)
+    cluster.job.parity.on_protected(0, -1)
     assert tolerated(cluster.job) == 0
-    cluster.job.on_protected(1, 5)
+    cluster.job.parity.on_protected(1, 5)
     assert tolerated(cluster.job) == 2
 
 
@@ -574,7 +577,9 @@ def test_a_rebuild_that_always_fails_ends_the_job() -> None:
     for _ in range(REBUILDS_TRIED):
         (form,) = of(Form, cluster.join({0: 5, 1: 5, 2: -1}))
         assert isinstance(form, Form)
-        cluster.job.on_suspect(cluster.now_ns, 2, cluster.job.membership.generation, "that snapshot cannot be rebuilt")
+        cluster.job.membership.on_suspect(
+            cluster.now_ns, 2, cluster.job.membership.generation, "that snapshot cannot be rebuilt"
+        )
         cluster.pass_time(1, 0, 1)
     (stop,) = of(StopJob, cluster.join({0: 5, 1: 5, 2: -1}))
     assert isinstance(stop, StopJob)
@@ -583,7 +588,7 @@ def test_a_rebuild_that_always_fails_ends_the_job() -> None:
 
 def test_the_message_about_lost_state_names_the_placement_that_had_parity() -> None:
     cluster = Cluster(3, redundancy="rs:2+1")
-    cluster.job.on_protected(1, 5)
+    cluster.job.parity.on_protected(1, 5)
     cluster.kill(1)
     # The first loss led to a new placement, and the second came before that had any parity.
     cluster.job.ranks[1].host = 2
@@ -630,9 +635,9 @@ def test_a_healthy_job_is_taken_over_without_a_new_generation() -> None:
     )
     actions: list[Action] = []
     for index in range(3):
-        actions += job.on_agent_hello(cluster.now_ns, host(index), [(index, 0, 100 + index)])
-        actions += job.on_rank_hello(
-            cluster.now_ns, Hello(index, 0, 100 + index, index, job.membership.world_size, 1, 5)
+        actions += dispatch.on_agent_hello(job, cluster.now_ns, host(index), [(index, 0, 100 + index)])
+        actions += rank_events.on_rank_hello(
+            job, cluster.now_ns, Hello(index, 0, 100 + index, index, job.membership.world_size, 1, 5)
         )
     assert of(Fence, actions) == of(Adopt, actions) == []
     assert job.membership.generation == 1
@@ -650,7 +655,7 @@ def test_the_next_coordinator_has_the_same_voters_placements_and_incarnations() 
     assert [slot.incarnation for slot in job.ranks.values()] == [0, 0, 1]
     assert job.book.all[2].lost
     assert job.book.dead() == {2}
-    assert job.on_agent_hello(cluster.now_ns, host(2), [])[0] == WelcomeAgent(2, fenced=True)
+    assert dispatch.on_agent_hello(job, cluster.now_ns, host(2), [])[0] == WelcomeAgent(2, fenced=True)
 
 
 def test_hosts_that_stay_silent_after_a_takeover_are_lost_after_a_fresh_lease() -> None:
@@ -658,13 +663,13 @@ def test_hosts_that_stay_silent_after_a_takeover_are_lost_after_a_fresh_lease() 
     cluster.now_ns += 20 * S
     job = successor(cluster, cluster.formed)
     for index in (1, 2):
-        job.on_agent_hello(cluster.now_ns, host(index), [(index, 0, 1)])
-    assert of(Adopt, job.on_tick(cluster.now_ns + S)) == []
+        dispatch.on_agent_hello(job, cluster.now_ns, host(index), [(index, 0, 1)])
+    assert of(Adopt, dispatch.on_tick(job, cluster.now_ns + S)) == []
     for _ in range(14):
         cluster.now_ns += S // 2
         for index in (1, 2):
             job.book.beat(cluster.now_ns, index)
-        actions = job.on_tick(cluster.now_ns)
+        actions = dispatch.on_tick(job, cluster.now_ns)
         if of(Adopt, actions):
             break
     assert of(Adopt, actions) == [Adopt(1, 0, 1)]
@@ -677,8 +682,8 @@ def test_a_rank_that_was_on_its_way_to_a_host_that_is_lost_too_gets_another_plac
     assert published_state(told).holders[2] == 0
     job = successor(cluster, told)
     adopted: list[Action] = []
-    adopted += job.on_agent_hello(cluster.now_ns, host(1), [(1, 0, 1)])
-    adopted += job.on_probe(cluster.now_ns, 0, refused=True)
+    adopted += dispatch.on_agent_hello(job, cluster.now_ns, host(1), [(1, 0, 1)])
+    adopted += host_events.on_probe(job, cluster.now_ns, 0, refused=True)
     assert {adopt.rank for adopt in adopted if isinstance(adopt, Adopt)} == {0, 2}
     assert all(adopt.host == 1 for adopt in adopted if isinstance(adopt, Adopt))
 
@@ -687,10 +692,10 @@ def test_a_rank_that_waited_for_a_host_keeps_waiting_under_the_next_coordinator(
     cluster = Cluster(3, spread=False)
     told = cluster.kill(2)
     job = Job.from_cluster(3, published_state(told), cluster.now_ns, lease_ns=LEASE_NS, spread=False, wait_ns=5 * S)
-    assert job.status()["waiting"] == [2]
-    assert of(StopJob, job.on_tick(cluster.now_ns + 6 * S))
-    job.on_agent_hello(cluster.now_ns, host(0), [(0, 0, 1)])
-    (adopt,) = of(Adopt, job.on_agent_hello(cluster.now_ns, host(-1, name="spare"), []))
+    assert dispatch.status(job)["waiting"] == [2]
+    assert of(StopJob, dispatch.on_tick(job, cluster.now_ns + 6 * S))
+    dispatch.on_agent_hello(job, cluster.now_ns, host(0), [(0, 0, 1)])
+    (adopt,) = of(Adopt, dispatch.on_agent_hello(job, cluster.now_ns, host(-1, name="spare"), []))
     assert isinstance(adopt, Adopt)
     assert adopt.incarnation > 1, "the rank may have been assigned since, to an unknown host"
 
@@ -698,18 +703,18 @@ def test_a_rank_that_waited_for_a_host_keeps_waiting_under_the_next_coordinator(
 def test_an_order_to_start_a_rank_that_was_lost_with_the_stream_is_given_again() -> None:
     cluster = Cluster(3)
     assert of(Adopt, cluster.kill(2)) == [Adopt(0, 2, 1)]
-    cluster.job.on_agent_gone(cluster.now_ns, 0)
+    host_events.on_agent_gone(cluster.job, cluster.now_ns, 0)
     assert of(Adopt, cluster.hello(host(0), [(0, 0, 100)])) == [Adopt(0, 2, 1)]
     assert of(Adopt, cluster.hello(host(0), [(0, 0, 100), (2, 1, 7)])) == []
 
 
 def test_a_starting_host_gets_no_order_for_the_ranks_that_it_is_about_to_start() -> None:
     job = Job(2, lease_ns=LEASE_NS)
-    assert of(Adopt, job.on_agent_hello(S, host(0), [])) == []
+    assert of(Adopt, dispatch.on_agent_hello(job, S, host(0), [])) == []
 
 
 def test_a_job_with_one_host_needs_no_timer() -> None:
     cluster = Cluster(2)
     cluster.kill(1)
     cluster.now_ns += 3 * SILENT_NS
-    assert cluster.job.next_tick_ns() is None
+    assert dispatch.next_tick_ns(cluster.job) is None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from holdfast.launcher.agent.control.protocol import AgentProtocol
+from holdfast.launcher.coordinator.events import drain, rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.proto.messages import Fence, Form, Restored, Retire, StopJob
 
@@ -18,7 +19,7 @@ from support.coordinator import (
 
 def test_notices_of_too_many_hosts_are_refused_before_anything_moves() -> None:
     job = Paced(CHAIN, min_ranks=2).job
-    actions = [action for index in (0, 1, 2, 0, 1) for action in job.on_leaving(S, index)]
+    actions = [action for index in (0, 1, 2, 0, 1) for action in drain.on_leaving(job, S, index)]
     assert of(Fence, actions) == []
     assert [one.notice for one in job.book.all.values()] == ["refused"] * 3 + [""]
     late = AgentProtocol(host(3), 4, float)
@@ -29,12 +30,12 @@ def test_notices_of_too_many_hosts_are_refused_before_anything_moves() -> None:
 def test_a_rank_leaves_only_once_its_last_step_is_in_a_snapshot_which_the_next_coordinator_knows_of() -> None:
     cluster = Paced(CHAIN)
     job = cluster.job
-    job.on_leaving(S, 3)
-    assert len(of(Fence, job.on_leaving(2 * S, 3))) == 1
+    drain.on_leaving(job, S, 3)
+    assert len(of(Fence, drain.on_leaving(job, 2 * S, 3))) == 1
     assert of(Retire, cluster.join(dict.fromkeys(range(4), 7))) == []
     cluster.held = {index: {index: frozenset({5, 7})} for index in range(4)}
     for rank in range(4):
-        job.on_restored(rank, Restored(job.membership.generation, 7))
+        rank_events.on_restored(job, rank, Restored(job.membership.generation, 7))
     left = cluster.join(dict.fromkeys(range(4), 7))
     assert of(Retire, left) == [Retire(3, 3, 0)]
     assert Job.from_cluster(4, published_state(left), S).book.all[3].held[0].held == {3: {5, 7}}

@@ -140,8 +140,8 @@ def test_continuing_without_a_rank_costs_the_same_for_each_of_the_others() -> No
 def test_restarting_all_ranks_of_a_script_costs_the_same_for_each() -> None:
     def lines(ranks: int) -> int:
         job = Job(ranks)
-        job._restart.restart_all(0)
-        count, orders = counted(job.on_store, "somewhere:1")
+        job.restart.restart_all(0)
+        count, orders = counted(job.restart.on_store, "somewhere:1")
         assert len(orders) == ranks
         return count
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from holdfast.launcher.agent.ranks.failure_detector import Milestone, ends_early
+from holdfast.launcher.coordinator.events import rank_events
+from holdfast.launcher.coordinator.generation import start
 from holdfast.launcher.coordinator.script.restart import IDLE_RESTARTS
 from holdfast.proto.messages import JobDone, RankExited, StopJob
 
@@ -12,8 +14,8 @@ from support.coordinator import Cluster, of
 
 
 def leave(cluster: Cluster, rank: int, step: int, *, in_loop: bool = True) -> list:
-    return cluster.job.on_rank_exited(
-        cluster.now_ns, RankExited(rank, 0, "", finished=True, step=step, in_loop=in_loop)
+    return rank_events.on_rank_exited(
+        cluster.job, cluster.now_ns, RankExited(rank, 0, "", finished=True, step=step, in_loop=in_loop)
     )
 
 
@@ -29,7 +31,7 @@ def test_ranks_may_leave_their_loop_only_at_the_same_step(step: int, in_loop: bo
 def test_a_rank_that_has_left_is_named_when_another_one_needs_it() -> None:
     cluster = Cluster(2)
     leave(cluster, 1, 7)
-    cluster.job.on_suspect(cluster.now_ns, 0, cluster.job.membership.generation, "connection closed")
+    cluster.job.membership.on_suspect(cluster.now_ns, 0, cluster.job.membership.generation, "connection closed")
     assert of(StopJob, cluster.pass_time(0.5, 0, 1))[0].reason.startswith("rank 1 exited with code 0 after step 7")
 
 
@@ -39,7 +41,7 @@ def test_restarts_that_no_agent_counts_are_limited_until_a_new_step_is_committed
     job.membership.together = True
 
     def restarts(count: int) -> list:
-        return [one for _ in range(count) for one in of(StopJob, job._starter.fall_back(cluster.now_ns, "no reason"))]
+        return [one for _ in range(count) for one in of(StopJob, start.fall_back(job, cluster.now_ns, "no reason"))]
 
     assert restarts(IDLE_RESTARTS) == []
     job.membership.commit(0, 6, 0.0)

@@ -21,7 +21,7 @@ from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.net.tls.channels import open_channel
 from holdfast.proto.net.tls.credentials import _context, credentials_of
 
-ROOT: Final = Path(__file__).resolve().parents[3]
+ROOT: Final = Path(__file__).resolve().parents[4]
 DEADLINE_S: Final = 20.0
 PREFACE_BYTES, HEAD_BYTES = 24, 9
 HEADERS, RESET, SETTINGS, GOAWAY = 1, 3, 4, 7  # RFC 9113, 6

@@ -7,7 +7,7 @@ import math
 
 import pytest
 
-from holdfast.launcher.coordinator.generation.recovery_record import Recovery
+from holdfast.launcher.coordinator.recovery.record import Recovery
 from holdfast.launcher.coordinator.state.exactness import Exactness
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages import Join, Restored, Source

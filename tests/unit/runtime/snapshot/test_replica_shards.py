@@ -187,9 +187,9 @@ def test_work_that_fits_no_code_is_refused() -> None:
 
 def test_a_mismatch_that_every_rank_of_a_host_reports_is_shown_once() -> None:
     job = Job(2)
-    found = job.on_mismatch(0, 9, "replicas differ after step 8: …")
+    found = job.parity.on_mismatch(0, 9, "replicas differ after step 8: …")
     assert [type(action) for action in found] == [EventRecord, Announce]
     assert isinstance(found[0], EventRecord)
     assert (found[0].event["event"], found[0].event["step"]) == ("replica_mismatch", 9)
-    assert job.on_mismatch(1, 9, "replicas differ after step 8: …") == []
-    assert job.on_mismatch(1, 10, "replicas differ after step 9: …") != []
+    assert job.parity.on_mismatch(1, 9, "replicas differ after step 8: …") == []
+    assert job.parity.on_mismatch(1, 10, "replicas differ after step 9: …") != []

@@ -16,7 +16,7 @@ import pytest
 import torch
 from torch import nn
 
-from holdfast.launcher.coordinator.generation.recovery_record import Recovery
+from holdfast.launcher.coordinator.recovery.record import Recovery
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages import Restored
 from holdfast.runtime.data.digest import digest

@@ -7,6 +7,8 @@ from dataclasses import replace
 import pytest
 
 from holdfast.launcher.cli.status import describe
+from holdfast.launcher.coordinator import dispatch
+from holdfast.launcher.coordinator.events import bad_devices, drain, rank_events
 from holdfast.launcher.coordinator.state.actions import Action
 from holdfast.launcher.coordinator_client import state_of
 from holdfast.proto.bad_device import BadDevice
@@ -25,8 +27,10 @@ def fail(cluster: Cluster, rank: int, error: str = "", device: str = "place:0", 
     """Report a rank's device: as suspected with an `error`, and otherwise as unhealthy."""
     record = cluster.job.ranks[rank]
     bad = BadDevice(device, 0, rank, "it failed", error, suspected=bool(error), step=step)
-    cluster.job.on_rank_exited(cluster.now_ns, RankExited(rank, record.incarnation, "exit 1"))
-    return cluster.job.on_device_failed(cluster.now_ns, record.host, AgentFailed(bad.reason, rank=rank, device=bad))
+    rank_events.on_rank_exited(cluster.job, cluster.now_ns, RankExited(rank, record.incarnation, "exit 1"))
+    return bad_devices.on_failed(
+        cluster.job, cluster.now_ns, record.host, AgentFailed(bad.reason, rank=rank, device=bad)
+    )
 
 
 def with_spares(count: int) -> Cluster:
@@ -37,11 +41,11 @@ def with_spares(count: int) -> Cluster:
 
 
 def commit(cluster: Cluster, step: int) -> list[Action]:
-    return cluster.job.on_committed(0, cluster.job.membership.generation, step, cluster.now_ns, 0.0, False)
+    return rank_events.on_committed(cluster.job, 0, cluster.job.membership.generation, step, cluster.now_ns, 0.0, False)
 
 
 def states(cluster: Cluster) -> list[tuple[int, str]]:
-    return [(row["host"], row["state"]) for row in cluster.job.status()["bad_devices"]]
+    return [(row["host"], row["state"]) for row in dispatch.status(cluster.job)["bad_devices"]]
 
 
 def test_an_unused_gpu_of_the_host_is_preferred_to_a_spare() -> None:
@@ -53,10 +57,10 @@ def test_an_unused_gpu_of_the_host_is_preferred_to_a_spare() -> None:
 def test_a_rank_waits_for_a_healthy_device_and_returns_when_its_own_is_cleared() -> None:
     cluster = with_spares(0)
     assert not of(Adopt, fail(cluster, 1))
-    lines = describe("job", "", state_of(pb.StatusReply(**cluster.job.status())))
+    lines = describe("job", "", state_of(pb.StatusReply(**dispatch.status(cluster.job))))
     assert {"excluded: device host1/place:0: it failed", "host 1 (host1) has no usable device"} <= {*lines}
-    assert cluster.job.on_drain(cluster.now_ns, "host1/place:7", undo=True)[1]
-    actions, refused, told = cluster.job.on_drain(cluster.now_ns, "host1/place:0", undo=True)
+    assert drain.on_drain(cluster.job, cluster.now_ns, "host1/place:7", undo=True)[1]
+    actions, refused, told = drain.on_drain(cluster.job, cluster.now_ns, "host1/place:0", undo=True)
     assert (refused, told) == ("", "host1/place:0 is available again")
     assert (of(Adopt, actions), event(actions, "device_cleared")["host"]) == ([Adopt(1, 1, 1)], 1)
 

@@ -9,6 +9,8 @@ import pytest
 import torch
 from torch import nn
 
+from holdfast.launcher.coordinator import dispatch
+from holdfast.launcher.coordinator.events import rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Action
 from holdfast.launcher.coordinator.state.membership import State
@@ -33,37 +35,37 @@ def at_second() -> Job:
     """Two ranks whose second trainer is at step 7, in generation 2; the first ended with step 5."""
     job = Job(2)
     for rank in (0, 1):
-        job.on_rank_started(1, rank, 0, 100 + rank, 0, "fresh")
-        job.on_rank_hello(2, Hello(rank, 0, 100 + rank, 0, job.membership.world_size, 0, -1))
+        rank_events.on_rank_started(job, 1, rank, 0, 100 + rank, 0, "fresh")
+        rank_events.on_rank_hello(job, 2, Hello(rank, 0, 100 + rank, 0, job.membership.world_size, 0, -1))
     for rank in (0, 1):
-        job.on_join(3, rank, 1, joined(rank, 1, 0))
+        rank_events.on_join(job, 3, rank, 1, joined(rank, 1, 0))
     for rank in (0, 1):
-        job.on_goodbye(4, rank, 0, 5)
-    assert one(Fence, job.on_join(5, 1, 1, joined(1, 2, 0))).ranks == (1,), "rank 0 is not there yet"
-    assert job.on_join(6, 1, 2, joined(1, 2, 0)) == []
-    assert one(Fence, job.on_join(7, 0, 1, joined(0, 2, 0))).generation == 2
-    form = one(Form, job.on_join(8, 0, 2, joined(0, 2, 0)))
+        rank_events.on_goodbye(job, 4, rank, 0, 5)
+    assert one(Fence, rank_events.on_join(job, 5, 1, 1, joined(1, 2, 0))).ranks == (1,), "rank 0 is not there yet"
+    assert rank_events.on_join(job, 6, 1, 2, joined(1, 2, 0)) == []
+    assert one(Fence, rank_events.on_join(job, 7, 0, 1, joined(0, 2, 0))).generation == 2
+    form = one(Form, rank_events.on_join(job, 8, 0, 2, joined(0, 2, 0)))
     assert (form.resume_step, form.solo, form.ranks) == (0, False, (0, 1))
-    job.on_committed(0, 2, 7, 9, 1.0, False)
+    rank_events.on_committed(job, 0, 2, 7, 9, 1.0, False)
     return job
 
 
 def lose(job: Job, rank: int, incarnation: int = 0) -> None:
     """Lose a rank, and start and connect its replacement."""
-    job.on_rank_exited(10, RankExited(rank, incarnation, "SIGKILL", detected_ns=10, last_progress_ns=4))
-    job.on_rank_started(11, rank, incarnation + 1, 200 + rank, 0, "standby")
-    job.on_rank_hello(12, Hello(rank, incarnation + 1, 200 + rank, 0, job.membership.world_size, 0, -1))
+    rank_events.on_rank_exited(job, 10, RankExited(rank, incarnation, "SIGKILL", detected_ns=10, last_progress_ns=4))
+    rank_events.on_rank_started(job, 11, rank, incarnation + 1, 200 + rank, 0, "standby")
+    rank_events.on_rank_hello(job, 12, Hello(rank, incarnation + 1, 200 + rank, 0, job.membership.world_size, 0, -1))
 
 
 def test_a_replacement_gets_the_end_of_the_first_trainer_alone_and_then_joins_the_others_at_the_second() -> None:
     job = at_second()
     lose(job, 1)
-    assert job.on_join(13, 0, 3, joined(0, 2, 7, 6, 7)) == []
-    form = one(Form, job.on_join(14, 1, 3, joined(1, 1, -1, 5, incarnation=1)))
+    assert rank_events.on_join(job, 13, 0, 3, joined(0, 2, 7, 6, 7)) == []
+    form = one(Form, rank_events.on_join(job, 14, 1, 3, joined(1, 1, -1, 5, incarnation=1)))
     assert (form.resume_step, form.solo, form.overtaken, form.ranks) == (5, True, True, (1,))
     assert job.membership.state is State.FORMING
-    job.on_goodbye(15, 1, 1, 5)
-    form = one(Form, job.on_join(16, 1, 3, joined(1, 2, -1, 6, 7, incarnation=1)))
+    rank_events.on_goodbye(job, 15, 1, 1, 5)
+    form = one(Form, rank_events.on_join(job, 16, 1, 3, joined(1, 2, -1, 6, 7, incarnation=1)))
     assert (form.resume_step, form.solo, form.ranks) == (7, False, (0, 1))
 
 
@@ -71,20 +73,20 @@ def test_a_rank_that_is_lost_before_the_second_trainer_began_is_no_latecomer_to_
     """Its own initial state is used, since no rank has trained from a different one."""
     job = at_second()
     for rank in (0, 1):
-        job.on_goodbye(20, rank, 0, 9)
-    job.on_join(21, 0, 2, joined(0, 3, 0))
+        rank_events.on_goodbye(job, 20, rank, 0, 9)
+    rank_events.on_join(job, 21, 0, 2, joined(0, 3, 0))
     lose(job, 1)
-    job.on_join(22, 0, 3, joined(0, 3, 0))
-    first = one(Form, job.on_join(23, 1, 3, joined(1, 1, -1, 5, incarnation=1)))
-    second = one(Form, job.on_join(24, 1, 3, joined(1, 2, -1, 9, incarnation=1)))
+    rank_events.on_join(job, 22, 0, 3, joined(0, 3, 0))
+    first = one(Form, rank_events.on_join(job, 23, 1, 3, joined(1, 1, -1, 5, incarnation=1)))
+    second = one(Form, rank_events.on_join(job, 24, 1, 3, joined(1, 2, -1, 9, incarnation=1)))
     assert [(form.resume_step, form.overtaken) for form in (first, second)] == [(5, True), (9, False)]
-    assert one(Form, job.on_join(25, 1, 3, joined(1, 3, 0, incarnation=1))).ranks == (0, 1)
+    assert one(Form, rank_events.on_join(job, 25, 1, 3, joined(1, 3, 0, incarnation=1))).ranks == (0, 1)
 
 
 def test_a_lost_final_state_of_the_first_trainer_stops_the_job_with_advice() -> None:
     job = at_second()
     lose(job, 1)
-    stop = one(StopJob, job.on_join(14, 1, 3, joined(1, 1, -1, incarnation=1)))
+    stop = one(StopJob, rank_events.on_join(job, 14, 1, 3, joined(1, 1, -1, incarnation=1)))
     assert stop.exit_code == 1
     assert "rank 1 was lost together with its final state of the script's trainer 1" in stop.reason
     assert "--checkpoint-dir" in stop.reason
@@ -93,10 +95,10 @@ def test_a_lost_final_state_of_the_first_trainer_stops_the_job_with_advice() -> 
 def test_a_rank_that_ends_without_the_trainer_that_others_wait_with_stops_the_job() -> None:
     job = at_second()
     for rank in (0, 1):
-        job.on_goodbye(20, rank, 0, 9)
-    job.on_join(21, 0, 2, joined(0, 3, 0))
-    job.on_join(22, 0, 3, joined(0, 3, 0))
-    ended = job.on_rank_exited(23, RankExited(1, 0, "", finished=True))
+        rank_events.on_goodbye(job, 20, rank, 0, 9)
+    rank_events.on_join(job, 21, 0, 2, joined(0, 3, 0))
+    rank_events.on_join(job, 22, 0, 3, joined(0, 3, 0))
+    ended = rank_events.on_rank_exited(job, 23, RankExited(1, 0, "", finished=True))
     stop = one(StopJob, ended)
     assert stop.exit_code == 2
     assert "rank 1 ended after trainer 2, others are in trainer 3" in stop.reason
@@ -105,18 +107,21 @@ def test_a_rank_that_ends_without_the_trainer_that_others_wait_with_stops_the_jo
 def test_a_restarted_coordinator_learns_from_the_ranks_at_which_trainer_they_are() -> None:
     job = Job(2, generation=2, members={0: 0, 1: 0})
     for rank in (0, 1):
-        assert job.on_rank_hello(1, Hello(rank, 0, 100 + rank, 0, job.membership.world_size, 2, 7, trainer=2)) == []
+        assert (
+            rank_events.on_rank_hello(job, 1, Hello(rank, 0, 100 + rank, 0, job.membership.world_size, 2, 7, trainer=2))
+            == []
+        )
     lose(job, 1)
-    job.on_join(13, 0, 3, joined(0, 2, 7, 6, 7))
-    assert one(Form, job.on_join(14, 1, 3, joined(1, 1, -1, 5, incarnation=1))).solo
-    assert job.status()["trainer"] == 2
+    rank_events.on_join(job, 13, 0, 3, joined(0, 2, 7, 6, 7))
+    assert one(Form, rank_events.on_join(job, 14, 1, 3, joined(1, 1, -1, 5, incarnation=1))).solo
+    assert dispatch.status(job)["trainer"] == 2
 
 
 def test_a_run_whose_first_trainer_was_not_exact_is_not_called_exact_at_its_end() -> None:
     job = at_second()
     job.recoveries.exactness.heard(3)
-    job.on_goodbye(20, 0, 0, 9)
-    job.on_join(21, 0, 2, joined(0, 3, 0))
+    rank_events.on_goodbye(job, 20, 0, 0, 9)
+    rank_events.on_join(job, 21, 0, 2, joined(0, 3, 0))
     assert job.recoveries.exactness.status()["exact"] is False
     assert job.recoveries.exactness.last_line() == "done, NOT exact: an earlier trainer of the script was inexact"
     assert changed(job.recoveries.exactness, earlier=False).last_line() == ""

@@ -8,6 +8,7 @@ import random
 import pytest
 
 from holdfast.launcher.cli.status import describe
+from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.placement.stragglers import REPORTS, Stragglers
 from holdfast.proto.messages import Fence, Pace
 from holdfast.proto.planning.plan import Stage
@@ -27,13 +28,15 @@ def test_a_slow_replica_gets_fewer_microbatches_and_gets_them_back() -> None:
     actions = paced.report([1, 1, 3, 1], 50)
     assert event(actions, "straggler") == {"event": "straggler", "rank": 2, "host": "host2", "slowdown": 3.0}
     assert paced.job.partitioner.now.stages == (Stage(4, (0, 1, 2, 3), (5, 5, 1, 5)),)
-    assert "slow: rank 2 on host2, by a factor of 3.0" in describe("job", "", paced.job.status())
-    (plan,) = [line for line in describe("job", "", paced.job.status()) if line.startswith("layers 0-3: rank 0")]
+    assert "slow: rank 2 on host2, by a factor of 3.0" in describe("job", "", dispatch.status(paced.job))
+    (plan,) = [
+        line for line in describe("job", "", dispatch.status(paced.job)) if line.startswith("layers 0-3: rank 0")
+    ]
     assert "1 (5 microbatches, load 100%), 2 (1 microbatches, load 60%)" in plan
     assert event(paced.report([1, 1, 1, 1], 50), "straggler")["slowdown"] == 1.0
     assert paced.job.partitioner.now.stages == ()
-    assert paced.job.status()["stragglers"] == []
-    assert [row["load"] for row in paced.job.status()["stages"]] == [[1.0] * 4]
+    assert dispatch.status(paced.job)["stragglers"] == []
+    assert [row["load"] for row in dispatch.status(paced.job)["stages"]] == [[1.0] * 4]
 
 
 @pytest.mark.parametrize("slowdown", [3, 1000])

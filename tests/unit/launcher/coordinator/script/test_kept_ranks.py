@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.launcher.coordinator import dispatch
+from holdfast.launcher.coordinator.events import host_events, rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Action, Record
 from holdfast.proto.keep_ranks import CannotStay, CanStay
@@ -23,29 +25,29 @@ class Script:
         self.job, self.offer = Job(3, lease_ns=1000 * S), offer
         self.held = dict.fromkeys(RANKS, frozenset({6}))
         for rank in RANKS:
-            self.job.on_agent_hello(S, host(rank, capacity=2), [(rank, 0, 100 + rank)])
+            dispatch.on_agent_hello(self.job, S, host(rank, capacity=2), [(rank, 0, 100 + rank)])
         self.join(*RANKS)
 
     def say(self, rank: int, message: CanStay | CannotStay) -> list[Action]:
-        return self.job.on_keep_report(S, rank, self.job.ranks[rank].incarnation, message)
+        return rank_events.on_keep_report(self.job, S, rank, self.job.ranks[rank].incarnation, message)
 
     def join(self, *ranks: int, store: str = "") -> list[Action]:
         job, actions = self.job, list[Action]()
         for rank in ranks:
             if not (record := job.ranks[rank]).connected:
-                job.on_rank_hello(S, Hello(rank, record.incarnation, 1, record.host, 3, together=True))
+                rank_events.on_rank_hello(job, S, Hello(rank, record.incarnation, 1, record.host, 3, together=True))
             if self.offer:
                 self.say(rank, CanStay(job.membership.generation, PATIENCE_S, store))
             own = {"incarnation": record.incarnation, "snapshot_every": 1}
             joined = Join(rank, -1, (rank,), {rank: self.held[rank]}, **own)
-            actions += job.on_join(S, rank, job.membership.generation, joined)
+            actions += rank_events.on_join(job, S, rank, job.membership.generation, joined)
         for index in RANKS:
-            actions += job.on_agent_acknowledged(index, job.term, job.publisher.number)
+            actions += job.publisher.on_agent_acknowledged(index, job.term, job.publisher.number)
         return actions
 
     def lose(self, rank: int, *, finished: bool = False) -> list[Action]:
-        return self.job.on_rank_exited(
-            S, RankExited(rank, self.job.ranks[rank].incarnation, "SIGKILL", finished=finished)
+        return rank_events.on_rank_exited(
+            self.job, S, RankExited(rank, self.job.ranks[rank].incarnation, "SIGKILL", finished=finished)
         )
 
     def replace(self, rank: int) -> list[Action]:
@@ -54,11 +56,11 @@ class Script:
 
     def restore(self, *ranks: int) -> None:
         for rank in ranks:
-            self.job.on_restored(rank, Restored(self.job.membership.generation, 6))
+            rank_events.on_restored(self.job, rank, Restored(self.job.membership.generation, 6))
 
     def commit(self) -> dict[str, object]:
         """Returns the event of the recovery."""
-        actions = self.job.on_committed(0, self.job.membership.generation, 7, 2 * S, 1.0, True)
+        actions = rank_events.on_committed(self.job, 0, self.job.membership.generation, 7, 2 * S, 1.0, True)
         (event,) = (one.event for one in of(Record, actions) if one.event["event"] == "recovery")
         return event
 
@@ -70,11 +72,13 @@ def started(actions: list[Action]) -> list[tuple[int, bool]]:
 def test_only_the_lost_rank_starts_and_all_meet_in_its_store_time_after_time() -> None:
     script = Script()
     assert started(script.lose(1)) == [(1, True)]
-    assert started(script.job.on_agent_hello(S, host(1, capacity=2), [(1, 0, 101)])) == [(1, True)], "a lost order"
-    script.job.on_rank_started(S, 1, 1, 9, 1, "standby")
-    assert started(script.job.on_store(STORE)) == []
+    assert started(dispatch.on_agent_hello(script.job, S, host(1, capacity=2), [(1, 0, 101)])) == [(1, True)], (
+        "a lost order"
+    )
+    rank_events.on_rank_started(script.job, S, 1, 1, 9, 1, "standby")
+    assert started(script.job.restart.on_store(STORE)) == []
     script.join(0, 2)
-    assert started(script.job.on_tick(100 * S)) == [], "the replacement's setup may take any time"
+    assert started(dispatch.on_tick(script.job, 100 * S)) == [], "the replacement's setup may take any time"
     (form,) = of(Form, script.join(1, store=STORE))
     assert (form.store, [member.incarnation for member in form.members]) == (STORE, [0, 1, 0])
     assert script.commit()["kept_ranks"] == [0, 2]
@@ -93,7 +97,7 @@ def test_a_refusal_lasts_as_long_as_the_process_that_made_it() -> None:
     script = Script()
     assert script.say(2, CannotStay(1, "has no guard")) == []
     assert started(script.lose(1)) == ALL
-    assert script.job.on_keep_report(S, 2, 0, CannotStay(1, "has no guard", waits=True)) == []
+    assert rank_events.on_keep_report(script.job, S, 2, 0, CannotStay(1, "has no guard", waits=True)) == []
     (form,) = of(Form, script.join(*RANKS))
     assert (form.store, script.commit()["why_not_kept"]) == ("", "rank 2 has no guard")
     assert started(script.lose(1)) == [(1, True)]
@@ -106,15 +110,15 @@ def test_a_refusal_lasts_as_long_as_the_process_that_made_it() -> None:
         (lambda script: script.lose(1), "the replacement of rank 1 was interrupted"),
         (lambda script: script.lose(2, finished=True), "rank 2 exited instead of rejoining"),
         (lambda script: script.say(2, CannotStay(1, "has finished")), "rank 2 has finished"),
-        (lambda script: script.job.on_tick((1 + PATIENCE_S) * S), "rank 2 did not rejoin within 5 s"),
+        (lambda script: dispatch.on_tick(script.job, (1 + PATIENCE_S) * S), "rank 2 did not rejoin within 5 s"),
     ],
 )
 def test_any_other_event_before_all_have_joined_restarts_all_ranks(event, why) -> None:
     script = Script()
     script.lose(1)
     script.join(0)
-    assert script.job.next_tick_ns() <= (1 + PATIENCE_S) * S
-    assert started(script.job.on_tick(PATIENCE_S * S)) == []
+    assert dispatch.next_tick_ns(script.job) <= (1 + PATIENCE_S) * S
+    assert started(dispatch.on_tick(script.job, PATIENCE_S * S)) == []
     assert started(event(script)) == ALL
     script.join(*RANKS)
     recovery = script.commit()
@@ -126,8 +130,8 @@ def test_ranks_that_are_stuck_after_joining_are_restarted(restored, limit_s) -> 
     script = Script()
     script.replace(1)
     script.restore(*restored)
-    assert started(script.job.on_tick(limit_s * S)) == []
-    assert started(script.job.on_tick((limit_s + 1) * S)) == ALL
+    assert started(dispatch.on_tick(script.job, limit_s * S)) == []
+    assert started(dispatch.on_tick(script.job, (limit_s + 1) * S)) == ALL
 
 
 def test_ranks_that_resume_from_the_last_step_may_take_any_time_after_their_loop() -> None:
@@ -136,12 +140,12 @@ def test_ranks_that_resume_from_the_last_step_may_take_any_time_after_their_loop
     script.restore(0)
     assert script.say(0, CannotStay(2, "has finished its loop")) == []
     script.restore(1, 2)
-    assert started(script.job.on_tick(100 * PATIENCE_S * S)) == []
+    assert started(dispatch.on_tick(script.job, 100 * PATIENCE_S * S)) == []
 
 
 def test_a_lost_host_restarts_all_ranks() -> None:
     job = Script().job
-    assert started([*job.on_agent_gone(S, 1), *job.on_probe(S, 1, refused=True)]) == ALL
+    assert started([*host_events.on_agent_gone(job, S, 1), *host_events.on_probe(job, S, 1, refused=True)]) == ALL
 
 
 def test_a_first_snapshot_that_the_lost_rank_lacks_means_starting_again() -> None:

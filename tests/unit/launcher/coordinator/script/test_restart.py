@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from holdfast.launcher.coordinator import dispatch
+from holdfast.launcher.coordinator.events import host_events, rank_events
 from holdfast.launcher.coordinator.job import Job
-from holdfast.launcher.coordinator.rpc.protocol import dispatch_agent
 from holdfast.launcher.coordinator.state.actions import Action
 from holdfast.launcher.messages import WarmRanks
 from holdfast.proto.messages import (
@@ -38,33 +39,37 @@ class Script:
     def __init__(self, *, spread: bool = True, min_ranks: int = 0) -> None:
         self.job, self.held = Job(3, lease_ns=6 * S, spread=spread, min_ranks=min_ranks), dict[int, frozenset[int]]()
         for rank in range(3):
-            self.job.on_agent_hello(S, host(rank, capacity=2 if spread else 1), [(rank, 0, 100 + rank)])
+            dispatch.on_agent_hello(self.job, S, host(rank, capacity=2 if spread else 1), [(rank, 0, 100 + rank)])
         self.formed = self.join(live=0)
 
     def join(self, live: int = -1) -> list[Action]:
         """Let all ranks reach `protect()` and join."""
         actions: list[Action] = []
         for rank, slot in self.job.ranks.items():
-            self.job.on_rank_hello(
-                S, Hello(rank, slot.incarnation, 1, slot.host, self.job.membership.world_size, 0, live, together=True)
+            rank_events.on_rank_hello(
+                self.job,
+                S,
+                Hello(rank, slot.incarnation, 1, slot.host, self.job.membership.world_size, 0, live, together=True),
             )
         for rank, slot in self.job.ranks.items():
             held = {rank: self.held.get(rank, frozenset[int]())}
             joined = Join(
                 rank, live, (rank,), held, incarnation=slot.incarnation, generation=self.job.membership.generation
             )
-            actions = self.job.on_join(S, rank, self.job.membership.generation, joined)
+            actions = rank_events.on_join(self.job, S, rank, self.job.membership.generation, joined)
         for told in self.job.book.all.values():  # the required agents acknowledge it
-            actions += self.job.on_agent_acknowledged(told.index, self.job.term, self.job.publisher.number)
+            actions += self.job.publisher.on_agent_acknowledged(told.index, self.job.term, self.job.publisher.number)
         return actions
 
     def exited(self, rank: int) -> list[Action]:
         slot = self.job.ranks[rank]
-        return dispatch_agent(self.job, slot.host, RankExited(rank, slot.incarnation, "SIGKILL"), 2 * S, foreign=False)
+        return dispatch.on_agent_message(
+            self.job, slot.host, RankExited(rank, slot.incarnation, "SIGKILL"), 2 * S, foreign=False
+        )
 
     def started(self, rank: int, incarnation: int, store: str = STORE) -> list[Action]:
         told = RankStarted(rank, incarnation, 9, "standby", store)
-        return dispatch_agent(self.job, self.job.ranks[rank].host, told, 2 * S, foreign=False)
+        return dispatch.on_agent_message(self.job, self.job.ranks[rank].host, told, 2 * S, foreign=False)
 
 
 def orders(actions: list[Action]) -> list[tuple[int, int, str]]:
@@ -81,7 +86,7 @@ def test_one_lost_rank_restarts_all_ranks_and_the_first_opens_the_store() -> Non
     assert orders(lost) == [(0, 1, "")]
     assert orders(script.started(0, 1)) == [(1, 1, STORE), (2, 1, STORE)]
     assert orders(script.started(2, 1)) == []
-    again = script.job.on_agent_hello(2 * S, host(1, capacity=2), [(1, 0, 101)])
+    again = dispatch.on_agent_hello(script.job, 2 * S, host(1, capacity=2), [(1, 0, 101)])
     assert orders(again) == [(1, 1, STORE)], "the order is repeated for an agent that may have missed it"
     assert orders(script.started(1, 1)) == []
     script.held = {rank: frozenset({6, 7}) for rank in range(2)} | {2: frozenset({6})}
@@ -98,15 +103,15 @@ def test_a_rank_that_dies_before_it_has_joined_takes_the_others_with_it() -> Non
     assert orders(script.exited(1)) == [(0, 2, "")], "they may be waiting for it already"
     assert script.exited(0) != []
     late = RankExited(2, 1, "exit 1")
-    assert orders(dispatch_agent(script.job, 2, late, 2 * S, foreign=False)) == [], (
+    assert orders(dispatch.on_agent_message(script.job, 2, late, 2 * S, foreign=False)) == [], (
         "the store belongs to the previous incarnation"
     )
 
 
 def test_ranks_of_a_lost_host_get_another_one_before_all_start() -> None:
     script = Script()
-    script.job.on_agent_gone(2 * S, 0)
-    lost = script.job.on_probe(2 * S, 0, refused=True)
+    host_events.on_agent_gone(script.job, 2 * S, 0)
+    lost = host_events.on_probe(script.job, 2 * S, 0, refused=True)
     (first,) = orders(lost)
     assert (first[0], first[2]) == (0, "")
     assert script.job.ranks[0].host == 1
@@ -130,20 +135,20 @@ def test_ranks_of_a_host_that_is_lost_with_its_coordinator_start_with_all_others
     script = Script()
     job = Job.from_cluster(3, published_state([script.job.publisher.publish()]), 2 * S, lease_ns=6 * S)
     for index in (1, 2):
-        job.on_agent_hello(2 * S, host(index, capacity=2), [(index, 0, 100 + index)])
-    lost = job.on_probe(2 * S, 0, refused=True)
+        dispatch.on_agent_hello(job, 2 * S, host(index, capacity=2), [(index, 0, 100 + index)])
+    lost = host_events.on_probe(job, 2 * S, 0, refused=True)
     assert orders(lost) == [(0, 2, "")], "before any of the ranks has called"
-    assert orders(job.on_store(STORE)) == [(0, 2, STORE), (1, 2, STORE), (2, 2, STORE)]
+    assert orders(job.restart.on_store(STORE)) == [(0, 2, STORE), (1, 2, STORE), (2, 2, STORE)]
 
 
 def test_ranks_without_a_host_start_with_all_others_though_another_coordinator_waited_for_one() -> None:
     script = Script(spread=False)
-    lost = [*script.job.on_agent_gone(2 * S, 0), *script.job.on_probe(2 * S, 0, refused=True)]
+    lost = [*host_events.on_agent_gone(script.job, 2 * S, 0), *host_events.on_probe(script.job, 2 * S, 0, refused=True)]
     assert orders(lost) == []
     job = Job.from_cluster(3, published_state(lost), 2 * S, lease_ns=6 * S, spread=False)
     for index in (1, 2):
-        assert orders(job.on_agent_hello(2 * S, host(index), [(index, 0, 100 + index)])) == []
-    came = job.on_agent_hello(2 * S, host(-1, name="spare"), [])
+        assert orders(dispatch.on_agent_hello(job, 2 * S, host(index), [(index, 0, 100 + index)])) == []
+    came = dispatch.on_agent_hello(job, 2 * S, host(-1, name="spare"), [])
     assert [(rank, store) for rank, _, store in orders(came)] == [(0, "")]
 
 
@@ -151,7 +156,7 @@ def test_a_coordinator_that_takes_over_continues_to_decide_which_snapshots_are_n
     script = Script()
     job = Job.from_cluster(3, published_state([script.job.publisher.publish()]), 2 * S, lease_ns=6 * S)
     holds = Holds(job.membership.generation, 7, frozenset({6, 7}))
-    assert [len(job.on_holds(rank, holds)) for rank in range(3)] == [0, 0, 1]
+    assert [len(rank_events.on_holds(job, rank, holds)) for rank in range(3)] == [0, 0, 1]
 
 
 def test_a_coordinator_that_takes_over_learns_from_the_agents_that_ranks_restart_together() -> None:
@@ -160,30 +165,36 @@ def test_a_coordinator_that_takes_over_learns_from_the_agents_that_ranks_restart
     script.started(0, 1)
     job = Job(3, lease_ns=6 * S, generation=2)
     told = replace(host(0), index=0)
-    job.on_agent_hello(3 * S, told, [(0, 1, 9)])
-    assert orders(job.on_store(STORE)) == [], "it does not continue its predecessor's restart"
-    assert orders(job.on_beat(3 * S, 0, Beat())) == [(0, 2, "")]
-    job.on_rank_started(3 * S, 0, 2, 10, 0, "fresh")
-    assert {rank for rank, _, _ in orders(job.on_store(STORE))} == {1, 2}
-    assert of(StopJob, job.on_tick(3 * S)) == []
+    dispatch.on_agent_hello(job, 3 * S, told, [(0, 1, 9)])
+    assert orders(job.restart.on_store(STORE)) == [], "it does not continue its predecessor's restart"
+    assert orders(host_events.on_beat(job, 3 * S, 0, Beat())) == [(0, 2, "")]
+    rank_events.on_rank_started(job, 3 * S, 0, 2, 10, 0, "fresh")
+    assert {rank for rank, _, _ in orders(job.restart.on_store(STORE))} == {1, 2}
+    assert of(StopJob, dispatch.on_tick(job, 3 * S)) == []
 
 
 def test_an_elastic_script_restarts_with_fewer_consecutive_ranks_and_with_all_when_a_host_joins() -> None:
     script = Script(spread=False, min_ranks=2)
     job = script.job
-    lost = [*job.on_agent_gone(S, 1), *job.on_probe(S, 1, refused=True)]
+    lost = [*host_events.on_agent_gone(job, S, 1), *host_events.on_probe(job, S, 1, refused=True)]
     assert of(Retire, lost) == [Retire(2, 2, 0)]
     adopts = [one for one in (*lost, *script.started(0, job.ranks[0].incarnation)) if isinstance(one, Adopt)]
     assert [(one.rank, one.host, one.world_size) for one in adopts] == [(0, 0, 2), (1, 2, 2)]
     held = {slot: frozenset({6, 7} if slot < 2 else {6}) for slot in range(3)}
     for rank in range(2):
-        job.on_join(
-            S, rank, job.membership.generation, Join(rank, -1, (rank,), held, incarnation=job.ranks[rank].incarnation)
+        rank_events.on_join(
+            job,
+            S,
+            rank,
+            job.membership.generation,
+            Join(rank, -1, (rank,), held, incarnation=job.ranks[rank].incarnation),
         )
     assert (job.membership.step, len(job.membership.members)) == (6, 2), "the share of rank 2 is needed too"
-    assert orders(job.on_agent_hello(S, host(3), [])) == [], "not before the two ranks have snapshotted a step"
-    job.on_committed(0, job.membership.generation, 7, S, 1.0, True)
-    grown = job.on_committed(0, job.membership.generation, 8, S, 1.0, False)
+    assert orders(dispatch.on_agent_hello(job, S, host(3), [])) == [], (
+        "not before the two ranks have snapshotted a step"
+    )
+    rank_events.on_committed(job, 0, job.membership.generation, 7, S, 1.0, True)
+    grown = rank_events.on_committed(job, 0, job.membership.generation, 8, S, 1.0, False)
     assert [one.world_size for one in grown if isinstance(one, Adopt)] == [3]
 
 
@@ -191,7 +202,7 @@ def test_a_restart_is_warm_only_if_every_rank_has_a_standby_for_this_world_size(
     def first_order(*reports: WarmRanks) -> tuple[Script, Adopt]:
         script = Script()
         for index, report in enumerate(reports):
-            dispatch_agent(script.job, index, report, S, foreign=False)
+            dispatch.on_agent_message(script.job, index, report, S, foreign=False)
         return script, of(Adopt, script.exited(1))[0]
 
     ready = [WarmRanks((rank,), 3) for rank in range(3)]
@@ -200,5 +211,5 @@ def test_a_restart_is_warm_only_if_every_rank_has_a_standby_for_this_world_size(
     for source in ("warm", "standby"):
         script, order = first_order(*ready)
         assert order.warm
-        others = dispatch_agent(script.job, 0, RankStarted(0, 1, 9, source, STORE), 2 * S, foreign=False)
+        others = dispatch.on_agent_message(script.job, 0, RankStarted(0, 1, 9, source, STORE), 2 * S, foreign=False)
         assert [one.warm for one in of(Adopt, others)] == [source == "warm"] * 2, "all ranks do as the first did"

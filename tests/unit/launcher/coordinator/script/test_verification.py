@@ -5,6 +5,8 @@ from dataclasses import replace
 import pytest
 import torch
 
+from holdfast.launcher.coordinator import dispatch
+from holdfast.launcher.coordinator.events import rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Record
 from holdfast.proto.messages import Announce, Fingerprint, Form, Hello, Holds, Join, RankExited, Restored, StopJob
@@ -27,26 +29,30 @@ class Script:
         """Returns the step that the ranks resume from."""
         job, incarnation = self.coordinator, self.coordinator.membership.generation
         for rank in RANKS:
-            self.actions += job.on_rank_hello(1, Hello(rank, incarnation, 1, 0, 2, together=True))
+            self.actions += rank_events.on_rank_hello(job, 1, Hello(rank, incarnation, 1, 0, 2, together=True))
         for rank in RANKS:
             joined = Join(rank, live, (rank,), {rank: frozenset(steps)}, frozenset(disk), incarnation=incarnation)
-            self.actions += job.on_join(1, rank, job.membership.generation, replace(joined, snapshot_every=self.every))
+            self.actions += rank_events.on_join(
+                job, 1, rank, job.membership.generation, replace(joined, snapshot_every=self.every)
+            )
         self.first = set(RANKS)
         return [action for action in self.actions if isinstance(action, Form)][-1].resume_step
 
     def restart(self, *steps, disk=()):
         lost = RankExited(1, self.coordinator.ranks[1].incarnation, "SIGKILL")
-        self.actions += self.coordinator.on_rank_exited(1, lost)
+        self.actions += rank_events.on_rank_exited(self.coordinator, 1, lost)
         return self.join(steps, disk=disk)
 
     def step(self, step, ranks=RANKS, peers=False, **parts):
         job = self.coordinator
         for rank in ranks:
-            self.actions += job.on_committed(rank, job.membership.generation, step, 1, 0.0, rank in self.first)
+            self.actions += rank_events.on_committed(
+                job, rank, job.membership.generation, step, 1, 0.0, rank in self.first
+            )
             self.first.discard(rank)
             digests = {"weights": step, "batch": step, **parts}
             neighbours = (1 - rank,) if peers else ()
-            self.actions += job.on_fingerprint(
+            self.actions += job.recoveries.on_fingerprint(
                 1, rank, Fingerprint(job.membership.generation, step, digests, neighbours, self.passive)
             )
 
@@ -57,7 +63,7 @@ class Script:
     def keep(self, step):
         """The answer when all ranks hold `step`."""
         holds = Holds(self.coordinator.membership.generation, step, frozenset({step - 1, step}))
-        (keep,) = [keep for rank in RANKS for keep in self.coordinator.on_holds(rank, holds)]
+        (keep,) = [keep for rank in RANKS for keep in rank_events.on_holds(self.coordinator, rank, holds)]
         return keep
 
     def events(self, kind="recovery"):
@@ -78,7 +84,7 @@ def test_the_job_resumes_one_snapshot_earlier_and_reports_when_every_rank_has_re
     (event,) = job.events()
     assert (event["outcome"], event["exact"], event["verified_steps"]) == ("verified", True, [6])
     assert job.line.endswith("verified: step 6 was recomputed with the same result")
-    assert job.coordinator.status()["exactness"]["verified_recoveries"] == 1
+    assert dispatch.status(job.coordinator)["exactness"]["verified_recoveries"] == 1
 
 
 def test_no_step_is_given_up_if_a_recorded_one_is_recomputed_anyway():
@@ -118,7 +124,7 @@ def test_reproducing_a_wrong_step_does_not_make_the_run_exact_again():
     job.step(6, weights=0)
     assert job.restart(5) == 5
     job.step(6, weights=0)
-    assert job.coordinator.status()["exactness"]["inexact_since"] == 6
+    assert dispatch.status(job.coordinator)["exactness"]["inexact_since"] == 6
     assert [event["outcome"] for event in job.events()] == ["differs", "differs"]
     assert job.line.endswith("NOT exact: an earlier recovery of this script differed in step 6")
 
@@ -199,7 +205,9 @@ def test_a_doubt_about_the_data_makes_the_run_inexact_unless_a_step_is_verified(
     job = Script()
     job.train(4, 5, 6)
     step = job.restart(*held)
-    job.coordinator.on_restored(0, Restored(job.coordinator.membership.generation, step, doubt="other data may come"))
+    rank_events.on_restored(
+        job.coordinator, 0, Restored(job.coordinator.membership.generation, step, doubt="other data may come")
+    )
     job.step(step + 1)
     assert job.events()[0]["outcome"] == outcome
     assert job.coordinator.recoveries.exactness.since == (0 if outcome == "verified" else 7)

@@ -8,6 +8,8 @@ import pytest
 
 from holdfast.launcher.cli.arguments import plan_recovering
 from holdfast.launcher.cli.status import describe
+from holdfast.launcher.coordinator import dispatch
+from holdfast.launcher.coordinator.events import rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Record
 from holdfast.launcher.coordinator.state.exactness import Exactness
@@ -82,8 +84,8 @@ def test_back_at_a_checkpoint_from_before_the_run_is_exact_again() -> None:
 def test_the_job_records_announces_and_shows_a_recovery_that_was_not_exact() -> None:
     job = Job(3)
     for rank in range(3):
-        job.on_rank_started(1, rank, 0, 100 + rank, 0, "fresh")
-        job.on_rank_hello(2, Hello(rank, 0, 100 + rank, 0, job.membership.world_size, 0, -1))
+        rank_events.on_rank_started(job, 1, rank, 0, 100 + rank, 0, "fresh")
+        rank_events.on_rank_hello(job, 2, Hello(rank, 0, 100 + rank, 0, job.membership.world_size, 0, -1))
 
     def join(generation: int, live: dict[int, int]) -> list[object]:
         actions: list[object] = []
@@ -91,30 +93,30 @@ def test_the_job_records_announces_and_shows_a_recovery_that_was_not_exact() -> 
             join = Join(
                 rank, step, (rank,), {}, layers={rank: "block"}, incarnation=int(step < 0), until=9, recovery="auto"
             )
-            actions += job.on_join(3, rank, generation, join)
+            actions += rank_events.on_join(job, 3, rank, generation, join)
         return actions
 
     join(1, {0: 4, 1: 4, 2: 4})
-    job.on_rank_exited(10, RankExited(1, 0, "SIGKILL", detected_ns=10, last_progress_ns=4))
-    job.on_rank_started(11, 1, 1, 201, 0, "standby")
-    job.on_rank_hello(12, Hello(1, 1, 201, 0, job.membership.world_size, 0, -1))
+    rank_events.on_rank_exited(job, 10, RankExited(1, 0, "SIGKILL", detected_ns=10, last_progress_ns=4))
+    rank_events.on_rank_started(job, 11, 1, 1, 201, 0, "standby")
+    rank_events.on_rank_hello(job, 12, Hello(1, 1, 201, 0, job.membership.world_size, 0, -1))
     actions = join(2, {0: 6, 1: -1, 2: 6})
     (form,) = [action for action in actions if isinstance(action, Form)]
     assert (form.resume_step, form.members[1].source) == (6, Source("neighbours"))
-    job.on_restored(1, Restored(2, 6, (Fetched("neighbours", 8, 2),), "averaged", restored_ns=20))
-    done = job.on_committed(0, 2, 7, 30, 1.0, True)
+    rank_events.on_restored(job, 1, Restored(2, 6, (Fetched("neighbours", 8, 2),), "averaged", restored_ns=20))
+    done = rank_events.on_committed(job, 0, 2, 7, 30, 1.0, True)
     (record,) = [action.event for action in done if isinstance(action, Record)]
     assert record["exact"] is False
     assert record["inexact"] == {"1": {"rung": "neighbours", "stage": 1, "how": "averaged"}}
     (line,) = [action.line for action in done if isinstance(action, Announce)]
     assert line.endswith("resumed from step 6, step 7 committed; NOT exact: stage 1 rebuilt from its neighbours")
-    shown = describe("j", "", job.status())
+    shown = describe("j", "", dispatch.status(job))
     assert "NOT exact since step 7 (1 inexact recoveries; last: stage 1 rebuilt from its neighbours)" in shown
     last: list[object] = []
     for rank in range(3):
         incarnation = int(rank == 1)
-        last += job.on_rank_exited(
-            40, RankExited(rank, incarnation, "", detected_ns=1, last_progress_ns=1, finished=True)
+        last += rank_events.on_rank_exited(
+            job, 40, RankExited(rank, incarnation, "", detected_ns=1, last_progress_ns=1, finished=True)
         )
     lines = [action.line for action in last if isinstance(action, Announce)]
     assert lines == [job.recoveries.exactness.last_line()], "once, and with the job's end"

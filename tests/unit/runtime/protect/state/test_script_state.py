@@ -464,10 +464,10 @@ def test_parity_has_room_for_gradients_that_pile_up(host: Host) -> None:
     model = nn.Sequential(nn.Linear(200, 200), nn.Linear(200, 1))
     optimizer = torch.optim.SGD(model[1].parameters())
     snapshots = Keeper(protect(model=model, optimizer=optimizer), 0, 1, host.manager_socket).snapshots
-    planned, _ = snapshots._whole(at_most=True)
+    planned, _ = snapshots._sizes(at_most=True)
     model(torch.ones(200)).backward()
     optimizer.step()
-    assert 2 * model[0].weight.nbytes < snapshots._whole(at_most=False)[0] <= planned
+    assert 2 * model[0].weight.nbytes < snapshots._sizes(at_most=False)[0] <= planned
 
 
 def test_a_gradient_of_another_type_than_its_parameter_comes_back() -> None:

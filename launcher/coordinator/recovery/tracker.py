@@ -21,7 +21,7 @@ from ..script.verification import Difference, Verifier
 from ..state.actions import Action, Record
 from ..state.exactness import Exactness, Formation
 from ..state.membership import Membership
-from .recovery_record import Recovery, Resumed, span_ms
+from .record import Recovery, Resumed, span_ms
 
 
 class RecoveryTracker:

@@ -8,7 +8,8 @@ from rich.console import Console
 from holdfast.launcher.agent.ranks.failure_detector import Health, Sample, assess, judge
 from holdfast.launcher.agent.telemetry.metrics import exposition
 from holdfast.launcher.cli.status import describe
-from holdfast.launcher.coordinator.events.diagnosis import diagnose
+from holdfast.launcher.coordinator import dispatch
+from holdfast.launcher.coordinator.recovery.diagnosis import diagnose
 from holdfast.launcher.coordinator.state.actions import Record
 from holdfast.launcher.coordinator_client import state_of
 from holdfast.launcher.observe.model import RunModel
@@ -66,7 +67,7 @@ class Stalled(Cluster):
             for rank, sample in enumerate(ranks):
                 who = {"rank": rank, "incarnation": self.job.ranks[rank].incarnation, "step": steps[rank]}
                 report = Stalls((replace(assess(sample(seconds), LIMITS), **who),) if sample else ())
-                actions += self.job.hangs.on_stalls(self.now_ns, rank, report)
+                actions += dispatch.on_agent_message(self.job, rank, report, self.now_ns, foreign=False)
                 if of((Fence, KillRank, StopJob), actions):
                     return seconds, actions
         return None, actions
@@ -199,7 +200,7 @@ def test_status_metrics_and_top_show_a_stall_until_it_ends():
     def views(actions):
         for record in of(Record, actions):
             model.add_event({"time": 100.0, **record.event})
-        status = state_of(pb.StatusReply(**cluster.job.status()))
+        status = state_of(pb.StatusReply(**dispatch.status(cluster.job)))
         console = Console(width=120)
         with console.capture() as top:
             console.print(dashboard(model, 100.0, 120, 30))

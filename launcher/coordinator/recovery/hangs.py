@@ -13,7 +13,7 @@ that they wait for is still working. Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Final
 
@@ -21,7 +21,6 @@ from holdfast.proto import exit_codes
 from holdfast.proto.messages import Announce, StopJob
 from holdfast.proto.stalls import GPU_HUNG, JOB_HUNG, KillRank, RankStall, Stalls
 
-from ..generation.start import GenerationStarter
 from ..placement.rank_assignment import RankAssignment
 from ..state.actions import Action, Record
 from ..state.hosts import HostBook
@@ -34,6 +33,8 @@ CONFIRM_NS: Final = 1_000_000_000
 """A hang is confirmed by reports that arrive this long after it was first seen. Earlier ones may have been queued."""
 HANGS_MAX: Final = 3
 """The job stops at this many hangs without a new step, even if the script is not to blame."""
+Begin = Callable[[int, str, dict[str, object]], list[Action]]
+"""Begins the next generation, given the time, the reason and the cause."""
 
 
 def is_hung(stalls: Collection[RankStall]) -> bool:
@@ -52,13 +53,10 @@ def furthest_behind(stalls: Collection[RankStall]) -> list[RankStall]:
 class HangDetector:
     """The agents' newest reports, the stall in progress, and the hangs since the last new step."""
 
-    def __init__(
-        self, membership: Membership, book: HostBook, assignment: RankAssignment, starter: GenerationStarter
-    ) -> None:
+    def __init__(self, membership: Membership, book: HostBook, assignment: RankAssignment) -> None:
         self._membership = membership
         self._book = book
         self._assignment = assignment
-        self._starter = starter
         self._reports: dict[int, tuple[int, Stalls]] = {}  # host -> time of arrival, report
         self._generation = membership.generation
         self._due_ns = 0
@@ -72,7 +70,7 @@ class HangDetector:
         """The diagnosis of the stall in progress, as plain values."""
         return self._stall if self._generation == self._membership.generation else None
 
-    def on_stalls(self, now_ns: int, host: int, report: Stalls) -> list[Action]:
+    def on_stalls(self, now_ns: int, host: int, report: Stalls, begin: Begin) -> list[Action]:
         """Record an agent's report, and act on the reports of all hosts."""
         if self._generation != self._membership.generation:
             self._generation = self._membership.generation
@@ -92,7 +90,7 @@ class HangDetector:
         elif self._suspected_ns is None:
             self._suspected_ns = now_ns
         elif oldest_ns >= self._suspected_ns + CONFIRM_NS:
-            return self._on_hang(now_ns, stalls)
+            return self._on_hang(now_ns, stalls, begin)
         if self._stall is None and not any(one.notable for one in stalls):
             return []
         is_new = self._stall is None
@@ -136,7 +134,7 @@ class HangDetector:
             return [Record(event)]
         return [Record(event), Announce(f"the job makes progress again after {stall['seconds']:.0f} s")]
 
-    def _on_hang(self, now_ns: int, stalls: list[RankStall]) -> list[Action]:
+    def _on_hang(self, now_ns: int, stalls: list[RankStall], begin: Begin) -> list[Action]:
         diagnosis, fields = self._diagnose(stalls)
         self._suspected_ns = now_ns + RECENT_NS  # An order that was lost with its stream is sent again.
         record = Record({"event": "hang", **fields})
@@ -151,7 +149,7 @@ class HangDetector:
         reason = JOB_HUNG + diagnosis.text
         progress_ns = now_ns - min(one.silent_ns for one in stalls)
         cause = {"rank": None, "reason": reason, "detected_ns": now_ns, "last_progress_ns": progress_ns}
-        return [record, Announce(line + diagnosis.with_stack()), *self._starter.begin(now_ns, reason, {**cause})]
+        return [record, Announce(line + diagnosis.with_stack()), *begin(now_ns, reason, {**cause})]
 
     def _count(self, diagnosis: HangDiagnosis, step: int) -> StopJob | None:
         """Record a hang. Returns the order to stop if another recovery would not help."""

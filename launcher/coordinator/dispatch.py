@@ -1,0 +1,198 @@
+"""Routes each message and deadline to the function that decides on it, and answers `holdfast status`. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from holdfast.proto.bad_steps import StepRedone
+from holdfast.proto.fingerprint import Fingerprint
+from holdfast.proto.keep_ranks import CannotStay, CanStay
+from holdfast.proto.messages import (
+    Acknowledged,
+    Address,
+    AgentFailed,
+    Beat,
+    Committed,
+    Goodbye,
+    Holds,
+    Join,
+    Leaving,
+    Pace,
+    RankExited,
+    RankMessage,
+    RankStarted,
+    Ready,
+    Restored,
+    Retired,
+    StopJob,
+    Suspect,
+    WhereAre,
+)
+from holdfast.proto.nonfinite import NonFinite
+from holdfast.proto.stalls import Stalls
+
+from ..messages import AgentMessage, Host, WarmRanks
+from .events import bad_devices, drain, elastic, host_events, rank_events
+from .generation import forming, start
+from .job import Job
+from .state.actions import Action, Record, WelcomeAgent
+from .state.ranks import unfinished
+from .state.status import host_rows, rank_rows, stage_rows
+
+
+def on_rank_message(
+    job: Job, rank: int, incarnation: int, message: RankMessage, now_ns: int, *, foreign: bool
+) -> list[Action]:
+    """Pass a rank's message to the job. With `foreign`, its timestamps come from another host's clock."""
+    match message:
+        case Join():
+            return rank_events.on_join(job, now_ns, rank, message.generation, message)
+        case Address() | WhereAre():
+            return job.membership.on_address(rank, message)
+        case Restored():
+            return rank_events.on_restored(job, rank, replace(message, restored_ns=now_ns) if foreign else message)
+        case Committed(generation, step, loss, first):
+            committed_ns = now_ns if foreign else message.committed_ns
+            actions = rank_events.on_committed(job, rank, generation, step, committed_ns, loss, first)
+            actions += job.parity.on_protected(message.protected_placement, message.protected_step)
+            if rank == 0:
+                actions += job.parity.on_progress(now_ns, message)
+            if message.replica_mismatch:
+                actions += job.parity.on_mismatch(rank, step, message.replica_mismatch)
+            return actions
+        case Suspect(generation, what):
+            return job.membership.on_suspect(now_ns, rank, generation, what)
+        case Pace():
+            return elastic.on_pace(job, now_ns, rank, message)
+        case StepRedone():
+            return rank_events.on_step_redone(job, message)
+        case NonFinite():
+            job.recoveries.on_nonfinite(now_ns, rank, message)
+            return rank_events.redo_if_due(job, now_ns)
+        case CanStay() | CannotStay():
+            return rank_events.on_keep_report(job, now_ns, rank, incarnation, message)
+        case Ready():
+            return elastic.on_ready(job, now_ns, rank)
+        case Goodbye(_, step, ledger):
+            return rank_events.on_goodbye(job, now_ns, rank, incarnation, step, ledger)
+        case Holds():
+            actions = job.recoveries.on_fingerprint(now_ns, rank, message.fingerprint) if message.fingerprint else []
+            return [*actions, *rank_events.on_holds(job, rank, message)]
+        case Fingerprint():
+            return job.recoveries.on_fingerprint(now_ns, rank, message)
+    return []
+
+
+def on_agent_message(job: Job, host: int, message: AgentMessage, now_ns: int, *, foreign: bool) -> list[Action]:
+    """Pass an agent's message to the job. With `foreign`, its timestamps come from another host's clock."""
+    job.book.beat(now_ns, host)
+    match message:
+        case RankStarted(rank, incarnation, pid, source, store):
+            actions = rank_events.on_rank_started(job, now_ns, rank, incarnation, pid, host, source)
+            # The store of a superseded start order is ignored.
+            current = store and incarnation == job.ranks[rank].incarnation
+            return [*actions, *job.restart.on_store(store, warm=source == "warm")] if current else actions
+        case WarmRanks():
+            return job.restart.on_warm_ranks(host, message)
+        case RankExited(detected_ns=detected_ns, last_progress_ns=progress_ns):
+            if foreign:
+                progress_ns = now_ns - (detected_ns - progress_ns) if progress_ns else 0
+                message = replace(message, detected_ns=now_ns, last_progress_ns=progress_ns)
+            return rank_events.on_rank_exited(job, now_ns, message)
+        case AgentFailed(device=device) if device is not None:
+            return bad_devices.on_failed(job, now_ns, host, message)
+        case AgentFailed(reason, _, rank, held) if rank >= 0:
+            return host_events.on_rank_failed(job, now_ns, host, rank, reason, held)
+        case AgentFailed(reason, waits):
+            return host_events.on_agent_failed(job, host, reason, waits=waits)
+        case Retired(held):
+            job.book.all[host].held = held
+        case Beat():
+            return host_events.on_beat(job, now_ns, host, message)
+        case Stalls():
+            return job.hangs.on_stalls(now_ns, host, message, partial(start.begin, job))
+        case Leaving():
+            return drain.on_leaving(job, now_ns, host)
+        case Acknowledged(term, number):
+            return job.publisher.on_agent_acknowledged(host, term, number)
+    return []
+
+
+def on_agent_hello(
+    job: Job,
+    now_ns: int,
+    reported: Host,
+    ranks: Iterable[tuple[int, int, int]],
+    published: Mapping[int, int] | None = None,
+) -> list[Action]:
+    """An agent has (re)connected. `ranks` holds (rank, incarnation, pid) for each process that it runs.
+
+    `published` has the incarnations in its cluster state.
+    """
+    index = reported.index
+    host = job.book.hello(now_ns, reported)
+    if host is None:
+        return [WelcomeAgent(index, fenced=True)]
+    actions: list[Action] = [WelcomeAgent(host.index)]
+    if index != host.index or host.index not in job.quorum.newest.values():
+        actions.append(Record({"event": "host_joined", "host": host.index, "name": host.name}))
+    running: dict[int, int] = {}
+    for rank, incarnation, pid in ranks:
+        running[rank] = incarnation
+        actions += rank_events.on_rank_started(job, now_ns, rank, incarnation, pid, host.index, "")
+    return [*actions, *host_events.on_connected(job, now_ns, host, running, published or {})]
+
+
+def on_tick(job: Job, now_ns: int) -> list[Action]:
+    """Act on every deadline that has passed."""
+    actions = rank_events.redo_if_due(job, now_ns)
+    if (rejoin := job.restart.kept.deadline()) is not None and now_ns >= rejoin[0]:
+        actions += start.fall_back(job, now_ns, rejoin[1])
+    if reason := job.membership.take_expired_suspicion(now_ns):
+        if why := unfinished(job.ranks, needed=True):
+            return [*actions, StopJob(1, why)]
+        actions += start.begin(job, now_ns, reason, {"rank": None, "reason": reason, "detected_ns": now_ns})
+    if late := sorted(rank for rank, until in job.assignment.deadlines() if now_ns > until):
+        reason = f"no host became available for rank {', '.join(map(str, late))}; add one or raise --host-wait"
+        actions.append(StopJob(1, "; ".join(filter(None, (bad_devices.summary(job), reason))), interrupted=True))
+    return [*actions, *forming.on_tick(job, now_ns), *host_events.on_tick(job, now_ns)]
+
+
+def next_tick_ns(job: Job) -> int | None:
+    """When `on_tick` is next due, if ever."""
+    dues = [job.membership.suspicion_deadline_ns(), host_events.next_tick_ns(job), job.recoveries.redo.due_ns]
+    dues += (job.restart.kept.deadline() or ())[:1]
+    dues += [until for _, until in job.assignment.deadlines()]
+    return min((due for due in dues if due is not None), default=None)
+
+
+def status(job: Job) -> dict[str, Any]:
+    """Everything that `holdfast status` shows, as plain values."""
+    membership = job.membership
+    partitioner = job.partitioner
+    hosts = job.book.all
+    waiting = job.assignment.waiting
+    shown = max([partitioner.world_size, *(rank + 1 for rank in job.assignment.extra if rank not in waiting)])
+    stages = () if membership.together else partitioner.stages(partitioner.now)
+    return {
+        "generation": membership.generation,
+        "state": membership.state.value,
+        "world_size": partitioner.world_size,
+        "max_ranks": membership.world_size,
+        "trainer": membership.trainer,
+        "step": membership.step,
+        "loss": membership.loss,
+        "recoveries": job.recoveries.count,
+        "exactness": job.recoveries.exactness.status(),
+        "ranks": rank_rows(job.ranks, membership.joins, hosts)[:shown],
+        "hosts": host_rows(hosts.values(), {rank: record.host for rank, record in job.ranks.items()}),
+        "waiting": sorted(rank for rank in waiting if rank < shown),
+        "redundancy": job.parity.status(),
+        "stages": stage_rows(stages, partitioner.loads()),
+        "stragglers": [elastic.straggler_row(job, rank) for rank in sorted(partitioner.stragglers.slow)],
+        "bad_devices": bad_devices.device_rows(job.book.live().values()),
+        "stall": job.hangs.stall,
+    }

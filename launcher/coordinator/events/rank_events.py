@@ -1,0 +1,245 @@
+"""Decides what follows when a rank starts, joins, commits a step or exits. No I/O."""
+
+from __future__ import annotations
+
+from holdfast.proto.bad_steps import StepRedone
+from holdfast.proto.keep_ranks import CannotStay, CanStay
+from holdfast.proto.messages import (
+    Announce,
+    Fence,
+    Hello,
+    Holds,
+    JobDone,
+    Join,
+    RankExited,
+    Restored,
+    StopJob,
+)
+
+from ..generation import forming, start
+from ..generation.trainer_sequence import catch_up
+from ..job import Job
+from ..placement.stragglers import Stragglers
+from ..state.actions import Action, Record
+from ..state.membership import State
+from ..state.ranks import unfinished
+from . import bad_devices, elastic
+
+
+def on_rank_started(
+    job: Job, now_ns: int, rank: int, incarnation: int, pid: int, host: int, source: str
+) -> list[Action]:
+    """An agent has started a process for `rank`."""
+    record = job.ranks[rank]
+    if incarnation < record.incarnation:
+        return []
+    replaced = incarnation > record.incarnation and job.membership.depends_on(rank)
+    was_alive = record.alive
+    record.advance_to(incarnation)
+    record.pid, record.host, record.alive = pid, host, True
+    actions: list[Action] = []
+    if source:
+        process = {"rank": rank, "incarnation": incarnation, "pid": pid, "host": host}
+        actions.append(Record({"event": "rank_started", **process, "source": source}))
+    if replaced:
+        # The report of the exit is lost if the coordinator was down when the agent sent it.
+        cause: dict[str, object] | None = {"rank": rank, "reason": "unknown"} if was_alive else None
+        actions += start.begin(job, now_ns, f"rank {rank} was replaced", cause)
+    return actions
+
+
+def on_rank_exited(job: Job, now_ns: int, exited: RankExited) -> list[Action]:
+    """A rank's process has exited, or its agent has killed it because it hung."""
+    rank = exited.rank
+    incarnation = exited.incarnation
+    reason = exited.reason
+    record = job.ranks[rank]
+    if incarnation < record.incarnation:
+        return []
+    record.alive = record.connected = False
+    record.fired |= exited.fired
+    if exited.finished and job.restart.kept.replaced is not None and job.membership.state is State.FORMING:
+        return start.fall_back(job, now_ns, f"rank {rank} exited instead of rejoining")
+    if exited.finished:
+        record.finished = record.ended = True
+        record.in_loop, record.step = exited.in_loop, exited.step or record.step
+        actions: list[Action] = [Record({"event": "rank_finished", "rank": rank, "incarnation": incarnation})]
+        actions += [*job.recoveries.on_finished(now_ns), *bad_devices.on_finished(job, rank)]
+        if job.assignment.is_over():
+            if why := unfinished(job.ranks):
+                return [*actions, StopJob(1, why)]
+            line = job.recoveries.exactness.last_line()
+            actions += [Announce(line), JobDone()] if line else [JobDone()]
+        return [*actions, *forming.form_if_waiting(job, now_ns)]
+    cause: dict[str, object] = {
+        "rank": rank,
+        "incarnation": incarnation,
+        "reason": reason,
+        "phase": exited.phase,
+        "detected_ns": exited.detected_ns,
+        "last_progress_ns": exited.last_progress_ns,
+    }
+    proof = {"proof": exited.proof, "stack": exited.stack.splitlines()} if exited.proof else {}
+    actions = [Record({"event": "rank_lost", **cause, **proof})]
+    if record.finished:  # it had passed the final barrier, so its replacement restores alone
+        job.recoveries.on_loss(now_ns, cause)
+    elif job.membership.depends_on(rank) or job.membership.together:  # with protect(), others may wait in setup
+        actions += start.begin(job, now_ns, f"rank {rank} lost: {reason}", cause, lost=rank)
+    return actions
+
+
+def on_rank_hello(job: Job, now_ns: int, hello: Hello) -> list[Action]:
+    """A rank has opened its session, for the first time or after a change of coordinator."""
+    membership = job.membership
+    # A host or a rank may have been lost before it was known that all ranks of this script must restart together.
+    is_news = hello.together and not membership.together and not job.quorum.newest
+    lost_host = is_news and job.book.lost_founder()
+    lost_rank = is_news and any(one.pid and not (one.alive or one.ended) for one in job.ranks.values())
+    job.managed = True
+    job.recoveries.exactness.heard(hello.inexact_since)
+    membership.together |= hello.together
+    actions = _admit(job, now_ns, hello)
+    if lost_host or lost_rank:
+        reason = f"a {'host' if lost_host else 'rank'} was lost during startup"
+        actions += start.begin(job, now_ns, reason, {"rank": None, "reason": reason})
+    return actions
+
+
+def _admit(job: Job, now_ns: int, hello: Hello) -> list[Action]:
+    membership = job.membership
+    rank = hello.rank
+    if hello.incarnation < job.ranks[rank].incarnation:
+        return []  # the process has been replaced and has not noticed yet
+    is_new = hello.incarnation > job.ranks[rank].incarnation
+    membership.connect(hello)
+    is_current = hello.generation == membership.generation
+    if membership.state is State.FORMING:
+        if not membership.generation:
+            return start.begin(job, now_ns, "start")
+        if not is_current:
+            return [Fence(membership.generation, "joining", (rank,))]
+        # Another coordinator formed this generation. The rank will not join it again, and others may not be in it.
+        reason = f"rank {rank} comes from a generation of another coordinator"
+        return start.begin(job, now_ns, reason, {"rank": rank, "reason": reason} if membership.together else None)
+    if rank in job.assignment.absent():
+        return []  # the others keep training until it is ready
+    if is_new or membership.members.get(rank) != hello.incarnation or not is_current:
+        return start.begin(job, now_ns, f"rank {rank} joins")
+    return []
+
+
+def on_join(job: Job, now_ns: int, rank: int, generation: int, joined: Join) -> list[Action]:
+    """A rank has left its previous generation and asks to be a member of `generation`."""
+    membership = job.membership
+    assignment = job.assignment
+    record = job.ranks[rank]
+    if rank == 0:
+        job.partitioner.home = joined.stages  # this determines which ranks may be absent
+    if joined.trainer < membership.trainer and rank in assignment.unused() - assignment.waiting.keys():
+        return forming.dismiss(job, now_ns, [rank])
+    if rank in assignment.coming and (membership.state is State.RUNNING or assignment.too_late([rank])):
+        return elastic.on_ready(job, now_ns, rank)  # the others did not wait for it
+    assignment.coming.discard(rank)
+    if joined.incarnation < record.incarnation:
+        return []
+    if joined.trainer > record.trainer:
+        record.trainer, record.finished = joined.trainer, False
+    if generation > membership.generation:
+        membership.generation = generation  # a previous coordinator began it
+        return start.begin(job, now_ns, f"rank {rank} waits for a generation of another coordinator")
+    if generation < membership.generation:
+        return [Fence(membership.generation, "a newer generation", (rank,))]
+    if joined.trainer > membership.trainer:
+        return _begin_trainer(job, now_ns, joined.trainer)
+    if membership.state is not State.FORMING:
+        return []
+    if joined.trainer < membership.trainer:
+        joined, kept = job.partitioner.as_kept(joined)
+        overtaken = membership.trained > joined.trainer
+        last = job.recoveries.held_steps.get(joined.trainer)
+        return catch_up(generation, rank, record.host, joined, kept, overtaken=overtaken, last_step=last)
+    membership.joins[rank] = joined
+    return forming.form_if_complete(job, now_ns)
+
+
+def _begin_trainer(job: Job, now_ns: int, trainer: int) -> list[Action]:
+    """The first rank has reached the script's next trainer, which has its own steps and layers."""
+    job.parity.begin_trainer()
+    job.partitioner.stragglers = Stragglers()
+    reported = job.recoveries.begin_trainer(now_ns)
+    job.membership.begin_trainer(trainer)
+    event = Record({"event": "trainer", "trainer": trainer})
+    return [*reported, event, *start.begin(job, now_ns, f"trainer {trainer} begins")]
+
+
+def on_restored(job: Job, rank: int, restored: Restored) -> list[Action]:
+    """A member has loaded the state of the resume step."""
+    actions = job.recoveries.on_restored(rank, restored)
+    if job.membership.is_running(restored.generation):
+        job.restart.kept.on_restored(rank)
+    if restored.generation == job.membership.generation and job.planned.completes_flush(rank):
+        actions += start.begin(job, restored.restored_ns, "the last step is snapshotted")
+    return actions
+
+
+def on_committed(
+    job: Job, rank: int, generation: int, step: int, committed_ns: int, loss: float, first: bool
+) -> list[Action]:
+    """A member has committed a step: the first one of its generation, or a later one to show progress."""
+    actions: list[Action] = []
+    if generation == job.membership.generation:
+        job.membership.commit(rank, step, loss)
+        job.restart.kept.on_committed()
+        actions += bad_devices.on_progress(job, step) if rank == 0 else []
+    if first and job.recoveries.in_progress and job.membership.is_running(generation):
+        elastic.on_recovered(job, parity_deferred=job.parity.is_deferred)
+        actions += job.recoveries.on_resumed(step, committed_ns)
+    return [*actions, *elastic.on_committed(job, committed_ns, rank, generation, step, first=first)]
+
+
+def on_holds(job: Job, rank: int, holds: Holds) -> list[Action]:
+    """A rank of a `protect()` script reports its snapshots. The protected step is derived from these reports."""
+    keep = job.recoveries.on_holds(rank, holds, job.parity.number)
+    if keep is None:
+        return []
+    passed = job.recoveries.redo.on_sealed(keep.sealed)
+    return [*passed, keep, *job.parity.on_protected(keep.placement, keep.protected)]
+
+
+def on_keep_report(job: Job, now_ns: int, rank: int, incarnation: int, message: CanStay | CannotStay) -> list[Action]:
+    """A rank of a `protect()` script reports whether its process can outlive a generation."""
+    if incarnation < job.ranks[rank].incarnation or job.restart.pending:
+        return []
+    return start.fall_back(job, now_ns) if job.restart.kept.heard(rank, message) else []
+
+
+def redo_if_due(job: Job, now_ns: int) -> list[Action]:
+    """Restart a script whose state is not finite, once the reports of its ranks have arrived."""
+    actions, reason = job.recoveries.decide_redo(now_ns)
+    cause: dict[str, object] = {"rank": None, "reason": reason, "detected_ns": now_ns}
+    return [*actions, *start.begin(job, now_ns, reason, cause)] if reason else actions
+
+
+def on_step_redone(job: Job, redone: StepRedone) -> list[Action]:
+    """A rank reports a suspicious step that was computed again. Every rank may report one that stops the job."""
+    if redone.action != "stopped":
+        return [Record(redone.event()), Announce(redone.line())]
+    stopped, job.stopped = job.stopped, True
+    return [] if stopped else [Record(redone.event()), StopJob(1, redone.line())]
+
+
+def on_goodbye(job: Job, now_ns: int, rank: int, incarnation: int, step: int, ledger: int = 0) -> list[Action]:
+    """A rank has passed the final barrier: the state after `step` is snapshotted, and the rank is finished."""
+    record = job.ranks[rank]
+    if incarnation == record.incarnation:
+        record.finished, record.step = True, step
+    trained = [Record({"event": "trained", "step": step, "ledger": ledger})] if ledger and rank == 0 else []
+    return [*trained, *job.recoveries.on_finished(now_ns), *forming.form_if_waiting(job, now_ns)]
+
+
+def on_session_lost(job: Job, rank: int, incarnation: int) -> list[Action]:
+    """A rank's stream has ended. If the rank died, its agent reports that; otherwise it reconnects."""
+    record = job.ranks[rank]
+    if incarnation == record.incarnation:
+        record.connected = False
+    return []

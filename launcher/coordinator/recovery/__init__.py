@@ -1,0 +1,1 @@
+"""Detects hangs, and follows each recovery from the failure to its report. No I/O."""
