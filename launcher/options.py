@@ -78,11 +78,6 @@ class JobOptions:
     limits: Limits = field(default_factory=Limits)
     recovering: Recovering = field(default_factory=Recovering)
 
-    def startup_variables(self) -> dict[str, str]:
-        """The variables of the options for which the runtime prepares a rank's process before the script runs."""
-        chosen = {env.PROTECT: self.protect, env.WARM_STANDBYS: self.warm_standbys, env.KEEP_RANKS: self.keep_ranks}
-        return {name: "1" for name, on in chosen.items() if on}
-
     def encoded(self) -> str:
         """Serialize the options as JSON."""
         return json.dumps(asdict(self))

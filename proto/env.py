@@ -52,34 +52,9 @@ TLS_NAME: Final = "HOLDFAST_TLS_NAME"  # name that all those certificates hold; 
 ENCRYPT_TRANSFERS: Final = "HOLDFAST_ENCRYPT_TRANSFERS"  # "1": state that travels between hosts also uses TLS
 
 OF_RANK: Final = (
-    *(
-        JOB,
-        TOKEN,
-        AGENT,
-        SNAPSHOT_MANAGER,
-        COORDINATOR,
-        INCARNATION,
-        FAULTS,
-        PRELOADED,
-        RUN_DIR,
-        ADDRESS,
-        HOST,
-        HOST_LEASE,
-        MIN_RANKS,
-    ),
-    *(
-        MAX_RANKS,
-        SAVER,
-        CHECKPOINTS,
-        RESUME,
-        PARITY_SERVICE,
-        TRANSPORT,
-        ZERO,
-        RECOVERY,
-        SNAPSHOT_EVERY,
-        SNAPSHOTS,
-        MEMORY,
-    ),
-    *(PROTECT, HANDOVER, WARM_STANDBYS, KEEP_RANKS, SETUP_RECORDS, SETUP_ALONE, TRAINING_SINCE, OWNER, TRACE),
+    *(JOB, TOKEN, AGENT, SNAPSHOT_MANAGER, PARITY_SERVICE, SAVER, COORDINATOR, RUN_DIR, ADDRESS, HOST, HOST_LEASE),
+    *(INCARNATION, FAULTS, PRELOADED, MIN_RANKS, MAX_RANKS, CHECKPOINTS, RESUME, TRANSPORT, ZERO, RECOVERY, MEMORY),
+    *(SNAPSHOT_EVERY, SNAPSHOTS, PROTECT, HANDOVER, WARM_STANDBYS, KEEP_RANKS, SETUP_RECORDS, SETUP_ALONE),
+    *(TRAINING_SINCE, OWNER, TRACE),
 )
 """The variables that describe one rank of one job. A program that the rank starts must not act on them."""

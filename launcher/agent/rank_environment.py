@@ -9,6 +9,7 @@ from typing import Final
 from holdfast.ckpt.ipc.sockets import interface_of
 from holdfast.proto import env
 
+from ..option_table import rank_variables
 from .host_daemons import HostDaemons
 from .host_spec import Site
 from .memory_dir.folder import MemoryFolder
@@ -41,7 +42,7 @@ class RankEnvironment:
             env.FAULTS: options.faults,
             env.RUN_DIR: str(self.run.folder or ""),
             **options.recovering.environment(),
-            **options.startup_variables(),
+            **rank_variables(options),
             env.ADDRESS: site.address,
             env.HOST: str(site.index),
             env.HOST_LEASE: str(options.host_lease_s),
@@ -62,12 +63,6 @@ class RankEnvironment:
         variables[env.SETUP_RECORDS] = str(daemons.directory)
         if self.run.handover:
             variables[env.HANDOVER] = self.run.handover
-        if options.min_ranks:
-            variables[env.MIN_RANKS] = str(options.min_ranks)
         if self.max_ranks > site.world_size:
             variables[env.MAX_RANKS] = str(self.max_ranks)
-        if options.transport != "auto":
-            variables[env.TRANSPORT] = options.transport
-        if options.zero:
-            variables[env.ZERO] = options.zero
         return variables

@@ -1,8 +1,8 @@
-"""Defines, parses and checks the options that `holdfast run` adds to torchrun's.
+"""Parses and checks the options that `holdfast run` adds to torchrun's.
 
     argv ──▶ parse_on_cluster ──▶ job_options (raises a one-line ConfigError) ──▶ JobOptions (launcher/options.py)
 
-run_help.py assigns the options to the groups of `--help`.
+launcher/option_table.py declares each option. This module has the rules that involve several.
 """
 
 from __future__ import annotations
@@ -12,8 +12,7 @@ import os
 import re
 import secrets
 import socket
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -24,9 +23,8 @@ from holdfast.proto.faults import parse_faults
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.table import read_rows
 from holdfast.proto.inputs.text import read_text
-from holdfast.proto.inputs.values import argument_type, parse_duration, parse_path
+from holdfast.proto.inputs.values import parse_path
 from holdfast.proto.net.address import split
-from holdfast.proto.recovery.fallback import MODES
 
 from .. import scheduler_env
 from ..agent.forkserver.standby_pool import program_at
@@ -36,10 +34,10 @@ from ..agent.rendezvous.bootstrap import endpoint_of
 from ..agent.rendezvous.identity import identity_of
 from ..agent.rendezvous.secret import folder_secret, given_secret, home_secret
 from ..agent.services import checkpoint_options
-from ..options import DEFAULT, MANAGED_BUDGET, JobOptions, Limits, Recovering
+from ..option_table import STALE_EVERY, checked_fields
+from ..options import MANAGED_BUDGET, JobOptions, Limits, Recovering
 from .values import given_options, naming, unused_options
 
-STALE_EVERY: Final = 50
 LEASE_LEAST_S: Final = 3.0
 _JOB_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}")
 _PATHS: Final = ("checkpoint_dir", "resume", "events", "log_dir", "rdzv_file", "preemption_file")
@@ -48,220 +46,6 @@ _DOMAIN_COLUMNS: Final = (("hostname", "host", "node", "name"), ("label", "domai
 
 
 # ---- the parser --------------------------------------------------------------------------------------------
-
-
-def add_options(parser: argparse.ArgumentParser) -> None:
-    """Add Holdfast's options to torchrun's parser."""
-    add = parser.add_argument
-    add(
-        "--standbys",
-        type=int,
-        default=DEFAULT.standbys,
-        metavar="N",
-        help="pre-forked processes per host that are ready to replace a rank (default %(default)s); with 0, ranks "
-        "start as fresh processes",
-    )
-    add("--preload", default="", metavar="MODULE[,...]", help="modules that standbys import in advance")
-    add("--job-id", default="", metavar="ID", help="name of the job (default: random)")
-    add(
-        "--coordinator-bind",
-        default="",
-        metavar="HOST:PORT",
-        help="address on which the first host's coordinator listens (default: a free port on 127.0.0.1 or, with "
-        "several hosts, on the address that reaches the rendezvous)",
-    )
-    add(
-        "--events", default="", metavar="FILE", help="event log, or 'none' to disable it (default: in the run's folder)"
-    )
-    add(
-        "--faults",
-        default="",
-        metavar="SPEC",
-        help="faults to inject, separated by ';', such as rank=2,step=5,at=backward:3,kind=kill",
-    )
-    add(
-        "--metrics",
-        default="",
-        metavar="[HOST:]PORT",
-        help="serve /metrics for Prometheus and /healthz over HTTP (default HOST: all addresses, or 127.0.0.1 in a "
-        "one-host job)",
-    )
-    add("--snapshots", choices=("on", "off"), default="on", help="take in-memory snapshots (default on)")
-    add(
-        "--transport",
-        choices=("auto", "nccl", "gloo", "sockets"),
-        default="auto",
-        help="how tensors travel between a Trainer's ranks; auto is nccl on GPUs and sockets on CPUs",
-    )
-    add("--zero", choices=("0", "1"), default="", help="1 shards the optimizer state across replicas (ZeRO-1)")
-    _add_recovery(add)
-    checkpoint_options.add_options(parser)
-    _add_hang_detection(add)
-    _add_hosts(add)
-    _add_health(add)
-    _add_security(add)
-
-
-def _add_seconds(add: Callable[..., object], option: str, default: float, about: str) -> None:
-    seconds = argument_type(partial(parse_duration, zero=True))
-    add(option, type=seconds, default=default, metavar="TIME", help=f"{about} (default {default:g}s)")
-
-
-def _add_recovery(add: Callable[..., object]) -> None:
-    add(
-        "--protect",
-        action="store_true",
-        help="protect an unmodified script that trains with the Trainer of transformers or Lightning",
-    )
-    add(
-        "--warm-standbys",
-        action="store_true",
-        help="keep a second process for each rank that has already run the script up to protect(), so that a recovery "
-        "skips the script's setup; each holds a copy of what the setup allocates",
-    )
-    add(
-        "--keep-ranks",
-        action="store_true",
-        help="keep the healthy ranks of a protect() script running, and replace only the lost one",
-    )
-    add(
-        "--recovery",
-        choices=MODES,
-        default=DEFAULT.recovering.mode,
-        help="how lost state is recovered: exactly (exact, the default), from the neighbouring pipeline stages "
-        "or the stage's own older weights (neighbours, neighbours+), from an older snapshot of the lost stage only "
-        "(stale), or from the best source that is left (auto). Every inexact recovery is reported",
-    )
-    add(
-        "--stale-every",
-        type=int,
-        default=None,
-        metavar="K",
-        help=f"with --recovery stale: steps between snapshots of a stage (default {STALE_EVERY})",
-    )
-
-
-def _add_hang_detection(add: Callable[..., object]) -> None:
-    defaults = DEFAULT.limits
-    _add_seconds(
-        add,
-        "--lease-min",
-        defaults.lease_min_ns / 1e9,
-        "kill a rank that provably cannot continue after this time; a rank that is merely slow is not affected",
-    )
-    _add_seconds(add, "--lease-start", defaults.start_ns / 1e9, "like --lease-user, while a rank is starting")
-    _add_seconds(
-        add,
-        "--lease-user",
-        defaults.user_ns / 1e9,
-        "kill a rank that makes no progress after this time if it is idle, and after 10 times as long if it is busy; "
-        "recover ranks that all wait for each other after a twentieth of it",
-    )
-    _add_seconds(
-        add, "--lease-device", defaults.device_ns / 1e9, "kill a rank whose GPU has work and finishes none this long"
-    )
-    _add_seconds(
-        add, "--stop-grace", defaults.stop_grace_ns / 1e9, "replace a rank that is stopped (SIGSTOP) this long"
-    )
-
-
-def _add_hosts(add: Callable[..., object]) -> None:
-    add(
-        "--rdzv-file",
-        default="",
-        metavar="PATH",
-        help="meet through a file in a shared folder instead of an endpoint; extra hosts become spares",
-    )
-    add(
-        "--redundancy",
-        default=DEFAULT.redundancy,
-        metavar="CODE",
-        help="how snapshots survive the loss of hosts: rs:K+M (any M of K+M hosts), xor, mirror, none, or auto (the "
-        "default, chosen by the number of hosts)",
-    )
-    add(
-        "--failure-domain",
-        default="",
-        metavar="LABEL|FILE",
-        help="label shared by hosts that may fail together, such as rack=r12, or a file of 'HOSTNAME LABEL' lines",
-    )
-    add(
-        "--lost-host",
-        choices=("spread", "wait"),
-        default=DEFAULT.lost_host,
-        help="if there is no spare, spread a lost host's ranks over the other hosts (default), or wait for a new host",
-    )
-    add(
-        "--min-ranks",
-        type=int,
-        default=0,
-        metavar="N",
-        help="continue with as few as N ranks if lost ranks cannot be replaced. Layers and microbatches are divided "
-        "among the remaining ranks, with the same results (default: the ranks of MIN hosts with --nnodes MIN:MAX, "
-        "otherwise all ranks)",
-    )
-    add("--preemption-file", default="", metavar="PATH", help="stop this host as on SIGTERM once PATH exists")
-    add(
-        "--preemption-command",
-        default="",
-        metavar="CMD",
-        help="run CMD every second, and stop this host as on SIGTERM once it exits with 0",
-    )
-    _add_seconds(
-        add, "--host-wait", DEFAULT.host_wait_s, "longest wait for a new host, and for the hosts of --rdzv-file"
-    )
-    _add_seconds(
-        add,
-        "--host-lease",
-        DEFAULT.host_lease_s,
-        "declare a host lost after it has been silent this long, even if it may only be unreachable",
-    )
-    add("--spare", action="store_true", help="run no ranks on this host until another host is lost")
-    add(
-        "--join",
-        default="",
-        metavar="HOST:PORT",
-        help="join a running job whose rendezvous is gone, through the coordinator that holdfast status shows; needs "
-        "HOLDFAST_TOKEN or --token-file",
-    )
-
-
-def _add_health(add: Callable[..., object]) -> None:
-    add(
-        "--health-check",
-        default="",
-        metavar="CMD",
-        help="run CMD when a rank's device is suspected, and exclude the device unless CMD exits with 0",
-    )
-    _add_seconds(
-        add, "--health-timeout", DEFAULT.health_timeout_s, "exclude a device whose probe or health check takes longer"
-    )
-
-
-def _add_security(add: Callable[..., object]) -> None:
-    add(
-        "--token-file",
-        default="",
-        metavar="FILE",
-        help="file with the secret that admits a host to the job (default: HOLDFAST_TOKEN, HOLDFAST_TOKEN_FILE, or a "
-        "private file that Holdfast creates beside --rdzv-file or in your home folder)",
-    )
-    add("--require-auth", action="store_true", help="fail instead of warning if the hosts share no private secret")
-    add(
-        "--encrypt-transfers",
-        action="store_true",
-        help="also encrypt snapshots, parity and tensors that Holdfast's own sockets carry between hosts",
-    )
-    add(
-        "--tls-cert",
-        default="",
-        metavar="FILE",
-        help="this host's certificate chain (PEM), instead of keys derived from the secret; needs --tls-key and "
-        "--tls-ca",
-    )
-    add("--tls-key", default="", metavar="FILE", help="private key of --tls-cert (PEM)")
-    add("--tls-ca", default="", metavar="FILE", help="certificate authorities that sign the hosts' certificates (PEM)")
-    add("--tls-name", default="", metavar="NAME", help="name in every host's certificate (default: the host's address)")
 
 
 def parse_before_script(parser: argparse.ArgumentParser, argv: Sequence[str]) -> argparse.Namespace:
@@ -306,32 +90,18 @@ def parse_on_cluster(
 
 def job_options(arguments: argparse.Namespace) -> JobOptions:
     """Check the parsed arguments and convert them to `JobOptions`. Raises a one-line ConfigError."""
+    fields = checked_fields(arguments)
+    fields["preload"] = tuple(arguments.preload.replace(",", " ").split())
     _check(arguments)
     _check_startup(arguments)
     return JobOptions(
+        **fields,
         job=arguments.job_id or secrets.token_hex(4),
         bind=arguments.coordinator_bind,
         endpoint=endpoint_of(arguments),
         local_address=arguments.local_addr or "",
         domain=_domain(arguments.failure_domain),
-        redundancy=arguments.redundancy,
-        lost_host=arguments.lost_host,
-        host_wait_s=arguments.host_wait,
-        min_ranks=arguments.min_ranks,
-        preemption_file=arguments.preemption_file,
-        preemption_command=arguments.preemption_command,
-        health_check=arguments.health_check,
-        health_timeout_s=arguments.health_timeout,
-        host_lease_s=arguments.host_lease,
-        standbys=arguments.standbys,
-        preload=tuple(arguments.preload.replace(",", " ").split()),
-        protect=arguments.protect,
-        warm_standbys=arguments.warm_standbys,
-        keep_ranks=arguments.keep_ranks,
         budget=MANAGED_BUDGET if arguments.max_restarts is None else arguments.max_restarts,
-        faults=arguments.faults,
-        zero=arguments.zero,
-        transport=arguments.transport,
         limits=Limits(
             lease_min_ns=int(arguments.lease_min * 1e9),
             start_ns=int(arguments.lease_start * 1e9),
@@ -392,10 +162,6 @@ def plan_recovering(arguments: argparse.Namespace) -> Recovering:
 
 
 def _check(arguments: argparse.Namespace) -> None:
-    leases = ("lease_min", "lease_start", "lease_user", "lease_device")
-    for name in (*leases, "stop_grace", "host_wait", "host_lease", "health_timeout"):
-        if not getattr(arguments, name) > 0:
-            raise ConfigError(f"--{name.replace('_', '-')} must be above 0 seconds, got {getattr(arguments, name)}")
     if arguments.host_lease < LEASE_LEAST_S:
         raise ConfigError(
             f"--host-lease must be at least {LEASE_LEAST_S:g} seconds, got {arguments.host_lease:g}: with less, hosts "
@@ -406,9 +172,8 @@ def _check(arguments: argparse.Namespace) -> None:
             raise ConfigError(
                 f"--rdzv-file and --{name.replace('_', '-')} both set how hosts meet: pass only one of them"
             )
-    for name in ("min_ranks", "standbys", "max_restarts"):
-        if (getattr(arguments, name) or 0) < 0:
-            raise ConfigError(f"--{name.replace('_', '-')} must be 0 or more, got {getattr(arguments, name)}")
+    if (arguments.max_restarts or 0) < 0:
+        raise ConfigError(f"--max-restarts must be 0 or more, got {arguments.max_restarts}")
     if arguments.standbys > limits.PROCESSES_PER_HOST:
         raise ConfigError(f"--standbys {arguments.standbys} is above the limit of {limits.PROCESSES_PER_HOST}")
     if arguments.min_ranks and (arguments.recovery != "exact" or arguments.snapshots == "off"):

@@ -48,8 +48,9 @@ from ..agent.rendezvous.loopback import LOOPBACK, UNSHARED_STORE, bound_store, i
 from ..agent.run_context import LocalRun, RunFolder, ensure_temporary_folder
 from ..agent.services.checkpoint_options import Saving, check_history, plan_saving
 from ..event_log import EventLog
+from ..option_table import OPTIONS
 from ..processes import tell
-from .arguments import add_options, job_options, parse_on_cluster, plan_admission, tls_variables, unused_run_options
+from .arguments import job_options, parse_on_cluster, plan_admission, tls_variables, unused_run_options
 from .handover import Handover
 from .inner_command import UserCommand, check_conflicts, unwrap
 from .run_help import arrange_help
@@ -77,7 +78,8 @@ def build_parser() -> argparse.ArgumentParser:
     if parser.get_default("max_restarts") == 0:  # otherwise PET_MAX_RESTARTS has set it
         parser.set_defaults(max_restarts=None)
     torch_compat.add_missing_options(parser)
-    add_options(parser)
+    for option in OPTIONS:
+        option.add_to(parser)
     arrange_help(parser)
     return parser
 

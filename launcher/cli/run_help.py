@@ -11,6 +11,7 @@ from typing import Final
 
 from holdfast.proto import exit_codes as exits
 
+from ..option_table import COMMON, GROUPS
 from ..options import MANAGED_BUDGET
 
 USAGE: Final = "holdfast run [OPTION ...] SCRIPT [ARGUMENT ...]"
@@ -47,27 +48,6 @@ examples:
   holdfast run --nnodes 8 --rdzv-file /shared/a/rendezvous --metrics 9400 train.py
 """
 
-GROUPS: Final = {
-    "common options": (
-        "--nproc-per-node --nnodes --node-rank --rdzv-endpoint --rdzv-file --checkpoint-dir --checkpoint-every "
-        "--resume --protect --redundancy --max-restarts --help"
-    ),
-    "checkpoints": "--checkpoint-keep --checkpoint-keep-best --checkpoint-grace --checkpoint-compression",
-    "snapshots and recovery": (
-        "--snapshots --recovery --stale-every --zero --transport --standbys --preload --warm-standbys --keep-ranks"
-    ),
-    "several hosts": (
-        "--min-ranks --lost-host --host-wait --host-lease --failure-domain --spare --join --coordinator-bind"
-    ),
-    "security (SECURITY.md)": (
-        "--token-file --require-auth --encrypt-transfers --tls-cert --tls-key --tls-ca --tls-name"
-    ),
-    "bad devices (docs/guides/bad-devices.md)": "--health-check --health-timeout",
-    "preemption": "--preemption-file --preemption-command",
-    "hang detection (docs/design/fault-model.md)": "--lease-min --lease-user --lease-start --lease-device --stop-grace",
-    "monitoring and testing": "--job-id --events --metrics --faults",
-}
-"""The title and the options of each group, in the order in which they are shown."""
 TORCHRUN_GROUP: Final = "other torchrun options"
 
 _TORCHRUN_HELP: Final = {
@@ -100,7 +80,8 @@ def arrange_help(parser: argparse.ArgumentParser) -> None:
     actions = parser._option_string_actions
     for name, (metavar, text) in _TORCHRUN_HELP.items():
         actions[name].metavar, actions[name].help = metavar, text
-    groups = {title: [actions[name] for name in names.split()] for title, names in GROUPS.items()}
+    groups = {title: [actions[one.flag] for one in options] for title, options in GROUPS.items()}
+    groups[COMMON] = [*(actions[name] for name in _TORCHRUN_HELP), *groups[COMMON], actions["--help"]]
     grouped = {action.dest for members in groups.values() for action in members}
     groups[TORCHRUN_GROUP] = [one for one in parser._actions if one.option_strings and one.dest not in grouped]
     parser._action_groups.clear()  # argparse has no public way to move an option to another group

@@ -27,6 +27,7 @@ from typing import Final
 from holdfast.ckpt.ipc.daemon import stop_signals_blocked
 from holdfast.proto.linux import memory_file
 
+from ...option_table import OPTIONS
 from ...processes import AdoptedProcess, RankHandler, append_logs, is_stopped, kill_group, tell
 from ..event_loop import Loop
 from .import_env import Setting, settings_of_program
@@ -39,24 +40,9 @@ FORK_SERVER_RETRY_MAX_S: Final = 60.0
 STOPPED_S: Final = 2.0  # a process that is stopped at two checks this far apart is killed
 ASSIGN_TIMEOUT_S: Final = 2.0
 SET_BY_TORCHRUN: Final = {"TORCHELASTIC_SIGNALS_TO_HANDLE"}  # in the agent's process, after parsing the arguments
-FLAGS: Final = frozenset(  # options without a value; a test compares them with the parser's
-    [
-        "-h",
-        "--help",
-        "-m",
-        "--module",
-        "--no-python",
-        "--run-path",
-        "--virtual-local-rank",
-        "--standalone",
-        "--spare",
-        "--protect",
-        "--warm-standbys",
-        "--keep-ranks",
-        "--require-auth",
-        "--encrypt-transfers",
-    ]
-)
+_TORCHRUN_FLAGS: Final = "-h --help -m --module --no-python --run-path --virtual-local-rank --standalone"
+FLAGS: Final = frozenset([*_TORCHRUN_FLAGS.split(), *(option.flag for option in OPTIONS if not option.value)])
+"""The options without a value. A test compares them with the parser's."""
 ROOM: Final = "." * 200
 FORK_SERVER_ENVIRONMENT: Final = {
     "SPT_NOENV": "1",  # otherwise setproctitle overwrites the environment, which /proc shows

@@ -19,15 +19,13 @@ from typing import Final
 
 from holdfast.ckpt.remote.location import Location, Place, locate
 from holdfast.ckpt.saver.bucket import prepare
-from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, committed_steps, trainer_folders
+from holdfast.ckpt.saver.step_selection import EVERY, KEEP, committed_steps, trainer_folders
 from holdfast.ckpt.saver.trial import try_commit
 from holdfast.ckpt.universal.disk import explained
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.retention import committed
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.inputs.limits import DURATION_S
-from holdfast.proto.inputs.values import argument_type, parse_duration
 
 from ...processes import tell
 from ..rendezvous.bootstrap import Bootstrap
@@ -98,69 +96,6 @@ class Saving:
         return replace(self, resume=locate(path) if path else None, start=int(step or NO_STEP))
 
 
-DEFAULT: Final = Saving()
-
-
-def add_options(parser: argparse.ArgumentParser) -> None:
-    """Add the checkpoint options of `holdfast run` to `parser`."""
-    add = parser.add_argument_group("holdfast, checkpoints").add_argument
-    add(
-        "--checkpoint-dir",
-        default="",
-        metavar="DIR",
-        help="write checkpoints to DIR/step-NNNNNNNN in the background; DIR is a folder that all hosts share, or an "
-        "s3:// or gs:// URL. Without this option, only the newest state of a stopped or failed run is saved, in the "
-        "run's folder; 'none' disables that",
-    )
-    add(
-        "--checkpoint-every",
-        type=int,
-        default=DEFAULT.every,
-        metavar="N",
-        help="steps between checkpoints (default %(default)s)",
-    )
-    add(
-        "--checkpoint-keep",
-        type=int,
-        default=DEFAULT.keep,
-        metavar="N",
-        help="number of most recent checkpoints to keep (default %(default)s)",
-    )
-    add(
-        "--checkpoint-keep-best",
-        type=int,
-        default=DEFAULT.keep_best,
-        metavar="N",
-        help="also keep the N checkpoints with the lowest validation loss, or training loss if there is no "
-        "validation (default %(default)s)",
-    )
-    add(
-        "--checkpoint-compression",
-        choices=COMPRESSIONS,
-        default=DEFAULT.compression,
-        help="compress checkpoints without loss; only Holdfast can then read the weights (default %(default)s)",
-    )
-    add(
-        "--checkpoint-grace",
-        type=argument_type(_grace),
-        default=DEFAULT.grace_s,
-        metavar="TIME",
-        help="how long to wait for the final checkpoint when a signal stops the run (default %(default)gs)",
-    )
-    add(
-        "--resume",
-        default="",
-        metavar="latest|PATH",
-        help="resume from the newest checkpoint in --checkpoint-dir (from step 0 if there is none) or from PATH, "
-        "a checkpoint or URL in any format that `holdfast ckpt` reads; the parallel layout may differ",
-    )
-
-
-def _grace(text: str) -> float:
-    """Parse a duration, or "inf" for no limit."""
-    return DURATION_S if text.lower() in ("inf", "infinity") else parse_duration(text, zero=True)
-
-
 @contextlib.contextmanager
 def _reaching(option: str) -> Iterator[None]:
     """Report a failed request to an object store as a ConfigError."""
@@ -172,13 +107,6 @@ def _reaching(option: str) -> Iterator[None]:
 
 def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
     """Validate the options. The only side effect is preparing the folder. Raises a one-line ConfigError."""
-    for name in ("checkpoint_every", "checkpoint_keep"):
-        if getattr(arguments, name) < 1:
-            raise ConfigError(f"--{name.replace('_', '-')} must be at least 1, got {getattr(arguments, name)}")
-    if arguments.checkpoint_keep_best < 0:
-        raise ConfigError(f"--checkpoint-keep-best must be 0 or more, got {arguments.checkpoint_keep_best}")
-    if not arguments.checkpoint_grace > 0:
-        raise ConfigError(f"--checkpoint-grace must be above 0 seconds, got {arguments.checkpoint_grace}")
     rescue = arguments.checkpoint_dir != NONE
     folder = (
         locate(arguments.checkpoint_dir, "--checkpoint-dir").absolute() if arguments.checkpoint_dir and rescue else None

@@ -78,7 +78,7 @@ def test_the_help_leads_with_the_common_options_and_ends_with_torchruns() -> Non
     assert len(common) <= 12
     assert set(common) >= {"--nproc-per-node", "--nnodes", "--rdzv-endpoint", "--checkpoint-dir", "--resume"}
     assert set(common) >= {"--redundancy", "--max-restarts"}
-    assert set(rest) <= get_args_parser()._option_string_actions.keys(), "add a new option to run_help.GROUPS"
+    assert set(rest) <= get_args_parser()._option_string_actions.keys(), "add a new option to launcher/option_table.py"
     options = {name for name in parser._option_string_actions if name.startswith("--") and "_" not in name}
     assert sorted(name for names in groups.values() for name in names) == sorted(options), "each is shown once"
 

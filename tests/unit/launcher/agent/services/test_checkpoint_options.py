@@ -16,17 +16,20 @@ import pytest
 from holdfast.ckpt.universal.write.save import Part, save_universal
 from holdfast.ckpt.universal.write.writer import Details, WriteOptions
 from holdfast.launcher.agent.rendezvous.bootstrap import Bootstrap
-from holdfast.launcher.agent.services.checkpoint_options import add_options, check_history, mark, plan_saving, refusal
+from holdfast.launcher.agent.services.checkpoint_options import check_history, mark, plan_saving, refusal
 from holdfast.launcher.agent.services.daemons import SaverProcess
 from holdfast.launcher.agent.services.process import LocalJob
+from holdfast.launcher.option_table import OPTIONS, checked_fields
 from holdfast.proto.errors import ConfigError
 
 
 def ask(*options: str, hosts: int = 1, snapshots: str = "on") -> object:
     parser = argparse.ArgumentParser()
-    add_options(parser)
+    for option in OPTIONS:
+        option.add_to(parser)
     arguments = parser.parse_args(options)
     arguments.snapshots = snapshots
+    checked_fields(arguments)
     return plan_saving(arguments, hosts)
 
 

@@ -42,7 +42,7 @@ def test_the_agent_does_not_wait_for_the_store_between_starting_the_snapshot_man
     monkeypatch.setattr(Child, "await_up", lambda child: None)
     s3.intercept = lambda request: order.append(request.method)
     daemons.start_others([], print)
-    started = order.index(daemons.manager_socket.child)
+    started = order.index(daemons.manager.child)
     assert "PUT" in order[:started]
     assert all(isinstance(one, Child) for one in order[started:])
 

@@ -1,0 +1,325 @@
+"""The table of the options that `holdfast run` adds to torchrun's.
+
+The parser, its help, the reference, the range checks, `JobOptions` and the ranks' variables are derived from it. An
+option reaches the field of `JobOptions` that has its name, with `_s` for a TIME.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP
+from holdfast.proto import env
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.limits import DURATION_S
+from holdfast.proto.inputs.values import argument_type, parse_duration
+from holdfast.proto.recovery.fallback import MODES
+
+from .options import DEFAULT, JobOptions
+
+STALE_EVERY: Final = 50
+COMMON: Final = "common options"
+
+
+@dataclass(frozen=True, slots=True)
+class Option:
+    """One option."""
+
+    flag: str
+    value: Sequence[str]
+    """The name of its value, or its choices. N and K are integers, TIME is a duration, and a switch has none."""
+    help: str
+    default: object = ""
+    least: int | None = None
+    variable: str = ""
+    """Passes a value other than the default to the ranks."""
+    parse: Callable[[str], float] | None = None
+
+    @property
+    def name(self) -> str:
+        """Its attribute in the parsed arguments."""
+        return self.flag[2:].replace("-", "_")
+
+    def add_to(self, parser: argparse.ArgumentParser) -> None:
+        """Make the parser accept it."""
+        add = partial(parser.add_argument, self.flag, default=self.default, help=self.help)
+        if not self.value:
+            add(action="store_true", default=False)
+        elif not isinstance(self.value, str):
+            add(choices=self.value)
+        elif self.value == "TIME":
+            parse = argument_type(self.parse or partial(parse_duration, zero=True))
+            add(metavar=self.value, type=parse, help=f"{self.help} (default %(default)gs)")
+        else:
+            add(metavar=self.value, type=int if self.value in ("N", "K") else str)
+
+
+def _duration_or_inf(text: str) -> float:
+    return DURATION_S if text.lower() in ("inf", "infinity") else parse_duration(text, zero=True)
+
+
+GROUPS: Final = {
+    COMMON: (
+        Option(
+            "--rdzv-file",
+            "PATH",
+            "meet through a file in a shared folder instead of an endpoint; extra hosts become spares",
+        ),
+        Option(
+            "--checkpoint-dir",
+            "DIR",
+            "write checkpoints to DIR/step-NNNNNNNN in the background; DIR is a folder that all hosts share, or an "
+            "s3:// or gs:// URL. Without this option, only the newest state of a stopped or failed run is saved, in "
+            "the run's folder; 'none' disables that",
+        ),
+        Option("--checkpoint-every", "N", "steps between checkpoints (default %(default)s)", EVERY, least=1),
+        Option(
+            "--resume",
+            "latest|PATH",
+            "resume from the newest checkpoint in --checkpoint-dir (from step 0 if there is none) or from PATH, a "
+            "checkpoint or URL in any format that `holdfast ckpt` reads; the parallel layout may differ",
+        ),
+        Option(
+            "--protect",
+            "",
+            "protect an unmodified script that trains with the Trainer of transformers or Lightning",
+            variable=env.PROTECT,
+        ),
+        Option(
+            "--redundancy",
+            "CODE",
+            "how snapshots survive the loss of hosts: rs:K+M (any M of K+M hosts), xor, mirror, none, or auto (the "
+            "default, chosen by the number of hosts)",
+            DEFAULT.redundancy,
+        ),
+    ),
+    "checkpoints": (
+        Option(
+            "--checkpoint-keep", "N", "number of most recent checkpoints to keep (default %(default)s)", KEEP, least=1
+        ),
+        Option(
+            "--checkpoint-keep-best",
+            "N",
+            "also keep the N checkpoints with the lowest validation loss, or training loss if there is no validation "
+            "(default %(default)s)",
+            0,
+            least=0,
+        ),
+        Option(
+            "--checkpoint-grace",
+            "TIME",
+            "how long to wait for the final checkpoint when a signal stops the run",
+            20.0,
+            parse=_duration_or_inf,
+        ),
+        Option(
+            "--checkpoint-compression",
+            COMPRESSIONS,
+            "compress checkpoints without loss; only Holdfast can then read the weights (default %(default)s)",
+            "none",
+        ),
+    ),
+    "snapshots and recovery": (
+        Option("--snapshots", ("on", "off"), "take in-memory snapshots (default on)", "on"),
+        Option(
+            "--recovery",
+            MODES,
+            "how lost state is recovered: exactly (exact, the default), from the neighbouring pipeline stages or the "
+            "stage's own older weights (neighbours, neighbours+), from an older snapshot of the lost stage only "
+            "(stale), or from the best source that is left (auto). Every inexact recovery is reported",
+            DEFAULT.recovering.mode,
+        ),
+        Option(
+            "--stale-every",
+            "K",
+            f"with --recovery stale: steps between snapshots of a stage (default {STALE_EVERY})",
+            None,
+        ),
+        Option("--zero", ("0", "1"), "1 shards the optimizer state across replicas (ZeRO-1)", variable=env.ZERO),
+        Option(
+            "--transport",
+            ("auto", "nccl", "gloo", "sockets"),
+            "how tensors travel between a Trainer's ranks; auto is nccl on GPUs and sockets on CPUs",
+            DEFAULT.transport,
+            variable=env.TRANSPORT,
+        ),
+        Option(
+            "--standbys",
+            "N",
+            "pre-forked processes per host that are ready to replace a rank (default %(default)s); with 0, ranks "
+            "start as fresh processes",
+            DEFAULT.standbys,
+            least=0,
+        ),
+        Option("--preload", "MODULE[,...]", "modules that standbys import in advance"),
+        Option(
+            "--warm-standbys",
+            "",
+            "keep a second process for each rank that has already run the script up to protect(), so that a recovery "
+            "skips the script's setup; each holds a copy of what the setup allocates",
+            variable=env.WARM_STANDBYS,
+        ),
+        Option(
+            "--keep-ranks",
+            "",
+            "keep the healthy ranks of a protect() script running, and replace only the lost one",
+            variable=env.KEEP_RANKS,
+        ),
+    ),
+    "several hosts": (
+        Option(
+            "--min-ranks",
+            "N",
+            "continue with as few as N ranks if lost ranks cannot be replaced. Layers and microbatches are divided "
+            "among the remaining ranks, with the same results (default: the ranks of MIN hosts with --nnodes MIN:MAX, "
+            "otherwise all ranks)",
+            DEFAULT.min_ranks,
+            least=0,
+            variable=env.MIN_RANKS,
+        ),
+        Option(
+            "--lost-host",
+            ("spread", "wait"),
+            "if there is no spare, spread a lost host's ranks over the other hosts (default), or wait for a new host",
+            DEFAULT.lost_host,
+        ),
+        Option(
+            "--host-wait", "TIME", "longest wait for a new host, and for the hosts of --rdzv-file", DEFAULT.host_wait_s
+        ),
+        Option(
+            "--host-lease",
+            "TIME",
+            "declare a host lost after it has been silent this long, even if it may only be unreachable",
+            DEFAULT.host_lease_s,
+        ),
+        Option(
+            "--failure-domain",
+            "LABEL|FILE",
+            "label shared by hosts that may fail together, such as rack=r12, or a file of 'HOSTNAME LABEL' lines",
+        ),
+        Option("--spare", "", "run no ranks on this host until another host is lost"),
+        Option(
+            "--join",
+            "HOST:PORT",
+            "join a running job whose rendezvous is gone, through the coordinator that holdfast status shows; needs "
+            "HOLDFAST_TOKEN or --token-file",
+        ),
+        Option(
+            "--coordinator-bind",
+            "HOST:PORT",
+            "address on which the first host's coordinator listens (default: a free port on 127.0.0.1 or, with "
+            "several hosts, on the address that reaches the rendezvous)",
+        ),
+    ),
+    "security (SECURITY.md)": (
+        Option(
+            "--token-file",
+            "FILE",
+            "file with the secret that admits a host to the job (default: HOLDFAST_TOKEN, HOLDFAST_TOKEN_FILE, or a "
+            "private file that Holdfast creates beside --rdzv-file or in your home folder)",
+        ),
+        Option("--require-auth", "", "fail instead of warning if the hosts share no private secret"),
+        Option(
+            "--encrypt-transfers",
+            "",
+            "also encrypt snapshots, parity and tensors that Holdfast's own sockets carry between hosts",
+        ),
+        Option(
+            "--tls-cert",
+            "FILE",
+            "this host's certificate chain (PEM), instead of keys derived from the secret; needs --tls-key and "
+            "--tls-ca",
+        ),
+        Option("--tls-key", "FILE", "private key of --tls-cert (PEM)"),
+        Option("--tls-ca", "FILE", "certificate authorities that sign the hosts' certificates (PEM)"),
+        Option("--tls-name", "NAME", "name in every host's certificate (default: the host's address)"),
+    ),
+    "bad devices (docs/guides/bad-devices.md)": (
+        Option(
+            "--health-check",
+            "CMD",
+            "run CMD when a rank's device is suspected, and exclude the device unless CMD exits with 0",
+        ),
+        Option(
+            "--health-timeout",
+            "TIME",
+            "exclude a device whose probe or health check takes longer",
+            DEFAULT.health_timeout_s,
+        ),
+    ),
+    "preemption": (
+        Option("--preemption-file", "PATH", "stop this host as on SIGTERM once PATH exists"),
+        Option(
+            "--preemption-command", "CMD", "run CMD every second, and stop this host as on SIGTERM once it exits with 0"
+        ),
+    ),
+    "hang detection (docs/design/fault-model.md)": (
+        Option(
+            "--lease-min",
+            "TIME",
+            "kill a rank that provably cannot continue after this time; a rank that is merely slow is not affected",
+            DEFAULT.limits.lease_min_ns / 1e9,
+        ),
+        Option(
+            "--lease-user",
+            "TIME",
+            "kill a rank that makes no progress after this time if it is idle, and after 10 times as long if it is "
+            "busy; recover ranks that all wait for each other after a twentieth of it",
+            DEFAULT.limits.user_ns / 1e9,
+        ),
+        Option("--lease-start", "TIME", "like --lease-user, while a rank is starting", DEFAULT.limits.start_ns / 1e9),
+        Option(
+            "--lease-device",
+            "TIME",
+            "kill a rank whose GPU has work and finishes none this long",
+            DEFAULT.limits.device_ns / 1e9,
+        ),
+        Option(
+            "--stop-grace",
+            "TIME",
+            "replace a rank that is stopped (SIGSTOP) this long",
+            DEFAULT.limits.stop_grace_ns / 1e9,
+        ),
+    ),
+    "monitoring and testing": (
+        Option("--job-id", "ID", "name of the job (default: random)"),
+        Option("--events", "FILE", "event log, or 'none' to disable it (default: in the run's folder)"),
+        Option(
+            "--metrics",
+            "[HOST:]PORT",
+            "serve /metrics for Prometheus and /healthz over HTTP (default HOST: all addresses, or 127.0.0.1 in a "
+            "one-host job)",
+        ),
+        Option("--faults", "SPEC", "faults to inject, separated by ';', such as rank=2,step=5,at=backward:3,kind=kill"),
+    ),
+}
+"""The title and the options of each group, in the order of the help."""
+OPTIONS: Final = tuple(option for group in GROUPS.values() for option in group)
+
+
+def checked_fields(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Check the range of every option, and return the fields of `JobOptions` that they set. Raises ConfigError."""
+    fields = {}
+    for option in OPTIONS:
+        value = getattr(arguments, option.name)
+        if option.value == "TIME" and not value > 0:
+            raise ConfigError(f"{option.flag} must be above 0 seconds, got {value}")
+        if option.least is not None and value < option.least:
+            wanted = f"at least {option.least}" if option.least else "0 or more"
+            raise ConfigError(f"{option.flag} must be {wanted}, got {value}")
+        fields[f"{option.name}_s" if option.value == "TIME" else option.name] = value
+    return {name: value for name, value in fields.items() if hasattr(DEFAULT, name)}
+
+
+def rank_variables(options: JobOptions) -> dict[str, str]:
+    """The variables that pass options to the ranks."""
+    values = {option: getattr(options, option.name) for option in OPTIONS if option.variable}
+    return {
+        one.variable: str(value) if one.value else "1"
+        for one, value in values.items()
+        if value and value != one.default
+    }
