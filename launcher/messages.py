@@ -30,6 +30,7 @@ from holdfast.proto.messages import (
     Promised,
     RankExited,
     RankStarted,
+    RestartPolicy,
     Retire,
     Retired,
     StopJob,
@@ -116,7 +117,7 @@ class ClusterState:
     placements: tuple[pb.Placement, ...] = ()  # oldest first
     before: tuple[Mapping[int, int], ...] = ()  # rank -> host: memberships that may be in force instead of `members`
     term: Term = FIRST  # the term of the coordinator that sent it
-    together: bool = False  # the script uses protect(), so all ranks restart when one is lost
+    policy: RestartPolicy = RestartPolicy.REPLACE_ONE
     partitions: tuple[Partition, ...] = ()  # partitions under which snapshots may exist
 
 

@@ -1,13 +1,14 @@
 """The control messages between ranks, agents and the coordinator, as frozen dataclasses.
 
 Each class has the name and the fields of its message in control.proto, so a new field is one line there and one here.
-codec.py converts between the two. In identifiers, a `unit` is a layer and a `rung` is a recovery source.
+codec.py converts between the two.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import IntEnum
 from typing import Any, Final, Literal
 
 from .bad_device import BadDevice
@@ -19,7 +20,31 @@ from .nonfinite import NonFinite
 from .planning.plan import INITIAL_PARTITION, Partition, Stage
 from .recovery.choice import RebuildChoice
 
-Rung = Literal["live", "peer", "snapshot", "parity", "disk", "ready", "stale", "neighbours"]
+SourceKind = Literal["live", "peer", "snapshot", "parity", "disk", "ready", "stale", "neighbours"]
+
+
+class RestartPolicy(IntEnum):
+    """Which processes start again when a rank is lost.
+
+    A job has the highest policy that any process has reported. KEEP_HEALTHY is chosen for one failure at a time.
+    """
+
+    REPLACE_ONE = 0
+    """`Trainer`: the rank's agent replaces it, and the others rejoin in place."""
+    RESTART_ALL = 1
+    """`protect()`: ranks cannot leave the script's process groups, so all run the script again."""
+    KEEP_HEALTHY = 2
+    """`--keep-ranks`: the others rebuild their groups, and the replacement runs its setup from a record."""
+
+    @property
+    def coordinated(self) -> bool:
+        """Whether the coordinator orders each start, because the script's process groups need a new store."""
+        return self is not RestartPolicy.REPLACE_ONE
+
+    @property
+    def owns_step(self) -> bool:
+        """Whether Holdfast runs the step and places the layers. Otherwise it verifies steps and resizes the world."""
+        return self is RestartPolicy.REPLACE_ONE
 
 
 def local(default: Any, *, compare: bool = True) -> Any:
@@ -46,10 +71,7 @@ class Hello:
     """First inexact step in the history of its state; 0 if there is none."""
     trainer: int = 1
     """Position in the script of the trainer that its generation belongs to."""
-    together: bool = False
-    """Whether the script uses `protect()`. Ranks cannot leave and rejoin its process groups, so all of them restart
-    when one is lost.
-    """
+    policy: RestartPolicy = RestartPolicy.REPLACE_ONE
 
 
 @dataclass(frozen=True, slots=True)
@@ -308,7 +330,7 @@ class Source:
     neighbours   approximated from other stages
     """
 
-    kind: Rung
+    kind: SourceKind
     peer: int = -1
     step: int = NO_STEP
 
@@ -449,8 +471,7 @@ class Beat:
     alone: bool = False
     managed: bool = False
     """Some rank of the job has connected, so every agent supervises its ranks, even those that have not connected."""
-    together: bool = False
-    """These ranks restart together (holdfast.protect)."""
+    policy: RestartPolicy = RestartPolicy.REPLACE_ONE
     stalled: bool = False
     """From a leader: no rank makes progress."""
     device: str = ""
@@ -540,8 +561,8 @@ class Adopt:
     host: int
     rank: int
     incarnation: int
-    together: bool = False
-    """All ranks restart, so any process that currently runs this rank is terminated first."""
+    policy: RestartPolicy = RestartPolicy.REPLACE_ONE
+    """If it is coordinated, any process that currently runs this rank is terminated first."""
     store: str = ""
     """Address of the store through which they find each other. If empty, this host must open one."""
     on_hosts: tuple[int, ...] = ()
@@ -549,8 +570,7 @@ class Adopt:
     world_size: int = 0
     """The total number of ranks that start."""
     fired: int = 0
-    alone: bool = False  # with `together`: the other ranks keep running, so the process runs its setup from a record
-    warm: bool = False  # with `together`: every rank runs its setup from a record, or has a standby that did
+    warm: bool = False  # with RESTART_ALL: every rank runs its setup from a record, or has a standby that did
 
 
 @dataclass(frozen=True, slots=True)

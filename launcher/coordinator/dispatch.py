@@ -176,7 +176,7 @@ def status(job: Job) -> dict[str, Any]:
     hosts = job.book.all
     waiting = job.assignment.waiting
     shown = max([partitioner.world_size, *(rank + 1 for rank in job.assignment.extra if rank not in waiting)])
-    stages = () if membership.together else partitioner.stages(partitioner.now)
+    stages = () if not membership.policy.owns_step else partitioner.stages(partitioner.now)
     return {
         "generation": membership.generation,
         "state": membership.state.value,

@@ -93,14 +93,16 @@ class Job:
         job = Job(world_size, generation=cluster.generation, members=members, **options)
         job.recall(now_ns, cluster)
         job.membership.step = cluster.step
-        job.restart.pending = cluster.together and not job.assignment.waiting.keys().isdisjoint(cluster.members)
+        job.restart.pending = cluster.policy.coordinated and not job.assignment.waiting.keys().isdisjoint(
+            cluster.members
+        )
         job.parity.take_over(cluster)
         job.publisher.take_over(term, cluster)
         return job
 
     def recall(self, now_ns: int, cluster: ClusterState) -> None:
         """Restore hosts and ranks from the previous coordinator's cluster state. Its event log has only the members."""
-        self.membership.together |= cluster.together
+        self.membership.policy = max(self.membership.policy, cluster.policy)
         # Parity services ignore a topology with a lower number than the one that they have.
         self.publisher.number = max(self.publisher.number, cluster.number)
         if self.book.all or not cluster.number:

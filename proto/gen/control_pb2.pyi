@@ -73,7 +73,7 @@ class RelayedOrder(_message.Message):
     def __init__(self, lines: _Optional[_Iterable[int]] = ..., order: _Optional[_Union[RankOrder, _Mapping]] = ..., refusal: _Optional[str] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("rank", "incarnation", "pid", "host", "world_size", "generation", "live_step", "inexact_since", "trainer", "together")
+    __slots__ = ("rank", "incarnation", "pid", "host", "world_size", "generation", "live_step", "inexact_since", "trainer", "policy")
     RANK_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     PID_FIELD_NUMBER: _ClassVar[int]
@@ -83,7 +83,7 @@ class Hello(_message.Message):
     LIVE_STEP_FIELD_NUMBER: _ClassVar[int]
     INEXACT_SINCE_FIELD_NUMBER: _ClassVar[int]
     TRAINER_FIELD_NUMBER: _ClassVar[int]
-    TOGETHER_FIELD_NUMBER: _ClassVar[int]
+    POLICY_FIELD_NUMBER: _ClassVar[int]
     rank: int
     incarnation: int
     pid: int
@@ -93,8 +93,8 @@ class Hello(_message.Message):
     live_step: int
     inexact_since: int
     trainer: int
-    together: bool
-    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., host: _Optional[int] = ..., world_size: _Optional[int] = ..., generation: _Optional[int] = ..., live_step: _Optional[int] = ..., inexact_since: _Optional[int] = ..., trainer: _Optional[int] = ..., together: _Optional[bool] = ...) -> None: ...
+    policy: int
+    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., host: _Optional[int] = ..., world_size: _Optional[int] = ..., generation: _Optional[int] = ..., live_step: _Optional[int] = ..., inexact_since: _Optional[int] = ..., trainer: _Optional[int] = ..., policy: _Optional[int] = ...) -> None: ...
 
 class Join(_message.Message):
     __slots__ = ("rank", "live_step", "peers", "held", "disk", "ready_step", "reported_step", "layers", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "recovery", "trainer", "inexact_since", "partitions", "held_under", "before", "stages", "costs", "replicates", "address", "links", "address_since", "last_form", "by_hand", "snapshot_every", "has_initial", "rejected")
@@ -776,20 +776,20 @@ class Retired(_message.Message):
     def __init__(self, held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ...) -> None: ...
 
 class Beat(_message.Message):
-    __slots__ = ("alone", "managed", "together", "stalled", "device", "outage_ns")
+    __slots__ = ("alone", "managed", "policy", "stalled", "device", "outage_ns")
     ALONE_FIELD_NUMBER: _ClassVar[int]
     MANAGED_FIELD_NUMBER: _ClassVar[int]
-    TOGETHER_FIELD_NUMBER: _ClassVar[int]
+    POLICY_FIELD_NUMBER: _ClassVar[int]
     STALLED_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     OUTAGE_NS_FIELD_NUMBER: _ClassVar[int]
     alone: bool
     managed: bool
-    together: bool
+    policy: int
     stalled: bool
     device: str
     outage_ns: int
-    def __init__(self, alone: _Optional[bool] = ..., managed: _Optional[bool] = ..., together: _Optional[bool] = ..., stalled: _Optional[bool] = ..., device: _Optional[str] = ..., outage_ns: _Optional[int] = ...) -> None: ...
+    def __init__(self, alone: _Optional[bool] = ..., managed: _Optional[bool] = ..., policy: _Optional[int] = ..., stalled: _Optional[bool] = ..., device: _Optional[str] = ..., outage_ns: _Optional[int] = ...) -> None: ...
 
 class AgentFailed(_message.Message):
     __slots__ = ("reason", "waits", "rank", "held", "device")
@@ -994,7 +994,7 @@ class Promise(_message.Message):
     def __init__(self, term: _Optional[_Union[Term, _Mapping]] = ...) -> None: ...
 
 class ClusterState(_message.Message):
-    __slots__ = ("number", "generation", "step", "members", "incarnations", "holders", "hosts", "placements", "before", "term", "together", "partitions")
+    __slots__ = ("number", "generation", "step", "members", "incarnations", "holders", "hosts", "placements", "before", "term", "policy", "partitions")
     class MembersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1026,7 +1026,7 @@ class ClusterState(_message.Message):
     PLACEMENTS_FIELD_NUMBER: _ClassVar[int]
     BEFORE_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
-    TOGETHER_FIELD_NUMBER: _ClassVar[int]
+    POLICY_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     number: int
     generation: int
@@ -1038,9 +1038,9 @@ class ClusterState(_message.Message):
     placements: _containers.RepeatedCompositeFieldContainer[Placement]
     before: _containers.RepeatedCompositeFieldContainer[Voters]
     term: Term
-    together: bool
+    policy: int
     partitions: _containers.RepeatedCompositeFieldContainer[Partition]
-    def __init__(self, number: _Optional[int] = ..., generation: _Optional[int] = ..., step: _Optional[int] = ..., members: _Optional[_Mapping[int, int]] = ..., incarnations: _Optional[_Mapping[int, int]] = ..., holders: _Optional[_Mapping[int, int]] = ..., hosts: _Optional[_Iterable[_Union[Host, _Mapping]]] = ..., placements: _Optional[_Iterable[_Union[Placement, _Mapping]]] = ..., before: _Optional[_Iterable[_Union[Voters, _Mapping]]] = ..., term: _Optional[_Union[Term, _Mapping]] = ..., together: _Optional[bool] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., generation: _Optional[int] = ..., step: _Optional[int] = ..., members: _Optional[_Mapping[int, int]] = ..., incarnations: _Optional[_Mapping[int, int]] = ..., holders: _Optional[_Mapping[int, int]] = ..., hosts: _Optional[_Iterable[_Union[Host, _Mapping]]] = ..., placements: _Optional[_Iterable[_Union[Placement, _Mapping]]] = ..., before: _Optional[_Iterable[_Union[Voters, _Mapping]]] = ..., term: _Optional[_Union[Term, _Mapping]] = ..., policy: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ...) -> None: ...
 
 class ClusterChange(_message.Message):
     __slots__ = ("since", "news", "placements", "before")
@@ -1133,28 +1133,26 @@ class HostInfo(_message.Message):
     def __init__(self, host: _Optional[int] = ..., domain: _Optional[str] = ...) -> None: ...
 
 class Adopt(_message.Message):
-    __slots__ = ("host", "rank", "incarnation", "together", "store", "on_hosts", "world_size", "warm", "fired", "alone")
+    __slots__ = ("host", "rank", "incarnation", "policy", "store", "on_hosts", "world_size", "warm", "fired")
     HOST_FIELD_NUMBER: _ClassVar[int]
     RANK_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
-    TOGETHER_FIELD_NUMBER: _ClassVar[int]
+    POLICY_FIELD_NUMBER: _ClassVar[int]
     STORE_FIELD_NUMBER: _ClassVar[int]
     ON_HOSTS_FIELD_NUMBER: _ClassVar[int]
     WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
     WARM_FIELD_NUMBER: _ClassVar[int]
     FIRED_FIELD_NUMBER: _ClassVar[int]
-    ALONE_FIELD_NUMBER: _ClassVar[int]
     host: int
     rank: int
     incarnation: int
-    together: bool
+    policy: int
     store: str
     on_hosts: _containers.RepeatedScalarFieldContainer[int]
     world_size: int
     warm: bool
     fired: int
-    alone: bool
-    def __init__(self, host: _Optional[int] = ..., rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., together: _Optional[bool] = ..., store: _Optional[str] = ..., on_hosts: _Optional[_Iterable[int]] = ..., world_size: _Optional[int] = ..., warm: _Optional[bool] = ..., fired: _Optional[int] = ..., alone: _Optional[bool] = ...) -> None: ...
+    def __init__(self, host: _Optional[int] = ..., rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., policy: _Optional[int] = ..., store: _Optional[str] = ..., on_hosts: _Optional[_Iterable[int]] = ..., world_size: _Optional[int] = ..., warm: _Optional[bool] = ..., fired: _Optional[int] = ...) -> None: ...
 
 class Announce(_message.Message):
     __slots__ = ("line",)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import fields, is_dataclass
+from enum import EnumType
 from functools import cache, partial
 from types import NoneType
 from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
@@ -117,6 +118,8 @@ def _reader(hint: Any, *, inner: bool = False) -> Callable[[Any], Any]:
         return _once(partial(of_proto, hint))
     if is_dataclass(hint):
         return partial(of_proto, hint)  # type: ignore[arg-type]
+    if isinstance(hint, EnumType):
+        return hint
     outer, types = get_origin(hint), get_args(hint)
     if outer not in (Mapping, tuple, frozenset):
         return _plain

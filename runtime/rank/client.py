@@ -41,6 +41,7 @@ from holdfast.proto.messages import (
     RankMessage,
     RankOrder,
     Ready,
+    RestartPolicy,
     Restored,
 )
 from holdfast.proto.net.channel import LEADER_HEADER, VIA, Outbox
@@ -119,7 +120,8 @@ class Member:
         self._lock = threading.Condition()
         self._address = link.coordinator
         who = (identity.rank, identity.incarnation, os.getpid(), identity.host, identity.world_size)
-        self._protocol = RankProtocol(Hello(*who, together=identity.together))
+        policy = RestartPolicy.RESTART_ALL if identity.together else RestartPolicy.REPLACE_ONE
+        self._protocol = RankProtocol(Hello(*who, policy=policy))
         self._outbox = Outbox()
         self._group: Group | None = None
         self._refused = ""

@@ -108,7 +108,7 @@ class Sample:
     cost_ns: int = 0  # the time that a replacement would need to reach its first step
     device_stall_ns: int = 0  # how long its GPU has had work and finished none
     user_queued: bool = False  # the user's code queued that work, although the host may have left that code since
-    together: bool = False  # the script has its own loop, whose collectives run on the training stream
+    own_loop: bool = False  # the script has its own loop, whose collectives run on the training stream
     waited_ns: int = 0  # the part of `idle_ns` until it was last seen blocked on another rank
     on_gpu: bool = False
     whereabouts: Whereabouts = NOWHERE
@@ -193,7 +193,7 @@ def _device_hang(sample: Sample, limits: Limits) -> str:
     """
     if sample.device_stall_ns <= limits.device_ns:
         return ""
-    if not sample.together and sample.phase is not Phase.USER and not sample.user_queued:
+    if not sample.own_loop and sample.phase is not Phase.USER and not sample.user_queued:
         return "its GPU finishes no work, and is not waiting for another rank"
     return ""
 

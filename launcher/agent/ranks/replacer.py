@@ -16,7 +16,7 @@ from holdfast.proto.bad_device import BadDevice, contradicted_by
 from holdfast.proto.errors import DeviceFault, JobFailed
 from holdfast.proto.exit_codes import left_early
 from holdfast.proto.lease import Word
-from holdfast.proto.messages import Adopt, AgentFailed, HeldBefore, Retire, Retired
+from holdfast.proto.messages import Adopt, AgentFailed, HeldBefore, RestartPolicy, Retire, Retired
 
 from ...options import JobOptions
 from ...processes import tell
@@ -72,8 +72,7 @@ class Replacer:
         self._listed: tuple[BadDevice, ...] | None = None  # the bad devices that the files were last updated for
         self.best_step = -1
         """The newest step that a local rank had reached when one of them last exited, or -1."""
-        self.together = False
-        """The script has its own training loop, so all ranks restart when one is lost."""
+        self.policy = RestartPolicy.REPLACE_ONE
         self.template: Program | None = None
         """How to start a rank that is adopted from another host."""
 
@@ -137,7 +136,11 @@ class Replacer:
             return
         device_error = self._raised.is_device_error(raised) or slot.local_rank in self._checks.injected
         rejoining = self._rejoining.get(slot.local_rank) == slot.incarnation
-        if self.together and not device_error and (rejoining or any(other.state is SlotState.LOST for other in slots)):
+        if (
+            self.policy.coordinated
+            and not device_error
+            and (rejoining or any(other.state is SlotState.LOST for other in slots))
+        ):
             slot.state = SlotState.LOST  # a consequence of the other rank's loss, which has been counted
             return
         slot.deaths.append(Death(self.best_step, verdict.reason, slot.injected, raised))
@@ -154,7 +157,7 @@ class Replacer:
             self._give_up(slot, refusal, raised=bool(raised))
             return
         self._used += 1
-        if self.together:
+        if self.policy.coordinated:
             slot.state = SlotState.LOST
             return
         slot.state = SlotState.REPLACING
@@ -206,7 +209,7 @@ class Replacer:
     def _replace(self, slot: Slot) -> None:
         if slot.local_rank in self._checks:
             return
-        if self.together and slot.proc.poll() is None and not self._spawner.has_warm_standby(slot):
+        if self.policy.coordinated and slot.proc.poll() is None and not self._spawner.has_warm_standby(slot):
             return  # the old process holds host and device memory until it has exited
         self._processes.launch(slot)
 
@@ -301,12 +304,12 @@ class Replacer:
         if self._status.error is not None or any(slot.state is SlotState.REFUSED for slot in slots):
             return  # the job is ending, but a restart was already under way
         self._note_positions()
-        if order.together:
-            self.together = True
+        if order.policy.coordinated:
+            self.policy = RestartPolicy.RESTART_ALL
             self._cancel_starts_before(incarnation)
             self._spawner.meet(order.store or self._spawner.open_store(self._session.own_address), order)
             if known is not None:
-                self._rejoining[known.local_rank] = incarnation if order.alone else -1
+                self._rejoining[known.local_rank] = incarnation if order.policy is RestartPolicy.KEEP_HEALTHY else -1
                 self._restart(known, incarnation)
                 return
         local_rank = known.local_rank if known is not None else self._free_place(rank)
@@ -323,7 +326,7 @@ class Replacer:
         for slot in [slot for slot in self._watcher.slots.values() if slot.rank == order.rank]:
             if slot.incarnation <= order.incarnation and slot.state is not SlotState.RETIRED:
                 self._retire(slot)
-        if self.together:
+        if self.policy.coordinated:
             self._session.say(Retired(self._held()))
 
     def become_spare(self) -> None:

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from holdfast.proto import env
 from holdfast.proto.lease import Word
-from holdfast.proto.messages import Adopt
+from holdfast.proto.messages import Adopt, RestartPolicy
 from holdfast.proto.net.address import join, split
 from holdfast.proto.repeat import setup
 
@@ -190,7 +190,7 @@ class Spawner:
     def meet(self, store: str, order: Adopt) -> None:
         """Make ranks that start from now on meet at `store`, with the sizes that `order` gives."""
         self.store, self._sizes = store, (*order.on_hosts, order.world_size, order.world_size)
-        self.alone = "1" if order.alone else env.ALL_ALONE if order.warm else ""
+        self.alone = "1" if order.policy is RestartPolicy.KEEP_HEALTHY else env.ALL_ALONE if order.warm else ""
         if self.warm is not None and not self.alone:
             self.warm.discard()
 

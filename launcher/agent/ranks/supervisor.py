@@ -24,7 +24,17 @@ from typing import Any, Final
 from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.lease import LET_GO, Word
-from holdfast.proto.messages import Adopt, AgentFailed, Announce, HeldBefore, InjectOrder, JobDone, Retire, StopJob
+from holdfast.proto.messages import (
+    Adopt,
+    AgentFailed,
+    Announce,
+    HeldBefore,
+    InjectOrder,
+    JobDone,
+    RestartPolicy,
+    Retire,
+    StopJob,
+)
 from holdfast.proto.net.channel import VIA
 from holdfast.proto.stalls import KillRank, Stalls
 
@@ -262,7 +272,7 @@ class Supervisor:
         if "rejoining" in message:
             self._replacer.on_rejoining(slot, bool(message["rejoining"]))
         if "together" in message:
-            self._replacer.together = True
+            self._replacer.policy = RestartPolicy.RESTART_ALL
         if "imports" in message:
             self.spawner.learn(local_rank, message["imports"], message["environment"], len(self.watcher.slots))
         if "trainer" in message:
@@ -356,7 +366,7 @@ class Supervisor:
         with self._lock:
             if self._frozen or not self._managed:
                 return
-            lost = dict(self.watcher.verdicts(together=self._replacer.together))
+            lost = dict(self.watcher.verdicts(own_loop=not self._replacer.policy.owns_step))
             for slot, verdict in (self._replacer.misplaced() | lost).items():
                 self._link.drain(slot.local_rank)  # the rank's last message may say why it exited
                 if self._status.error is None:
@@ -364,7 +374,7 @@ class Supervisor:
             self._replacer.follow_checks()
             self._replacer.retry_pending()
             self.spawner.refill_if_due()
-            if self._replacer.together:
+            if self._replacer.policy.coordinated:
                 self.spawner.prepare_warm_standbys(self.watcher.slots.values())
         self._session.report(self.watcher.beat)
         silence_s = self._session.silence_s if self._status.decided_by_coordinator else 0.0
@@ -406,5 +416,5 @@ class Supervisor:
         if self._status.decided_by_coordinator and not self._managed and (beat := self._session.last_beat).managed:
             with self._lock:
                 if not self._frozen:
-                    self._replacer.together = self._replacer.together or beat.together
+                    self._replacer.policy = max(self._replacer.policy, beat.policy)
                     self._begin_watching()

@@ -392,7 +392,7 @@ class Watcher:
         """The slots that hold a process."""
         return [slot for slot in self.slots.values() if slot.state is SlotState.RUNNING]
 
-    def verdicts(self, *, together: bool = False) -> Iterator[tuple[Slot, Verdict]]:
+    def verdicts(self, *, own_loop: bool = False) -> Iterator[tuple[Slot, Verdict]]:
         """Judge every running slot, and yield those that are not alive."""
         if due := self.clock_ns >= self._due_ns:
             self._due_ns = self.clock_ns + JUDGE_NS
@@ -402,7 +402,7 @@ class Watcher:
             self.beat = Beat(device="gpu" if device >= ON_GPU else "cpu" if device == ON_CPU else "")
             self._samples = {slot: (slot.marks, sample) for slot, sample in samples.items()}
         for slot, sample in samples.items():
-            verdict = judge(replace(sample, together=together), self.limits)
+            verdict = judge(replace(sample, own_loop=own_loop), self.limits)
             if verdict.health is not Health.ALIVE:
                 yield slot, verdict
             elif slot.marks.verdict is not None:

@@ -42,7 +42,11 @@ def on_committed(job: Job, now_ns: int, rank: int, generation: int, step: int, *
     if generation == job.membership.generation:
         job.planned.on_committed(step, first=first)
         actions += _grow(job, now_ns) if job.assignment.extra and rank == 0 else []
-    if job.membership.together and (job.assignment.coming or job.assignment.leaving) and not job.planned.reason:
+    if (
+        job.membership.policy.coordinated
+        and (job.assignment.coming or job.assignment.leaving)
+        and not job.planned.reason
+    ):
         job.planned.reason = "restarting all ranks on the current hosts"
     return [*actions, *start.begin_planned(job, now_ns)]
 
@@ -72,7 +76,7 @@ def _grow(job: Job, now_ns: int) -> list[Action]:
     if not job.assignment.waiting or not job.assignment.has_room():
         return []
     # After a takeover the script's stages are unknown until rank 0 joins a generation again.
-    if job.partitioner.home is None and not job.membership.together:
+    if job.partitioner.home is None and job.membership.policy.owns_step:
         job.planned.reason = "a host has room for more ranks"
     placed = start.place_waiting(job, now_ns)
     return [*placed, job.publisher.publish()] if placed else []

@@ -53,15 +53,15 @@ def _start_missing(
     job: Job, now_ns: int, host: Host, running: Mapping[int, int], published: Mapping[int, int]
 ) -> list[Action]:
     """Start the ranks that a host should run but does not. The order, or the report of an exit, may be lost."""
-    together = job.membership.together
+    coordinated = job.membership.policy.coordinated
     here = {rank: one for rank, one in job.ranks.items() if one.host == host.index and not one.finished}
-    missing = [rank for rank, one in here.items() if running.get(rank, -1) < (one.incarnation if together else 0)]
-    missing = [rank for rank in missing if not (together and rank in job.assignment.coming)]
+    missing = [rank for rank, one in here.items() if running.get(rank, -1) < (one.incarnation if coordinated else 0)]
+    missing = [rank for rank in missing if not (coordinated and rank in job.assignment.coming)]
     excess = len(here) - host.places if job.assignment.min_ranks else 0
     for rank in sorted(missing, reverse=True)[: max(0, excess)]:  # another rank has taken its place meanwhile
         missing.remove(rank)
         job.assignment.unassign(now_ns, rank)
-    if together:
+    if coordinated:
         return job.restart.on_connected(host.index, missing, published)
     return job.assignment.start_orders(missing)
 
@@ -111,7 +111,7 @@ def on_rank_failed(
 
 def relocate(job: Job, now_ns: int) -> list[Action]:
     """Find other places for the ranks that were retired after a failure, or continue without them."""
-    job.restart.pending = job.membership.together  # the ranks restarted after its exit are waiting for it
+    job.restart.pending = job.membership.policy.coordinated  # the ranks restarted after its exit are waiting for it
     done = job.assignment.done_if_over()
     actions = [*start.place_waiting(job, now_ns), *forming.form_if_waiting(job, now_ns)]
     return [*actions, job.publisher.publish(), *done]

@@ -83,7 +83,9 @@ def on_rank_exited(job: Job, now_ns: int, exited: RankExited) -> list[Action]:
     actions = [Record({"event": "rank_lost", **cause, **proof})]
     if record.finished:  # it had passed the final barrier, so its replacement restores alone
         job.recoveries.on_loss(now_ns, cause)
-    elif job.membership.depends_on(rank) or job.membership.together:  # with protect(), others may wait in setup
+    elif (
+        job.membership.depends_on(rank) or job.membership.policy.coordinated
+    ):  # with protect(), others may wait in setup
         actions += start.begin(job, now_ns, f"rank {rank} lost: {reason}", cause, lost=rank)
     return actions
 
@@ -92,12 +94,12 @@ def on_rank_hello(job: Job, now_ns: int, hello: Hello) -> list[Action]:
     """A rank has opened its session, for the first time or after a change of coordinator."""
     membership = job.membership
     # A host or a rank may have been lost before it was known that all ranks of this script must restart together.
-    is_news = hello.together and not membership.together and not job.quorum.newest
+    is_news = hello.policy.coordinated and not membership.policy.coordinated and not job.quorum.newest
     lost_host = is_news and job.book.lost_founder()
     lost_rank = is_news and any(one.pid and not (one.alive or one.ended) for one in job.ranks.values())
     job.managed = True
     job.recoveries.exactness.heard(hello.inexact_since)
-    membership.together |= hello.together
+    membership.policy = max(membership.policy, hello.policy)
     actions = _admit(job, now_ns, hello)
     if lost_host or lost_rank:
         reason = f"a {'host' if lost_host else 'rank'} was lost during startup"
@@ -120,7 +122,9 @@ def _admit(job: Job, now_ns: int, hello: Hello) -> list[Action]:
             return [Fence(membership.generation, "joining", (rank,))]
         # Another coordinator formed this generation. The rank will not join it again, and others may not be in it.
         reason = f"rank {rank} comes from a generation of another coordinator"
-        return start.begin(job, now_ns, reason, {"rank": rank, "reason": reason} if membership.together else None)
+        return start.begin(
+            job, now_ns, reason, {"rank": rank, "reason": reason} if membership.policy.coordinated else None
+        )
     if rank in job.assignment.absent():
         return []  # the others keep training until it is ready
     if is_new or membership.members.get(rank) != hello.incarnation or not is_current:

@@ -43,7 +43,7 @@ def form_if_complete(job: Job, now_ns: int) -> list[Action]:
     """Form the generation if all ranks have joined. Leaving ranks are retired now, when their state is safe."""
     assignment = job.assignment
     joins = job.membership.joins
-    if job.membership.together:
+    if not job.membership.policy.owns_step:
         return _decide_and_form(job, now_ns)
     if job.partitioner.home == ():
         assignment.leaving.clear()  # the drain was accepted before it was known that the layers cannot move
@@ -133,21 +133,21 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:
     reachable = partial(job.parity.reachable, joins)
     solo = bool(finished)
     better, job.planned.better = job.planned.better, None
-    if membership.together and job.assignment.min_ranks:
+    if not membership.policy.owns_step and job.assignment.min_ranks:
         division = job.partitioner.resize(joins, membership.generation, reachable)
     else:
         division = job.partitioner.decide(joins, membership.generation, reachable, solo=solo, better=better)
     division = job.parity.limit_rebuilds(division)
-    if membership.together and not job.book.failed_names() and lacks_first_snapshot(division.decision, joins):
+    if membership.policy.coordinated and not job.book.failed_names() and lacks_first_snapshot(division.decision, joins):
         division = replace(division, decision=Resume(0, fresh=True))
     decision = division.decision
     if job.host_wait.wait_for_newer_step(decision.step if isinstance(decision, Resume) else NO_STEP):
         return []
     if isinstance(decision, Impossible):
         return _cannot_resume(job, now_ns, job.parity.why_lost(decision))
-    if refused := why_not(decision, joins, finished, membership.step, together=membership.together):
+    if refused := why_not(decision, joins, finished, membership.step, policy=membership.policy):
         return _cannot_resume(job, now_ns, refused)
-    if membership.together:
+    if not membership.policy.owns_step:
         division = replace(division, decision=job.recoveries.prepare_verification(division, reachable))
     return _form(job, now_ns, division, solo=solo)
 
@@ -166,7 +166,7 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
     present = job.assignment.present_count()
     formation = job.recoveries.on_formed(now_ns, decision, joins, _size_note(job, len(members), present))
     record = formed_event(membership.generation, membership.members, division, formation, solo=solo)
-    if membership.together and decision.step and not job.recoveries.in_progress:
+    if not membership.policy.owns_step and decision.step and not job.recoveries.in_progress:
         record["outcome"] = "restored"  # from another job's checkpoint, so there is nothing to compare with
     actions = [Record(record), *job.parity.on_formed(joins, division.partition, present)]
     form = Form(
@@ -212,7 +212,7 @@ def _cannot_resume(job: Job, now_ns: int, reason: str) -> list[Action]:
         return waiting
     if job.assignment.coming and not membership.is_done():
         job.assignment.coming.clear()
-        return job.restart.restart_all(now_ns) if membership.together else []
+        return job.restart.restart_all(now_ns) if membership.policy.coordinated else []
     if now_ns - membership.fenced_ns > REPORT_NS:
         actions = start.begin(job, now_ns, "asking the ranks again for state to resume from")
         membership.fenced_ns = now_ns + FOREVER_NS  # ask only once, however long the answers take

@@ -23,7 +23,7 @@ def begin(
     job.publisher.withdraw()
     job.planned.on_fence()
     job.assignment.admit_ready()
-    restarts = job.membership.together and (cause is not None or bool(job.membership.members))
+    restarts = job.membership.policy.coordinated and (cause is not None or bool(job.membership.members))
     restarts |= restart.kept.replaced is not None
     actions = [*job.recoveries.on_fence(now_ns, cause), *job.membership.fence(now_ns, reason)]
     if not restarts:

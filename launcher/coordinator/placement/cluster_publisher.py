@@ -77,7 +77,7 @@ class ClusterPublisher:
             placements=tuple(map(self._message, self._parity.recent)),
             before=self.quorum.before,
             term=self.term,
-            together=membership.together,
+            policy=membership.policy,
             partitions=tuple(self._partitioner.known.values()),
         )
         committed = self._message(self._committed) if self._committed is not None else None

@@ -70,7 +70,7 @@ class ParityPlacements:
         """Place parity for a new generation. `present` is the number of ranks that are not absent."""
         membership = self._membership
         # A rank learns the size of its snapshots only when it has its new layers, so parity follows a generation later.
-        if not membership.together and any(one.partitions[-1].number != partition.number for one in joins.values()):
+        if membership.policy.owns_step and any(one.partitions[-1].number != partition.number for one in joins.values()):
             if partition.number == membership.generation:
                 self._use(None)
             self.is_deferred = self.current is None and len({membership.ranks[rank].host for rank in joins}) > 1

@@ -86,7 +86,7 @@ class RankAssignment:
     def can_continue_without(self, ranks: Collection[int]) -> bool:
         """Whether the other ranks are enough, as far as is known."""
         left = self._membership.world_size - len(ranks)
-        resizable = self._membership.together or self._partitioner.home != ()
+        resizable = not self._membership.policy.owns_step or self._partitioner.home != ()
         return bool(self.min_ranks) and resizable and left >= self.min_ranks
 
     def holders(self) -> dict[int, int]:
@@ -100,7 +100,7 @@ class RankAssignment:
 
     def workless(self) -> set[int]:
         """The extra ranks for which the Trainer has no microbatch."""
-        known = not self._membership.together and self._partitioner.home is not None
+        known = self._membership.policy.owns_step and self._partitioner.home is not None
         return {*range(self._partitioner.most_ranks(), self._membership.world_size)} if known else set()
 
     def unused(self) -> set[int]:
@@ -133,10 +133,10 @@ class RankAssignment:
         """Assign waiting ranks to the hosts that can take them, and start them unless all ranks restart together."""
         if not self.waiting:
             return []
-        together, holders = self._membership.together, self.holders()
+        coordinated, holders = self._membership.policy.coordinated, self.holders()
         able = {index: host for index, host in self._book.live().items() if host.connected}
         absent, actions = {*self.absent()}, list[Action]()
-        lacks_rank_0 = 0 in self.waiting and not together and self.can_continue_without(self.waiting)
+        lacks_rank_0 = 0 in self.waiting and not coordinated and self.can_continue_without(self.waiting)
         while lacks_rank_0 and (displaced := self._displaced_by_rank_0(holders, able)) is not None:
             actions += self.retire(now_ns, [displaced])
             del holders[displaced]
@@ -148,7 +148,7 @@ class RankAssignment:
             self.coming |= {rank} & absent
             record = self._ranks[rank]
             record.host = index
-            actions += [] if together else self.start_orders([rank])
+            actions += [] if coordinated else self.start_orders([rank])
             moved = {"rank": rank, "incarnation": record.incarnation, "host": index}
             actions.append(Record({"event": "rank_moved", **moved}))
         return actions
@@ -210,7 +210,7 @@ class RankAssignment:
     def _may_grow(self) -> bool:
         """Whether unused ranks may start. They may not after the first Trainer, because they would lack its result."""
         membership = self._membership
-        resizable = membership.together or self._partitioner.home
+        resizable = not membership.policy.owns_step or self._partitioner.home
         return bool(self.min_ranks and membership.step > 0 and membership.trainer == 1 and resizable)
 
     def _displaced_by_rank_0(self, holders: Mapping[int, int], able: Mapping[int, Host]) -> int | None:

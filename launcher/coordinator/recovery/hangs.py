@@ -170,7 +170,7 @@ class HangDetector:
         first = diagnosis.groups[0][0]
         if first.activity != "waiting":
             return [first]
-        if self._membership.together:
+        if self._membership.policy.coordinated:
             return []
         # A Trainer's rank would repeat its odd call in the next generation, and nothing interrupts torch's waits.
         odd = {one.rank for one in diagnosis.odd} - self._membership.joins.keys()

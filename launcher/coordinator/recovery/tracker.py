@@ -74,7 +74,7 @@ class RecoveryTracker:
     def begin_trainer(self, now_ns: int) -> list[Action]:
         """Move on to the script's next trainer, which loses no state. Call before the membership does."""
         reported: list[Action] = []
-        if self._membership.together:  # its ranks send no Goodbye, which would have ended a recovery
+        if not self._membership.policy.owns_step:  # its ranks send no Goodbye, which would have ended a recovery
             formed = self._recovery is not None and self._recovery.formed_ns
             reported = [*(self.on_resumed(None, now_ns) if formed else []), *self._report(now_ns)]
             self._verifier, self.redo = Verifier(), ScriptRedo()
@@ -189,14 +189,14 @@ class RecoveryTracker:
         if resumed is None:
             return []
         recovery, verifier = resumed.recovery, self._verifier
-        if self._membership.together:
+        if not self._membership.policy.owns_step:
             recovery.differed_at = self.exactness.since if self.exactness.differed else 0
             self.exactness.heard(recovery.compared(verifier.verified, verifier.difference))
             self.exactness.differed |= verifier.difference is not None
         self.count += not recovery.planned
         self.exactness.recovered(recovery.inexact, recovery.outcome, recovery.why_not_exact)
         event, line = recovery.ended(resumed.generation, resumed.step, resumed.committed_ns)
-        if self._membership.together:
+        if not self._membership.policy.owns_step:
             event["verify_ms"] = span_ms(resumed.committed_ns, now_ns)
         return [Record(event), Announce(line)]
 

@@ -223,7 +223,7 @@ class CoordinatorProtocol:
                 self._inform()
             if self.job is not None:
                 job = self.job
-                beat = Beat(job.is_alone(now_ns), job.managed, job.membership.together, stalled=bool(job.hangs.stall))
+                beat = Beat(job.is_alone(now_ns), job.managed, job.membership.policy, stalled=bool(job.hangs.stall))
                 self._send_to_hosts(self.agents, replace(beat, outage_ns=_outage_ns(job, now_ns)))
         if self.job is not None:
             self._do(dispatch.on_tick(self.job, now_ns))
@@ -268,7 +268,7 @@ class CoordinatorProtocol:
     def _belongs(self, hello: Hello) -> bool:
         """Whether the caller can be a rank of this job. A `protect()` script may restart with another world size."""
         most: int = max(self._world_size, self._options.get("max_ranks", 0))
-        if hello.together:
+        if not hello.policy.owns_step:
             return 0 <= hello.rank < hello.world_size <= most
         return 0 <= hello.rank < most and hello.world_size == self._world_size
 

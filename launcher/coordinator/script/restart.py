@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from holdfast.proto.messages import Adopt
+from holdfast.proto.messages import Adopt, RestartPolicy
 
 from ...messages import WarmRanks
 from ..placement.cluster_publisher import ClusterPublisher
@@ -110,7 +110,7 @@ class ScriptRestart:
 
     def on_store(self, store: str, *, warm: bool = False) -> list[Action]:
         """Start the remaining ranks, because the first one has started and its store is open."""
-        self._membership.together = True
+        self._membership.policy = RestartPolicy.RESTART_ALL
         if not self._incarnation:  # another coordinator's restart
             if self._membership.state is State.FORMING:
                 self.out_of_step |= self._greeted
@@ -138,8 +138,9 @@ class ScriptRestart:
         on_hosts = {host: (load[host], place, len(load)) for place, host in enumerate(sorted(load))}
         size, alone = load.total(), self.kept.replaced is not None
         warm = not alone and (self._warm if self._store else self._all_have_standbys(absent, size))
+        policy = RestartPolicy.KEEP_HEALTHY if alone else RestartPolicy.RESTART_ALL
         return [
-            Adopt(one.host, rank, one.incarnation, True, self._store, on_hosts[one.host], size, one.fired, alone, warm)
+            Adopt(one.host, rank, one.incarnation, policy, self._store, on_hosts[one.host], size, one.fired, warm)
             for rank, one in records.items()
         ]
 

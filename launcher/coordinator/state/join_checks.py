@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from operator import attrgetter
 
-from holdfast.proto.messages import Join
+from holdfast.proto.messages import Join, RestartPolicy
 from holdfast.proto.recovery.fallback import INEXACT, decide
 from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume
 
@@ -47,14 +47,19 @@ def _unprotected_steps(joins: Mapping[int, Join]) -> int:
 
 
 def why_not(
-    decision: Resume, joins: Mapping[int, Join], finished: Collection[int], reached: int, *, together: bool = False
+    decision: Resume,
+    joins: Mapping[int, Join],
+    finished: Collection[int],
+    reached: int,
+    *,
+    policy: RestartPolicy = RestartPolicy.REPLACE_ONE,
 ) -> str:
     """Why a generation must not resume although it has a source for every rank; empty if it may.
 
     `finished` lists the ranks that have left, and `reached` is the job's newest step. `together` means that all ranks
     have restarted, so a job that had not passed its first snapshot may start from step 0.
     """
-    replaced = not together and any(joined.incarnation for joined in joins.values())
+    replaced = not policy.coordinated and any(joined.incarnation for joined in joins.values())
     if decision.fresh and (reached > _unprotected_steps(joins) or replaced):
         return f"nothing to resume from: the job had reached step {max(reached, 0)}, but no rank has any state left"
     until = max(joined.until for joined in joins.values())

@@ -20,7 +20,7 @@ from enum import Enum
 from itertools import chain
 
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Address, Fence, Hello, Join, WhereAre
+from holdfast.proto.messages import Address, Fence, Hello, Join, RestartPolicy, WhereAre
 
 from .actions import Action, Record
 from .fanout import AddressBook
@@ -60,8 +60,7 @@ class Membership:
         """The reports of the ranks that have joined the generation that is being formed."""
         self.fenced_ns = 0
         """When the previous generation was ended."""
-        self.together = False
-        """Whether the script uses `protect()`, so that all ranks restart when one is lost."""
+        self.policy = RestartPolicy.REPLACE_ONE
         self.trainer = 1
         """Number of the newest trainer that any rank has joined."""
         self.trained = 0

@@ -18,6 +18,7 @@ from holdfast.proto.messages import (
     Hello,
     Join,
     Ready,
+    RestartPolicy,
     Restored,
     Suspect,
 )
@@ -45,7 +46,7 @@ class Process(Client):
         self.dial = 0
         # The host number in its environment is the one that the agent started with.
         hello = Hello(rank, incarnation, 1, agent.site, self.world.size, live_step=self.live)
-        self.protocol = RankProtocol(replace(hello, together=self.world.scenario.protect))
+        self.protocol = RankProtocol(replace(hello, policy=RestartPolicy(self.world.scenario.protect)))
         self.joined = 0  # newest generation that it joined
         self.form: Form | None = None  # the Form of its current generation
         self.ready = not self.world.elastic  # it has finished its setup

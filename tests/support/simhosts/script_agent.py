@@ -24,9 +24,9 @@ class ScriptAgent(Agent):
         super().attach(ranks)
 
     def adopt(self, order: Adopt) -> None:
-        if order.together:
+        if order.policy.coordinated:
             store = order.store or self.world.stores.open(self)
-            self.order = Adopt(0, 0, 0, store=store, alone=order.alone, warm=order.warm)
+            self.order = Adopt(0, 0, 0, store=store, policy=order.policy, warm=order.warm)
             self.newest = order.incarnation
             self.report_standbys(WarmRanks())
             if (process := self.running.pop(order.rank, None)) is not None:

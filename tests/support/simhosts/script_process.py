@@ -16,7 +16,7 @@ from holdfast.proto.fingerprint import WEIGHTS, Fingerprint
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.keep_ranks import CannotStay, CanStay
 from holdfast.proto.lost_peer import NEWS_LEASES
-from holdfast.proto.messages import Committed, Fence, Form, Holds, Join, Keep, Restored
+from holdfast.proto.messages import Committed, Fence, Form, Holds, Join, Keep, RestartPolicy, Restored
 from holdfast.proto.nonfinite import NonFinite
 from holdfast.proto.recovery.durability import Durability
 from holdfast.runtime.protect.snapshot.snapshots import (
@@ -68,7 +68,7 @@ class ScriptProcess(Process):
     def hello(self) -> None:
         reach_protect = super().hello
         setup_ms = 150.0 if self.incarnation and not self.order.warm else 5.0  # both APIs begin to train at once
-        if self.order.alone:
+        if self.order.policy is RestartPolicy.KEEP_HEALTHY:
             self.soon(reach_protect, setup_ms)
         else:
             self.soon(lambda: self.world.stores.meet(self, self.order.store, 0, reach_protect), setup_ms)
@@ -111,7 +111,7 @@ class ScriptProcess(Process):
 
     def report(self, generation: int) -> Join:
         if self.world.scenario.keep_ranks:
-            alone = self.order.alone and not self.group
+            alone = self.order.policy is RestartPolicy.KEEP_HEALTHY and not self.group
             self.say(CanStay(generation, REJOIN_S, self.order.store if alone else ""))
         if self.aborted or self.incarnation:
             self.live = NO_STEP

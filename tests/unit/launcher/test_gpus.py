@@ -17,18 +17,18 @@ from holdfast.proto.lease import Phase
 
 LIMITS = Limits()
 LONG_NS = LIMITS.device_ns + 1
-STALLED = Sample(hello=True, phase=Phase.SCRIPT, together=True, device_stall_ns=LONG_NS)
+STALLED = Sample(hello=True, phase=Phase.SCRIPT, own_loop=True, device_stall_ns=LONG_NS)
 
 
 @pytest.mark.parametrize("phase", [Phase.FORWARD, Phase.WAITING, Phase.RECOVERING])
 def test_a_trainers_stalled_gpu_is_hung_after_the_limit(phase):
-    sample = replace(STALLED, phase=phase, together=False)
+    sample = replace(STALLED, phase=phase, own_loop=False)
     assert (judge(sample, LIMITS).health, judge(sample, LIMITS).option) == (Health.HUNG, "--lease-device")
     assert judge(replace(sample, device_stall_ns=LIMITS.device_ns), LIMITS).health is Health.ALIVE
     assert judge(replace(sample, debugged=True), LIMITS).health is Health.ALIVE
 
 
-@pytest.mark.parametrize("sample", [STALLED, replace(STALLED, phase=Phase.USER, together=False)])
+@pytest.mark.parametrize("sample", [STALLED, replace(STALLED, phase=Phase.USER, own_loop=False)])
 def test_a_gpu_in_the_users_code_is_left_to_the_coordinator(sample):
     assert judge(sample, LIMITS).health is Health.ALIVE
 

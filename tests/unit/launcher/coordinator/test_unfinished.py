@@ -8,7 +8,7 @@ from holdfast.launcher.agent.ranks.failure_detector import Milestone, ends_early
 from holdfast.launcher.coordinator.events import rank_events
 from holdfast.launcher.coordinator.generation import start
 from holdfast.launcher.coordinator.script.restart import IDLE_RESTARTS
-from holdfast.proto.messages import JobDone, RankExited, StopJob
+from holdfast.proto.messages import JobDone, RankExited, RestartPolicy, StopJob
 
 from support.coordinator import Cluster, of
 
@@ -38,7 +38,7 @@ def test_a_rank_that_has_left_is_named_when_another_one_needs_it() -> None:
 def test_restarts_that_no_agent_counts_are_limited_until_a_new_step_is_committed() -> None:
     cluster = Cluster(1)
     job = cluster.job
-    job.membership.together = True
+    job.membership.policy = RestartPolicy.RESTART_ALL
 
     def restarts(count: int) -> list:
         return [one for _ in range(count) for one in of(StopJob, start.fall_back(job, cluster.now_ns, "no reason"))]

@@ -11,7 +11,7 @@ from holdfast.launcher.agent.ranks.replacer import Replacer
 from holdfast.launcher.agent.ranks.spawner import Spawner
 from holdfast.launcher.agent.ranks.watcher import Slot, SlotState
 from holdfast.launcher.options import JobOptions
-from holdfast.proto.messages import Adopt
+from holdfast.proto.messages import Adopt, RestartPolicy
 
 
 class Agent:
@@ -39,7 +39,8 @@ class Agent:
         self.started.append((slot.rank, slot.incarnation, self.spawner.store))
 
     def order(self, rank, incarnation, store, alone=False):
-        self.replacer.adopt(Adopt(0, rank, incarnation, True, store, (2, 0, 1), 2, 0, alone))
+        policy = RestartPolicy.KEEP_HEALTHY if alone else RestartPolicy.RESTART_ALL
+        self.replacer.adopt(Adopt(0, rank, incarnation, policy, store, (2, 0, 1), 2, 0))
 
 
 @pytest.mark.parametrize("alone", [True, False])

@@ -17,7 +17,7 @@ from holdfast.launcher.observe.screen import dashboard
 from holdfast.launcher.options import Limits
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Fence, StopJob
+from holdfast.proto.messages import Fence, RestartPolicy, StopJob
 from holdfast.proto.stalls import JOB_HUNG, KillRank, RecordedCollective, Stalls, Whereabouts
 
 from support.coordinator import Cluster, S, event, of
@@ -55,9 +55,9 @@ DOWNLOADING = varied(idle, {"quiet_s": 0})
 
 
 class Stalled(Cluster):
-    def __init__(self, together=True):
+    def __init__(self, policy=RestartPolicy.RESTART_ALL):
         super().__init__()
-        self.job.membership.together = together
+        self.job.membership.policy = policy
 
     def watch(self, *ranks, until_s=600, steps=(5, 5, 5), every_s=1):
         """Report until the detector intervenes. Returns when it did, or None, and all its actions."""
@@ -103,7 +103,7 @@ def test_a_deadlock_restarts_a_scripts_ranks():
 
 @pytest.mark.parametrize("odd", [receiving("steps"), BARRIER])
 def test_a_deadlock_replaces_only_a_trainers_odd_rank(odd):
-    _, actions = Stalled(together=False).watch(receiving(), odd, receiving())
+    _, actions = Stalled(policy=RestartPolicy.REPLACE_ONE).watch(receiving(), odd, receiving())
     assert [order.rank for order in of(KillRank, actions)] == [1]
 
 
@@ -115,7 +115,7 @@ def test_a_deadlock_replaces_only_a_trainers_odd_rank(odd):
     ],
 )
 def test_a_stuck_link_is_named_and_costs_a_trainer_no_process(ranks):
-    _, actions = Stalled(together=False).watch(*ranks)
+    _, actions = Stalled(policy=RestartPolicy.REPLACE_ONE).watch(*ranks)
     assert event(actions, "hang")["links"] == [{"sender": 1, "receiver": 2}]
     assert (len(of(Fence, actions)), of(KillRank, actions)) == (1, [])
 
@@ -152,9 +152,9 @@ def test_nothing_is_decided_while_a_host_is_silent():
     assert cluster.watch(waiting(), BARRIER, until_s=60)[0] is None
 
 
-@pytest.mark.parametrize("together", [True, False])
-def test_a_hang_that_returns_at_the_same_place_stops_the_job(together):
-    cluster = Stalled(together)
+@pytest.mark.parametrize("policy", [RestartPolicy.RESTART_ALL, RestartPolicy.REPLACE_ONE])
+def test_a_hang_that_returns_at_the_same_place_stops_the_job(policy):
+    cluster = Stalled(policy)
     for step in (5, 6):
         assert not of(StopJob, cluster.watch(receiving(), BARRIER, receiving(), steps=(step,) * 3)[1])
         cluster.recover()
@@ -164,13 +164,13 @@ def test_a_hang_that_returns_at_the_same_place_stops_the_job(together):
 
 
 def test_a_lost_order_is_repeated_and_is_no_second_hang():
-    cluster = Stalled(together=False)
+    cluster = Stalled(policy=RestartPolicy.REPLACE_ONE)
     for _ in range(4):
         assert of(KillRank, cluster.watch(receiving(), BARRIER, receiving())[1])
 
 
 def test_a_link_that_keeps_sticking_is_not_blamed_on_the_script():
-    cluster = Stalled(together=False)
+    cluster = Stalled(policy=RestartPolicy.REPLACE_ONE)
     stops = []
     for _ in range(3):
         stops.append(of(StopJob, cluster.watch(receiving(sent={1: 1}), receiving(), receiving())[1]))

@@ -9,7 +9,7 @@ from holdfast.launcher.coordinator.events import host_events, rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Action, Record
 from holdfast.proto.keep_ranks import CannotStay, CanStay
-from holdfast.proto.messages import Adopt, Form, Hello, Join, RankExited, Restored
+from holdfast.proto.messages import Adopt, Form, Hello, Join, RankExited, RestartPolicy, Restored
 
 from support.coordinator import S, host, of
 
@@ -35,7 +35,9 @@ class Script:
         job, actions = self.job, list[Action]()
         for rank in ranks:
             if not (record := job.ranks[rank]).connected:
-                rank_events.on_rank_hello(job, S, Hello(rank, record.incarnation, 1, record.host, 3, together=True))
+                rank_events.on_rank_hello(
+                    job, S, Hello(rank, record.incarnation, 1, record.host, 3, policy=RestartPolicy.RESTART_ALL)
+                )
             if self.offer:
                 self.say(rank, CanStay(job.membership.generation, PATIENCE_S, store))
             own = {"incarnation": record.incarnation, "snapshot_every": 1}
@@ -66,7 +68,7 @@ class Script:
 
 
 def started(actions: list[Action]) -> list[tuple[int, bool]]:
-    return [(one.rank, one.alone) for one in of(Adopt, actions)]
+    return [(one.rank, one.policy is RestartPolicy.KEEP_HEALTHY) for one in of(Adopt, actions)]
 
 
 def test_only_the_lost_rank_starts_and_all_meet_in_its_store_time_after_time() -> None:

@@ -19,6 +19,7 @@ from holdfast.proto.messages import (
     Join,
     RankExited,
     RankStarted,
+    RestartPolicy,
     Retire,
     StopJob,
 )
@@ -49,7 +50,16 @@ class Script:
             rank_events.on_rank_hello(
                 self.job,
                 S,
-                Hello(rank, slot.incarnation, 1, slot.host, self.job.membership.world_size, 0, live, together=True),
+                Hello(
+                    rank,
+                    slot.incarnation,
+                    1,
+                    slot.host,
+                    self.job.membership.world_size,
+                    0,
+                    live,
+                    policy=RestartPolicy.RESTART_ALL,
+                ),
             )
         for rank, slot in self.job.ranks.items():
             held = {rank: self.held.get(rank, frozenset[int]())}
@@ -75,7 +85,7 @@ class Script:
 def orders(actions: list[Action]) -> list[tuple[int, int, str]]:
     """Rank, incarnation and store of each."""
     adopts = [action for action in actions if isinstance(action, Adopt)]
-    assert all(adopt.together for adopt in adopts)
+    assert all(adopt.policy.coordinated for adopt in adopts)
     return [(adopt.rank, adopt.incarnation, adopt.store) for adopt in adopts]
 
 

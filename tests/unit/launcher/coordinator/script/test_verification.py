@@ -9,7 +9,18 @@ from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.events import rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Record
-from holdfast.proto.messages import Announce, Fingerprint, Form, Hello, Holds, Join, RankExited, Restored, StopJob
+from holdfast.proto.messages import (
+    Announce,
+    Fingerprint,
+    Form,
+    Hello,
+    Holds,
+    Join,
+    RankExited,
+    RestartPolicy,
+    Restored,
+    StopJob,
+)
 from holdfast.runtime.device.backend import CpuDevice
 from holdfast.runtime.protect.snapshot.fingerprints import Fingerprinter, sample
 from holdfast.runtime.state.owner import Entry
@@ -29,7 +40,9 @@ class Script:
         """Returns the step that the ranks resume from."""
         job, incarnation = self.coordinator, self.coordinator.membership.generation
         for rank in RANKS:
-            self.actions += rank_events.on_rank_hello(job, 1, Hello(rank, incarnation, 1, 0, 2, together=True))
+            self.actions += rank_events.on_rank_hello(
+                job, 1, Hello(rank, incarnation, 1, 0, 2, policy=RestartPolicy.RESTART_ALL)
+            )
         for rank in RANKS:
             joined = Join(rank, live, (rank,), {rank: frozenset(steps)}, frozenset(disk), incarnation=incarnation)
             self.actions += rank_events.on_join(
