@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from .processes import tell
+from holdfast.proto.log import job_log
 
 
 class EventLog:
@@ -42,7 +42,7 @@ class EventLog:
 
     def _failed(self, error: OSError) -> None:
         if not self._torn:
-            tell(f"cannot write the event log: {error}")
+            job_log.warning(f"cannot write the event log: {error}")
         self._torn = True
 
 

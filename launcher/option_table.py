@@ -17,6 +17,7 @@ from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.limits import DURATION_S
 from holdfast.proto.inputs.values import argument_type, parse_duration
+from holdfast.proto.log import LEVELS
 from holdfast.proto.recovery.fallback import MODES
 
 from .options import DEFAULT, JobOptions
@@ -286,6 +287,7 @@ GROUPS: Final = {
         ),
     ),
     "monitoring and testing": (
+        Option("--log-level", tuple(LEVELS), f"how much Holdfast prints (default: {env.LOG_LEVEL}, or info)"),
         Option("--job-id", "ID", "name of the job (default: random)"),
         Option("--events", "FILE", "event log, or 'none' to disable it (default: in the run's folder)"),
         Option(

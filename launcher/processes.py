@@ -17,14 +17,12 @@ import ctypes
 import os
 import signal
 import subprocess
-import sys
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Final
 
-from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.linux import ProcessHandle
 
 _PR_SET_CHILD_SUBREAPER: Final = 36
@@ -246,11 +244,3 @@ def as_typed(path: Path | str) -> str:
         return os.path.relpath(path)
     except OSError:
         return str(path)
-
-
-def tell(line: str) -> None:
-    """Print one line for the operator on stderr. A closed stderr is ignored, because it must not end the job."""
-    text = printable(line, keep="\n\t")
-    with contextlib.suppress(OSError, ValueError):
-        sys.stderr.write(f"[holdfast] {text}\n")  # a single write, because ranks print to the same stream
-        sys.stderr.flush()

@@ -35,6 +35,7 @@ HOST_LEASE: Final = "HOLDFAST_HOST_LEASE"  # --host-lease, in seconds
 REJOIN_TIMEOUT: Final = "HOLDFAST_REJOIN_TIMEOUT"  # seconds that a rank may take to rejoin under --keep-ranks
 SETUP_ALONE: Final = "HOLDFAST_SETUP_ALONE"  # "1": this process runs the script's setup from its rank's record
 ALL_ALONE: Final = "restart"  # a value of SETUP_ALONE: all ranks do, and then meet at MASTER_ADDR:MASTER_PORT
+LOG_LEVEL: Final = "HOLDFAST_LOG_LEVEL"  # --log-level
 REPORT: Final = "HOLDFAST_REPORT"  # set by the user; "0": no report is written when a job ends
 VERIFY: Final = "HOLDFAST_VERIFY"  # set by the user; "on", "passive" or "off": how recoveries are verified
 CHECK_FINITE: Final = "HOLDFAST_CHECK_FINITE"  # set by the user; "off": a script's state may contain NaNs

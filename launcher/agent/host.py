@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, Final
 
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
+from holdfast.proto.log import job_log
 from holdfast.proto.messages import JobDone
 from holdfast.proto.net.channel import verified
 from holdfast.proto.net.tls.credentials import check_tls, tls_options
@@ -27,7 +28,7 @@ from .. import job_registry
 from ..coordinator_client import ControlClient
 from ..event_log import claim
 from ..messages import Host
-from ..processes import become_subreaper, tell
+from ..processes import become_subreaper
 from .control.client import CoordinatorSession, Hooks
 from .control.liveness_port import Ending, LivenessPort, farewell
 from .event_loop import Loop
@@ -226,7 +227,7 @@ class HostServices:
         with contextlib.suppress(ConfigError):  # _register() warns
             cleanup += [job_registry.path_of(self.job)] if site.leads else []
         # A job that started on one host gets its first parity in mid-run. A problem then is logged, not fatal.
-        daemons.start_others(cleanup, tell if site.hosts == 1 else lambda why: self.supervisor.refuse(why))
+        daemons.start_others(cleanup, job_log.warning if site.hosts == 1 else lambda why: self.supervisor.refuse(why))
         self._first_leader = self._first_leader or daemons.coordinator.address
         devices = HostDevices(self.name, site.capacity, gpu_names(os.environ), self.run.folder)
         parts.session = self._make_session(devices)
@@ -234,7 +235,7 @@ class HostServices:
         self._connect(parts.supervisor)
         self._start_standbys(parts.supervisor)
         if self._register(self._first_leader) and (moved := job_registry.relocation()):
-            tell(f"warning: {moved}")
+            job_log.warning(f"warning: {moved}")
         self._start_threads()
 
     def _make_session(self, devices: HostDevices) -> CoordinatorSession:
@@ -299,7 +300,7 @@ class HostServices:
                 supervisor.spawner.warm = WarmStandbys(self._parts.loop, self.session.say)
             return
         if options.warm_standbys:
-            tell("warning: with --numa-binding, warm standbys need OMP_NUM_THREADS to be set")
+            job_log.warning("warning: with --numa-binding, warm standbys need OMP_NUM_THREADS to be set")
         if self.run.fork_server is not None:
             self.run.fork_server.close()  # the fork server that was started early is not needed
 
@@ -348,6 +349,6 @@ class HostServices:
         try:
             job_registry.publish(self.job, address, self.token, self.run.events)
         except (OSError, ConfigError) as error:  # a full disk or a logout; training does not need the entry
-            tell(f"holdfast status on this host will not find the coordinator at {address}: {error}")
+            job_log.warning(f"holdfast status on this host will not find the coordinator at {address}: {error}")
             return False
         return True

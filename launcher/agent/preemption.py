@@ -13,7 +13,9 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from ..processes import kill_group, tell
+from holdfast.proto.log import job_log
+
+from ..processes import kill_group
 from .event_loop import Loop
 
 POLL_S: Final = 0.5
@@ -40,7 +42,7 @@ class Preemption:
 
     def _poll(self, loop: Loop) -> None:
         if notice := self.notice():
-            tell(f"stop notice: {notice}")
+            job_log.warning(f"stop notice: {notice}")
             os.kill(os.getpid(), signal.SIGTERM)
         else:
             self.start(loop)
@@ -55,7 +57,7 @@ class Preemption:
                 return "--preemption-command exited with 0"
             if code in CANNOT_RUN and not self._warned:
                 self._warned = True
-                tell(f"warning: the shell cannot run --preemption-command {self._command!r} (exit {code})")
+                job_log.warning(f"warning: the shell cannot run --preemption-command {self._command!r} (exit {code})")
             if code is not None or time.monotonic() > self._deadline:
                 self.close()
         elif self._command:
@@ -102,5 +104,5 @@ class TimeLimit:
         if left_s > self._grace_s or not self._has_state():
             loop.later(1.0, lambda: self._poll(loop))
         elif not self._is_ending():
-            tell(f"the allocation ends in {left_s:.0f} s: stopping")
+            job_log.warning(f"the allocation ends in {left_s:.0f} s: stopping")
             os.kill(os.getpid(), signal.SIGTERM)

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from holdfast.proto.errors import ConfigError, HoldfastError
+from holdfast.proto.log import job_log
 
 from ..options import JobOptions
-from ..processes import tell
 from .exit_code import OnDisk
 from .forkserver.import_env import Setting
 from .forkserver.standby_pool import ForkServer
@@ -109,7 +109,7 @@ def ensure_temporary_folder() -> None:
         if not os.access("/dev/shm", os.W_OK):
             raise ConfigError("no temporary folder can be written: set TMPDIR to a writable folder") from None
         os.environ["TMPDIR"] = "/dev/shm"
-        tell("warning: no temporary folder can be written; using /dev/shm instead (see TMPDIR)")
+        job_log.warning("warning: no temporary folder can be written; using /dev/shm instead (see TMPDIR)")
 
 
 def _try_log(folder: Path) -> None:
@@ -156,7 +156,7 @@ class RunFolder:
         except OSError as error:
             self._made.append(parent := Path(tempfile.mkdtemp(prefix="holdfast-runs-")))
             folder = self._make(parent / job)
-            tell(f"warning: cannot write {wanted}: {error.strerror}; using {parent} instead (see --log-dir)")
+            job_log.warning(f"warning: cannot write {wanted}: {error.strerror}; using {parent} instead (see --log-dir)")
         return folder
 
     def _make(self, path: Path) -> Path:

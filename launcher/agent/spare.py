@@ -16,9 +16,9 @@ from typing import Any, Final
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, PeerLost, TryAgain
+from holdfast.proto.log import job_log
 
 from ..coordinator_client import ControlClient
-from ..processes import tell
 from .host import HostServices
 from .host_spec import Site
 from .ranks.spawner import Program, may_fork, python_argv
@@ -56,9 +56,9 @@ def _await_job(endpoint: str, admission: Admission, timeout_s: float) -> Bootstr
     logged = False
     while (found := running(endpoint, admission, spare=True, timeout_s=timeout_s)) is None:
         if not logged:
-            tell(f"this spare is waiting for a job at the rendezvous {endpoint}")
+            job_log.info(f"this spare is waiting for a job at the rendezvous {endpoint}")
             logged = True
-        threading.Event().wait(WAIT_S)
+        time.sleep(WAIT_S)
     return found
 
 
@@ -109,7 +109,7 @@ def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) ->
                 raise view.stop
             if not known and host.index >= 0:
                 known = True
-                tell(f"job {host.job} is running: this host is ready to take ranks")
+                job_log.info(f"job {host.job} is running: this host is ready to take ranks")
             if not known and time.monotonic() - since > WELCOME_S:  # there is no other known host to ask
                 raise TryAgain(f"the coordinator at {bootstrap.coordinator} disappeared while this host was joining")
             woken.wait(POLL_S)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import threading
 import time
 from dataclasses import dataclass, replace
 from typing import Final
@@ -120,9 +119,9 @@ def _slow(job: JobUnderTest, fault: PlannedFault, before: Status) -> bool:
             for rank in ranks:
                 stack.callback(rank.resume)
                 rank.suspend()
-            threading.Event().wait(STOPPED_S)
+            time.sleep(STOPPED_S)
             seen |= any(rank.status() == psutil.STATUS_STOPPED for rank in ranks)
-        threading.Event().wait(RUNNING_S)
+        time.sleep(RUNNING_S)
     return seen
 
 
@@ -168,7 +167,7 @@ def _lose_hosts(job: JobUnderTest, fault: PlannedFault, deadline_s: float) -> bo
         try:
             hosts.partition(set(fault.targets))
             # not job.watch(): polling an unreachable coordinator would extend the fault
-            threading.Event().wait(fault.hold_s)
+            time.sleep(fault.hold_s)
         finally:
             hosts.heal()
         return True

@@ -12,7 +12,6 @@ import contextlib
 import os
 import secrets
 import subprocess
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -166,7 +165,7 @@ class JobUnderTest:
         while self.running() and (left_s := until - time.monotonic()) > 0:
             if (status := self.status()) is not None and accept(status):
                 return status
-            threading.Event().wait(min(POLL_S, left_s))
+            time.sleep(min(POLL_S, left_s))
         return None
 
     def watch(self, seconds: float) -> bool:

@@ -18,6 +18,7 @@ from typing import Any, Final, NoReturn
 from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.terminal import discard, prepare_streams, printable
+from holdfast.proto.log import terminal
 
 COMMANDS: Final = {
     "run": ("holdfast.launcher.cli.run", "run a training script (accepts torchrun's arguments)"),
@@ -92,7 +93,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         return _find("version" if arguments[0] == "--version" else arguments[0])(arguments[1:])
     except ConfigError as error:
-        print(f"holdfast: error: {printable(str(error))}", file=sys.stderr)
+        terminal.error(f"error: {error}")
         return error.exit_code
     except OSError as error:
         if arguments[0] == "run":  # `holdfast run` reports every expected failure itself

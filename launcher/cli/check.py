@@ -23,6 +23,7 @@ from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.values import duration_argument, path_argument
+from holdfast.proto.log import job_log
 
 from ..check.compare import commits, compare_recovered, compare_unbroken, step_count
 from ..check.kills import plan_kills, steps_needed, unfired
@@ -167,7 +168,7 @@ def _quoted(ended: TracedRun) -> str:
 
 
 def _progress(text: str) -> None:
-    print(f"[holdfast] {text}", file=sys.stderr, flush=True)
+    job_log.warning(text)
 
 
 @contextlib.contextmanager

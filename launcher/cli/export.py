@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import re
 import sys
-import threading
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -64,7 +63,7 @@ def _scalars(run: RunRecords, steps: range, folder: Path, *, follow: bool) -> No
             writer.add(run.refresh(), _chosen(run, steps, read))
             if not follow or run.model.outcome(now - PATIENCE_S) not in LIVE:
                 return
-            threading.Event().wait(FOLLOW_S)
+            time.sleep(FOLLOW_S)
 
 
 def main(argv: Sequence[str]) -> int:

@@ -30,9 +30,9 @@ from holdfast.proto import env
 from holdfast.proto import exit_codes as exits
 from holdfast.proto.children.sitecustomize import DECLINED, watching
 from holdfast.proto.errors import HoldfastError
+from holdfast.proto.log import job_log, terminal
 
 from ..agent.run_context import LocalRun
-from ..processes import tell
 from .inner_command import UserCommand
 
 MODULE: Final = "holdfast.launcher.cli.handover"
@@ -138,9 +138,13 @@ class Handover:
         command, fields = self._command, self._request.fields
         name = os.path.basename(command.program[0])
         if "ranks" in fields:
-            tell(f"{name} asks Lightning for {fields['ranks']} devices: starting it again as {fields['ranks']} ranks")
+            job_log.info(
+                f"{name} asks Lightning for {fields['ranks']} devices: starting it again as {fields['ranks']} ranks"
+            )
             _become([*RUN, f"--nproc-per-node={fields['ranks']}", *command.argv], command.environment, self._ignored)
-        tell(f"{name} starts {fields['launcher']}: starting it again, with holdfast run in place of that launcher")
+        job_log.info(
+            f"{name} starts {fields['launcher']}: starting it again, with holdfast run in place of that launcher"
+        )
         program = [*(["-m"] if command.is_module else []), *command.program]
         options = [word for word in command.options if word != "--"]
         task = json.dumps([program, options, self._has_checkpoints])
@@ -203,7 +207,7 @@ def supervise(program: Sequence[str], options: Sequence[str], has_checkpoints: b
         if (request := _next_request(listener)) is None:
             continue
         if codes and has_checkpoints:
-            print(f"holdfast: error: {SECOND_JOB}", file=sys.stderr)
+            terminal.error(f"error: {SECOND_JOB}")
         codes.append(exits.USAGE if codes and has_checkpoints else _run_job(request, options, signals))
         if not signals:
             request.close(str(codes[-1]).encode())
@@ -215,7 +219,7 @@ def supervise(program: Sequence[str], options: Sequence[str], has_checkpoints: b
         parent.kill()
         return (codes[-1] if codes else 0) or exits.AGAIN
     if not codes:
-        tell("warning: the program started no launcher this time, so nothing was protected")
+        job_log.warning("warning: the program started no launcher this time, so nothing was protected")
     return _exit_code(parent) and ((codes[-1] if codes else 0) or _exit_code(parent))
 
 

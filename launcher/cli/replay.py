@@ -24,6 +24,7 @@ from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.log import job_log
 from holdfast.proto.recovery.fallback import MODES
 from holdfast.proto.replay import Expected, ReplayRequest, TrainerRecord
 
@@ -41,7 +42,6 @@ from ..observe.replay_record import (
     read_values,
 )
 from ..observe.summary import counted
-from ..processes import tell
 from .values import OneLineParser, at_least
 
 NONE: Final = "none"
@@ -122,7 +122,9 @@ def _command(recorded: RecordedCommand | None, given: Sequence[str], model: RunM
         if not (argv := given[is_module:]):
             raise ConfigError("-m needs the name of a module")
         if recorded is None:
-            tell("the run has no record of its command, numerics or gradient norms, so only losses can be compared")
+            job_log.warning(
+                "the run has no record of its command, numerics or gradient norms, so only losses can be compared"
+            )
             recorded = RecordedCommand((), False, "", variables={"WORLD_SIZE": str(len(model.ranks) or 1)})
         return replace(recorded, argv=argv, is_module=is_module, cwd=os.getcwd())
     if recorded is None:
@@ -143,7 +145,7 @@ def _check_script(command: RecordedCommand) -> list[str]:
         raise ConfigError(f"cannot find {name} from {command.cwd}: {SCRIPT_HINT}")
     if command.script_digest in ("", digest_of_script(script)):
         return []
-    tell(f"warning: {name} has changed since the run; replaying the current version")
+    job_log.warning(f"warning: {name} has changed since the run; replaying the current version")
     return [f"{name} has changed since the run"]
 
 
@@ -217,7 +219,7 @@ def _trainers(records: RunRecords, arguments: argparse.Namespace, variables: Map
         else:
             start, path = choose_start(_checkpoints(records, variables, trainer), step, began)
             if count == 1 and (gone := [one for one in model.checkpoint_steps if start < one < step]):
-                tell(
+                job_log.warning(
                     f"the checkpoint of step {max(gone)} was pruned or moved, so the replay starts at step {start + 1}"
                 )
         wanted = {number: values for number, values in steps.items() if start < number <= step}
@@ -261,7 +263,7 @@ def main(argv: Sequence[str]) -> int:
         raise ConfigError(f"cannot look for the run's checkpoints: {error}") from None
     os.chdir(command.cwd)
     doubts = _check_script(command)
-    tell(f"replaying step {arguments.step} of {records.model.job}: {shlex.join(command.argv)}")
+    job_log.info(f"replaying step {arguments.step} of {records.model.job}: {shlex.join(command.argv)}")
     with tempfile.TemporaryDirectory(prefix="holdfast-replay-") as scratch:
         request = ReplayRequest(
             step=arguments.step,

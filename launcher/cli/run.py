@@ -37,6 +37,7 @@ from holdfast.proto.compat.torch_table import PYTHON, TORCH
 from holdfast.proto.errors import ConfigError, HoldfastError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.terminal import discard, printable
+from holdfast.proto.log import LEVELS, apply_level, job_log
 
 from .. import job_registry, scheduler_env
 from ..agent import torch_compat
@@ -49,7 +50,6 @@ from ..agent.run_context import LocalRun, RunFolder, ensure_temporary_folder
 from ..agent.services.checkpoint_options import Saving, check_history, plan_saving
 from ..event_log import EventLog
 from ..option_table import OPTIONS
-from ..processes import tell
 from .arguments import job_options, parse_on_cluster, plan_admission, tls_variables, unused_run_options
 from .handover import Handover
 from .inner_command import UserCommand, check_conflicts, unwrap
@@ -111,6 +111,11 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
         ConfigError: An option is invalid, or conflicts with another.
     """
     arguments = parse_on_cluster(build_parser(), argv, os.environ)
+    if arguments.log_level:
+        os.environ[env.LOG_LEVEL] = arguments.log_level
+    if (level := os.environ.get(env.LOG_LEVEL)) and level.lower() not in LEVELS:
+        raise ConfigError(f"{env.LOG_LEVEL} must be one of {', '.join(LEVELS)}, got {level!r}")
+    apply_level()
     options = job_options(arguments)
     _check_versions(arguments)
     os.environ.update(tls_variables(arguments, os.environ))
@@ -132,7 +137,7 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     local = is_local_job(arguments, most)
     admission = plan_admission(arguments, os.environ, several=most > 1 and not local)
     if unused:
-        tell(f"warning: {'; '.join(unused)}")
+        job_log.warning(f"warning: {'; '.join(unused)}")
     return arguments, LocalRun(
         options=options, admission=admission, local=local, saving=saving, settings=settings.given, end_time=end_time
     )
@@ -146,7 +151,7 @@ def _check_versions(arguments: argparse.Namespace) -> None:
     if arguments.keep_ranks or arguments.warm_standbys:
         TORCH.require(features.REBUILDABLE_GROUPS)
     for warning in filter(None, (untested("Python", platform.python_version(), *PYTHON), TORCH.warning())):
-        tell(f"warning: {warning}")
+        job_log.warning(f"warning: {warning}")
 
 
 def _check_torchrun(arguments: argparse.Namespace) -> tuple[int, int, int]:
@@ -213,13 +218,13 @@ def _settings(arguments: argparse.Namespace) -> Settings:
     if (arguments.standbys or imports_torch_first) and not arguments.no_python:
         settings = settings_of_program(script, is_module=arguments.module)
     if settings.open and imports_torch_first:
-        tell(
+        job_log.warning(
             f"warning: {script} sets {settings.open} at run time, but --protect, --warm-standbys and --keep-ranks "
             "import torch before the script starts; set the variable outside the script"
         )
         return replace(settings, open="")
     if settings.open:
-        tell(
+        job_log.warning(
             f"{script} sets {settings.open} at run time, and torch reads it on import, so ranks start as fresh "
             "processes, which takes seconds; set the variable outside the script to avoid this"
         )
@@ -361,7 +366,9 @@ def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:
         least = least if run.options.max_hosts else max(least, 2)  # only an elastic job grows from one host
         met = rendezvous.meet(least, most, int(last_call[1]) if last_call else LAST_CALL_S, spare=arguments.spare)
         if isinstance(met, int):
-            tell(f"job {run_id} has already ended with exit code {met}; use another --rdzv-id to start a new one")
+            job_log.warning(
+                f"job {run_id} has already ended with exit code {met}; use another --rdzv-id to start a new one"
+            )
             raise Stopped(met)
         if isinstance(met, Bootstrap):
             serve(arguments, run, met)

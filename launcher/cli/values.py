@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NoReturn
@@ -12,9 +11,9 @@ from typing import Final, NoReturn
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.limits import InputError, excerpt
-from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.text import read_text as read_text_file
 from holdfast.proto.inputs.values import duration_argument, parse_number
+from holdfast.proto.log import terminal
 
 from ..chaos.schedule import torn_lines
 
@@ -127,7 +126,7 @@ def read_record(option: str, path: str | Path) -> str:
     if torn := torn_lines(text):
         others = f" and {len(torn) - 1} more are" if torn[1:] else " is"
         warning = f"{option} {path}: line {torn[0]}{others} incomplete (crash or full disk?) and will be skipped"
-        print(f"holdfast: warning: {printable(warning)}", file=sys.stderr)
+        terminal.warning(f"warning: {warning}")
     return text
 
 

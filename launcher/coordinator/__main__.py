@@ -31,6 +31,7 @@ import grpc.aio
 
 from holdfast.ckpt.ipc import daemon
 from holdfast.proto.gen import control_pb2_grpc
+from holdfast.proto.log import terminal
 from holdfast.proto.net.address import join, split
 from holdfast.proto.net.tls.channels import add_port, call_metadata
 
@@ -120,7 +121,7 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
     except RuntimeError:
         port = 0
     if not port:
-        print(f"holdfast: error: cannot listen on {arguments.bind}: the port is in use", file=sys.stderr)
+        terminal.error(f"error: cannot listen on {arguments.bind}: the port is in use")
         return 2
     await server.start()
     protocol.address = join(split(arguments.bind)[0], port)

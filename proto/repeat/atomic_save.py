@@ -14,11 +14,12 @@ import functools
 import io
 import os
 import shutil
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+
+from ..log import terminal
 
 
 def atomic(save: Callable[..., None], markers: Path, is_spared: Callable[[str], bool]) -> Callable[..., None]:
@@ -58,7 +59,7 @@ def remove_torn(markers: Path) -> None:
                 shutil.rmtree(torn, ignore_errors=True)
             elif os.stat(torn).st_ino == int(marker.suffix[1:]):
                 os.unlink(torn)
-                print(f"holdfast: removed {torn}, because its torch.save() was interrupted", file=sys.stderr)
+                terminal.warning(f"removed {torn}, because its torch.save() was interrupted")
             marker.unlink()
 
 

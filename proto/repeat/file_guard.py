@@ -23,6 +23,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final
 
+from ..log import terminal
 from .journal import SetupJournal
 from .patches import replace_everywhere
 
@@ -89,7 +90,7 @@ class FileGuard:
             self.written.add(path)
             return False
         if path not in self._spared and len(self._spared) < REPORTS:
-            print(f"holdfast: kept {path}, which the repeated setup would have destroyed", file=sys.stderr)
+            terminal.warning(f"kept {path}, which the repeated setup would have destroyed")
         self._spared.add(path)
         return True
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sysconfig
-import threading
+import time
 import traceback
 from collections.abc import Callable
 from pathlib import Path
@@ -60,7 +60,7 @@ class SetupRun:
         if self._repeats and self._guard is not None and os.getpid() == self._pid:
             if not self._joined and not isinstance(error, KeyboardInterrupt):
                 # If another rank is lost, the agent ends this process meanwhile.
-                threading.Event().wait(news_patience_s(error, os.environ))
+                time.sleep(news_patience_s(error, os.environ))
             with contextlib.suppress(OSError, ValueError):
                 (self._folder / f"failed-{self._pid}").write_text(describe(error))
 

@@ -15,7 +15,6 @@ import json
 import os
 import signal
 import sys
-import threading
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -23,6 +22,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from holdfast.ckpt.util.gc_pause import uncollected
+from holdfast.proto.log import job_log
 
 PER_RANK: Final = frozenset(
     ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "CUDA_VISIBLE_DEVICES")
@@ -97,7 +97,7 @@ def import_recorded(recorded: Imported, without: Collection[str]) -> dict[str, s
                 importlib.import_module(name)
             except (Exception, SystemExit) as error:  # the rank will import it itself
                 if name == package:  # a submodule may depend on the script's import order
-                    print(f"[holdfast] standbys cannot preload {name}: {error}", file=sys.stderr)
+                    job_log.warning(f"standbys cannot preload {name}: {error}")
             if not had_driver and driver_is_initialised():
                 wrong[package] = f"importing {name} initialises the GPU's driver"
             elif _has_new_thread(threads):
@@ -174,7 +174,7 @@ def _has_new_thread(before: set[str]) -> bool:
     os.waitpid(child, 0)
     until = time.monotonic() + THREAD_END_S
     while not _threads() <= before and time.monotonic() < until:
-        threading.Event().wait(0.005)
+        time.sleep(0.005)
     return not _threads() <= before
 
 

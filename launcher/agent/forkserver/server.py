@@ -32,6 +32,7 @@ from typing import Any, Final, NoReturn
 from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.util.gc_pause import uncollected
 from holdfast.proto.linux import ProcessHandle
+from holdfast.proto.log import job_log
 
 from .import_env import apply
 from .recorded_imports import Imported, driver_is_initialised, import_recorded, script_arguments
@@ -75,11 +76,11 @@ def preload(modules: Sequence[str], argv: Sequence[str] = ()) -> str | None:
                 importlib.import_module(name)
         except (Exception, SystemExit) as error:  # a user's module may raise anything, and must not prevent the others
             if name in modules or not isinstance(error, ImportError):
-                print(f"[holdfast] standbys cannot preload {name}: {error}", file=sys.stderr)
+                job_log.warning(f"standbys cannot preload {name}: {error}")
         if name in modules and not was_initialised and driver_is_initialised():
             wrong[name] = "it initialises the GPU's driver"
         if name in modules and wrong:
-            print(f"[holdfast] standbys cannot preload {name}: {wrong.popitem()[1]}", file=sys.stderr)
+            job_log.warning(f"standbys cannot preload {name}: {wrong.popitem()[1]}")
             return name
     return None
 
@@ -184,7 +185,7 @@ def warm_up() -> None:
     try:
         _tiny_step()
     except Exception as error:  # a real problem will show again in the user's own code
-        print(f"[holdfast] standby not warmed up: {type(error).__name__}: {error}", file=sys.stderr)
+        job_log.warning(f"standby not warmed up: {type(error).__name__}: {error}")
 
 
 @contextlib.contextmanager
@@ -302,7 +303,7 @@ def main() -> NoReturn:
     def learn(descriptor: int) -> None:
         if wrong := _import_listed(descriptor, arguments.without):
             for package, why in sorted(wrong.items()):
-                print(f"[holdfast] standbys cannot preload {package}: {why}", file=sys.stderr)
+                job_log.warning(f"standbys cannot preload {package}: {why}")
             os.set_inheritable(descriptor, True)
             restart_without(wrong, "--recorded", str(descriptor))
         os.close(descriptor)

@@ -26,9 +26,10 @@ from typing import Final
 
 from holdfast.ckpt.ipc.daemon import stop_signals_blocked
 from holdfast.proto.linux import memory_file
+from holdfast.proto.log import job_log
 
 from ...option_table import OPTIONS
-from ...processes import AdoptedProcess, RankHandler, append_logs, is_stopped, kill_group, tell
+from ...processes import AdoptedProcess, RankHandler, append_logs, is_stopped, kill_group
 from ..event_loop import Loop
 from .import_env import Setting, settings_of_program
 from .recorded_imports import Imported
@@ -407,7 +408,7 @@ class StandbyPool:
             return
         stopped = set(filter(is_stopped, self.pids))
         for pid in stopped & before:
-            tell(f"the fork server or one of its standbys is stopped (process {pid}); killing it")
+            job_log.warning(f"the fork server or one of its standbys is stopped (process {pid}); killing it")
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         self._loop.later(STOPPED_S, partial(self._kill_stopped, control, stopped))
@@ -427,7 +428,7 @@ class StandbyPool:
         # The server never sends anything, so a readable socket means that it has exited.
         self._stop_fork_server()
         if self._starts == FORK_SERVER_STARTS:
-            tell("the fork server keeps failing: replacements start as fresh processes until it recovers")
+            job_log.warning("the fork server keeps failing: replacements start as fresh processes until it recovers")
         self._loop.later(min(FORK_SERVER_RETRY_MAX_S, 2.0 ** (self._starts - 1)), self.start)
         self._serve_claim()
         self._on_change()

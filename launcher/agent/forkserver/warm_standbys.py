@@ -19,10 +19,11 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.proto import env
+from holdfast.proto.log import job_log
 from holdfast.proto.repeat import setup
 
 from ...messages import WarmRanks
-from ...processes import AdoptedProcess, RankHandler, tell
+from ...processes import AdoptedProcess, RankHandler
 from ..event_loop import Loop
 from .run_script import Assignment
 from .standby_pool import Standby
@@ -107,7 +108,7 @@ class WarmStandbys:
         """Kill all standbys, because the ranks run their setup together again and replace the records."""
         if self._held and not self._failed:
             why = "are not ready yet" if self._ready() != list(self._held.values()) else "do not cover the new ranks"
-            tell(f"the ranks run the script's setup again, because the warm standbys {why}")
+            job_log.warning(f"the ranks run the script's setup again, because the warm standbys {why}")
         self._failed.clear()
         for local_rank in list(self._held):
             self._remove(local_rank).standby.discard()
@@ -139,7 +140,9 @@ class WarmStandbys:
             why = _last_line(warm.log) if AdoptedProcess(warm.standby.pid).wait() > 0 else "it was killed or exited"
             if where := setup.failure_of(warm.standby.pid, str(warm.log.parent)).partition(": ")[0]:
                 why += f" (the setup failed when repeated: {where})"
-            tell(f"rank {warm.rank} has no warm standby, so the next recovery runs the script's setup: {why}")
+            job_log.warning(
+                f"rank {warm.rank} has no warm standby, so the next recovery runs the script's setup: {why}"
+            )
         self._failed.add(local_rank)
 
     def _report_if_complete(self) -> None:
@@ -151,7 +154,7 @@ class WarmStandbys:
         self._report(WarmRanks(tuple(sorted(one.rank for one in ready)), world_size, nbytes))
         if not self._announced:
             self._announced = True
-            tell(f"warm standbys are ready for {len(ready)} ranks and use {nbytes / 1e6:.0f} MB of host memory")
+            job_log.info(f"warm standbys are ready for {len(ready)} ranks and use {nbytes / 1e6:.0f} MB of host memory")
 
 
 def _set_priority(pid: int, *, background: bool) -> None:

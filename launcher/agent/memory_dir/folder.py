@@ -29,8 +29,9 @@ from typing import Final
 from holdfast.ckpt.memory.memfd import room
 from holdfast.ckpt.universal.disk import Unsynced
 from holdfast.ckpt.universal.folder_moves import is_unfinished, publish
+from holdfast.proto.log import job_log
 
-from ...processes import has_descriptors, tell
+from ...processes import has_descriptors
 
 MEMORY: Final = Path("/dev/shm")
 ROOM_LEAST_BYTES: Final = 256 << 20
@@ -160,7 +161,7 @@ class MemoryFolder:
         found = entries(self.path)
         torn = [entry for entry, complete in self._judged(found) if not complete]
         for entry in torn:
-            tell(f"{entry.path.name} may be incomplete: removed from {self.path}")
+            job_log.warning(f"{entry.path.name} may be incomplete: removed from {self.path}")
             remove(entry.path)
 
     def fill(self, folder: Path) -> None:
@@ -187,7 +188,7 @@ class MemoryFolder:
         with contextlib.suppress(OSError):  # the script reports the error when it writes there
             if not self.root.exists():
                 self.root.mkdir(0o700)
-                tell(f"{self.root} was removed by another process: the checkpoints in it are lost")
+                job_log.warning(f"{self.root} was removed by another process: the checkpoints in it are lost")
             self.path.mkdir(exist_ok=True)
 
     def _judged(self, found: list[OwnCheckpoint]) -> list[tuple[OwnCheckpoint, bool]]:

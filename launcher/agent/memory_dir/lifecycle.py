@@ -11,8 +11,9 @@ from typing import Final
 from holdfast.ckpt.remote.location import Location
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.log import job_log
 
-from ...processes import as_typed, tell
+from ...processes import as_typed
 from ..host_spec import Site
 from ..run_context import LocalRun
 from ..services.checkpoint_options import LATEST, OWN, Saving
@@ -84,7 +85,7 @@ def save_to_disk(memory: MemoryFolder, saving: Saving, run_folder: Path | None) 
     folder = saving.folder or (run_folder if saving.rescue and not memory.ended_well else None)
     if isinstance(folder, Location):
         if run_folder is None and memory.path.is_dir() and any(memory.held().values()):
-            tell(f"the checkpoint in {env.MEMORY} is lost: it can only be saved to a local --checkpoint-dir")
+            job_log.warning(f"the checkpoint in {env.MEMORY} is lost: it can only be saved to a local --checkpoint-dir")
             return False
         folder = run_folder
     if folder is None or not memory.path.is_dir():
@@ -99,10 +100,10 @@ def save_to_disk(memory: MemoryFolder, saving: Saving, run_folder: Path | None) 
         if memory.hosts > 1 or (folder / HOST_COUNT_FILE).exists():
             (folder / HOST_COUNT_FILE).write_text(str(memory.hosts))
     except OSError as error:
-        tell(f"the checkpoint in {env.MEMORY} cannot be saved and is lost: {error}")
+        job_log.warning(f"the checkpoint in {env.MEMORY} cannot be saved and is lost: {error}")
         return False
     advice = f"; continue with --checkpoint-dir {as_typed(folder)} --resume latest"
-    tell(f"{path.name} saved: {path}{'' if memory.ended_well else advice}")
+    job_log.info(f"{path.name} saved: {path}{'' if memory.ended_well else advice}")
     return True
 
 

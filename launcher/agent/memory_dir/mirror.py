@@ -26,8 +26,8 @@ from holdfast.ckpt.ipc.rpc import WIDE, Call, Channel, Server
 from holdfast.ckpt.ipc.sockets import listen
 from holdfast.proto import env
 from holdfast.proto.errors import HoldfastError, JobFailed, PeerLost, ProtocolViolation, SnapshotIncomplete
+from holdfast.proto.log import job_log
 
-from ...processes import tell
 from .folder import KEPT, MemoryFolder, entries, remove
 
 log = logging.getLogger(__name__)
@@ -123,7 +123,7 @@ class MemoryMirror:
         gather(None)  # a barrier: no host is still reading from this one
         memory.begin_with(staged / name if name else None, number, writes=number in holders)
         if name and not number:
-            tell(f"all hosts have {name} in {env.MEMORY}")
+            job_log.info(f"all hosts have {name} in {env.MEMORY}")
 
     # ---- fetching -------------------------------------------------------------------------------------
 
@@ -142,7 +142,7 @@ class MemoryMirror:
                 log.info("no copy of host %d for now: %s", writer, error)  # it is lost, or has a newer entry
             except (HoldfastError, OSError) as error:
                 if not warned and not self._stopped.is_set():
-                    tell(f"the checkpoint in {env.MEMORY} of host {writer} cannot be mirrored here: {error}")
+                    job_log.warning(f"the checkpoint in {env.MEMORY} of host {writer} cannot be mirrored here: {error}")
                 warned = True
 
     def _mirror(self, channel: Channel, writer: int, name: str, folder: Path) -> None:

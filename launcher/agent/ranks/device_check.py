@@ -17,8 +17,9 @@ from typing import Final
 
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.linux import memory_file
+from holdfast.proto.log import job_log
 
-from ...processes import kill_group, tell
+from ...processes import kill_group
 from ..preemption import CANNOT_RUN
 from . import device_probe
 from .failure_detector import describe_exit
@@ -114,7 +115,7 @@ class DeviceCheck:
             return None
         for name, child in (("the probe", self._probe), ("--health-check", self._site)):
             if child is not None and child.process.returncode != 0:
-                tell(f"warning: {name} could not test the device: {self._ending(child)}")
+                job_log.warning(f"warning: {name} could not test the device: {self._ending(child)}")
         return ""
 
     def close(self) -> None:

@@ -21,9 +21,9 @@ from holdfast.proto import env
 from holdfast.proto.bad_device import PLACE, BadDevice
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Word
+from holdfast.proto.log import job_log
 
 from ...options import JobOptions
-from ...processes import tell
 from ..gpus import UUID_PREFIXES
 from .device_blame import Failure
 from .device_check import CheckedDevice, DeviceCheck
@@ -61,10 +61,12 @@ class HostDevices:
                     reason, error = str(saved["reason"]), str(saved["error"])
                     step = int(saved.get("step", NO_STEP))
                 except (OSError, ValueError, KeyError, TypeError, OverflowError) as problem:
-                    tell(f"warning: ignoring {path}, which cannot be read: {problem!r}")
+                    job_log.warning(f"warning: ignoring {path}, which cannot be read: {problem!r}")
                     continue
                 found[place] = self._recorded[device] = BadDevice(device, place, reason=reason, error=error, step=step)
-                tell(f"device {device} was excluded by an earlier run: {reason}; delete {path} to use it again")
+                job_log.warning(
+                    f"device {device} was excluded by an earlier run: {reason}; delete {path} to use it again"
+                )
         return tuple(found.values())
 
     def follow(self, before: Sequence[BadDevice], now: Sequence[BadDevice]) -> None:
@@ -96,7 +98,7 @@ class HostDevices:
             try:
                 change(path)
             except OSError as error:
-                tell(f"warning: cannot update {path}: {error.strerror}")
+                job_log.warning(f"warning: cannot update {path}: {error.strerror}")
 
     def _path(self, device: str) -> Path | None:
         """A UUID identifies a GPU under any host name, and those of containers change with every start."""
@@ -167,6 +169,6 @@ class DeviceChecks:
             try:
                 one.check = DeviceCheck(one.target, options.health_check, now_s, options.health_timeout_s)
             except OSError as error:
-                tell(f"warning: device {one.device} cannot be checked: {error}")
+                job_log.warning(f"warning: device {one.device} cannot be checked: {error}")
                 return ""
         return one.check.poll(now_s) if one.check is not None else None

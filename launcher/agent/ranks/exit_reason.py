@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from ...processes import tell
+from holdfast.proto.log import job_log
 
 OUT_OF_MEMORY: Final = "killed by the kernel: out of memory"
 _COUNT: Final = re.compile(r"^oom_kill (\d+)$", re.MULTILINE)
@@ -50,7 +50,7 @@ class Raised:
             ):
                 file.write(trace)
         if self._is_new((rank, step), where):
-            tell(f"rank {rank}: {message['what']}")
+            job_log.warning(f"rank {rank}: {message['what']}")
 
     def take(self, rank: int) -> str:
         """Where the process that just exited raised its fatal exception, or an empty string if it reported none."""

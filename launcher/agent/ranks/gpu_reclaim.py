@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ...processes import tell
+from holdfast.proto.log import job_log
 
 RECLAIM_S: Final = 50.0
 POLL_S: Final = 0.05
@@ -85,7 +85,9 @@ class GpuReclaim:
         if not (wait.has_exited() and wait.freed.is_set()):
             if time.monotonic() < wait.deadline:
                 return False
-            tell(f"the GPU of local rank {local_rank} is still in use after {self._patience_s:.0f} s: starting anyway")
+            job_log.warning(
+                f"the GPU of local rank {local_rank} is still in use after {self._patience_s:.0f} s: starting anyway"
+            )
         del self._waits[local_rank]
         return True
 

@@ -16,10 +16,10 @@ from holdfast.proto.bad_device import BadDevice, contradicted_by
 from holdfast.proto.errors import DeviceFault, JobFailed
 from holdfast.proto.exit_codes import left_early
 from holdfast.proto.lease import Word
+from holdfast.proto.log import job_log
 from holdfast.proto.messages import Adopt, AgentFailed, HeldBefore, RestartPolicy, Retire, Retired
 
 from ...options import JobOptions
-from ...processes import tell
 from ..control.client import CoordinatorSession
 from .device_blame import Failure, Remedy, after_check, choose_place, has_other_place, signature, suspect_device
 from .devices import DeviceChecks, HostDevices
@@ -183,17 +183,17 @@ class Replacer:
     def _report_exit(self, slot: Slot, verdict: Verdict, now_ns: int) -> Verdict:
         if verdict.reason == "SIGKILL" and not slot.injected and self._oom.one_more():
             verdict = Verdict(verdict.health, OUT_OF_MEMORY)
-            tell(f"rank {slot.rank} was {OUT_OF_MEMORY}")
+            job_log.warning(f"rank {slot.rank} was {OUT_OF_MEMORY}")
         exited = exit_of(slot, verdict, now_ns)
         if verdict.proof:
-            tell(describe_end(verdict, exited))
+            job_log.warning(describe_end(verdict, exited))
         self._session.say(exited)
         return verdict
 
     def _give_up(self, slot: Slot, reason: str, *, raised: bool) -> None:
         """Continue without the rank if the job may shrink, and fail the job otherwise."""
         if self._may_shrink:
-            tell(reason)
+            job_log.warning(reason)
             self._retire(slot)
             slot.broken = True
             self._session.say(AgentFailed(reason, rank=slot.rank, held=self._held()))
@@ -204,7 +204,7 @@ class Replacer:
         if slot.adopted or (raised and not self._status.decided_by_coordinator):
             self._status.fail(JobFailed(reason))
         else:
-            tell(reason)
+            job_log.warning(reason)
 
     def _replace(self, slot: Slot) -> None:
         if slot.local_rank in self._checks:
@@ -238,7 +238,7 @@ class Replacer:
                 case Remedy.GIVE_UP:
                     self._give_up(slot, failure.reason, raised=any(death.raised for death in slot.deaths[-1:]))
                 case Remedy.REPLACE:
-                    tell(f"device {device} passed its check, so rank {slot.rank} stays on it")
+                    job_log.info(f"device {device} passed its check, so rank {slot.rank} stays on it")
 
     def _known_bad(self, slot: Slot, verdict: Verdict) -> BadDevice | None:
         """The device of a lost rank, if it is known to be bad without a check."""
@@ -318,7 +318,7 @@ class Replacer:
         slot = Slot.vacant(local_rank, rank, incarnation - 1, time.monotonic_ns(), fired | order.fired)
         self._spawner.programs[local_rank] = template.for_adopted(rank, local_rank)
         self._watcher.slots[local_rank] = slot
-        tell(f"rank {rank} was reassigned to this host")
+        job_log.info(f"rank {rank} was reassigned to this host")
         self._replace(slot)
 
     def retire(self, order: Retire) -> None:

@@ -24,6 +24,7 @@ from typing import Any, Final
 from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.lease import LET_GO, Word
+from holdfast.proto.log import job_log
 from holdfast.proto.messages import (
     Adopt,
     AgentFailed,
@@ -40,7 +41,6 @@ from holdfast.proto.stalls import KillRank, Stalls
 
 from ...messages import AgentOrder, Topology
 from ...options import JobOptions
-from ...processes import tell
 from ..control.client import CoordinatorSession
 from ..event_loop import Loop
 from ..exit_code import JobInterrupted
@@ -309,7 +309,7 @@ class Supervisor:
             case StopJob():
                 self._status.on_stop_order(order)
             case Announce(line):
-                tell(line)
+                job_log.warning(line)
             case Adopt():
                 self._replacer.adopt(order)
             case Retire():
@@ -324,7 +324,7 @@ class Supervisor:
     def _inject(self, rank: int, kind: str) -> None:
         slot = next((slot for slot in self.watcher.running() if slot.rank == rank), None)
         if slot is None or kind.upper() not in FaultKind.__members__:
-            tell(f"fault {kind!r} for rank {rank} not injected: no such rank or kind")
+            job_log.warning(f"fault {kind!r} for rank {rank} not injected: no such rank or kind")
             return
         slot.inject(FaultKind[kind.upper()])
 
@@ -333,7 +333,7 @@ class Supervisor:
             if self._frozen:
                 return
             if self.watcher.slots:
-                tell(f"{reason}: killing this host's ranks and waiting to be assigned new ones")
+                job_log.warning(f"{reason}: killing this host's ranks and waiting to be assigned new ones")
             self._replacer.become_spare()
         self._session.fenced(self.held())
 
@@ -356,7 +356,9 @@ class Supervisor:
         if not self._managed:
             self._managed = True
             if not self._replacer.can_recover:  # torchrun recipes often spell out its default of 0
-                tell("warning: with --max-restarts 0 the first rank that dies ends the job; leave it out to recover")
+                job_log.warning(
+                    "warning: with --max-restarts 0 the first rank that dies ends the job; leave it out to recover"
+                )
             self._loop.every(TICK_S, self._tick)
             self._requeue_deferred()
 
@@ -402,7 +404,7 @@ class Supervisor:
 
     def _report_stalls(self) -> None:
         for line in self.watcher.slow():
-            tell(line)
+            job_log.warning(line)
         with self._lock:
             if self._frozen:
                 return

@@ -25,8 +25,8 @@ from typing import Any, Final
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.log import job_log
 
-from ...processes import tell
 from .identity import JobIdentity, difference
 from .secret import Secret
 
@@ -109,7 +109,7 @@ class Admission:
             )
         if (self._terms.is_open or self.secret.exposure) and not self._warned:
             self._warned = True
-            tell(f"warning: {problem} can join the job and read its state; {advice}")
+            job_log.warning(f"warning: {problem} can join the job and read its state; {advice}")
 
     # ---- before the rendezvous ------------------------------------------------------------------------
 

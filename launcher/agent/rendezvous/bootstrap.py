@@ -13,7 +13,6 @@ import argparse
 import contextlib
 import ipaddress
 import socket
-import threading
 import time
 from dataclasses import asdict, dataclass, field
 from datetime import timedelta
@@ -22,9 +21,9 @@ from typing import Any, Final
 
 from holdfast.ckpt.ipc.sockets import readable
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.log import job_log
 from holdfast.proto.net.address import bare_host, join, split
 
-from ...processes import tell
 from ..torch_compat import guesses_store_is_local
 from .admission import Admission
 from .store_deadlines import JOIN_S, RENDEZVOUS_PORT, await_answer, bound_connecting, deadline, join_timeout_s
@@ -131,7 +130,9 @@ def running(endpoint: str, admission: Admission, *, spare: bool = False, timeout
             admission.accept(store.get(KEY))  # first, so that a host of another job changes nothing
             phase = store.get(PHASE)
         if phase == PLAIN:
-            tell(f"a job is running at {endpoint}: this host joins when its ranks protect their state or restart")
+            job_log.info(
+                f"a job is running at {endpoint}: this host joins when its ranks protect their state or restart"
+            )
         with socket.create_connection((host, port), CONNECT_S) as line:  # store.wait() would block signals
             while phase not in (MANAGED, MEETING):
                 if phase == ALONE and not spare:
@@ -199,9 +200,9 @@ def await_name(endpoint: str, patience_s: float) -> None:
             return
         except OSError:
             if not logged:
-                tell(f"waiting for the name of {endpoint} to resolve")
+                job_log.info(f"waiting for the name of {endpoint} to resolve")
             logged = True
-            threading.Event().wait(CONNECT_S / 4)
+            time.sleep(CONNECT_S / 4)
 
 
 def endpoint_of(arguments: argparse.Namespace) -> str:
@@ -217,7 +218,7 @@ def enter(admission: Admission, wait_s: float, store: Any, is_server: bool) -> N
     """
     until = time.monotonic() + wait_s
     while not is_server and not store.check([NOTICE]) and time.monotonic() < until:
-        threading.Event().wait(PHASE_POLL_S)
+        time.sleep(PHASE_POLL_S)
     admission.check_notice(store.compare_set(NOTICE, "", admission.notice()))
 
 

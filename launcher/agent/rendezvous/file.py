@@ -29,11 +29,11 @@ from typing import Any, Final
 
 from holdfast.ckpt.ipc.sockets import listen, readable
 from holdfast.proto.errors import ConfigError, JobFailed, PeerLost, TryAgain
+from holdfast.proto.log import job_log
 from holdfast.proto.net.address import join, split
 
 from ...coordinator_client import ControlClient
 from ...options import JobOptions
-from ...processes import tell
 from ..control.liveness_port import refuses
 from ..run_context import RunningHost
 from .admission import Admission, OtherJob
@@ -207,7 +207,7 @@ class FileRendezvous:
                 break
             if now - beat_at > BEAT_S:
                 if count != logged:
-                    tell(f"{count} of {most} hosts have arrived ({self._file.path})")
+                    job_log.info(f"{count} of {most} hosts have arrived ({self._file.path})")
                 new, beat_at, logged = replace(new, beat=new.beat + 1), now, count
                 self._file.write(new)
                 if (self._read() or new).name != new.name:
@@ -248,7 +248,9 @@ class FileRendezvous:
             self._file.write(current)
         except OSError as error:
             if not quiet:
-                tell(f"--rdzv-file {self._file.path} cannot be written: {error.strerror}; new hosts may miss the job")
+                job_log.warning(
+                    f"--rdzv-file {self._file.path} cannot be written: {error.strerror}; new hosts may miss the job"
+                )
             return False
         return True
 

@@ -26,8 +26,8 @@ from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.retention import committed
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.log import job_log
 
-from ...processes import tell
 from ..rendezvous.bootstrap import Bootstrap
 
 LATEST: Final = "latest"
@@ -148,7 +148,7 @@ def _start(asked: str, there: dict[int, Place]) -> tuple[Place | None, int]:
         return None, NO_STEP
     if asked == LATEST:
         if not there:
-            tell("--resume latest: no checkpoint found; starting from step 0")
+            job_log.warning("--resume latest: no checkpoint found; starting from step 0")
             return None, NO_STEP
         path = there[max(there)]
     else:
@@ -166,7 +166,7 @@ def _start(asked: str, there: dict[int, Place]) -> tuple[Place | None, int]:
         step = step_of(checkpoint := open_any(path))
     except CheckpointError as error:
         raise ConfigError(f"--resume {path}: {error}") from None
-    tell(f"resuming from step {step}: {path}" + ("" if is_of_job(checkpoint) else f" ({checkpoint.format})"))
+    job_log.info(f"resuming from step {step}: {path}" + ("" if is_of_job(checkpoint) else f" ({checkpoint.format})"))
     return path, step
 
 

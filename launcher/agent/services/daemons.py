@@ -28,12 +28,13 @@ from holdfast.ckpt.saver.shared_page import SaverPage, published_checkpoints
 from holdfast.ckpt.saver.step_selection import KnownSteps, folder_of
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.log import job_log
 from holdfast.proto.messages import HeldBefore
 
 from ...coordinator_client import ControlClient
 from ...event_log import EventLog
 from ...messages import Topology, placement_of
-from ...processes import as_typed, tell
+from ...processes import as_typed
 from ..exit_code import OnDisk
 from ..ranks.failure_detector import describe_exit
 from .checkpoint_options import END_S, LATEST, NEVER, Saving
@@ -262,7 +263,7 @@ class Protection(Service):
                     if self._changed.wait_for(lambda: self._closed, RETRY_S):
                         return
                 if not isinstance(error, PeerLost):  # PeerLost is expected during a restart
-                    tell(f"could not send the host topology to the parity service: {error}")
+                    job_log.warning(f"could not send the host topology to the parity service: {error}")
                 continue
             with self._changed:
                 self._sent = topology
@@ -343,20 +344,20 @@ class SaverProcess(Service):
             self._write_failed = self._last_failed and (storage or self._write_failed)
         self._events.write({"trainer": self._running, **news} if self._running > 1 else news)
         if news["event"] == "checkpoint_untidy":
-            tell(f"step {news['step']} is saved, but the cleanup after it failed: {news['reason']}")
+            job_log.warning(f"step {news['step']} is saved, but the cleanup after it failed: {news['reason']}")
         elif news["event"] != "checkpoint_written":
             if first:
                 then = "" if self._closing_s else "; training continues"
-                tell(f"could not save step {news['step']}: {news['reason']}{then}")
+                job_log.warning(f"could not save step {news['step']}: {news['reason']}{then}")
             elif self._closing_s and not self._lost:  # the reason was already reported, possibly hours ago
                 self._lost = True
-                tell(f"could not save the final step {news['step']} either")
+                job_log.warning(f"could not save the final step {news['step']} either")
         elif self._closing_s:
             again = as_typed(news["path"]) if self._saving.every == NEVER else LATEST
             took_s = time.monotonic() - self._closing_s
             how = "the same command" if self._saving.by_script else f"--resume {again}"
             advice = "" if self._finished else f"; resume with {how}"
-            tell(f"step {news['step']} saved in {took_s:.1f} s: {news['path']}{advice}")
+            job_log.info(f"step {news['step']} saved in {took_s:.1f} s: {news['path']}{advice}")
 
     def on_end(self, code: int) -> bool:
         """Whether the process exited because its trainer is finished. The next process saves the next trainer."""
@@ -368,7 +369,7 @@ class SaverProcess(Service):
     def _next_trainer(self, code: int | None) -> None:
         """Handle the exit of an earlier trainer's saver. `code` is None if it ran out of time."""
         if code != 0:
-            tell(f"the last state of the script's trainer {self._running} is not on disk")
+            job_log.warning(f"the last state of the script's trainer {self._running} is not on disk")
             if code is None or self._last_failed:  # a trainer that did no step has nothing to save
                 self._unsaved_trainer = self._running
         self._running, self._last_failed = self._waiting.pop(0), False
@@ -399,9 +400,9 @@ class SaverProcess(Service):
             left_s = max(1.0, deadline - self._closing_s)
             code = self.child.end(left_s)
             if code is None:
-                tell(f"the last checkpoint was not written within {left_s:.0f} s")
+                job_log.warning(f"the last checkpoint was not written within {left_s:.0f} s")
             elif code < 0:
-                tell(f"the saver ended ({describe_exit(code)}) before the last checkpoint was written")
+                job_log.warning(f"the saver ended ({describe_exit(code)}) before the last checkpoint was written")
                 if (kills := kills + 1) < SAVER_KILLS_MAX:
                     continue
             if self._running == self._trainer:

@@ -26,8 +26,9 @@ from holdfast.ckpt.ipc.launch import NewsPipe, start_daemon
 from holdfast.proto import exit_codes
 from holdfast.proto.errors import ConfigError, JobFailed, TryAgain
 from holdfast.proto.linux import ProcessHandle
+from holdfast.proto.log import job_log
 
-from ...processes import has_descriptors, is_stopped, tell
+from ...processes import has_descriptors, is_stopped
 from ..event_loop import Loop
 from ..ranks.failure_detector import describe_exit
 
@@ -240,7 +241,7 @@ class Child:
             return
         reason = self._last_line() if code > 0 else ""
         how = f"{describe_exit(code)}: {reason}" if reason else describe_exit(code)
-        tell(f"the {self._service.title} ended ({how}); restarting it")
+        job_log.warning(f"the {self._service.title} ended ({how}); restarting it")
         self._loop.later(self._next_delay_s(), self._restart)
 
     def _next_delay_s(self) -> float:
@@ -301,6 +302,8 @@ class Child:
                 continue
             if asked_s - answered_s < patience_s or not watched or self._ending.is_set():
                 continue
-            tell(f"the {self._service.title} has not answered for {time.monotonic() - answered_s:.0f} s; killing it")
+            job_log.warning(
+                f"the {self._service.title} has not answered for {time.monotonic() - answered_s:.0f} s; killing it"
+            )
             self.kill()
             answered_s = time.monotonic()

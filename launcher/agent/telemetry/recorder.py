@@ -22,13 +22,13 @@ from typing import Final
 
 from holdfast.proto import env
 from holdfast.proto.lease import COMMIT, PAGE_BYTES, VALUES, LeasePage, Word
+from holdfast.proto.log import job_log
 
 from ...event_log import records_folder
 from ...observe.model import HostState, RankState
 from ...observe.records import RunRecords, replacing
 from ...observe.replay_record import COMMAND, RecordedCommand, numerics_name
 from ...observe.summary import counted, number, summarize
-from ...processes import tell
 from ..forkserver.import_env import source_of_module
 from ..ranks.spawner import Program
 from ..ranks.watcher import Slot, SlotState
@@ -120,7 +120,7 @@ class Recorder:
         if self._thread.is_alive():
             self._thread.join(CLOSE_S if deadline is None else min(CLOSE_S, max(0.1, deadline - time.monotonic()) / 2))
         if self._thread.is_alive():
-            tell(f"no time for a report; write it with: holdfast report {self._events}")
+            job_log.warning(f"no time for a report; write it with: holdfast report {self._events}")
 
     def _run(self) -> None:
         closing = False
@@ -136,11 +136,11 @@ class Recorder:
             try:
                 self._write_report()
             except Exception as error:  # a failed report must not change the job's outcome
-                tell(f"no report: {type(error).__name__}: {error}")
+                job_log.warning(f"no report: {type(error).__name__}: {error}")
 
     def _warn(self, error: OSError) -> None:
         if not self._warned:
-            tell(f"the step record cannot be written: {error}; training continues")
+            job_log.warning(f"the step record cannot be written: {error}; training continues")
         self._warned = True
 
     def _write_steps(self) -> None:
@@ -218,4 +218,4 @@ class Recorder:
         else:
             figures += f", {summary.exactness}"
         figures += f", {summary.redone}" if summary.redone else ""
-        tell(f"report: {path} ({figures})")
+        job_log.info(f"report: {path} ({figures})")
