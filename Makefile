@@ -61,7 +61,7 @@ ONLY_JOBS = $(shell grep -L 'mark\.smoke' tests/multiprocess/test_*.py \
 test: venv  ## run the unit, property and simulator tests, and one real job for each main guarantee
 	@$(PYTEST) -n 2 -m 'smoke or not job' $(addprefix --ignore=,tests/unit/project $(ONLY_JOBS)) $(TESTS) $(ARGS)
 
-test-project: venv  ## check the repository's own rules: layering, dependencies, documentation and CI
+test-project: venv  ## check the repository's own rules: conventions, dependencies, documentation and CI
 	$(BIN)/pytest -q tests/unit/project $(ARGS)
 
 test-jobs: venv  ## run the remaining tests that start processes or train several ranks, except the long ones
@@ -217,7 +217,8 @@ format: venv  ## apply lint fixes and formatting
 	$(BIN)/ruff format .
 
 # Packages are given by path. Given by name, mypy would check the installed wheel instead.
-types: venv links  ## type-check the packages and examples with mypy
+types: venv links  ## type-check the packages and examples with mypy, and check the import rules
+	PYTHONPATH=$(CURDIR)/build/links $(BIN)/lint-imports --no-cache
 	$(BIN)/mypy $(addprefix build/links/holdfast/,$(SOURCE))
 
 proto: venv links  ## generate proto/gen from proto/*.proto

@@ -109,12 +109,12 @@ class Relayed:
         while True:
             said = await self._pending.taken()
             await asyncio.sleep(TOGETHER_S)
-            await self._stream.write(pb.HostMessages(said=[*said, *self._pending.rest()]))
+            await self._stream.write(pb.HostMessages(messages=[*said, *self._pending.rest()]))
 
     async def receive(self) -> None:
         """Deliver the coordinator's messages to the ranks."""
         while (batch := await self._stream.read(pb.HostOrders)) is not None:
-            for told in batch.told:
+            for told in batch.orders:
                 for number in told.lines:
                     if number in self.lines and (answer := self.lines[number].read(told.order)) is not None:
                         self.put(number, answer)

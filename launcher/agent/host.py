@@ -73,7 +73,7 @@ class HostServices:
         self.token = token = bootstrap.token if bootstrap is not None else run.admission.token
         check_tls(site.address, bootstrap.tls_options if bootstrap is not None else None)
         run.admission.warn()
-        saving = run.saving.as_told(bootstrap.resume) if bootstrap is not None else run.saving
+        saving = run.saving.with_resume(bootstrap.resume) if bootstrap is not None else run.saving
         missing = max(0, site.max_hosts - site.hosts)
         max_ranks = bootstrap.max_ranks if bootstrap is not None else site.world_size + missing * site.capacity
         self.name = socket.gethostname()
@@ -145,7 +145,7 @@ class HostServices:
             self._first_leader,
             self.name,
             self.site.world_size,
-            resume=saving.told(),
+            resume=saving.encoded_resume(),
             checkpoints=saving.by_option,
             max_ranks=self._environment.max_ranks,
             tls_options=tls_options(),
@@ -297,7 +297,7 @@ class HostServices:
             )
             supervisor.spawner.pool.start()
             if options.warm_standbys:
-                supervisor.spawner.warm = WarmStandbys(self._parts.loop, self.session.say)
+                supervisor.spawner.warm = WarmStandbys(self._parts.loop, self.session.send)
             return
         if options.warm_standbys:
             job_log.warning("warning: with --numa-binding, warm standbys need OMP_NUM_THREADS to be set")

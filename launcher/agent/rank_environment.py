@@ -57,7 +57,7 @@ class RankEnvironment:
         if daemons.saver is not None:
             variables[env.CHECKPOINTS] = str(daemons.saving.folder)
         if daemons.saving.resume is not None:
-            variables[env.RESUME] = daemons.saving.told()
+            variables[env.RESUME] = daemons.saving.encoded_resume()
         if memory is not None:
             variables[env.MEMORY] = str(memory.path)
         variables[env.SETUP_RECORDS] = str(daemons.directory)

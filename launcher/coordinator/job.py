@@ -119,4 +119,4 @@ class Job:
 
         Agents terminate their ranks 0.8 leases after the last heartbeat that was not marked as alone.
         """
-        return not self.quorum.decides(self.book.heard(now_ns, 6), self.book.dead())
+        return not self.quorum.decides(self.book.reachable(now_ns, 6), self.book.dead())

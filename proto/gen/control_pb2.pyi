@@ -43,10 +43,10 @@ class RankMessage(_message.Message):
     def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[Holds, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ...) -> None: ...
 
 class HostMessages(_message.Message):
-    __slots__ = ("said",)
-    SAID_FIELD_NUMBER: _ClassVar[int]
-    said: _containers.RepeatedCompositeFieldContainer[RelayedMessage]
-    def __init__(self, said: _Optional[_Iterable[_Union[RelayedMessage, _Mapping]]] = ...) -> None: ...
+    __slots__ = ("messages",)
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    messages: _containers.RepeatedCompositeFieldContainer[RelayedMessage]
+    def __init__(self, messages: _Optional[_Iterable[_Union[RelayedMessage, _Mapping]]] = ...) -> None: ...
 
 class RelayedMessage(_message.Message):
     __slots__ = ("line", "message")
@@ -57,10 +57,10 @@ class RelayedMessage(_message.Message):
     def __init__(self, line: _Optional[int] = ..., message: _Optional[_Union[RankMessage, _Mapping]] = ...) -> None: ...
 
 class HostOrders(_message.Message):
-    __slots__ = ("told",)
-    TOLD_FIELD_NUMBER: _ClassVar[int]
-    told: _containers.RepeatedCompositeFieldContainer[RelayedOrder]
-    def __init__(self, told: _Optional[_Iterable[_Union[RelayedOrder, _Mapping]]] = ...) -> None: ...
+    __slots__ = ("orders",)
+    ORDERS_FIELD_NUMBER: _ClassVar[int]
+    orders: _containers.RepeatedCompositeFieldContainer[RelayedOrder]
+    def __init__(self, orders: _Optional[_Iterable[_Union[RelayedOrder, _Mapping]]] = ...) -> None: ...
 
 class RelayedOrder(_message.Message):
     __slots__ = ("lines", "order", "refusal")

@@ -128,8 +128,8 @@ def layout_of(reports: Sequence[Join]) -> LayerLayout:
 def _present(reports: Sequence[Join], newest: int) -> int:
     """The newest applied step, or the one before if some ranks have it only ready and none has the barrier result."""
     ready = any(report.ready_step == newest for report in reports)
-    told = any(report.live_step == newest == report.reported_step for report in reports)
-    return newest - 1 if ready and not told else newest
+    reported = any(report.live_step == newest == report.reported_step for report in reports)
+    return newest - 1 if ready and not reported else newest
 
 
 def _at(report: Join, step: int) -> Join:

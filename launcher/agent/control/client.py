@@ -1,6 +1,6 @@
 """The agent's gRPC stream to the leader. It carries the messages of `AgentProtocol`, which holds all the rules.
 
-    say() ──▶ outbox ──▶ stream (one thread)  ──▶ coordinator
+    send() ─▶ outbox ──▶ stream (one thread)  ──▶ coordinator
     hooks ◀── actions that AgentProtocol returns ◀── orders
 
 The outbox is swapped under the same lock under which the protocol chooses the first messages of a new stream, so no
@@ -166,10 +166,10 @@ class CoordinatorSession:
             self._protocol.moved(address)
             self._changed.notify_all()
 
-    def say(self, message: AgentMessage) -> None:
+    def send(self, message: AgentMessage) -> None:
         """Send a message to the leader, now or as soon as there is one. Never blocks."""
         with self._changed:
-            self._protocol.say(message)
+            self._protocol.send(message)
             self._outbox.put(message)
 
     def report(self, beat: Beat) -> None:

@@ -264,7 +264,7 @@ class AgentProtocol:
 
     # ---- outgoing messages--------------------------------------------------------------------------
 
-    def say(self, message: AgentMessage) -> None:
+    def send(self, message: AgentMessage) -> None:
         """Record from an outgoing message what the next coordinator will need to be sent."""
         match message:
             case RankStarted(rank):

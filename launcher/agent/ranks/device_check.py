@@ -141,5 +141,5 @@ class DeviceCheck:
     def _ending(self, child: _Child) -> str:
         code = child.process.returncode
         how = f"no result within {self._timeout_s:g} s" if code is None else describe_exit(code)
-        said = [line[:LINE_LIMIT] for line in child.lines() if line != device_probe.TESTING]
-        return ": ".join([how, *said[-1:]])
+        printed = [line[:LINE_LIMIT] for line in child.lines() if line != device_probe.TESTING]
+        return ": ".join([how, *printed[-1:]])

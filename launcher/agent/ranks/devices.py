@@ -141,8 +141,8 @@ class DeviceChecks:
     def begin(self, slot: Slot, program: Program, failure: Failure, *, gpu_job: bool) -> None:
         """Check the device of a lost process."""
         device, gpu = self.identify(slot, program, gpu_job=gpu_job)
-        told = {env.CHECK_DEVICE: device, env.CHECK_RANK: str(slot.rank), env.CHECK_HOST: self._devices.host}
-        environment = {name: value for name, value in program.environment.items() if name != env.TOKEN} | told
+        variables = {env.CHECK_DEVICE: device, env.CHECK_RANK: str(slot.rank), env.CHECK_HOST: self._devices.host}
+        environment = {name: value for name, value in program.environment.items() if name != env.TOKEN} | variables
         target = CheckedDevice(gpu=gpu, environment=environment, injected=slot.local_rank in self.injected)
         self._pending[slot.local_rank] = _Pending(slot, failure, device, target)
 

@@ -115,7 +115,7 @@ class ProcessTable:
 
     def _report_start(self, slot: Slot, source: str) -> None:
         self._unix_sessions.add(slot.proc.pid)
-        self._session.say(RankStarted(slot.rank, slot.incarnation, slot.proc.pid, source, self._spawner.store))
+        self._session.send(RankStarted(slot.rank, slot.incarnation, slot.proc.pid, source, self._spawner.store))
         self._on_started(slot, self._spawner.programs[slot.local_rank])
 
     def _reap_orphans(self) -> None:

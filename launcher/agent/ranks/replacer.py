@@ -187,7 +187,7 @@ class Replacer:
         exited = exit_of(slot, verdict, now_ns)
         if verdict.proof:
             job_log.warning(describe_end(verdict, exited))
-        self._session.say(exited)
+        self._session.send(exited)
         return verdict
 
     def _give_up(self, slot: Slot, reason: str, *, raised: bool) -> None:
@@ -196,10 +196,10 @@ class Replacer:
             job_log.warning(reason)
             self._retire(slot)
             slot.broken = True
-            self._session.say(AgentFailed(reason, rank=slot.rank, held=self._held()))
+            self._session.send(AgentFailed(reason, rank=slot.rank, held=self._held()))
             return
         self._status.give_up(slot)
-        self._session.say(AgentFailed(reason))
+        self._session.send(AgentFailed(reason))
         # torch does not know an adopted rank, and has nothing to add to an exception that was already printed.
         if slot.adopted or (raised and not self._status.decided_by_coordinator):
             self._status.fail(JobFailed(reason))
@@ -273,7 +273,7 @@ class Replacer:
         self._devices.record(bad)
         self._retire(slot)
         slot.broken = True
-        self._session.say(AgentFailed(bad.reason, rank=slot.rank, held=self._held(), device=bad))
+        self._session.send(AgentFailed(bad.reason, rank=slot.rank, held=self._held(), device=bad))
 
     def _bad_devices(self) -> list[BadDevice]:
         return [bad for host in self._session.hosts if not host.lost for bad in host.bad_devices]
@@ -327,7 +327,7 @@ class Replacer:
             if slot.incarnation <= order.incarnation and slot.state is not SlotState.RETIRED:
                 self._retire(slot)
         if self.policy.coordinated:
-            self._session.say(Retired(self._held()))
+            self._session.send(Retired(self._held()))
 
     def become_spare(self) -> None:
         """Kill all local ranks and close their slots, but remember how to start a rank."""

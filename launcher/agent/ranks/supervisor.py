@@ -220,7 +220,7 @@ class Supervisor:
         """Report that this host cannot run the job as configured."""
         # The host exits together with the others. If it left first, they would declare it lost and continue without it.
         self._status.refusal = ConfigError(reason)
-        self._session.say(AgentFailed(reason, waits=True))
+        self._session.send(AgentFailed(reason, waits=True))
         self._loop.post(lambda: self._loop.later(REFUSAL_S, lambda: self._status.fail(ConfigError(reason))))
 
     # ---- the agent socket -----------------------------------------------------------------------------
@@ -263,7 +263,7 @@ class Supervisor:
         if "done" in message:
             slot.done, slot.looping = message["done"], True
         if "failed" in message:
-            self._session.say(AgentFailed(str(message["failed"])))
+            self._session.send(AgentFailed(str(message["failed"])))
             self._status.fail(JobFailed(str(message["failed"])))
         if "passed_over" in message:
             slot.trainer = int(message["passed_over"])
@@ -410,7 +410,7 @@ class Supervisor:
                 return
             stalls = self.watcher.stalls()
         if stalls.ranks or self._stalls.ranks:
-            self._session.say(stalls)
+            self._session.send(stalls)
         self._stalls = stalls
 
     def _follow_other_hosts(self) -> None:

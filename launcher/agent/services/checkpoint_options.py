@@ -68,7 +68,7 @@ class Saving:
         """Whether --checkpoint-dir was given. A joining host learns a script's folder only from its ranks."""
         return self.folder is not None and not self.by_script
 
-    def told(self) -> str:
+    def encoded_resume(self) -> str:
         """Encode the first host's decision for the other hosts: "step:path", or empty to start from step 0."""
         return f"{self.start}:{self.resume}" if self.resume is not None else ""
 
@@ -88,11 +88,11 @@ class Saving:
         resume, start = _start(LATEST, there)
         return replace(self, resume=resume, start=start)
 
-    def as_told(self, told: str | None) -> Saving:
+    def with_resume(self, encoded: str | None) -> Saving:
         """Adopt the first host's decision instead of this host's later finding. None means that it is unreachable."""
-        if told is None:
+        if encoded is None:
             return replace(self, resume=None, start=NO_STEP) if self.asked == LATEST else self
-        step, _, path = told.partition(":")
+        step, _, path = encoded.partition(":")
         return replace(self, resume=locate(path) if path else None, start=int(step or NO_STEP))
 
 

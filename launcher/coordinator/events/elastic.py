@@ -54,7 +54,7 @@ def on_committed(job: Job, now_ns: int, rank: int, generation: int, step: int, *
 def on_pace(job: Job, now_ns: int, rank: int, pace: Pace) -> list[Action]:
     """Record a rank's compute times. A straggler is reported, and in an elastic job it gets less work."""
     stragglers = job.partitioner.stragglers
-    if pace.generation != job.membership.generation or not stragglers.heard(rank, pace):
+    if pace.generation != job.membership.generation or not stragglers.record(rank, pace):
         return []
     row = straggler_row(job, rank)
     does = f"takes {row['slowdown']} times as long as expected" if rank in stragglers.slow else "is no longer slow"

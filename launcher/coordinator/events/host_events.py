@@ -165,7 +165,7 @@ def _probe(job: Job, now_ns: int) -> list[Action]:
 
 def _has_quorum(job: Job, now_ns: int) -> bool:
     book = job.book
-    return job.quorum.may_evict(book.present(now_ns), book.heard(now_ns), book.dead())
+    return job.quorum.may_evict(book.present(now_ns), book.reachable(now_ns), book.dead())
 
 
 def _evict_gone(job: Job, now_ns: int) -> list[Action]:

@@ -98,7 +98,7 @@ def on_rank_hello(job: Job, now_ns: int, hello: Hello) -> list[Action]:
     lost_host = is_news and job.book.lost_founder()
     lost_rank = is_news and any(one.pid and not (one.alive or one.ended) for one in job.ranks.values())
     job.managed = True
-    job.recoveries.exactness.heard(hello.inexact_since)
+    job.recoveries.exactness.record(hello.inexact_since)
     membership.policy = max(membership.policy, hello.policy)
     actions = _admit(job, now_ns, hello)
     if lost_host or lost_rank:
@@ -214,7 +214,7 @@ def on_keep_report(job: Job, now_ns: int, rank: int, incarnation: int, message: 
     """A rank of a `protect()` script reports whether its process can outlive a generation."""
     if incarnation < job.ranks[rank].incarnation or job.restart.pending:
         return []
-    return start.fall_back(job, now_ns) if job.restart.kept.heard(rank, message) else []
+    return start.fall_back(job, now_ns) if job.restart.kept.record(rank, message) else []
 
 
 def redo_if_due(job: Job, now_ns: int) -> list[Action]:

@@ -176,7 +176,7 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         fresh=decision.fresh,
         solo=solo,
         placement=job.parity.number,
-        inexact=formation.told,
+        inexact=formation.description,
         inexact_since=formation.since,
         partition=division.partition,
         kept=division.kept,

@@ -42,7 +42,7 @@ class Stragglers:
         """Layer -> best time in seconds for the forward and backward pass of one microbatch."""
         self._ranks: dict[int, _Rank] = {}
 
-    def heard(self, rank: int, pace: Pace) -> bool:
+    def record(self, rank: int, pace: Pace) -> bool:
         """Record a report. Returns whether the verdict on that rank has changed."""
         for layer, seconds in pace.seconds.items():
             self.best[layer] = min(seconds, self.best.get(layer, seconds))

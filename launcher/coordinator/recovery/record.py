@@ -66,7 +66,7 @@ class Recovery:
     def why_not_exact(self) -> str:
         """Empty if no difference is known."""
         earlier = f"an earlier recovery of this script differed in step {self.differed_at}" if self.differed_at else ""
-        return "; ".join(filter(None, (self.inexact.told, str(self.difference or earlier))))
+        return "; ".join(filter(None, (self.inexact.description, str(self.difference or earlier))))
 
     def _verdict(self) -> str:
         if self.outcome == "restored" and not self.resume_step:
@@ -105,7 +105,7 @@ class Recovery:
         """Record that a generation has been formed and resumes from `step`."""
         self.formed_ns, self.resume_step, self.inexact, self.ranks = now_ns, step, formation, ranks
 
-    def heard(self, rank: int, restored: Restored) -> None:
+    def record(self, rank: int, restored: Restored) -> None:
         """Record that a rank has restored its state. A note in the report means that its state or data is inexact."""
         self.restored_ns = max(self.restored_ns, restored.restored_ns)
         for one in restored.sources:
@@ -130,7 +130,7 @@ class Recovery:
         if verified and difference is None:
             return 0
         for rank, doubt in self.doubts.items():
-            self.heard(rank, Restored(0, self.resume_step, note=doubt, inexact_since=self.resume_step + 1))
+            self.record(rank, Restored(0, self.resume_step, note=doubt, inexact_since=self.resume_step + 1))
         return difference.step if difference is not None else (self.resume_step + 1) * bool(self.doubts)
 
     def _kept(self) -> tuple[dict[str, object], str]:
@@ -166,7 +166,7 @@ class Recovery:
             "outage_ms": outage_ms,
             **spans,
         }
-        if self.inexact.told:
+        if self.inexact.description:
             event["inexact"] = {
                 str(rank): {**lossy.facts, "how": self.notes.get(rank, "")}
                 for rank, lossy in self.inexact.ranks.items()
@@ -225,4 +225,4 @@ def formed_event(
         event |= {"partition": division.partition.number, "stages": stages}
     if formation.since:
         event["inexact_since"] = formation.since
-    return event | ({"exact": False, "inexact": formation.told} if formation.told else {})
+    return event | ({"exact": False, "inexact": formation.description} if formation.description else {})

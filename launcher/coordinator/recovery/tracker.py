@@ -112,12 +112,12 @@ class RecoveryTracker:
     def on_restored(self, rank: int, restored: Restored) -> list[Action]:
         """Record that a member has loaded the state of the resume step."""
         before = self.exactness.since
-        self.exactness.heard(restored.inexact_since)
+        self.exactness.record(restored.inexact_since)
         recovery = self._recovery or (self._resumed.recovery if self._resumed is not None else None)
         if restored.generation == self._membership.generation and recovery is not None:
-            recovery.heard(rank, restored)
+            recovery.record(rank, restored)
         elif restored.doubt:
-            self.exactness.heard(restored.step + 1)
+            self.exactness.record(restored.step + 1)
         since = self.exactness.since  # a checkpoint or a data loader may change it outside any recovery
         return [Record({"event": "inexact", "since": since})] if since != before else []
 
@@ -141,7 +141,7 @@ class RecoveryTracker:
         """Record what a rank of a `protect()` script computed in a step, and compare it if the step is recomputed."""
         if not self._membership.is_running(fingerprint.generation):
             return []
-        difference = self._verifier.heard(rank, fingerprint)
+        difference = self._verifier.record(rank, fingerprint)
         if self._resumed is not None:
             return [] if self._verifier.pending else self._report(now_ns)
         return self._report_late(difference) if difference is not None and self._recovery is None else []
@@ -168,7 +168,7 @@ class RecoveryTracker:
     def on_nonfinite(self, now_ns: int, rank: int, report: NonFinite) -> None:
         """Record that the state of a rank of a `protect()` script is not finite."""
         if self._membership.is_running(report.generation):
-            self.redo.heard(now_ns, rank, report, len(self._membership.members))
+            self.redo.record(now_ns, rank, report, len(self._membership.members))
             self._verifier.invalid_from(report.since)
 
     def decide_redo(self, now_ns: int) -> tuple[list[Action], str]:
@@ -191,7 +191,7 @@ class RecoveryTracker:
         recovery, verifier = resumed.recovery, self._verifier
         if not self._membership.policy.owns_step:
             recovery.differed_at = self.exactness.since if self.exactness.differed else 0
-            self.exactness.heard(recovery.compared(verifier.verified, verifier.difference))
+            self.exactness.record(recovery.compared(verifier.verified, verifier.difference))
             self.exactness.differed |= verifier.difference is not None
         self.count += not recovery.planned
         self.exactness.recovered(recovery.inexact, recovery.outcome, recovery.why_not_exact)
@@ -202,7 +202,7 @@ class RecoveryTracker:
 
     def _report_late(self, difference: Difference) -> list[Action]:
         """Report a step that differs after its recovery has been reported."""
-        self.exactness.heard(difference.step)
+        self.exactness.record(difference.step)
         self.exactness.differed = True
         event = {"event": "inexact", "since": self.exactness.since, "differs": difference.fields()}
         return [Record(event), Announce(f"NOT exact: {difference}")]

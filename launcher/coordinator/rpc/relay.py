@@ -75,7 +75,7 @@ class Relay:
     """A host's connection to one leader. Once it is `over`, ranks that connect later need a new Relay."""
 
     def __init__(self, leader: str, token: str) -> None:
-        self._said = Batch()
+        self._messages = Batch()
         self._lines: dict[int, asyncio.Queue[Any]] = {}
         self._numbers = itertools.count(1)
         self.over = False
@@ -88,30 +88,30 @@ class Relay:
         on_message, end = partial(self._pass_on, number), partial(queue.put_nowait, ENDED)
         reader = asyncio.create_task(read_stream(messages, on_message, end))
         try:
-            while (told := await queue.get()) is not ENDED and told.HasField("order"):
-                yield told.order
-            if told is not ENDED and told.refusal:
-                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, told.refusal)
+            while (relayed := await queue.get()) is not ENDED and relayed.HasField("order"):
+                yield relayed.order
+            if relayed is not ENDED and relayed.refusal:
+                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, relayed.refusal)
         finally:
             reader.cancel()
             del self._lines[number]
-            self._said.put(pb.RelayedMessage(line=number))
+            self._messages.put(pb.RelayedMessage(line=number))
             if not self._lines:
                 self.over = True
                 self._task.cancel()
 
     def _pass_on(self, number: int, message: Any) -> None:
-        self._said.put(pb.RelayedMessage(line=number, message=message))
+        self._messages.put(pb.RelayedMessage(line=number, message=message))
 
     async def _run(self, leader: str, token: str) -> None:
         try:
             async with open_async_channel(leader, token) as channel:
                 call = control_pb2_grpc.ControlStub(channel).HostSession(self._batches(), metadata=call_metadata(token))
                 async for batch in call:
-                    for told in batch.told:
-                        for number in told.lines:
+                    for relayed in batch.orders:
+                        for number in relayed.lines:
                             if number in self._lines:
-                                self._lines[number].put_nowait(told)
+                                self._lines[number].put_nowait(relayed)
         except grpc.RpcError:
             pass  # the ranks reconnect once their agent has found the leader
         finally:
@@ -121,9 +121,9 @@ class Relay:
 
     async def _batches(self) -> AsyncIterator[Any]:
         while True:
-            said = await self._said.taken()
+            sent = await self._messages.taken()
             await asyncio.sleep(TOGETHER_S)
-            yield pb.HostMessages(said=[*said, *self._said.rest()])
+            yield pb.HostMessages(messages=[*sent, *self._messages.rest()])
 
 
 # ---- the leader's end ---------------------------------------------------------------------------------------
@@ -138,7 +138,7 @@ class Line:
 
     def put_nowait(self, order: Any) -> None:
         """Send an order to the rank. Anything other than a `RankOrder` message ends the line."""
-        self.lines.tell(self.number, order)
+        self.lines.send(self.number, order)
 
 
 class Lines:
@@ -148,44 +148,44 @@ class Lines:
         """`hear` is called with a line and each message on it, and `end` with a line that has ended."""
         self._on_message, self._end = on_message, end
         self._lines: dict[int, Line] = {}
-        self._told = Batch()
+        self._orders = Batch()
         self._last: tuple[Any, Any] = (None, None)
         self._gone = False
 
-    def tell(self, number: int, order: Any) -> None:
+    def send(self, number: int, order: Any) -> None:
         """Queue an order for a line. Consecutive calls with the same order share one entry of the batch."""
-        last, told = self._last
+        last, relayed = self._last
         if order is last:
-            told.lines.append(number)
+            relayed.lines.append(number)
             return
         is_message = isinstance(order, pb.RankOrder)
-        told = pb.RelayedOrder(lines=[number], **({"order": order} if is_message else {"refusal": order.refusal}))
-        self._last = (order, told)
-        self._told.put(told)
+        relayed = pb.RelayedOrder(lines=[number], **({"order": order} if is_message else {"refusal": order.refusal}))
+        self._last = (order, relayed)
+        self._orders.put(relayed)
 
-    async def told(self) -> AsyncIterator[Any]:
+    async def orders(self) -> AsyncIterator[Any]:
         """Yield batches of orders for the host's ranks until the host disconnects."""
         while not self._gone:
-            batch = await self._told.taken()
+            batch = await self._orders.taken()
             self._last = (None, None)
-            yield pb.HostOrders(told=batch)
+            yield pb.HostOrders(orders=batch)
 
     def on_said(self, batch: Any) -> None:
         """Dispatch a batch of messages from the host."""
-        for said in batch.said:
-            line = self._lines.get(said.line)
-            if said.HasField("message"):
+        for sent in batch.messages:
+            line = self._lines.get(sent.line)
+            if sent.HasField("message"):
                 if line is None:
-                    line = self._lines[said.line] = Line(said.line, self)
-                self._on_message(line, said.message)
+                    line = self._lines[sent.line] = Line(sent.line, self)
+                self._on_message(line, sent.message)
             elif line is not None:
-                del self._lines[said.line]
+                del self._lines[sent.line]
                 self._end(line)
 
     def close(self) -> None:
         """End all lines, because the host has disconnected."""
         self._gone = True
-        self._told.put(pb.RelayedOrder())
+        self._orders.put(pb.RelayedOrder())
         lines, self._lines = self._lines, {}
         for line in lines.values():
             self._end(line)

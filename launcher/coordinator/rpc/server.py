@@ -70,7 +70,7 @@ class Control(control_pb2_grpc.ControlServicer):
         lines = Lines(partial(self._on_message, RankMessage), self._ended)
         reader = asyncio.create_task(read_stream(request_iterator, lines.on_said, lines.close))
         try:
-            async for batch in lines.told():
+            async for batch in lines.orders():
                 yield batch
         finally:
             reader.cancel()
@@ -132,9 +132,9 @@ class Control(control_pb2_grpc.ControlServicer):
 
     async def Drain(self, request: Any, context: Any) -> Any:
         """Drain a rank or a host, or undo that."""
-        outputs, refused, told = self.protocol.on_drain(time.monotonic_ns(), request.target, undo=request.undo)
+        outputs, refused, description = self.protocol.on_drain(time.monotonic_ns(), request.target, undo=request.undo)
         self._carry(outputs)
-        return pb.DrainReply(refused=refused, told=told)
+        return pb.DrainReply(refused=refused, told=description)
 
     # ---- outputs ------------------------------------------------------------------------------------
 

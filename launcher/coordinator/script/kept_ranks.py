@@ -86,7 +86,7 @@ class KeptRanks:
         """Restart all ranks at the next failure."""
         self._refusal = self._refusal or reason
 
-    def heard(self, rank: int, message: CanStay | CannotStay) -> bool:
+    def record(self, rank: int, message: CanStay | CannotStay) -> bool:
         """Record a message of a rank's current process. Returns whether all ranks must restart now."""
         if isinstance(message, CanStay):
             self._offers[rank] = message

@@ -81,7 +81,7 @@ class ScriptRedo:
         """The step that is being redone; 0 for none."""
         return self._suspect.report.step if self._suspect is not None else 0
 
-    def heard(self, now_ns: int, rank: int, report: NonFinite, ranks: int) -> None:
+    def record(self, now_ns: int, rank: int, report: NonFinite, ranks: int) -> None:
         """Record a report of the running generation, which has that many `ranks`."""
         self._reports.setdefault(rank, report)
         self.due_ns = now_ns if len(self._reports) == ranks else self.due_ns or now_ns + GATHER_NS

@@ -95,7 +95,7 @@ class Verifier:
             self._mixed = {one for one in self._mixed if one < first}
             self.replicas_differ = bool(self._mixed)
 
-    def heard(self, rank: int, new: Fingerprint) -> Difference | None:
+    def record(self, rank: int, new: Fingerprint) -> Difference | None:
         """Record a fingerprint of the current generation. Returns the difference, if this is the first to show one."""
         if new.step >= self._invalid > 0:
             return None

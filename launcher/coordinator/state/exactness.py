@@ -28,7 +28,7 @@ WHAT_HELPS: Final = (
 class InexactRank:
     """A rank whose state is not exact: a description for the operator, and facts for the event log."""
 
-    told: str
+    description: str
     facts: Mapping[str, object]
     """The recovery source and the stage; for a stale snapshot also its step and its age in steps."""
 
@@ -42,10 +42,10 @@ class Formation:
     """First inexact step of the run; 0 if there is none."""
 
     @property
-    def told(self) -> str:
+    def description(self) -> str:
         """A description for the operator; empty if this generation adds nothing inexact."""
         ordered = sorted(self.ranks.values(), key=lambda lossy: str(lossy.facts["stage"]).zfill(6))
-        return "; ".join(dict.fromkeys(lossy.told for lossy in ordered))
+        return "; ".join(dict.fromkeys(lossy.description for lossy in ordered))
 
 
 @dataclass(slots=True)
@@ -65,7 +65,7 @@ class Exactness:
     outcomes: Counter[str] = field(default_factory=Counter)
     """How many recoveries had each outcome."""
 
-    def heard(self, since: int) -> None:
+    def record(self, since: int) -> None:
         """Record the first inexact step that a rank reports for its state."""
         if since:
             self.since = min(self.since or since, since)
@@ -83,16 +83,16 @@ class Exactness:
         if self.since > decision.step and not any(kept) and not self.differed:
             self.since = 0  # all ranks are back at a state from before the first inexact step
         for since in kept:
-            self.heard(since)
+            self.record(since)
         earlier = before.ranks if before is not None else {}
         ranks = {rank: lossy for rank, lossy in earlier.items() if rank in live and carried[rank]}
         for rank, source in decision.sources.items():
             if source.kind in INEXACT:
-                told = announce({rank: source}, stages, decision.step)
+                description = announce({rank: source}, stages, decision.step)
                 aged = {"step": source.step, "age": decision.step - source.step} if source.kind == "stale" else {}
-                ranks[rank] = InexactRank(told, {"rung": source.kind, "stage": stages[rank], **aged})
+                ranks[rank] = InexactRank(description, {"rung": source.kind, "stage": stages[rank], **aged})
         if ranks:
-            self.heard(decision.step + 1)
+            self.record(decision.step + 1)
         return Formation(dict(sorted(ranks.items())), self.since)
 
     def next_trainer(self) -> Exactness:
@@ -102,7 +102,7 @@ class Exactness:
     def recovered(self, formation: Formation, outcome: str = "", difference: str = "") -> None:
         """Count a recovery whose first step is committed. A generation that ended before that is not counted."""
         self.outcomes[outcome] += 1
-        if why_not := formation.told or difference:
+        if why_not := formation.description or difference:
             self.count += 1
             self.last = why_not
 

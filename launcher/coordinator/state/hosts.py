@@ -26,7 +26,7 @@ RETURN_LEASES = 3
 """A job that cannot resume without a silent host waits until that host has been silent for this many leases."""
 
 
-def has_quorum(voters: Mapping[int, int], heard: Collection[int], dead: Collection[int]) -> bool:
+def has_quorum(voters: Mapping[int, int], reachable: Collection[int], dead: Collection[int]) -> bool:
     """Whether the hosts in `heard` may decide for the job.
 
     `voters` maps each member rank of the last generation to its host. Ranks on hosts that are proven dead do not count,
@@ -34,7 +34,7 @@ def has_quorum(voters: Mapping[int, int], heard: Collection[int], dead: Collecti
     for the side with the lowest rank.
     """
     counted = {rank: host for rank, host in voters.items() if host not in dead}
-    reachable_ranks = {rank for rank, host in counted.items() if host in heard}
+    reachable_ranks = {rank for rank, host in counted.items() if host in reachable}
     if 2 * len(reachable_ranks) == len(counted):
         return not counted or min(counted) in reachable_ranks
     return 2 * len(reachable_ranks) > len(counted)
@@ -106,7 +106,7 @@ class HostBook:
         ports = {self.all[index].liveness_port for index in indices if index in self.all} - {""}
         return {*indices, *(index for index, host in self.all.items() if host.liveness_port in ports)}
 
-    def heard(self, now_ns: int, part: int = 2) -> set[int]:
+    def reachable(self, now_ns: int, part: int = 2) -> set[int]:
         """Current and former numbers of the connected agents that sent a message within the last 1/`part` lease."""
         return self.same(self.present(now_ns, part))
 

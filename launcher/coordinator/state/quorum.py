@@ -39,12 +39,12 @@ def may_elect(voters: Voters, here: Collection[int], former: Collection[int], de
 
     `here` holds their current host numbers, and `former` the numbers that they gave up together with their ranks.
     """
-    heard = {*here, *former}
-    if not has_quorum(voters, heard, dead):
+    reachable = {*here, *former}
+    if not has_quorum(voters, reachable, dead):
         return False
     # The others may have evicted the hosts that terminated their ranks, continued, and then died. Only a majority of
     # all hosts, including dead ones, is then sure to have seen that.
-    return not set(voters.values()).isdisjoint(here) or has_quorum(voters, heard, ())
+    return not set(voters.values()).isdisjoint(here) or has_quorum(voters, reachable, ())
 
 
 def configurations(cluster: ClusterState) -> tuple[Voters, ...]:
@@ -84,16 +84,16 @@ class JointQuorum:
         """Drop the proposal. No rank has acted on it, and none will."""
         self.proposed = None
 
-    def decides(self, heard: Collection[int], dead: Collection[int]) -> bool:
+    def decides(self, reachable: Collection[int], dead: Collection[int]) -> bool:
         """Whether the hosts in `heard` have a quorum in every membership."""
-        return all(has_quorum(voters, heard, dead) for voters in self.committed)
+        return all(has_quorum(voters, reachable, dead) for voters in self.committed)
 
-    def may_evict(self, here: set[int], heard: set[int], dead: Collection[int]) -> bool:
+    def may_evict(self, here: set[int], reachable: set[int], dead: Collection[int]) -> bool:
         """Whether hosts may be declared lost. `here` is the part of `heard` that is the agents' current numbers.
 
         This takes the quorum of an election, because a leader that was cut off may have been replaced.
         """
-        return all(may_elect(voters, here, heard - here, dead) for voters in self.committed)
+        return all(may_elect(voters, here, reachable - here, dead) for voters in self.committed)
 
     def missing(self, live: Collection[int]) -> set[int]:
         """The live hosts whose agents have not acknowledged the proposal yet."""

@@ -152,7 +152,7 @@ class Agent(Client):
             self.disconnected()
 
     def say(self, message: AgentMessage) -> None:
-        self.protocol.say(message)
+        self.protocol.send(message)
         self.send(message)
 
     def beat(self) -> None:

@@ -363,7 +363,7 @@ def test_a_host_that_returns_without_its_ranks_is_evicted_under_its_old_number_a
     assert of(WelcomeAgent, actions) == [WelcomeAgent(3)]
     assert event(actions, "host_lost")["reason"] == "host host2 lost: it terminated its own ranks"
     assert of(Adopt, actions) == [Adopt(3, 2, 1)], "it has room again"
-    assert cluster.job.book.heard(cluster.now_ns) == {0, 1, 2, 3}, "it votes under both numbers"
+    assert cluster.job.book.reachable(cluster.now_ns) == {0, 1, 2, 3}, "it votes under both numbers"
 
 
 def test_hosts_that_all_ended_their_ranks_resume_together_under_the_next_coordinator() -> None:

@@ -68,7 +68,7 @@ class Cluster:
                 coordinator=self.controls[index].protocol.address,
             )
             session = CoordinatorSession(me=me, token="t", world_size=HOSTS, hooks=Hooks(on_order=lambda order: None))
-            session.say(RankStarted(index, 0, 1))
+            session.send(RankStarted(index, 0, 1))
             session.start(self.controls[0].protocol.address)
             self.sessions.append(session)
 
@@ -152,4 +152,4 @@ def test_agents_acknowledge_members_before_ranks_act_elect_the_next_leader_and_r
     cluster.sessions[2].fenced()
     until(lambda: cluster.sessions[2]._protocol.me.index == 3, "a new number")
     until(lambda: second.job is not None and second.job.book.all[2].lost == "it terminated its own ranks", "its ranks")
-    assert second.job.book.heard(time.monotonic_ns()) == {1, 2, 3}
+    assert second.job.book.reachable(time.monotonic_ns()) == {1, 2, 3}

@@ -224,7 +224,7 @@ def test_a_new_stream_starts_with_live_ranks_then_unsent_messages_then_finished_
     lives, dies, replaced = RankStarted(0, 0, 1), RankExited(1, 0, "SIGKILL"), RankStarted(1, 1, 2)
     finished = RankExited(2, 0, "exit 0", finished=True)
     for message in (lives, RankStarted(1, 0, 1), RankStarted(2, 0, 1), finished, dies, replaced):
-        agent.say(message)
+        agent.send(message)
     hello, *others = agent.opened(agent.now_ns, (Beat(), Promised(Term(1)), dies, replaced))
     assert hello.ranks == (lives, RankStarted(2, 0, 1))  # type: ignore[union-attr]
     assert others == [dies, replaced, finished]
@@ -232,7 +232,7 @@ def test_a_new_stream_starts_with_live_ranks_then_unsent_messages_then_finished_
 
 def test_a_host_that_was_fenced_asks_for_a_new_number_and_names_no_ranks() -> None:
     agent = Agent()
-    agent.say(RankStarted(0, 2, 3))
+    agent.send(RankStarted(0, 2, 3))
     agent.fenced()
     (hello,) = agent.opened(agent.now_ns, ())
     assert (hello.host.index, hello.ranks) == (-1, ())  # type: ignore[union-attr]

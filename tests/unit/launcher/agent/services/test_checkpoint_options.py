@@ -106,12 +106,12 @@ def test_a_late_host_is_not_refused_because_of_checkpoints_that_its_job_has_writ
 def test_the_first_host_decides_which_checkpoint_the_job_resumes_from(runs: Path) -> None:
     """`latest` may have changed since the first host resolved it."""
     late = ask("--checkpoint-dir", str(runs), "--resume", "latest", hosts=2)
-    assert late.told() == f"20:{runs / 'step-00000020'}"  # type: ignore[attr-defined]
-    first = late.as_told(f"10:{runs / 'step-00000010'}")  # type: ignore[attr-defined]
+    assert late.encoded_resume() == f"20:{runs / 'step-00000020'}"  # type: ignore[attr-defined]
+    first = late.with_resume(f"10:{runs / 'step-00000010'}")  # type: ignore[attr-defined]
     assert (first.resume, first.start) == (runs / "step-00000010", 10)
-    assert (late.as_told("").resume, late.as_told(None).resume) == (None, None)  # type: ignore[attr-defined]
+    assert (late.with_resume("").resume, late.with_resume(None).resume) == (None, None)  # type: ignore[attr-defined]
     path = str(runs / "step-00000010")
-    assert ask("--resume", path, hosts=2).as_told(None).told() == f"10:{path}"  # type: ignore[attr-defined]
+    assert ask("--resume", path, hosts=2).with_resume(None).encoded_resume() == f"10:{path}"  # type: ignore[attr-defined]
 
 
 def test_a_folder_that_another_host_does_not_see_is_refused_in_one_line(
@@ -135,12 +135,12 @@ def test_jobs_without_snapshots_are_refused(tmp_path: Path) -> None:
 
 
 def test_a_run_folder_stands_for_its_newest_checkpoint(runs: Path) -> None:
-    assert ask("--resume", str(runs)).told() == f"20:{runs / 'step-00000020'}"  # type: ignore[attr-defined]
+    assert ask("--resume", str(runs)).encoded_resume() == f"20:{runs / 'step-00000020'}"  # type: ignore[attr-defined]
 
 
 def test_a_checkpoint_without_a_step_starts_at_0_and_a_damaged_one_is_refused(tmp_path: Path) -> None:
     path = write(tmp_path / "other", 5, trainer=False)
-    assert ask("--resume", str(path)).told() == f"0:{path}"  # type: ignore[attr-defined]
+    assert ask("--resume", str(path)).encoded_resume() == f"0:{path}"  # type: ignore[attr-defined]
     manifest = path / "MANIFEST.json"
     manifest.write_bytes(manifest.read_bytes().replace(b"0.w", b"0.x"))
     with pytest.raises(ConfigError, match="MANIFEST"):

@@ -59,7 +59,7 @@ def test_no_rank_is_a_straggler_when_all_are_slow() -> None:
 
 def test_layers_that_are_a_small_part_of_the_step_do_not_count() -> None:
     stragglers = Stragglers()
-    assert not any(stragglers.heard(rank, Pace(1, {0: 1 + 4 * rank}, 0.05)) for _ in range(20) for rank in range(2))
+    assert not any(stragglers.record(rank, Pace(1, {0: 1 + 4 * rank}, 0.05)) for _ in range(20) for rank in range(2))
 
 
 def test_noise_causes_no_verdict() -> None:
@@ -69,11 +69,11 @@ def test_noise_causes_no_verdict() -> None:
         for rank, window in enumerate(windows):
             seconds = chance.lognormvariate(0, 0.1) * (chance.uniform(1, 5) if chance.random() < 0.1 else 1)
             pace = window.add(Pace(1, {rank % 4: seconds}, 0.9), seconds)
-            assert pace is None or not stragglers.heard(rank, pace)
+            assert pace is None or not stragglers.record(rank, pace)
 
 
 def test_a_rank_that_always_contradicts_its_verdict_changes_it_ever_more_rarely() -> None:
     stragglers, reports = Stragglers(), 4000
-    stragglers.heard(0, Pace(1, {0: 1.0}, 0.9))
-    changes = sum(stragglers.heard(1, Pace(1, {0: 1.0 if stragglers.slow else 3.0}, 0.9)) for _ in range(reports))
+    stragglers.record(0, Pace(1, {0: 1.0}, 0.9))
+    changes = sum(stragglers.record(1, Pace(1, {0: 1.0 if stragglers.slow else 3.0}, 0.9)) for _ in range(reports))
     assert 2 <= changes <= math.log2(reports)

@@ -14,7 +14,7 @@ BAD = NonFinite(1, 7, "w", 7, may_skip=True)
 
 
 def decided(redo: ScriptRedo, report: NonFinite) -> Decision:
-    redo.heard(5, 0, report, 1)
+    redo.record(5, 0, report, 1)
     return redo.decide(1)
 
 
@@ -37,7 +37,7 @@ def test_a_job_without_snapshots_stops_at_once() -> None:
 def test_the_first_report_waits_for_the_other_ranks_for_a_bounded_time() -> None:
     redo, dues = ScriptRedo(), []
     for rank in range(3):
-        redo.heard(10 + rank, rank, BAD, 3)
+        redo.record(10 + rank, rank, BAD, 3)
         dues.append(redo.due_ns)
     assert dues == [10 + GATHER_NS, 10 + GATHER_NS, 12]
 
@@ -54,8 +54,8 @@ def test_a_redo_is_not_compared_with_the_steps_that_were_not_finite() -> None:
     verifier = Verifier()
     verifier.formed([0], 0, 0)
     for step in (1, 2):
-        verifier.heard(0, Fingerprint(1, step, {WEIGHTS: step}))
+        verifier.record(0, Fingerprint(1, step, {WEIGHTS: step}))
     verifier.invalid_from(2)
-    verifier.heard(0, Fingerprint(1, 3, {WEIGHTS: 3}))
+    verifier.record(0, Fingerprint(1, 3, {WEIGHTS: 3}))
     verifier.formed([0], 1, 1)
-    assert [verifier.heard(0, Fingerprint(2, step, {WEIGHTS: 9})) for step in (2, 3)] == [None, None]
+    assert [verifier.record(0, Fingerprint(2, step, {WEIGHTS: 9})) for step in (2, 3)] == [None, None]

@@ -30,7 +30,9 @@ def lossy(step: int) -> Resume:
 def test_inexact_recoveries_are_described_with_stages_and_ages_and_remembered() -> None:
     exactness = Exactness()
     formation = exactness.formed(lossy(8), EXACT, STAGES)
-    assert formation.told == "stage 1 went back alone to step 5 (3 steps old); stage 2 rebuilt from its neighbours"
+    assert (
+        formation.description == "stage 1 went back alone to step 5 (3 steps old); stage 2 rebuilt from its neighbours"
+    )
     assert {rank: lossy.facts for rank, lossy in formation.ranks.items()} == {
         1: {"rung": "stale", "stage": 1, "step": 5, "age": 3},
         2: {"rung": "neighbours", "stage": 2},
@@ -38,7 +40,10 @@ def test_inexact_recoveries_are_described_with_stages_and_ages_and_remembered() 
     exactness.formed(lossy(8), EXACT, STAGES)
     exactness.recovered(formation)
     exactness.formed(Resume(9, sources={0: Source("live")}), {0: 9}, STAGES)
-    assert exactness.last_line() == f"done, NOT exact since step 9; inexact recoveries: 1, the last: {formation.told}"
+    assert (
+        exactness.last_line()
+        == f"done, NOT exact since step 9; inexact recoveries: 1, the last: {formation.description}"
+    )
 
 
 def test_a_rank_that_was_rebuilt_before_the_recovery_broke_off_is_live_and_still_not_exact() -> None:
@@ -47,7 +52,7 @@ def test_a_rank_that_was_rebuilt_before_the_recovery_broke_off_is_live_and_still
     again = Resume(8, sources={0: Source("neighbours"), 1: Source("live"), 2: Source("live")})
     second = exactness.formed(again, {0: 0, 1: 9, 2: 0}, STAGES, first)
     assert sorted(second.ranks) == [0, 1], "rank 2 joined with a state that is not the rebuilt one"
-    assert second.told == "stage 0 rebuilt from its neighbours; stage 1 went back alone to step 5 (3 steps old)"
+    assert second.description == "stage 0 rebuilt from its neighbours; stage 1 went back alone to step 5 (3 steps old)"
     third = exactness.formed(
         Resume(8, sources={rank: Source("live") for rank in STAGES}), {0: 9, 1: 9, 2: 9}, STAGES, second
     )
@@ -57,15 +62,15 @@ def test_a_rank_that_was_rebuilt_before_the_recovery_broke_off_is_live_and_still
 
 def test_an_exact_run_has_no_last_line() -> None:
     exactness = Exactness()
-    assert exactness.formed(Resume(3, sources={0: Source("ready")}), EXACT, STAGES).told == ""
+    assert exactness.formed(Resume(3, sources={0: Source("ready")}), EXACT, STAGES).description == ""
     assert exactness.last_line() == ""
 
 
 def test_a_new_coordinator_and_a_resumed_run_learn_the_inexact_step_from_the_ranks() -> None:
     exactness = Exactness()
-    exactness.heard(0)
-    exactness.heard(7)
-    exactness.heard(5)
+    exactness.record(0)
+    exactness.record(7)
+    exactness.record(5)
     assert exactness.last_line() == "done, NOT exact since step 5"
 
 
