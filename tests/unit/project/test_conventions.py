@@ -58,6 +58,11 @@ class Module:
 
 
 @cache
+def _parsed(text: str) -> ast.Module:
+    return ast.parse(text)
+
+
+@cache
 def nodes_of(tree: ast.AST) -> list[ast.AST]:
     return list(ast.walk(tree))
 

@@ -57,7 +57,7 @@ def test_the_line_and_the_event_of_a_recovery_give_the_choice_and_the_losses() -
     choice = RebuildChoice("checkpoint", {"average": math.inf, "checkpoint": 4.25}, checkpoint_step=50)
     decision, recovery = Resume(60, sources={0: Source("live"), 1: Source("neighbours")}), Recovery()
     recovery.formed(1, 60, Exactness().formed(decision, {0: 0, 1: 0}, {0: 0, 1: 1}))
-    recovery.heard(1, of_proto(Restored, to_proto(Restored(2, 60, note="how", choice=choice))))
+    recovery.record(1, of_proto(Restored, to_proto(Restored(2, 60, note="how", choice=choice))))
     event, line = recovery.ended(2, 61, 2)
     assert line.endswith(
         "NOT exact: stage 1 rebuilt from its weights in the checkpoint of step 50 "

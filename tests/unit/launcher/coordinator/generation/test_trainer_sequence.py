@@ -119,7 +119,7 @@ def test_a_restarted_coordinator_learns_from_the_ranks_at_which_trainer_they_are
 
 def test_a_run_whose_first_trainer_was_not_exact_is_not_called_exact_at_its_end() -> None:
     job = at_second()
-    job.recoveries.exactness.heard(3)
+    job.recoveries.exactness.record(3)
     rank_events.on_goodbye(job, 20, 0, 0, 9)
     rank_events.on_join(job, 21, 0, 2, joined(0, 3, 0))
     assert job.recoveries.exactness.status()["exact"] is False

@@ -110,10 +110,10 @@ def test_a_number_that_another_host_has_is_refused() -> None:
 def test_a_host_counts_as_heard_while_it_is_connected_and_speaks() -> None:
     found = book()
     found.beat(BEAT_NS, 0)
-    assert found.heard(BEAT_NS) == {0, 1}
+    assert found.reachable(BEAT_NS) == {0, 1}
     found.all[1].connected = False
-    assert found.heard(BEAT_NS) == {0}
-    assert found.heard(LEASE_NS) == set(), "it stops counting long before its lease expires"
+    assert found.reachable(BEAT_NS) == {0}
+    assert found.reachable(LEASE_NS) == set(), "it stops counting long before its lease expires"
 
 
 def test_hosts_that_fell_silent_together_do_not_vote_to_evict_one_another() -> None:
@@ -123,7 +123,7 @@ def test_hosts_that_fell_silent_together_do_not_vote_to_evict_one_another() -> N
         found.beat(last_ns, index)
     now_ns = LEASE_NS + 1
     assert [host.index for host in found.expired(now_ns)] == [2]
-    assert found.heard(now_ns) == {0, 1}
+    assert found.reachable(now_ns) == {0, 1}
 
 
 def test_a_lease_ends_after_it_and_not_at_it() -> None:
