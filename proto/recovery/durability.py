@@ -1,10 +1,10 @@
 """Derives from all ranks' snapshots which steps a recovery can rely on, and which must not be overwritten. No I/O.
 
-    Holdings of every rank ──▶ Durability.of() ──▶ needed(): the steps whose snapshots are retained
+    Holdings of every rank ──▶ Durability.of() ──▶ decide_keep(): the steps whose snapshots are retained
 
 A Trainer's ranks exchange their holdings in the step's barrier (runtime/parallel/step_barrier.py). For a `protect()`
-script, the coordinator collects them (launcher/coordinator/script/retention.py). Invariant: the same holdings give the same
-result in every process.
+script, the coordinator collects them (launcher/coordinator/script/retention.py), or under another launcher the ranks
+count them in its store. Invariant: the same holdings give the same result in every process.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from ..ids import NO_STEP
+from ..messages import Keep
 
 STEP_MAX: Final = 1 << 52
 """A step limit that a float64 represents exactly. It marks a host that has no parity to store."""
@@ -120,15 +121,20 @@ def reserved(steps: Collection[int], durability: Durability) -> int:
     return min((held for held in steps if durability.due <= held <= durability.sealed), default=NO_STEP)
 
 
-def needed(steps: Collection[int], step: int, *, sealed: int, protected: int, must: bool = False) -> set[int]:
-    """Which of the held `steps` a job with parity must retain, when `step` is the next one to snapshot.
+def decide_keep(
+    held: Collection[int], decided: int, durability: Durability, *, must: bool = False, generation: int = 0
+) -> Keep:
+    """Decide which of the `held` steps to retain, once all ranks are past step `decided`.
 
-    `must` marks the resume step or the last step, for which a snapshot without parity may be overwritten.
+    With `must`, the next step is the resume step or the last one, which may overwrite a snapshot without parity.
     """
-    late = must or (sealed != NO_STEP and step - sealed > PATIENCE)
+    sealed = durability.sealed
+    protected = durability.protected
     found = {protected} if protected != NO_STEP else {sealed}
-    if not late:
+    late = must or (sealed != NO_STEP and decided - sealed >= PATIENCE)
+    if durability.placement and not late:
         found.add(sealed)
         if protected == NO_STEP:
-            found.update(steps)  # parity may be in progress for any of them
-    return found - {NO_STEP}
+            found.update(held)  # parity may be in progress for any of them
+    steps = frozenset({*found, reserved(held, durability)} - {NO_STEP})
+    return Keep(generation, decided, steps, sealed, protected, durability.placement, durability.due)

@@ -3,7 +3,7 @@
     construction ──▶ join the job ──▶ agree on the newest step that all ranks have ──▶ restore it
     for step, batch in batches(loader, until)
         the user's step ── optimizer.step() waits until the previous state has been copied
-        commit ──▶ the new state is copied while the next step runs (snapshots.py)
+        commit ──▶ the new state is copied while the next step runs (snapshot/retention.py)
 
 The loop adds no collectives. If one rank is lost, all ranks restart and run the script from the top, unless keeper.py
 lets them stay. Scripts use the facade in api.py; the framework integrations use this class directly.
@@ -51,8 +51,8 @@ from .restart.keeper import RankKeeper
 from .snapshot.checkpointing import CheckpointRequest
 from .snapshot.external_launcher import ExternalLauncher, connect
 from .snapshot.resume_sources import ResumeSources
+from .snapshot.retention import ScriptRetention
 from .snapshot.sequence import Turn
-from .snapshot.snapshots import ScriptSnapshots
 from .state import differences
 from .state.adapters import layers_of, without_containers
 from .state.build import Built
@@ -137,21 +137,22 @@ class ProtectedLoop:
         self._state = state = registered.state
         state.keep(OWN_NAME, self)
         report_holds = session.holds if others is None else others.holds
-        self._snapshots = ScriptSnapshots(state, session, device, every=every, tell=report_holds)
-        self._snapshots.reserve()
+        self._retention = ScriptRetention(state, session, device, every=every, send=report_holds)
+        self._snapshots = self._retention.snapshots
+        self._snapshots.arenas.reserve()
         self._tracer = Tracer.from_environment(state, self._snapshots, session.trainer)
         self._memory = Memory(state, self._snapshots, session)
         self._checkpoints = Checkpoints(state, session, lambda: state.setup(initialized=not registered.built))
         self._sources = ResumeSources(state, self._snapshots, self._checkpoints, session, device.device)
         self._register_hooks(self._objects)
-        self._guard.attach(state, self._snapshots, self._objects)
+        self._guard.attach(state, self._retention, self._objects)
         if isinstance(state, DeepSpeedState):
             self.keeper.refuse("trains with DeepSpeed")
-        self.keeper.attach(state, self._snapshots, self._objects, traced=self._tracer is not None)
+        self.keeper.attach(state, self._retention, self._objects, traced=self._tracer is not None)
         self._guard.interrupt = self.keeper.check
         session.on_keep(self._on_keep)
         if others is not None:
-            others.on_keep, others.copied = self._snapshots.kept, self._snapshots.copied
+            others.on_keep, others.copied = self._retention.on_keep, self._retention.copied
         session.begin()
         self._join(registered.built)
 
@@ -162,7 +163,7 @@ class ProtectedLoop:
     def _on_keep(self, keep: Keep) -> None:
         """Handle the coordinator's reply to a snapshot, on any thread. Its verdict is stored in later checkpoints."""
         self._inexact_since = self._inexact_since or keep.inexact_since
-        self._snapshots.kept(keep)
+        self._retention.on_keep(keep)
 
     def _register_hooks(self, objects: list[Any]) -> None:
         """Register the hooks that observe optimizer updates and DDP wrappers that are created later."""
@@ -259,10 +260,10 @@ class ProtectedLoop:
         if self._first:
             self.notify(f"epoch {epoch} has no batch left: the loop body does not run, so only run.memory is restored")
         if epoch + 1 < self._epoch_count:
-            self._snapshots.wait_before_update()  # The code after the epoch may change the state.
+            self._retention.wait_before_update()  # The code after the epoch may change the state.
         else:
             self._guard.ends()
-            self._snapshots.complete()
+            self._retention.complete()
 
     def track_position(self, make: Callable[[], AnyBatches], batches_per_step: int = 1) -> AnyBatches:
         """Create the batch iterator with `make`, move it to the restored position, and snapshot its position."""
@@ -280,7 +281,7 @@ class ProtectedLoop:
 
     def note_batch(self, batch: Batch) -> Batch:
         """Include a batch of the current step in the step's fingerprint, and return it."""
-        self._snapshots.reporter.note_batch(batch)
+        self._retention.reporter.note_batch(batch)
         return batch
 
     def inexact(self, why: str) -> None:
@@ -321,7 +322,7 @@ class ProtectedLoop:
     def wait_for_copy(self, *_: Any) -> None:
         """Wait until the snapshot copy is complete, because an optimizer is about to change the state."""
         self._updated, self._unhooked = True, 0
-        self._snapshots.wait_before_update()
+        self._retention.wait_before_update()
         self.keeper.check()
         self._guard.updating(self._batches)
         if self._first and not self._announces_start:
@@ -399,7 +400,7 @@ class ProtectedLoop:
         """See Protected.end()."""
         self._overlooked = iter(())  # Dropping the generator removes its hooks.
         self._guard.ends()
-        self._snapshots.complete()
+        self._retention.complete()
         self.keeper.check()
         self.keeper.refuse("has finished its loop")
         self._session.done()
@@ -433,7 +434,7 @@ class ProtectedLoop:
         state.outside.look()
         self._count_unhooked()
         if keep:
-            snapshots.wait_before_update()  # Normally already copied, unless no optimizer has stepped since.
+            self._retention.wait_before_update()  # Normally already copied, unless no optimizer has stepped since.
         self._guard.committing(loss, self._batches, updated=keep)
         if keep:
             session.lease.set_snapshot_pending(
@@ -446,7 +447,7 @@ class ProtectedLoop:
         session.committed(state.step, loss, durability, first=self._first, alarm=snapshots.redundancy.alarm())
         self._first = False
         if keep:
-            session.guarded(lambda: snapshots.begin(state.step))
+            session.guarded(lambda: self._retention.begin(state.step))
             self._updated = not self.copy_hooks
             if snapshots.settled:
                 session.lease.set_snapshot_pending(False)
@@ -587,8 +588,8 @@ class ProtectedLoop:
             sources = self._memory.restore(formed) + self._checkpoints.restore(formed)
             self._formed = formed
         self._session.lease.joined(formed.generation, formed.resume_step)
-        self._snapshots.resume_from_step(formed.resume_step, formed.kept.number)
-        self._snapshots.suspect_step = formed.suspect_step
+        self._retention.resume_from_step(formed.resume_step, formed.kept.number)
+        self._retention.suspect_step = formed.suspect_step
         self._guard.entered(formed)
         source_kinds = {source.kind for source in sources}
         self.source = next(

@@ -130,11 +130,11 @@ class Memory:
             if peer in here:
                 continue
             self._session.lease.renew(Phase.WAITING)  # waits for other hosts; a fence interrupts it
-            rebuilt = self._snapshots.redundancy.rebuild(peer, step, before.number, self._snapshots.host_bytes)
+            rebuilt = self._snapshots.redundancy.rebuild(peer, step, before.number, self._snapshots.arenas.host_bytes)
             log.info("slot %d after step %d rebuilt in %.3f s: %s", peer, step, rebuilt.seconds, rebuilt.source)
             kind = "parity" if rebuilt.source == "parity" else kind
             if peer == self._slot:
-                self._snapshots.rebuilt(rebuilt.index, step, before.number)
+                self._snapshots.arenas.table.record(rebuilt.index, step, before.number)
         self._session.lease.renew(Phase.RECOVERING)
         return kind
 
@@ -166,13 +166,13 @@ class Memory:
     def _where(self, step: int, partition: int) -> list[tuple[int, int]]:
         """Return (slot, buffer index) for each of this host's snapshots of that step and partition."""
         found: dict[int, int] = {}
-        for buffer in self._snapshots.connect().list():  # ordered, so a main buffer is preferred to a spare
+        for buffer in self._snapshots.arenas.connect().list():  # ordered, so a main buffer is preferred to a spare
             if _kept(buffer, step) and buffer.partition == partition:
                 found.setdefault(buffer.slot, buffer.index)
         return list(found.items())
 
     def _open(self, slot: int, index: int, step: int, opened: ExitStack) -> Snapshot:
-        client = self._snapshots.connect()
+        client = self._snapshots.arenas.connect()
         self._session.lease.renew(Phase.WAITING)  # the manager may have to seal it first; its deadline bounds that
         mapped = opened.enter_context(client.open(slot, index))
         self._session.lease.renew(Phase.RECOVERING)

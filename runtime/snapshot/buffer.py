@@ -34,7 +34,7 @@ SCRUB_FILLS: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class CopyJob:
-    """One snapshot to copy, and its target buffer (`half`)."""
+    """One snapshot to copy, and its target buffer."""
 
     step: int
     entries: list[Entry]
@@ -49,7 +49,7 @@ class CopyJob:
     sealed: int = NO_STEP
     changed: Callable[[], Collection[str]] = tuple
     """Returns the entries modified since the job was created, for owners that cannot rule that out."""
-    whole: Sequence[Entry] = ()
+    all_entries: Sequence[Entry] = ()
     """All entries of the owner, including those that its replicas copy."""
 
 

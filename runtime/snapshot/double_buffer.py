@@ -7,9 +7,8 @@
     a rank's two  ── protected == sealed ──▶ the other buffer is free
     buffers       ── protected < sealed  ──▶ both are needed, so this snapshot goes to a spare buffer
 
-The code calls the two main buffers halves. Spares serve only to recover from the loss of a process. Parity is never
-computed from them and the barrier does not count them, so the rules for the main buffers hold whether or not a rank has
-memory for spares.
+Spares serve only to recover from the loss of a process. Parity is never computed from them and the barrier does not
+count them, so the rules for the main buffers hold whether or not a rank has memory for spares.
 
 All ranks decide from the same numbers, so they skip the same snapshots. If each looked only at its own buffers, two
 ranks could skip alternate steps and never hold a common one. The rules are pure functions; only SaverReservation reads
@@ -21,13 +20,16 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
+from holdfast.ckpt.memory.arena import BUFFERS, SPARES
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.recovery.durability import Durability, needed, reserved
+from holdfast.proto.messages import Keep
+from holdfast.proto.recovery.durability import STEP_MAX, Durability, decide_keep, reserved
 
 log = logging.getLogger(__name__)
 
@@ -37,17 +39,24 @@ SILENT_NS: Final = 3_000_000_000
 """A live saver sends two heartbeats a second. Nothing is retained for one that is silent for this long."""
 
 
-def choose(steps: Sequence[int], step: int, durability: Durability, *, must: bool = False) -> int | None:
-    """Return the buffer for a snapshot of `step`, or None to skip it. `must`: recovery or the job's end needs it."""
-    if durability.placement:
-        buffer = choose_protected_buffer(
-            steps, step, sealed=durability.sealed, protected=durability.protected, must=must
-        )
-    else:
-        buffer = choose_buffer(steps, durability.sealed)
-    if buffer is None or must or steps[buffer] == NO_STEP:
-        return buffer
-    return None if steps[buffer] == reserved(steps, durability) else buffer
+def barrier_keep(
+    steps: Sequence[int], step: int, durability: Durability, *, must: bool = False, former: int | None = None
+) -> Keep:
+    """What to retain for a snapshot of `step` after a barrier, at which no rank is ahead and every step is decided.
+
+    `must`: recovery or the job's end needs the snapshot, which then comes before the saver. While a `former` buffer is
+    retained, recovery needs no other.
+    """
+    if former is not None:
+        return Keep(decided=STEP_MAX)
+    keep = decide_keep(steps, step - 1, replace(durability, due=NO_STEP) if must else durability, must=must)
+    return Keep(decided=STEP_MAX, steps=keep.steps)
+
+
+def free_buffer(steps: Sequence[int], keep: Keep, former: int | None = None) -> int | None:
+    """Return the main buffer to overwrite next, given each one's step, or None if all may still be needed."""
+    free = [i for i, step in enumerate(steps) if i != former and step <= keep.decided and step not in keep.steps]
+    return min(free, key=lambda buffer: steps[buffer], default=None)
 
 
 def choose_spare(spares: Mapping[int, int], durability: Durability) -> int | None:
@@ -86,16 +95,50 @@ def choose_buffer(steps: Sequence[int], keep: int) -> int:
     return min(free, key=lambda buffer: steps[buffer])
 
 
-def choose_protected_buffer(
-    steps: Sequence[int], step: int, *, sealed: int, protected: int, must: bool = False
-) -> int | None:
-    """Return the buffer for a snapshot of `step` in a job with parity, or None to skip it.
+class BufferTable:
+    """The complete step in each of a rank's buffers, or NO_STEP. No I/O."""
 
-    `must` is set for the resume step and the last step, which may overwrite a snapshot that has no parity.
-    """
-    kept = needed(steps, step, sealed=sealed, protected=protected, must=must)
-    free = [buffer for buffer, held in enumerate(steps) if held not in kept]
-    return min(free, key=lambda buffer: steps[buffer]) if free else None
+    def __init__(self) -> None:
+        self.main = dict.fromkeys(BUFFERS, NO_STEP)
+        self.spares = dict.fromkeys(SPARES, NO_STEP)
+        """Without the spares that got no memory."""
+        self.former: int | None = None
+        """The buffer from which the job entered this partition, retained until all ranks have a snapshot under it."""
+        self._partitions = dict.fromkeys(BUFFERS, 0)
+
+    def contents(self) -> list[tuple[int, int]]:
+        """Return each main buffer's (step, partition)."""
+        return [(step, self._partitions[buffer]) for buffer, step in self.main.items()]
+
+    def record(self, index: int, step: int, partition: int | None = None) -> None:
+        """Note which step a buffer holds, and its partition if that changes."""
+        if index in self.main:
+            self.main[index] = step
+        elif index in self.spares:
+            self.spares[index] = step
+        if partition is not None:
+            self._partitions[index] = partition
+
+    def clear(self) -> None:
+        """Forget all steps, and which spares got no memory."""
+        self.main = dict.fromkeys(BUFFERS, NO_STEP)
+        self.spares = dict.fromkeys(SPARES, NO_STEP)
+
+    def forget_after(self, step: int) -> list[int]:
+        """Stop counting main buffers newer than `step`, whose steps will be recomputed. Returns those buffers."""
+        newer = [buffer for buffer, held in self.main.items() if held > step]
+        self.main.update(dict.fromkeys(newer, NO_STEP))
+        return newer
+
+    def give_up(self, spare: int) -> None:
+        """Stop using this empty spare, and any empty ones after it, until clear()."""
+        self.spares = {index: step for index, step in self.spares.items() if index < spare or step != NO_STEP}
+
+    def unneeded_at_end(self) -> list[int]:
+        """Return the buffers that a late replacement does not need, because it restores only the last step."""
+        last = max(self.main.values())
+        older = [buffer for buffer, step in self.main.items() if step != last]
+        return older + [spare for spare in SPARES if self.spares.get(spare, NO_STEP) <= last]
 
 
 class SaverReservation:
@@ -126,7 +169,7 @@ class SaverReservation:
         beat_age_ns, held_ns = now_ns - self._page.beat_ns, now_ns - self._since[1]
         return due if patient(beat_age_ns=beat_age_ns, held_ns=held_ns, nbytes=nbytes) else NO_STEP
 
-    def tell(self, rank: int, steps: Sequence[int], durability: Durability) -> None:
+    def publish(self, rank: int, steps: Sequence[int], durability: Durability) -> None:
         """On rank 0, publish the step that all ranks retain, or NO_STEP. Multi-host savers rely on it."""
         if self._page is not None and rank == 0:
             self._page.reserved = reserved(steps, durability)

@@ -1,4 +1,4 @@
-"""A rank's client for its host's parity service (the protector): what is protected, and rebuilding a snapshot.
+"""A rank's client for its host's parity service: what is protected, and rebuilding a snapshot.
 
     shared page     ──▶ protected(): newest step whose parity this host holds, read without an RPC
     parity service  ◀── keep(step), rebuild(slot, step), announce(step) and deliver(parity of replicated state)
@@ -101,11 +101,11 @@ class ParityClient:
             return None
 
     def deliver(self, work: ParityWork, images: Mapping[int, Image]) -> None:
-        """Compute parity from this rank's replica until let_go(). If this raises, the service fetches the data."""
+        """Compute parity from the live state until stop_reading(). After an error the service fetches the data."""
         if (delivery := self._delivery) is not None:
             delivery.deliver(work, images)
 
-    def let_go(self) -> None:
+    def stop_reading(self) -> None:
         """Stop reading the live state, which is about to change. Returns once the reads have stopped (any thread)."""
         if (delivery := self._delivery) is not None:
             delivery.stop()
@@ -129,7 +129,7 @@ class ParityClient:
 
     def interrupt(self) -> None:
         """Abort a rebuild or delivery in progress, because a newer generation supersedes it (any thread)."""
-        self.let_go()
+        self.stop_reading()
         if (client := self._rebuilding) is not None:
             client.close()
 

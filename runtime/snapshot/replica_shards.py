@@ -14,17 +14,20 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
 
+from holdfast.ckpt.memory import metadata as blob
 from holdfast.ckpt.memory.arena import ArenaBuffer, ArenaEntry
 from holdfast.ckpt.memory.table import ALIGN_BYTES, HEADER_BYTES, aligned, layout
 from holdfast.ckpt.pieces import assign_owners
+from holdfast.proto.errors import ConfigError
 
 from ..device.backend import Device
-from ..state.owner import Entry
-from ..state.tensor_views import arena_entry
+from ..state.owner import Entry, StateOwner
+from ..state.tensor_views import DTYPES, arena_entry, as_cpu
 
 
 def shares(entries: Sequence[Entry], holders: Sequence[int]) -> dict[int, list[Entry]]:
@@ -44,6 +47,20 @@ def shares(entries: Sequence[Entry], holders: Sequence[int]) -> dict[int, list[E
 def marked(metadata: Any, *, replicated: bool) -> Any:
     """Return the metadata for a snapshot's table. The replicated mark ends the image before the per-rank data."""
     return {"replicated": True, "blob": metadata} if replicated else metadata
+
+
+def capture(owner: StateOwner, slot: int, *, clone: bool = False) -> tuple[list[Entry], Any, dict[int, list[Entry]]]:
+    """Return the entries of rank `slot`, the encoded metadata and each holder's share. Raises ConfigError."""
+    stored = (entry for entry in owner.entries() if not entry.shared)
+    live = [replace(e, tensor=e.tensor.clone()) if clone and e.early else e for e in stored]
+    split = shares(sorted(live, key=lambda entry: not entry.frozen), owner.peers())
+    entries = list(split[slot])
+    meta, extra = blob.encode(owner.metadata(), is_tensor=lambda v: isinstance(v, torch.Tensor))
+    entries += [Entry(path, "extra", as_cpu(tensor)) for path, tensor in extra]
+    for entry in entries:
+        if entry.tensor.dtype not in DTYPES:
+            raise ConfigError(f"cannot snapshot {entry.name}: dtype {entry.tensor.dtype} is not supported")
+    return entries, marked(meta, replicated=len(split) > 1), split
 
 
 def clear_gaps(buffer: ArenaBuffer, placed: Sequence[ArenaEntry]) -> None:

@@ -45,6 +45,7 @@ from .recovery.candidates import Candidates
 from .recovery.migration import Live, Migration
 from .recovery.restore import choose_weights, restore_state
 from .recovery.trial import check_swap
+from .retention import BarrierRetention
 from .step_timing import PaceWindow
 from .weight_sync import recall, spread, sync_initial_weights
 
@@ -65,7 +66,8 @@ class Worker:
         self.checkpoints = Checkpoints(engine, session, lambda: setup_of(engine.state, engine.model))
         exact = config.exact and is_repeatable(engine.device.device)
         self.snapshots = Snapshots(engine, session, engine.device, every=config.snapshot_every, exact=exact)
-        self.snapshots.reserve()
+        self.snapshots.arenas.reserve()
+        self._retention = BarrierRetention(self.snapshots, session, engine.device.device)
         self._state_check = StateCheck(engine, self.snapshots, session)
         engine.on_redone = self._report_redone
         self.memory = Memory(engine, self.snapshots, session)
@@ -113,7 +115,7 @@ class Worker:
         lease.set_snapshot_pending(True)
         engine.apply(gathered, gradients)
         step, first, before = engine.step, self._first, snapshots.durability
-        snapshots.heard(gathered.holdings)
+        self._retention.record(gathered.holdings)
         durability, self._first = snapshots.durability, False
         self._began = step if first else self._began
         lease.committed(step, gathered.loss, seconds, gathered.tokens, session.trainer)
@@ -135,7 +137,7 @@ class Worker:
         try:
             engine.prefetcher.begin(step + 1, engine.group)
         finally:  # The step is already reported, so snapshot it even if prefetching fails.
-            snapshots.begin(step)
+            self._retention.begin(step)
         if snapshots.settled:
             lease.set_snapshot_pending(False)
         if self.tracer is not None:
@@ -150,7 +152,7 @@ class Worker:
             log.warning("%s", line)
         if engine.scaler.dynamic and (reason := collapse(self.step, engine.scaler.scale)):
             if self.session.managed:
-                self.snapshots.finish(engine.group, self.step)
+                self._retention.finish(engine.group, self.step)
             self.session.fail(reason)
 
     def _record_values(self) -> None:
@@ -179,7 +181,7 @@ class Worker:
         """Snapshot the state from before a step that cannot be committed, then end the job or the faulty rank."""
         self._state_check.check(scan=True)  # between snapshots, an earlier update may be the real cause
         if self.session.managed:
-            self.snapshots.finish(self.engine.group, self.step)
+            self._retention.finish(self.engine.group, self.step)
         if redone.cause != "device":
             self.session.stop_at(redone)
         self._report_redone(redone)
@@ -234,7 +236,7 @@ class Worker:
         self._state_check.discard()
         if self._candidates.unfinished:
             engine.forget()
-        held = snapshots.held()
+        held = snapshots.arenas.held()
         under = max(held, default=0)
         return Join(
             rank=engine.rank,
@@ -248,8 +250,8 @@ class Worker:
             plan=engine.signature() + self.session.transport_note,
             compute=engine.compute_identity,
             until=self.until,
-            image_bytes=snapshots.image_bytes(),
-            parity=snapshots.held_parity(),
+            image_bytes=snapshots.arenas.image_bytes(),
+            parity=snapshots.arenas.held_parity(),
             recovery=lossy.mode,
             inexact_since=lossy.since,
             trainer=self.session.trainer,
@@ -310,7 +312,7 @@ class Worker:
         engine.begun = self._first = True
         self._pace = PaceWindow()
         session.lease.set_snapshot_pending(True)  # other ranks may already have reported this step
-        snapshots.resumed(engine.step, holdings, formed.kept.number)
+        self._retention.resumed(engine.step, holdings, formed.kept.number, engine.partition)
         if snapshots.settled:
             session.lease.set_snapshot_pending(False)
         session.announced = "; ".join(filter(None, (inexact, ahead)))
@@ -324,7 +326,7 @@ class Worker:
         is_live = moves and (engine.step, engine.partition) == (step, formed.kept.number)
         own = Live(engine, group.tensors) if group is not None and is_live else None
         if engine.follow(formed.partition, step, own.set_aside if own is not None else None):
-            self.snapshots.invalidate_size()
+            self.snapshots.arenas.invalidate_size()
         if group is None or not moves:
             return None
         self._migration = Migration(engine, self.memory, group, formed, self.session.lease)
@@ -352,7 +354,7 @@ class Worker:
             elif session.managed:
                 spread(engine, engine.group)
             if session.managed and not session.solo:
-                self.snapshots.finish(engine.group, self.step)
+                self._retention.finish(engine.group, self.step)
 
         recovered = self.survive(attempt)
         # `holdfast check` runs only the first steps, in which a loss scale may still be falling.

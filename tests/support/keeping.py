@@ -21,6 +21,7 @@ from holdfast.runtime.recovery.disk import Checkpoints
 from holdfast.runtime.recovery.memory import Memory
 from holdfast.runtime.snapshot.writer import Snapshots
 from holdfast.runtime.state.owner import StateOwner
+from holdfast.runtime.trainer.retention import BarrierRetention
 
 from support.protected import JOB, TOKEN
 from support.threaded_job import FakeSession
@@ -38,13 +39,14 @@ class Keeper:
         self.owner = owner
         self.session = FakeSession(identity)
         self.snapshots = Snapshots(owner, self.session, CpuDevice(), every=1, exact=True)  # type: ignore[arg-type]
-        self.snapshots.reserve()
+        self.snapshots.arenas.reserve()
+        self.retention = BarrierRetention(self.snapshots, self.session, CpuDevice().device)
 
     def keep(self) -> None:
         """Snapshot the owner's state and wait for the copy."""
-        self.snapshots.begin(self.owner.step, must=True)
+        self.retention.begin(self.owner.step, must=True)
         self.snapshots.wait_before_update()
-        assert self.owner.step in self.snapshots.steps(), "the snapshot copy failed; see the log"
+        assert self.owner.step in self.snapshots.arenas.steps(), "the snapshot copy failed; see the log"
 
     def _formed(self, step: int, source: Source) -> Form:
         identity = self.session.identity

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto.ids import NO_STEP
-from holdfast.runtime.protect.snapshot import snapshots
+from holdfast.runtime.protect.snapshot import retention
 from holdfast.runtime.trainer import step_timing
 
 POLL_S = 0.02
@@ -39,7 +39,7 @@ def await_saver(path: str, rank: int) -> None:
 
 def skip_no_snapshot() -> None:
     """Make protect() wait for a starved coordinator's retention decision instead of skipping a snapshot."""
-    snapshots.SOON_S = 10.0
+    retention.SOON_S = 10.0
 
 
 def report_no_timings() -> None:

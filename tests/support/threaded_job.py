@@ -272,7 +272,7 @@ class ThreadedJob:
 
         def enter(rank: int) -> None:
             worker = self.workers[rank]
-            worker.snapshots.held()
+            worker.snapshots.arenas.held()
             worker.session.injector.at("restore", worker.step)
             self.restored[rank] = worker.enter(forms[rank], self.groups[rank])  # type: ignore[arg-type]
 

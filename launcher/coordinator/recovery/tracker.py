@@ -153,7 +153,7 @@ class RecoveryTracker:
             return None
         if self._retention is None:  # created here, since a previous coordinator may have formed this generation
             self._retention = Retention(membership.generation, len(membership.members), placement)
-        keep = self._retention.heard(rank, holds)
+        keep = self._retention.record(rank, holds)
         if keep is None:
             return None
         self.held_steps[membership.trainer] = max(keep.sealed, 0)

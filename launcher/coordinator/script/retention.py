@@ -1,4 +1,4 @@
-"""Decides which snapshots the ranks of a `protect()` script must retain, since they have no step barrier. No I/O.
+"""Collects the snapshot reports of the ranks of a `protect()` script, since they have no step barrier. No I/O.
 
     Holds from every rank, all past step s ──▶ which steps up to s do all hold? ──▶ Keep; the rest may be overwritten
 
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Holds, Keep
-from holdfast.proto.recovery.durability import Durability, Holdings, needed, reserved
+from holdfast.proto.recovery.durability import Durability, Holdings, decide_keep
 
 
 class Retention:
@@ -28,7 +28,7 @@ class Retention:
         self._decided = NO_STEP
         self._durability = Durability()
 
-    def heard(self, rank: int, holds: Holds) -> Keep | None:
+    def record(self, rank: int, holds: Holds) -> Keep | None:
         """Record that a rank is past a step. Returns a new decision once all ranks are past an undecided step."""
         before = self._reports.get(rank)
         self._reports[rank] = holds
@@ -47,15 +47,8 @@ class Retention:
         known = [_holdings(holds, decided) for holds in reports]
         self._durability = durability = Durability.of(known, self._placement, self._durability)
         held = {step for holds in reports for step in holds.steps if step <= decided}
-        sealed, protected = durability.sealed, durability.protected
-        steps = {sealed}
-        if self._placement:
-            must = all(holds.last for holds in reports)
-            steps = needed(held, decided + 1, sealed=sealed, protected=protected, must=must)
-        steps = {*steps, reserved(held, durability)} - {NO_STEP}
-        return Keep(
-            self._generation, decided, frozenset(steps), sealed, protected, durability.placement, durability.due
-        )
+        must = all(holds.last for holds in reports)
+        return decide_keep(held, decided, durability, must=must, generation=self._generation)
 
 
 def _holdings(holds: Holds, decided: int) -> Holdings:

@@ -38,7 +38,7 @@ from ...state.owner import Entry
 from ..data.epoch_loader import Epochs
 from ..data.loader import Batches
 from ..snapshot.checkpointing import fail_at_exit
-from ..snapshot.snapshots import ScriptSnapshots
+from ..snapshot.retention import ScriptRetention
 from ..state.registration import OWN_NAME
 from ..state.script_state import ScriptState
 from .corruption import Corruptions
@@ -73,14 +73,17 @@ class Guard:
         self._hooks: list[Any] = []
         self._stepped = False  # Whether an optimizer has stepped since the last commit.
 
-    def attach(self, state: ScriptState, snapshots: ScriptSnapshots, objects: list[Any]) -> None:
+    def attach(self, state: ScriptState, retention: ScriptRetention, objects: list[Any]) -> None:
         """Begin to guard the state of these objects. Raises ConfigError."""
         modules = [one for one in objects if isinstance(one, torch.nn.Module)]
         bookkeeping = [name for name, one in state.others.items() if type(one).__module__.startswith("holdfast.")]
         self._scanner.logs = tuple(f"user.{name}." for name in bookkeeping)
         self._skips = SkipCount(self._session, objects)
         state.keep("skipped updates", self._skips)
-        self._state, self._snapshots, self._enabled = state, snapshots, checks_finite()
+        self._state = state
+        self._retention = retention
+        self._snapshots = snapshots = retention.snapshots
+        self._enabled = checks_finite()
         self._can_redo = self._enabled and self._session.managed and snapshots.enabled
         self._parameters = [parameter for module in modules for parameter in module.parameters()]
         self._skipper = Skipper(state, by_gradients=self._may_skip and not self._can_redo)
@@ -214,7 +217,7 @@ class Guard:
         """Under an agent, wait until this process is ended. Raises JobFailed."""
         if self._found is None:
             return
-        self._snapshots.wait_before_update()
+        self._retention.wait_before_update()
         until = time.monotonic() + END_S
         while self._session.managed and time.monotonic() < until:
             self._session.lease.renew(Phase.WAITING)

@@ -38,7 +38,7 @@ from ... import torch_compat
 from ...rank.excepthook import follows_loss
 from ...rank.session import Session
 from ...snapshot.buffer import CopyJob
-from ..snapshot.snapshots import ScriptSnapshots
+from ..snapshot.retention import ScriptRetention
 from ..state.script_state import ScriptState
 from .groups.registry import GroupAborted, ProcessGroups
 from .initial_state import InitialState
@@ -77,9 +77,12 @@ class RankKeeper:
         self._operations = 0  # The groups' count when protect() returned.
         self._formed: Form | None = None
 
-    def attach(self, state: ScriptState, snapshots: ScriptSnapshots, objects: list[Any], *, traced: bool) -> None:
+    def attach(self, state: ScriptState, retention: ScriptRetention, objects: list[Any], *, traced: bool) -> None:
         """Begin to follow the fences. Call before session.begin(), and after `snapshots.admits` is set."""
-        self._state, self._snapshots, self._objects = state, snapshots, objects
+        self._state = state
+        self._retention = retention
+        self._snapshots = snapshots = retention.snapshots
+        self._objects = objects
         if self._groups is None:
             return
         TORCH.require(features.KEEP_RANKS)
@@ -90,7 +93,7 @@ class RankKeeper:
             self.refuse(reason)
         admits = snapshots.admits
         snapshots.admits = lambda job: self._is_clean(job) and admits(job)
-        snapshots.interrupted = lambda: self.lost
+        self._retention.interrupted = lambda: self.lost
         self._session.on_fence(self._on_fence)
         self._session.on_uncaught(self._on_uncaught)
 
@@ -142,7 +145,7 @@ class RankKeeper:
         if self._groups is not None and self.active and self._session.fenced:
             self._session.rejoining(True)
             self._groups.abort()
-            self._snapshots.wake()
+            self._retention.wake()
 
     def _is_clean(self, job: CopyJob) -> bool:
         """Whether the device had computed the job's state before any abort. On the CPU, the commit has shown that."""
@@ -307,7 +310,7 @@ class RankKeeper:
             self.give_up(reason)
         if len(self._state.param_groups) != self._param_groups:
             self.give_up("has added a parameter group to an optimizer")
-        self._snapshots.abandon()
+        self._retention.abandon()
         discard_step(self._objects)
         self._state.gradients.next_step()
         self._state.unmark()

@@ -44,7 +44,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
 from holdfast.proto.linux import ProcessHandle
 from holdfast.proto.messages import Holds, Keep
-from holdfast.proto.recovery.durability import Durability, reserved
+from holdfast.proto.recovery.durability import Durability, decide_keep, reserved
 
 from ...rank.fault_injection import Injector
 from ...rank.fork_hooks import install_fork_hooks
@@ -181,7 +181,7 @@ class ExternalLauncher:
             elif os.environ.get("TORCHELASTIC_MAX_RESTARTS") != "0" and any(name in os.environ for name in MARKS):
                 _notify(SHARED if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True" else ONE_HOST)
         step = int(store.get("resume"))
-        threading.Thread(target=self._decide, args=(step,), name="holdfast-keeping", daemon=True).start()
+        threading.Thread(target=self._collect, args=(step,), name="holdfast-keeping", daemon=True).start()
         return step
 
     def holds(self, holds: Holds) -> None:
@@ -192,20 +192,21 @@ class ExternalLauncher:
             self._past = holds.step
             self._reports.put(holds)
 
-    def _decide(self, due: int) -> None:
-        """Decide which snapshots to retain once all ranks are past a step. All ranks see the same steps in order."""
+    def _collect(self, due: int) -> None:
+        """Deliver a retention decision once all ranks are past a step. All ranks see the same steps in order."""
         sealed, before, saving = due or NO_STEP, NO_STEP, NO_STEP
         try:
             while True:
                 holds = self._reports.get()
                 held, wanted = self._count(holds, held=due in holds.steps)
                 sealed = due if held else sealed
-                saving = reserved({saving, sealed}, Durability(sealed, due=wanted))
+                durability = Durability(sealed, due=wanted)
+                saving = reserved({saving, sealed}, durability)
                 if self._rank == 0:
                     # every rank that counted this step is done with the previous one
                     self._store.delete_key(f"step {before}")
                 before, due = holds.step, holds.step + 1
-                self.on_keep(Keep(0, holds.step, frozenset({sealed, saving} - {NO_STEP}), sealed, due=wanted))
+                self.on_keep(decide_keep({saving, sealed}, holds.step, durability))
         except dist.DistError as error:  # the store's host process has exited, so the job or this attempt is ending
             log.info("lost contact with the other ranks: %s", error)
             self.on_keep(Keep(0, holds.step, holds.steps, sealed))

@@ -15,17 +15,17 @@ from ...device.backend import numerics_identity
 from ...rank.session import Session
 from ...recovery.disk import Checkpoints
 from ...recovery.settings import ResumeReport
+from ...snapshot.writer import Snapshots
 from ..data.loader import Batches
 from ..state.script_state import ScriptState
 from .external_launcher import ExternalLauncher
-from .snapshots import ScriptSnapshots
 
 
 class ResumeSources:
     """One rank's view of its host's snapshots and of the job's checkpoints."""
 
     def __init__(
-        self, state: ScriptState, snapshots: ScriptSnapshots, disk: Checkpoints, session: Session, device: torch.device
+        self, state: ScriptState, snapshots: Snapshots, disk: Checkpoints, session: Session, device: torch.device
     ) -> None:
         self._state, self._snapshots, self._checkpoints, self._session = state, snapshots, disk, session
         self._compute = numerics_identity(None, device)
@@ -34,7 +34,7 @@ class ResumeSources:
         """Describe them for the coordinator. With `live`, the state in this process counts if the job is starting."""
         identity, snapshots = self._session.identity, self._snapshots
         begins = live and identity.incarnation == 0 and not self._checkpoints.resumes
-        held = snapshots.held()
+        held = snapshots.arenas.held()
         return Join(
             rank=identity.rank,
             live_step=self._state.step if begins else NO_STEP,
@@ -44,8 +44,8 @@ class ResumeSources:
             disk=frozenset(self._checkpoints.steps()),
             plan=self._state.plan_digest.hex(),
             compute=self._compute,
-            image_bytes=snapshots.image_bytes(),
-            parity=snapshots.held_parity(),
+            image_bytes=snapshots.arenas.image_bytes(),
+            parity=snapshots.arenas.held_parity(),
             snapshot_every=snapshots.every if snapshots.enabled else 0,
             trainer=self._session.trainer,
         )
@@ -70,7 +70,7 @@ class ResumeSources:
 
     def restore_without_agent(self, others: ExternalLauncher, enter: Callable[[Form], object]) -> None:
         """Agree on a step and `enter` it. On SnapshotError the launcher restarts all ranks, which try another step."""
-        held = self._snapshots.held().get(0, {})
+        held = self._snapshots.arenas.held().get(0, {})
         complete = frozenset.intersection(*(held.get(peer, frozenset()) for peer in self._state.peers()))
         step = others.resume_step(complete.union(self._checkpoints.steps()))
         rank, source = (
@@ -79,9 +79,9 @@ class ResumeSources:
         )
         if step not in complete and rank == min(others.near):
             for slot in held.keys() - others.near:  # These slots belong to ranks that moved to other hosts.
-                self._snapshots.drop(slot)
+                self._snapshots.arenas.drop(slot)
         try:
             enter(Form(1, (Participant(rank, 0, 0, source),), step, fresh=not step))
         except SnapshotError:
-            self._snapshots.drop(rank, step)
+            self._snapshots.arenas.drop(rank, step)
             raise

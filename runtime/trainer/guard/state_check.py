@@ -94,7 +94,7 @@ class StateCheck:
 
     def _admits(self, job: CopyJob) -> bool:
         extra = [entry for entry in job.entries if entry.state == "extra"]
-        if finite := self._is_finite(job.step, [*job.whole, *extra], job.mark):
+        if finite := self._is_finite(job.step, [*job.all_entries, *extra], job.mark):
             self._finite_step = job.step
         return finite
 

@@ -25,7 +25,7 @@ from holdfast.proto.messages import (
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Durability, Holdings
 from holdfast.runtime.rank.protocol import RankProtocol
-from holdfast.runtime.snapshot.double_buffer import choose, choose_spare, former
+from holdfast.runtime.snapshot.double_buffer import barrier_keep, choose_spare, former, free_buffer
 
 from .network import MS, Client, S
 
@@ -286,7 +286,7 @@ class Process(Client):
     def resumed(self, kept: Durability) -> None:
         """Pass a generation's first barrier: drop newer snapshots, and snapshot this step if it is not held.
 
-        As in Snapshots.resumed, the previous partition's snapshot stays until all ranks hold a step under the new one.
+        As in BarrierRetention, the previous partition's snapshot stays until all ranks hold a step under the new one.
         """
         assert self.form is not None
         self.kept, before, now = kept, self.form.kept.number, self.partition.number
@@ -344,7 +344,8 @@ class Process(Client):
         self.kept, self.former = kept, self.former if kept.sealed == NO_STEP else None
 
     def snapshot(self, kept: Durability, *, must: bool = False) -> None:
-        buffer = choose(self.steps(), self.live, kept, must=must)
+        keep = barrier_keep(self.steps(), self.live, kept, must=must, former=self.former)
+        buffer = free_buffer(self.steps(), keep, self.former)
         if buffer is None:
             self.overflow(kept)
         else:
@@ -352,7 +353,6 @@ class Process(Client):
 
     def copy(self, buffer: int, kept: Durability) -> None:
         self.clear_spares(lambda step: step <= kept.sealed)
-        buffer = 1 - buffer if buffer == self.former else buffer
         self.buffers[buffer], self.under[buffer] = NO_STEP, self.partition.number
         self.machine.put(self.rank, buffer, NO_STEP)
         self.copying, step, under = True, self.live, self.partition.number
@@ -380,7 +380,7 @@ class Process(Client):
                 self.machine.put(self.rank, spare, NO_STEP)
 
     def overflow(self, kept: Durability) -> None:
-        """Use a spare buffer, because both regular ones are needed (Snapshots._start_spare)."""
+        """Use a spare buffer, because both regular ones are needed (Snapshots.submit)."""
         spare, step, under = choose_spare(self.spares(), kept), self.live, self.partition.number
         if spare is None:
             self.world.skipped += 1

@@ -19,14 +19,14 @@ from holdfast.proto.lost_peer import NEWS_LEASES
 from holdfast.proto.messages import Committed, Fence, Form, Holds, Join, Keep, RestartPolicy, Restored
 from holdfast.proto.nonfinite import NonFinite
 from holdfast.proto.recovery.durability import Durability
-from holdfast.runtime.protect.snapshot.snapshots import (
+from holdfast.runtime.protect.snapshot.retention import (
     FINISH_S,
     PAUSE_S,
     SOON_S,
     first_keep,
-    free_buffer,
     worth_waiting,
 )
+from holdfast.runtime.snapshot.double_buffer import free_buffer
 
 from .network import MS, Call, S
 from .process import UNTIL, Process
@@ -204,7 +204,7 @@ class ScriptProcess(Process):
     def start_if_free(self) -> None:
         if not self.waiting or not self.alive:
             return
-        buffer = free_buffer(dict(enumerate(self.buffers)), self.keep)
+        buffer = free_buffer(self.buffers, self.keep, self.former)
         if self.copying:
             self.soon(self.start_if_free)
         elif buffer is not None:
@@ -216,7 +216,7 @@ class ScriptProcess(Process):
             self.overflow(self.kept)
 
     def complete(self) -> None:
-        """Repeat the last report until the last step is decided (ScriptSnapshots.complete)."""
+        """Repeat the last report until the last step is decided (ScriptRetention.complete)."""
         if self.copying:
             self.later(8 * MS, self.complete)
         elif self.keep.decided >= UNTIL:

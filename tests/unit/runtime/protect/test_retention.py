@@ -11,7 +11,7 @@ import pytest
 from holdfast.launcher.coordinator.script.retention import Retention
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages import Holds, Keep
-from holdfast.runtime.protect.snapshot.snapshots import free_buffer
+from holdfast.runtime.snapshot.double_buffer import free_buffer
 
 
 def held(step: int, *steps: int) -> Holds:
@@ -19,53 +19,53 @@ def held(step: int, *steps: int) -> Holds:
 
 
 def test_a_step_is_free_once_all_are_past_a_newer_one_that_all_hold() -> None:
-    keeping = Retention(1, 2, 0)
-    assert keeping.heard(0, held(5, 4, 5)) is None
-    keep = keeping.heard(1, held(5, 4, 5))
+    retention = Retention(1, 2, 0)
+    assert retention.record(0, held(5, 4, 5)) is None
+    keep = retention.record(1, held(5, 4, 5))
     assert keep is not None
     assert (keep.decided, keep.steps, keep.sealed) == (5, {5}, 5)
-    assert free_buffer({0: 4, 1: 5}, keep) == 0
+    assert free_buffer([4, 5], keep) == 0
 
 
 def test_a_step_that_one_rank_skipped_is_not_retained_and_the_previous_one_is() -> None:
-    keeping = Retention(1, 2, 0)
-    keeping.heard(0, held(6, 5, 6))
-    keep = keeping.heard(1, held(6, 4, 5))
+    retention = Retention(1, 2, 0)
+    retention.record(0, held(6, 5, 6))
+    keep = retention.record(1, held(6, 4, 5))
     assert keep is not None
     assert keep.steps == {5}
-    assert free_buffer({0: 5, 1: 6}, keep) == 1
-    assert free_buffer({0: 4, 1: 5}, keep) == 0
+    assert free_buffer([5, 6], keep) == 1
+    assert free_buffer([4, 5], keep) == 0
 
 
 def test_a_rank_that_is_ahead_drops_nothing_that_was_not_decided_on() -> None:
-    assert free_buffer({0: 7, 1: 8}, Keep(1, 6, frozenset({6}))) is None
-    assert free_buffer({0: NO_STEP, 1: 8}, Keep(1, 6, frozenset({6}))) == 0
+    assert free_buffer([7, 8], Keep(1, 6, frozenset({6}))) is None
+    assert free_buffer([NO_STEP, 8], Keep(1, 6, frozenset({6}))) == 0
 
 
 def test_the_step_that_the_saver_copies_stays() -> None:
-    keeping = Retention(1, 1, 0)
-    keep = keeping.heard(0, Holds(1, 9, frozenset({8, 9}), due=7))
+    retention = Retention(1, 1, 0)
+    keep = retention.record(0, Holds(1, 9, frozenset({8, 9}), due=7))
     assert keep is not None
     assert keep.steps == {8, 9}
 
 
 def test_the_last_step_is_decided_again_once_all_ranks_have_repeated_their_report() -> None:
     """Here the ranks wait for the parity of step 8 while the saver copies step 9."""
-    keeping = Retention(1, 2, 1)
+    retention = Retention(1, 2, 1)
     waiting = Holds(1, 9, frozenset({8, 9}), 1, 8, NO_STEP, 8)
-    assert keeping.heard(0, waiting) is None
-    keep = keeping.heard(1, waiting)
+    assert retention.record(0, waiting) is None
+    keep = retention.record(1, waiting)
     assert keep is not None
-    assert free_buffer({0: 8, 1: 9}, keep) is None
-    assert keeping.heard(0, replace(waiting, last=True)) is None
-    assert keeping.heard(0, replace(waiting, last=True)) is None, "one rank reports twice"
-    keep = keeping.heard(1, replace(waiting, last=True))
+    assert free_buffer([8, 9], keep) is None
+    assert retention.record(0, replace(waiting, last=True)) is None
+    assert retention.record(0, replace(waiting, last=True)) is None, "one rank reports twice"
+    keep = retention.record(1, replace(waiting, last=True))
     assert keep is not None
-    assert free_buffer({0: 8, 1: 9}, keep) == 1, "there is no further step that parity could come to"
+    assert free_buffer([8, 9], keep) == 1, "there is no further step that parity could come to"
 
 
 class Rank:
-    """A model of ScriptSnapshots: two buffers, and a copy that may start too late."""
+    """A model of ScriptRetention: two buffers, and a copy that may start too late."""
 
     def __init__(self) -> None:
         self.step, self.steps = 0, {0: 0, 1: NO_STEP}
@@ -78,7 +78,7 @@ class Rank:
         return Holds(1, self.step - 1, frozenset(self.steps.values()) - {NO_STEP})
 
     def copy(self) -> None:
-        buffer = free_buffer(self.steps, self.keep)
+        buffer = free_buffer([*self.steps.values()], self.keep)
         if buffer is not None and self.step not in self.steps.values():
             self.steps[buffer] = self.step
 
@@ -89,19 +89,19 @@ def test_at_every_moment_some_step_is_held_by_all(lockstep: bool) -> None:
     for seed in range(60):
         chance = random.Random(seed)
         ranks = [Rank() for _ in range(chance.randint(2, 5))]
-        keeping = Retention(1, len(ranks), 0)
-        said: list[deque[Holds]] = [deque() for _ in ranks]
+        retention = Retention(1, len(ranks), 0)
+        sent: list[deque[Holds]] = [deque() for _ in ranks]
         heard: list[deque[Keep]] = [deque() for _ in ranks]
         for _ in range(600):
             index = chance.randrange(len(ranks))
             rank, slowest = ranks[index], min(rank.step for rank in ranks)
             match chance.choice(["commit", "copy", "copy", "say", "say", "hear", "hear"]):
                 case "commit" if not lockstep or rank.step == slowest:
-                    said[index].append(rank.commit())
+                    sent[index].append(rank.commit())
                 case "copy":
                     rank.copy()
-                case "say" if said[index]:
-                    keep = keeping.heard(index, said[index].popleft())
+                case "say" if sent[index]:
+                    keep = retention.record(index, sent[index].popleft())
                     for queue in heard if keep is not None else ():
                         queue.append(keep)
                 case "hear" if heard[index]:

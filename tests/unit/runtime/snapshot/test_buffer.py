@@ -34,6 +34,7 @@ from holdfast.runtime.snapshot.double_buffer import HOLD_NS, patient
 from holdfast.runtime.snapshot.writer import Snapshots
 from holdfast.runtime.state.optimizer import OptimizerState
 from holdfast.runtime.state.owner import Entry, StateOwner
+from holdfast.runtime.trainer.retention import BarrierRetention
 
 from support.protected import JOB, TOKEN, Host
 from support.threaded_job import FakeSession
@@ -69,7 +70,8 @@ class Rank(StateOwner):
         self.session: Any = FakeSession(replace(own, **identity))
         self.device = Counting()
         self.snapshots = Snapshots(self, self.session, self.device, every=1, exact=True)
-        self.snapshots.reserve()
+        self.snapshots.arenas.reserve()
+        self.retention = BarrierRetention(self.snapshots, self.session, CpuDevice().device)
 
     def peers(self) -> tuple[int, ...]:
         return tuple(range(self._ranks))
@@ -94,7 +96,7 @@ class Rank(StateOwner):
         for _ in range(steps):
             self.step, self.device.copied = self.step + 1, 0
             self.tensors["trained"].fill_(self.step)
-            self.snapshots.begin(self.step)
+            self.retention.begin(self.step)
             self.snapshots.wait_before_update()
         return self.device.copied
 
@@ -236,21 +238,21 @@ def test_every_step_is_snapshotted_while_parity_lags(host: Host) -> None:
     rank = lagging(host)
     for held in ({1, 2, 3}, {1, 2, 3, 4}, {1, 2, 4, 5}):
         rank.train()
-        assert rank.snapshots.held()[0][0] == held
-    assert (rank.snapshots.skipped, rank.snapshots.steps()) == (0, [1, 2])
+        assert rank.snapshots.arenas.held()[0][0] == held
+    assert (rank.snapshots.skipped, rank.snapshots.arenas.steps()) == (0, [1, 2])
     assert restored(host, 5)["trained"][0] == 5
     for sealed in (2, 6):
         rank.snapshots.durability = Durability(sealed, sealed, placement=1)
         rank.train()
-    assert rank.snapshots.held()[0][0] == {6, 7}
+    assert rank.snapshots.arenas.held()[0][0] == {6, 7}
 
 
 def test_a_recomputed_step_does_not_stay_in_a_spare(host: Host) -> None:
     lagging(host).train(2)
     replacement = Rank(host, torch.zeros(ELEMENTS))
-    replacement.snapshots.held()
-    replacement.snapshots.resumed(2, [Holdings(1, 2)])
-    assert replacement.snapshots.held()[0][0] == {1, 2}
+    replacement.snapshots.arenas.held()
+    replacement.retention.resumed(2, [Holdings(1, 2)])
+    assert replacement.snapshots.arenas.held()[0][0] == {1, 2}
 
 
 def test_without_memory_for_a_spare_the_snapshot_is_skipped(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -262,7 +264,7 @@ def test_without_memory_for_a_spare_the_snapshot_is_skipped(host: Host, monkeypa
 
     monkeypatch.setattr(ManagerClient, "arena", too_large)
     rank.train(3)
-    assert (rank.snapshots.skipped, rank.snapshots.held()[0][0], asked) == (3, {1, 2}, [2])
+    assert (rank.snapshots.skipped, rank.snapshots.arenas.held()[0][0], asked) == (3, {1, 2}, [2])
 
 
 # ---- the host's memory ----------------------------------------------------------------------------------
@@ -273,7 +275,7 @@ def test_the_need_of_the_host_is_printed_once(host: Host, capsys: pytest.Capture
     ranks = [Rank(host, torch.zeros(ELEMENTS), rank, together=True, world_size=2, ranks=2) for rank in (0, 1)]
     host.writer.expect(PARITY_SLOT, 5_000_000)
     for rank in ranks:
-        rank.snapshots.resumed(0, [Holdings()])
+        rank.retention.resumed(0, [Holdings()])
         rank.snapshots.wait_before_update()
     (line,) = capsys.readouterr().err.splitlines()
     assert "needs 15.9 MB of this host's memory (2 snapshots of 2 ranks 5.9 MB, parity 10.0 MB)" in line
@@ -284,7 +286,7 @@ def test_a_host_that_is_too_small_is_refused_before_anything_is_allocated(host: 
     rank = Rank(host, torch.zeros(ELEMENTS), together=True)
     host.writer.expect(1, 1 << 45)
     with pytest.raises(ConfigError, match=r"not enough memory: protection needs 70368.75 GB .* --snapshots off"):
-        rank.snapshots.resumed(0, [Holdings()])
+        rank.retention.resumed(0, [Holdings()])
     assert host.writer.list() == ()
 
 

@@ -19,7 +19,15 @@ from holdfast.proto.messages import Join, Source
 from holdfast.proto.recovery.durability import Durability, Holdings
 from holdfast.proto.recovery.resume_step import Impossible, Resume, decide_resume
 from holdfast.runtime.recovery.remap import Old, Ref, compose
-from holdfast.runtime.snapshot.double_buffer import HOLD_NS, SILENT_NS, SaverReservation, choose, patient, reserved
+from holdfast.runtime.snapshot.double_buffer import (
+    HOLD_NS,
+    SILENT_NS,
+    SaverReservation,
+    barrier_keep,
+    free_buffer,
+    patient,
+    reserved,
+)
 
 
 def kept(sealed: int, due: int = NO_STEP, protected: int = NO_STEP, placement: int = 0) -> Durability:
@@ -27,6 +35,10 @@ def kept(sealed: int, due: int = NO_STEP, protected: int = NO_STEP, placement: i
 
 
 # ---- the due buffer-----------------------------------------------------------------------------------------
+
+
+def choose(steps: list[int], step: int, durability: Durability, *, must: bool = False) -> int | None:
+    return free_buffer(steps, barrier_keep(steps, step, durability, must=must))
 
 
 def test_without_a_due_step_nothing_changes() -> None:
@@ -96,13 +108,13 @@ def test_only_rank_0_publishes_the_retained_step(tmp_path: Path) -> None:
     SaverPage.create(tmp_path / "page")
     hold, page = SaverReservation(str(tmp_path / "page")), SaverPage(tmp_path / "page")
     assert page.reserved == NO_STEP
-    hold.tell(1, [10, 11], kept(11, due=10))
+    hold.publish(1, [10, 11], kept(11, due=10))
     assert page.reserved == NO_STEP
-    hold.tell(0, [10, 11], kept(11, due=10))
+    hold.publish(0, [10, 11], kept(11, due=10))
     assert page.reserved == 10
-    hold.tell(0, [11, 12], kept(12))
+    hold.publish(0, [11, 12], kept(12))
     assert page.reserved == NO_STEP
-    SaverReservation("").tell(0, [10, 11], kept(11, due=10))
+    SaverReservation("").publish(0, [10, 11], kept(11, due=10))
 
 
 def test_without_a_saver_nothing_is_due(tmp_path: Path) -> None:

@@ -17,9 +17,15 @@ from holdfast.ckpt.parity.store import CompleteParity as ParityBuffer
 from holdfast.ckpt.parity.store import choose_buffer as choose_parity_buffer
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.recovery.durability import PATIENCE, Durability, Holdings, newest_common
-from holdfast.runtime.snapshot.double_buffer import choose_buffer, choose_protected_buffer
+from holdfast.runtime.snapshot.double_buffer import barrier_keep, choose_buffer, free_buffer
 
 NO = NO_STEP
+
+
+def choose_protected_buffer(
+    steps: list[int], step: int, *, sealed: int, protected: int, must: bool = False
+) -> int | None:
+    return free_buffer(steps, barrier_keep(steps, step, Durability(sealed, protected, placement=1), must=must))
 
 
 # ---- the rule -------------------------------------------------------------------------------------------------
@@ -81,6 +87,7 @@ def test_the_protected_step_is_never_overwritten_and_the_common_step_only_when_l
 def test_without_parity_the_newest_step_that_all_hold_stays(steps: list[int], data: st.DataObject) -> None:
     keep = data.draw(st.sampled_from([*steps, NO]))
     assert steps[choose_buffer(steps, keep)] in (NO, *(step for step in steps if step != keep))
+    assert free_buffer(steps, barrier_keep(steps, max(steps) + 1, Durability(keep))) == choose_buffer(steps, keep)
 
 
 # ---- reports at the barrier --------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ from holdfast.runtime.rank.config import Identity
 from holdfast.runtime.recovery.memory import Memory
 from holdfast.runtime.snapshot.writer import Snapshots
 from holdfast.runtime.state.owner import Entry, StateOwner
+from holdfast.runtime.trainer.retention import BarrierRetention
 
 from support.protected import JOB, TOKEN, Host
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
@@ -74,6 +75,10 @@ class Plain(StateOwner):
         self.step = NO_STEP
 
 
+def retention_of(snapshots: Snapshots) -> BarrierRetention:
+    return BarrierRetention(snapshots, snapshots._session, torch.device("cpu"))
+
+
 def test_a_module_with_an_optimizer_is_restored_from_the_shares_of_two_processes(host: Host) -> None:
     identity = Identity(0, 0, 2, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True)
 
@@ -81,20 +86,20 @@ def test_a_module_with_an_optimizer_is_restored_from_the_shares_of_two_processes
         torch.manual_seed(incarnation)
         owner, session = Plain(), FakeSession(replace(identity, rank=rank, incarnation=incarnation))
         snapshots = Snapshots(owner, session, CpuDevice(), every=1, exact=True)  # type: ignore[arg-type]
-        snapshots.reserve()
+        snapshots.arenas.reserve()
         return owner, snapshots, Memory(owner, snapshots, session)  # type: ignore[arg-type]
 
     ranks = [begun(rank, 0) for rank in (0, 1)]
     for _ in range(5):
-        told = [snapshots.holdings() for _, snapshots, _ in ranks]
+        holdings = [snapshots.holdings() for _, snapshots, _ in ranks]
         for owner, snapshots, _ in ranks:
             owner.train()
-            snapshots.heard(told)
-            snapshots.begin(owner.step)
+            retention_of(snapshots).record(holdings)
+            retention_of(snapshots).begin(owner.step)
             snapshots.wait_before_update()
     survivor = ranks[1][0]
     replacement, snapshots, memory = begun(0, 1)
-    assert snapshots.held() == {0: {0: {4, 5}, 1: {4, 5}}}
+    assert snapshots.arenas.held() == {0: {0: {4, 5}, 1: {4, 5}}}
     sources = memory.restore(Form(2, (Participant(0, 1, 0, Source("snapshot")),), 5))
     assert [(source.kind, source.pieces) for source in sources] == [("snapshot", 8)]
     for owner in (replacement, survivor):
@@ -113,10 +118,10 @@ def test_a_buffer_that_the_next_forward_changes_before_the_copy_is_snapshotted_u
     monkeypatch.setattr(owner, "entries", lambda: [Entry("mean", "buffer", mean, early=True)])
     monkeypatch.setattr(owner, "load", lambda step, tensors, _: loaded.extend(tensors["mean", "buffer"].tolist()))
     snapshots = Snapshots(owner, session, CpuDevice(), every=1, exact=True)
-    snapshots.reserve()
+    snapshots.arenas.reserve()
     monkeypatch.setattr(snapshots, "_start", lambda *job: held_back.append(job))
-    snapshots.heard([snapshots.holdings()])
-    snapshots.begin(1)
+    retention_of(snapshots).record([snapshots.holdings()])
+    retention_of(snapshots).begin(1)
     mean.add_(1)
     Snapshots._start(snapshots, *held_back.pop())
     snapshots.wait_before_update()
@@ -160,7 +165,7 @@ def test_arenas_are_page_locked_before_the_first_copy_and_no_more_when_they_are_
     owner, device = Plain(), Locking()
     owner.peers = lambda: (0,)  # type: ignore[method-assign]
     snapshots = Snapshots(owner, session, device, every=1, exact=True)
-    snapshots.reserve()
+    snapshots.arenas.reserve()
     assert not device.locked  # a recovery does not wait for it
     for step in range(4):
         if step == 2:  # more than was reserved
@@ -168,7 +173,7 @@ def test_arenas_are_page_locked_before_the_first_copy_and_no_more_when_they_are_
             owner.module = nn.Linear(5, 9999)
             owner.optimizer = torch.optim.AdamW(owner.module.parameters())
         owner.train()
-        snapshots.begin(owner.step)
+        retention_of(snapshots).begin(owner.step)
         snapshots.wait_before_update()
     assert (snapshots.skipped, len(device.locked)) == (0, 2)
     assert sum(device.locked.values()) > sum(reserved.values()) > 0

@@ -101,7 +101,7 @@ def test_no_rank_retains_a_snapshot_that_was_computed_from_the_bad_state_of_anot
     spoil(job, 1, "1.weight", "exp_avg_sq", math.inf)
     job.train(6)
     assert resumed_step(job) == 0
-    assert job.workers[0].snapshots.held() == {0: {0: {0}, 1: {0}}}
+    assert job.workers[0].snapshots.arenas.held() == {0: {0: {0}, 1: {0}}}
 
 
 def test_a_weight_that_starts_infinite_and_its_master_are_no_fault_until_they_have_nans(host: Host) -> None:
@@ -130,7 +130,7 @@ def test_the_check_of_the_state_can_be_turned_off(host: Host, monkeypatch: pytes
     spoil(job, 0, "1.bias", "weight", -math.inf)
     job.train(3)
     job.workers[0].snapshots.wait_before_update()
-    assert 3 in job.workers[0].snapshots.steps()
+    assert 3 in job.workers[0].snapshots.arenas.steps()
     assert job.workers[0].session.redos == []
 
 

@@ -24,7 +24,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages import Keep
 from holdfast.proto.recovery.durability import Holdings
 from holdfast.runtime.device.backend import CpuDevice
-from holdfast.runtime.protect.snapshot.snapshots import ScriptSnapshots
+from holdfast.runtime.protect.snapshot.retention import ScriptRetention
 from holdfast.runtime.protect.state.module_flags import WaitingGradients
 from holdfast.runtime.protect.state.script_state import ScriptState
 
@@ -410,18 +410,19 @@ def test_a_change_before_the_optimizers_step_never_gets_into_the_snapshot_of_the
 ) -> None:
     script = Script(0)
     session: Any = Keeper(script.state, 0, 1, host.manager_socket).session
-    snapshots = ScriptSnapshots(script.state, session, CpuDevice(), every=1, tell=lambda holds: None)
+    retention = ScriptRetention(script.state, session, CpuDevice(), every=1, send=lambda holds: None)
+    snapshots = retention.snapshots
     for step in (1, 2):
         script.train(1)
         expected = bits(script.state)
-        snapshots.kept(Keep(decided=-2))  # no buffer is free, so the copy starts after the change
-        snapshots.begin(step)
+        retention.on_keep(Keep(decided=-2))  # no buffer is free, so the copy starts after the change
+        retention.begin(step)
         with torch.no_grad():
             CHANGES[change](script)
-        snapshots.kept(Keep(decided=step - 1))
+        retention.on_keep(Keep(decided=step - 1))
         snapshots.wait_for_copy()
-        assert (step in snapshots.steps()) == (step == 2), "the first one is dropped"
-        snapshots.wait_before_update()
+        assert (step in snapshots.arenas.steps()) == (step == 2), "the first one is dropped"
+        retention.wait_before_update()
     again = Script(1)
     Keeper(again.state, 0, 1, host.manager_socket).from_memory(2)
     torch.testing.assert_close(bits(again.state), expected, rtol=0, atol=0)
@@ -440,34 +441,37 @@ def test_a_change_before_the_optimizers_step_never_gets_into_the_snapshot_of_the
 def test_the_loop_waits_for_a_free_buffer_only_if_that_helps(
     host: Host, monkeypatch: pytest.MonkeyPatch, decided: int, now: Holdings, waits: bool
 ) -> None:
-    monkeypatch.setattr("holdfast.runtime.protect.snapshot.snapshots.SOON_S", 0.001)
+    monkeypatch.setattr("holdfast.runtime.protect.snapshot.retention.SOON_S", 0.001)
     script = Script(0)
     session: Any = Keeper(script.state, 0, 1, host.manager_socket).session
-    snapshots = ScriptSnapshots(script.state, session, CpuDevice(), every=1, tell=lambda holds: None)
+    retention = ScriptRetention(script.state, session, CpuDevice(), every=1, send=lambda holds: None)
+    snapshots = retention.snapshots
     monkeypatch.setattr(snapshots, "holdings", lambda: now)
     both = Keep(1, decided, frozenset({1, 2}), sealed=2, protected=1, placement=1)
     for number, decision in ((1, Keep()), (2, Keep()), (3, both)):
-        snapshots.kept(decision)
-        snapshots.begin(number)
-        snapshots.wait_before_update()
-    assert (sorted(snapshots.steps()), snapshots.skipped, snapshots._late) == ([1, 2], int(decided < 2), waits)
-    assert snapshots.held()[0][0] == ({1, 2} if decided < 2 else {1, 2, 3}), "a spare takes it, once it gets no half"
+        retention.on_keep(decision)
+        retention.begin(number)
+        retention.wait_before_update()
+    assert (sorted(snapshots.arenas.steps()), snapshots.skipped, retention._late) == ([1, 2], int(decided < 2), waits)
+    assert snapshots.arenas.held()[0][0] == ({1, 2} if decided < 2 else {1, 2, 3}), "a spare takes it"
     for number in (4, 5):
-        snapshots.begin(number)
+        retention.begin(number)
         session.lease.on_hold()
-        snapshots.wait_before_update()
-        assert sorted(snapshots.steps()) == [2, number], "a stopped job keeps its last step, and the one that all have"
-        assert sorted(ScriptSnapshots.holdings(snapshots)[:2]) == [1, 2], "other hosts still retain the protected one"
+        retention.wait_before_update()
+        assert sorted(snapshots.arenas.steps()) == [2, number], (
+            "a stopped job keeps its last step, and the one that all have"
+        )
+        assert sorted(type(snapshots).holdings(snapshots)[:2]) == [1, 2], "other hosts still retain the protected one"
 
 
 def test_parity_has_room_for_gradients_that_pile_up(host: Host) -> None:
     model = nn.Sequential(nn.Linear(200, 200), nn.Linear(200, 1))
     optimizer = torch.optim.SGD(model[1].parameters())
     snapshots = Keeper(protect(model=model, optimizer=optimizer), 0, 1, host.manager_socket).snapshots
-    planned, _ = snapshots._sizes(at_most=True)
+    planned, _ = snapshots.arenas._sizes(at_most=True)
     model(torch.ones(200)).backward()
     optimizer.step()
-    assert 2 * model[0].weight.nbytes < snapshots._sizes(at_most=False)[0] <= planned
+    assert 2 * model[0].weight.nbytes < snapshots.arenas._sizes(at_most=False)[0] <= planned
 
 
 def test_a_gradient_of_another_type_than_its_parameter_comes_back() -> None:

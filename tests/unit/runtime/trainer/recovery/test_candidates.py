@@ -23,6 +23,7 @@ from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.proto.recovery.fallback import Mode
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 from holdfast.proto.recovery.resume_step import Impossible, Resume
+from holdfast.runtime.snapshot.replica_shards import capture
 from holdfast.runtime.trainer.recovery.trial import trial_loss
 
 from support import zoo
@@ -285,7 +286,7 @@ def test_a_tied_weight_is_snapshotted_once_and_restores_under_any_plan(host: Any
 
     enter(1, alone, INITIAL_PARTITION)
     enter(2, alone, alone)
-    stored = {entry.name for entry in threaded.workers[0].snapshots._captured()[0]}
+    stored = {entry.name for entry in capture(threaded.engines[0], 0)[0]}
     assert ("0.weight" in stored, "5.1.weight" in stored) == (True, False)
     threaded.train(3)
     assert open_checkpoint(save(host.manager_socket, threaded.leave(), 1, tmp_path)).aliases == {

@@ -1,0 +1,224 @@
+"""A rank's memory in its host's snapshot manager: reserving, mapping, listing and freeing it.
+
+The buffers outlive both the rank and the manager: a new rank finds them there, and a new manager is offered them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import sys
+
+from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
+from holdfast.ckpt.memory.client import ManagerClient
+from holdfast.ckpt.parity.client import PARITY_SLOT
+from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.lease import Phase
+from holdfast.proto.messages import HeldParity
+
+from ..device.backend import Device, numa_node
+from ..rank.session import Session
+from ..state.owner import StateOwner
+from ..state.tensor_views import whole_sizes
+from .buffer import SnapshotBuffer
+from .double_buffer import BufferTable, former
+from .parity_client import held_parity
+from .replica_shards import capture
+
+log = logging.getLogger(__name__)
+
+_TIMEOUT_S = 10.0
+
+
+class Arenas:
+    """One rank's buffers. The copy thread uses them during a copy, and the main thread otherwise."""
+
+    def __init__(self, owner: StateOwner, session: Session, device: Device) -> None:
+        self._owner = owner
+        self._session = session
+        self._device = device
+        self._slot = session.identity.rank
+        self.enabled = session.identity.snapshots and bool(session.identity.manager_socket)
+        self.table = BufferTable()
+        self.host_bytes = 0
+        """Size of all snapshots and parity on this host. Deadlines grow with it."""
+        self._client: ManagerClient | None = None
+        self._buffers: dict[int, SnapshotBuffer] = {}
+        self._deferred = False  # whether the main buffers are still to be allocated
+        self._image_bytes: int | None = None
+
+    def steps(self) -> list[int]:
+        """Return each main buffer's complete step under the current partition, or NO_STEP."""
+        return [step if under == self._owner.partition else NO_STEP for step, under in self.table.contents()]
+
+    def connect(self) -> ManagerClient:
+        """Return the connection to the manager. A restarted one is first offered the buffers. Raises PeerLost."""
+        if self._client is not None and not self._client.is_lost:
+            return self._client
+        self._disconnect()
+        identity = self._session.identity
+        who = {"rank": identity.rank, "incarnation": identity.incarnation, "trainer": self._session.trainer}
+        client = self._client = ManagerClient(
+            identity.manager_socket, job=identity.job, token=identity.token, role="rank", timeout_s=_TIMEOUT_S, **who
+        )
+        for index, buffer in list(self._buffers.items()):
+            # Offer empty buffers too: a buffer that the manager does not have must not be written to.
+            with contextlib.suppress(SnapshotError):
+                if client.adopt(self._slot, index, buffer.mapped):
+                    continue
+            self.table.record(index, NO_STEP)
+            self._unmap(index)
+        return client
+
+    def _disconnect(self) -> None:
+        client = self._client
+        self._client = None
+        if client is not None:
+            client.close()
+
+    def reconnect(self) -> None:
+        """After an error: offer the manager, or its successor, the buffers that this rank still maps."""
+        self._disconnect()
+        try:
+            self.connect()
+        except (PeerLost, SnapshotError, ConfigError) as error:
+            log.warning("the snapshot manager is unavailable: %s", error)
+
+    def buffer(self, index: int, nbytes: int) -> SnapshotBuffer:
+        """Return a main buffer or a spare of at least this size. The manager allocates it if needed."""
+        buffer = self._buffers.get(index)
+        if buffer is None or buffer.mapped.nbytes < nbytes:
+            mapped = self.connect().arena(self._slot, index, nbytes, numa_node(self._device.device))
+            self._unmap(index)
+            buffer = self._buffers[index] = SnapshotBuffer(mapped, self._device)
+        return buffer
+
+    def _unmap(self, *indices: int) -> None:
+        for index in indices:
+            if (buffer := self._buffers.pop(index, None)) is not None:
+                buffer.close()
+
+    def discard(self, index: int) -> None:
+        """Clear this buffer so that no rank restores from it."""
+        self.table.record(index, NO_STEP)
+        if index in self._buffers:
+            self._buffers[index].mapped.buffer.clear()
+
+    def drop(self, slot: int, step: int | None = None) -> None:
+        """Drop this host's snapshot of rank `slot` after `step`, or all of them if None, so that none is resumed."""
+        for buffer in self.connect().list():
+            if buffer.slot == slot and step in (None, buffer.step):
+                self.connect().drop(slot, buffer.index)
+
+    def reserve(self) -> None:
+        """Reserve the memory of both buffers. Raises ConfigError with the sizes if there is not enough.
+
+        The first processes of a job only declare their size here. They allocate once the first generation has formed,
+        because the entire host's need is known then.
+        """
+        if not self.enabled:
+            return
+        identity = self._session.identity
+        self._deferred = not identity.incarnation and (bool(identity.agent) or identity.together)
+        if not self._deferred:
+            self._allocate()
+            return
+        with contextlib.suppress(PeerLost):  # reported when the memory is allocated
+            self.connect().expect(self._slot, self._sizes()[1])
+
+    def _allocate(self, *, parity: bool = False) -> None:
+        nbytes = self._sizes()[1]
+        try:
+            client = self.connect()
+            if self._deferred:
+                self._session.lease.renew(Phase.WAITING)  # the manager's deadlines bound it
+                if line := client.admit(parity=parity, report=True):
+                    print(f"holdfast: {line}", file=sys.stderr, flush=True)
+            # A smaller buffer from another plan holds the state to resume from. It grows when it is overwritten.
+            smaller = {b.index for b in client.list() if b.slot == self._slot and b.whole and b.nbytes < nbytes}
+            for buffer in sorted(self.table.main.keys() - self._buffers.keys() - smaller):
+                self.buffer(buffer, nbytes)
+            self.host_bytes = client.held_bytes()
+        except SnapshotError as error:
+            raise ConfigError(f"{error}; {NO_ROOM_ADVICE}") from None
+        except PeerLost as error:
+            log.warning("the snapshot manager is not available yet: %s", error)
+        if self._deferred:
+            self._session.lease.renew(Phase.RECOVERING)
+
+    def prepare(self, step: int, *, parity: bool) -> None:
+        """Prepare the buffers for a generation that resumes after `step`. Raises ConfigError."""
+        if self._deferred:
+            self._allocate(parity=parity)
+            self._deferred = False
+        # Unlike a main buffer, a spare is not overwritten soon, so drop any step in it that will be recomputed.
+        for spare, held in list(self.table.spares.items()):
+            if held > step:
+                self._unmap(spare)
+                self.connect().drop(self._slot, spare)
+                self.table.record(spare, NO_STEP)
+
+    def release(self) -> None:
+        """Free all buffers except the last snapshot, and unmap that one."""
+        try:
+            with self.connect() as client:
+                for buffer in self.table.unneeded_at_end():
+                    client.drop(self._slot, buffer)
+        except (PeerLost, SnapshotError) as error:
+            log.warning("the snapshot manager is unavailable: %s", error)
+        self._unmap(*self._buffers)
+
+    def retain_former(self, step: int, partition: int) -> None:
+        """Reload the table from the manager, and retain the snapshot of `step` under an earlier partition."""
+        self._unmap(*self._buffers)  # any rank of this host may have had them refilled, with a different size
+        self.held()
+        self.table.former = former(self.table.contents(), self._owner.partition, (step, partition), NO_STEP)
+
+    def held(self) -> dict[int, dict[int, frozenset[int]]]:
+        """Return the complete snapshots on this host as partition -> slot -> steps, with the newest partition last."""
+        if not self.enabled:
+            return {}
+        try:
+            listed = self.connect().list()
+        except (PeerLost, SnapshotError) as error:
+            log.warning("the snapshot manager is unavailable: %s", error)
+            self.reconnect()
+            return {self._owner.partition: {self._slot: frozenset(self.steps()) - {NO_STEP}}}
+        held: dict[int, dict[int, frozenset[int]]] = {}
+        self.table.clear()
+        for buffer in sorted(listed, key=lambda buffer: buffer.partition):
+            if buffer.whole and buffer.slot != PARITY_SLOT:
+                slots = held.setdefault(buffer.partition, {})
+                slots[buffer.slot] = slots.get(buffer.slot, frozenset()) | {buffer.step}
+                if buffer.slot == self._slot:
+                    self.table.record(buffer.index, buffer.step, buffer.partition)
+        return held
+
+    def held_parity(self) -> tuple[HeldParity, ...]:
+        """Return the parity that this host holds."""
+        if not self.enabled or not self._session.identity.parity_service:
+            return ()
+        try:
+            return held_parity(self.connect())
+        except (PeerLost, SnapshotError) as error:
+            log.warning("the snapshot manager is unavailable: %s", error)
+            return ()
+
+    def image_bytes(self) -> int:
+        """Return the snapshot bytes that parity covers once the optimizer has its state, or 0 without parity."""
+        if not self.enabled or not self._session.identity.parity_service:
+            return 0
+        if self._image_bytes is None:
+            self._image_bytes = self._sizes(at_most=True)[0]
+        return self._image_bytes
+
+    def invalidate_size(self) -> None:
+        """Invalidate the cached snapshot size after repartitioning."""
+        self._image_bytes = None
+
+    def _sizes(self, *, at_most: bool = False) -> tuple[int, int]:
+        """Return the image and arena sizes after the first step. `at_most` is for parity, whose size cannot grow."""
+        entries, meta, split = capture(self._owner, self._slot)
+        future = [entry for entry in self._owner.future_entries(at_most=at_most) if not entry.shared]
+        return whole_sizes(entries, future, meta, replicated=len(split) > 1)

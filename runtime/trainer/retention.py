@@ -1,0 +1,112 @@
+"""Snapshot retention for a Trainer, whose ranks learn at each step's barrier which steps all of them hold."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Sequence
+from typing import Final
+
+import torch
+
+from holdfast.ckpt.memory.deadlines import allowance_s
+from holdfast.proto.lease import Phase
+from holdfast.proto.recovery.durability import Durability, Holdings
+
+from ..comm.group import Group
+from ..device.determinism import is_repeatable
+from ..rank.session import Session
+from ..snapshot.double_buffer import (
+    barrier_keep,
+    former,
+)
+from ..snapshot.writer import Snapshots
+
+log = logging.getLogger(__name__)
+
+TRIES: Final = 3
+"""Attempts at the final snapshot before giving up with a warning, since the manager may be gone."""
+PAUSES: Final = 60
+PAUSE_S: Final = 0.05
+
+
+class BarrierRetention:
+    """Starts a rank's snapshots according to the barrier's reports. Main thread only."""
+
+    def __init__(self, snapshots: Snapshots, session: Session, device: torch.device) -> None:
+        self._snapshots = snapshots
+        self._arenas = snapshots.arenas
+        self._session = session
+        self._device = device
+
+    def begin(self, step: int, *, must: bool = False) -> None:
+        """Start copying the state after `step` into a buffer that recovery does not need. Never blocks.
+
+        Only every `every`-th step is copied, unless `must` is set, as for the resume step and the last step.
+        """
+        snapshots = self._snapshots
+        steps = self._arenas.steps()
+        snapshots.saver.publish(self._session.identity.rank, steps, snapshots.durability)
+        if not snapshots.enabled or (step % snapshots.every and not must):
+            return
+        keep = barrier_keep(steps, step, snapshots.durability, must=must, former=self._arenas.table.former)
+        if not snapshots.submit(snapshots.describe(step), keep) and not snapshots.has_spare:
+            snapshots.count_skipped()
+
+    def record(self, holdings: Sequence[Holdings]) -> None:
+        """Record what every rank reported at a barrier."""
+        snapshots = self._snapshots
+        snapshots.set_durability(Durability.of(holdings, snapshots.redundancy.placement, snapshots.durability))
+
+    def resumed(self, step: int, holdings: Sequence[Holdings], before: int = 0, partition: int = 0) -> None:
+        """Start a generation at `step`: forget newer snapshots, and snapshot this step if it is missing.
+
+        `before` is the partition under which that state was snapshotted. If it is not `partition`, its snapshots
+        are retained until all ranks hold a later step under the current one, so no slot ever has a step twice.
+        """
+        snapshots = self._snapshots
+        table = self._arenas.table
+        self._arenas.prepare(step, parity=bool(snapshots.redundancy.placement))
+        snapshots.set_durability(Durability.of(holdings, snapshots.redundancy.placement))
+        table.former = former(table.contents(), partition, (step, before), snapshots.durability.sealed)
+        # Between snapshots, steps may have been computed from another rank's non-finite state, which is now undone.
+        repeats = self._session.identity.recovery == "exact" and is_repeatable(self._device) and snapshots.every == 1
+        for buffer in table.forget_after(step):
+            if not repeats:
+                self._arenas.discard(buffer)  # the recomputed step may differ
+        if self._snapshots.enabled and before == partition and step not in self._arenas.steps():
+            self.begin(step, must=not self._session.identity.snapshot_every)
+
+    def finish(self, group: Group, step: int) -> None:
+        """Wait until all ranks hold a complete snapshot of `step`, with parity if the job has it. Collective.
+
+        A rank that dies after this is replaced alone and restores that state. Raises Fenced or PeerLost.
+        """
+        self._snapshots.cancel()
+        for _ in range(TRIES):
+            self._session.lease.renew(Phase.WAITING)
+            self._snapshots.wait_for_copy()
+            self._exchange_holdings(group)
+            if self._snapshots.durability.sealed == step or not self._snapshots.enabled:
+                self._await_parity(group, step)
+                return
+            if step not in self._arenas.steps():
+                self.begin(step, must=True)
+        log.warning("the snapshot of the last step %d is not complete on every rank", step)
+
+    def _exchange_holdings(self, group: Group) -> None:
+        self.record([Holdings(*row.tolist()) for row in group.allgather(torch.tensor(self._snapshots.holdings()))])
+
+    def _await_parity(self, group: Group, step: int) -> None:
+        if not self._snapshots.durability.placement:
+            return
+        pause = threading.Event()
+        # Every rank must give up after the same number of rounds.
+        largest = max(int(row.item()) for row in group.allgather(torch.tensor([self._arenas.host_bytes])))
+        for _ in range(PAUSES + int(allowance_s(largest) / PAUSE_S)):
+            if self._snapshots.durability.protected >= step or not self._snapshots.enabled:
+                return
+            self._session.lease.renew(Phase.WAITING)
+            pause.wait(PAUSE_S)
+            self._exchange_holdings(group)
+        log.warning("the state after the last step %d has no parity yet", step)
