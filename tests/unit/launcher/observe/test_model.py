@@ -211,8 +211,7 @@ def test_follow_writes_each_new_step_once_until_the_job_ends(
             run.event("stop", reason="over")
         return run.now + 90  # the records lag
 
-    monkeypatch.setattr("holdfast.launcher.cli.export.time", SimpleNamespace(time=clock))
-    monkeypatch.setattr("holdfast.launcher.cli.export.FOLLOW_S", 0.0)
+    monkeypatch.setattr("holdfast.launcher.cli.export.time", SimpleNamespace(time=clock, sleep=lambda _: None))
     assert main(["export", str(run.events), "--tensorboard", str(tmp_path / "tb"), "--follow"]) == 0
     read = EventAccumulator(str(tmp_path / "tb")).Reload()
     assert [one.step for one in read.Scalars("train/loss")] == list(range(1, 36))

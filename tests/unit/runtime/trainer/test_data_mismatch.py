@@ -180,7 +180,7 @@ def test_reading_modifies_a_user_object_once_per_step() -> None:
 def test_the_coordinator_reports_a_recovery_with_different_data_as_not_exact() -> None:
     recovery = Recovery()
     for rank in range(2):
-        recovery.heard(rank, Restored(1, 3, note="different data from step 4 on", inexact_since=4))
+        recovery.record(rank, Restored(1, 3, note="different data from step 4 on", inexact_since=4))
     event, line = recovery.ended(2, 4, 0)
     assert line.endswith("NOT exact: different data from step 4 on")
     assert (event["exact"], recovery.inexact.since) == (False, 4)
