@@ -26,7 +26,7 @@ from holdfast.benchmarks.harness.lockstep import Gate, Job
 from holdfast.examples.model import PRESETS, build_layers, loss
 from holdfast.runtime import Trainer
 from holdfast.runtime.pipeline.evidence import Evidence
-from holdfast.runtime.snapshot.finite import Scanner
+from holdfast.runtime.snapshot.finite import FiniteCheck
 from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 from holdfast.runtime.trainer import engine
 
@@ -36,7 +36,7 @@ LAYOUTS = {"PP=2": 1, "DP=2": 2}
 """The number of replicas among two ranks."""
 TIMED = {
     "checksums": [(Evidence, name) for name in ("__init__", "checksum", "tied", "final")] + [(engine.Engine, "judge")],
-    "scan": [(Scanner, "nonfinite")],
+    "scan": [(FiniteCheck, "nonfinite")],
 }
 
 
@@ -63,7 +63,7 @@ def rank_main(mode: str, preset: str, replicas: str, folder: str) -> None:
     spent_s, config = Counter[str](), PRESETS[preset]
     if mode == "bare":
         engine.Evidence = lambda step, injector: None
-        Scanner.nonfinite = lambda self, entries, mark=None: []
+        FiniteCheck.nonfinite = lambda self, entries, mark=None, by_design=None: []
     elif mode == "timed":
         time_guard(spent_s)
     tokens = torch.randint(config.vocab, (1024, config.context + 1), generator=torch.Generator().manual_seed(0))

@@ -50,11 +50,11 @@ class Protected(DeprecatedMembers):
     @property
     def source(self) -> str:
         """Where this process got its state: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
-        return self._implementation.source
+        return self._implementation.restorer.source
 
     @source.setter
     def source(self, value: str) -> None:
-        self._implementation.source = value
+        self._implementation.restorer.source = value
 
     @property
     def memory(self) -> dict[str, Any]:
@@ -62,11 +62,11 @@ class Protected(DeprecatedMembers):
 
         It can hold numbers, strings, tensors, and lists and dictionaries of them.
         """
-        return self._implementation.memory
+        return self._implementation.progress.memory
 
     @memory.setter
     def memory(self, values: dict[str, Any]) -> None:
-        self._implementation.memory = values
+        self._implementation.progress.memory = values
 
     def batches(self, loader: Iterable[Any], until: int | None = None) -> Iterator[tuple[int, Any]]:
         """Iterate over the remaining steps and their batches. A step is committed when the next one is requested.

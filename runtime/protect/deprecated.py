@@ -9,25 +9,29 @@ from __future__ import annotations
 import functools
 import warnings
 from collections.abc import Callable, Iterable
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
+from .data.loop_state import LoopState
 from .loop import ProtectedLoop
+from .restorer import Restorer
 from .snapshot.checkpointing import CheckpointRequest
 
 METHODS: Final = {
     "draw_on": "restore_rng",
-    "enter": "enter",
+    "enter": "restorer.enter",
     "fence": "wait_for_copy",
     "inexact": "inexact",
-    "load_state_dict": "load_state_dict",
+    "load_state_dict": "progress.load_state_dict",
     "note_batch": "note_batch",
     "reads": "track_position",
-    "report": "report",
-    "rewind": "undo_setup",
+    "report": "restorer.report",
+    "rewind": "restorer.undo_setup",
     "say": "notify",
-    "state_dict": "state_dict",
+    "state_dict": "progress.state_dict",
 }
-"""Each deprecated method, and the method of ProtectedLoop that implements it."""
+"""Each deprecated method, and the path from ProtectedLoop to its implementation."""
+PARTS: Final = {"": ProtectedLoop, "progress": LoopState, "restorer": Restorer}
 ATTRIBUTES: Final = {"fences": "copy_hooks"}
 """Instance attributes that have another name in ProtectedLoop."""
 _INTERNAL: Final = "it is internal to Holdfast"
@@ -38,10 +42,12 @@ def _warn(what: str, advice: str = _INTERNAL) -> None:
 
 
 def _forwarder(name: str, target: str) -> Callable[..., Any]:
-    @functools.wraps(getattr(ProtectedLoop, target), assigned=())  # Only for the signature.
+    part, _, member = target.rpartition(".")
+
+    @functools.wraps(getattr(PARTS[part], member), assigned=())  # Only for the signature.
     def method(self: Any, *args: Any, **kwargs: Any) -> Any:
         _warn(f".{name}()", "call wait_for_copy()" if name == "fence" else _INTERNAL)
-        return getattr(self._implementation, target)(*args, **kwargs)
+        return attrgetter(target)(self._implementation)(*args, **kwargs)
 
     method.__name__, method.__qualname__ = name, f"Protected.{name}"
     return method

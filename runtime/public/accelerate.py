@@ -118,12 +118,12 @@ class _AcceleratorLoop(ProtectedLoop):
 
     def _follow(self, loader: Any) -> Epochs:
         if self._epochs is None or self._loader is not loader:
-            self._loader, self._restored_generators = loader, self._generators
+            self._loader, self._restored_generators = loader, self.restorer.generators
             self._epochs = self.track_position(
                 lambda: _position_in(loader, self._restore_generators, self._device.device),
                 self._accelerator.gradient_accumulation_steps,
             )
-            if self._position is not None:
+            if self.progress.position is not None:
                 loader.iteration = self.epoch if self._counter.iteration is None else self._counter.iteration
         return self._epochs
 

@@ -282,7 +282,7 @@ class _Keeper:
             self._epochs.begin(self._trainer.current_epoch)  # A checkpoint may have suppressed on_train_epoch_start.
             if self._counts is not None:
                 self._count()
-                self._run.undo_setup()
+                self._run.restorer.undo_setup()
                 self._follow_position()
             if self._counts is not None or self._starts_twice:
                 iter(fetcher)  # Now over Holdfast's loader.

@@ -10,13 +10,14 @@ from __future__ import annotations
 import math
 import os
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, Generic, TypeVar
 
 import torch
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.ids import NO_STEP
 
 from ..device import streams
 from ..state.owner import Entry
@@ -28,6 +29,7 @@ _FIRST_MOMENTS: Final = ("exp_avg", "momentum_buffer")
 _TOPICS: Final = ("user", "extra")
 """The parts of the metadata that hold the tensors of other objects, and the extra state of modules."""
 _DTYPES: Final = (torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.complex64, torch.complex128)
+Finding = TypeVar("Finding")
 ByDesign = Mapping[str, bool]
 """The tensors that were not finite when training started, by name, each with whether it had NaNs.
 
@@ -83,13 +85,42 @@ def label(entry: Entry) -> str:
     return entry.name if entry.state in ("weight", "buffer") else f"{entry.state} of {entry.name}"
 
 
-class Scanner:
-    """Scans entries on the devices that hold them. Any thread."""
+class FiniteCheck(Generic[Finding]):
+    """Scans a rank's state on the devices that hold it, and remembers the outcome. One thread at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, describe: Callable[[int, Entry], Finding], logs: tuple[str, ...] = ()) -> None:
+        """`describe` makes a finding from a step and its first faulty entry. Raises ConfigError.
+
+        `logs` has the prefixes of entries whose scalars are only logged, like a skipped step's loss, and may be NaN.
+        """
+        self.enabled = checks_finite()
+        self.found: Finding | None = None
+        self.finite_step = NO_STEP
+        """The step of the latest state that was found to be finite."""
+        self._describe = describe
+        self._logs = logs
         self._streams: dict[torch.device, torch.Stream] = {}
-        self.logs: tuple[str, ...] = ()
-        """Prefixes of the entries whose scalars are only logged, like the loss of a skipped step, and may be NaN."""
+
+    def reset(self, finite_step: int = NO_STEP) -> None:
+        """Forget the outcome, because the state is replaced."""
+        self.found = None
+        self.finite_step = finite_step
+
+    def scan(
+        self,
+        step: int,
+        entries: Iterable[Entry],
+        by_design: ByDesign | None,
+        mark: Any = None,
+        *,
+        partial: bool = False,
+    ) -> bool:
+        """Record and return whether the state after `step` is finite. A `partial` scan can only show that it is not."""
+        if faulty := self.nonfinite(entries, mark, by_design):
+            self.found = self._describe(step, faulty[0])
+        elif not partial:
+            self.finite_step = step
+        return not faulty
 
     def by_design(self, entries: Iterable[Entry], *, fresh: bool) -> dict[str, bool]:
         """Return the ByDesign of the state that training starts from.
@@ -107,7 +138,7 @@ class Scanner:
         """
         exempt = by_design or {}
         watched = [entry for entry in entries if is_watched(entry) and not exempt.get(entry.name)]
-        watched = [entry for entry in watched if entry.tensor.dim() or not entry.name.startswith(self.logs)]
+        watched = [entry for entry in watched if entry.tensor.dim() or not entry.name.startswith(self._logs)]
         alike: dict[tuple[torch.device, torch.dtype], list[Entry]] = defaultdict(list)
         for entry in watched:
             alike[entry.tensor.device, entry.tensor.dtype].append(entry)

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from holdfast.runtime.pipeline.evidence import Checked, Evidence
-from holdfast.runtime.snapshot.finite import Scanner
+from holdfast.runtime.snapshot.finite import FiniteCheck
 from holdfast.runtime.state.owner import Entry
 
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
@@ -67,7 +67,7 @@ def test_neither_checksums_nor_the_scan_wait_for_the_kernels_of_the_next_step(si
         mark = device.mark()
         sim.launch(lambda: ran.append(True))
         Evidence(1, Faults(0)).checksum(Checked.FORWARD, 0, 0, [weight])
-        assert len(Scanner().nonfinite([Entry("0.weight", "weight", weight)], mark)) == 1
+        assert len(FiniteCheck(lambda step, entry: entry).nonfinite([Entry("0.weight", "weight", weight)], mark)) == 1
         assert ran == []
         torch.accelerator.synchronize()
     assert ran == [True]

@@ -18,7 +18,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from itertools import filterfalse
 from typing import Any, Final
@@ -32,11 +32,12 @@ from holdfast.proto.nonfinite import NonFinite
 
 from ...rank.session import Session
 from ...snapshot.buffer import CopyJob
-from ...snapshot.finite import ByDesign, Scanner, checks_finite, is_faulty, label, metadata_entries, must_be_finite
+from ...snapshot.finite import FiniteCheck, is_faulty, label, metadata_entries, must_be_finite
 from ...state.dtensor import is_sharded
 from ...state.owner import Entry
 from ..data.epoch_loader import Epochs
 from ..data.loader import Batches
+from ..data.loop_state import LoopState
 from ..snapshot.checkpointing import fail_at_exit
 from ..snapshot.retention import ScriptRetention
 from ..state.registration import OWN_NAME
@@ -51,56 +52,65 @@ POLL_S: Final = 0.05
 _GRADIENTS: Final = "gradients."
 
 
+class _RedoWatch:
+    """Watches this rank's own gradients in redone steps, to show whether a non-finite value was computed here."""
+
+    def __init__(self, parameters: Iterable[torch.Tensor] = (), until: int = 0) -> None:
+        self.until = until
+        self._sums: list[torch.Tensor] = []
+        plain = [one for one in parameters if one.requires_grad and not is_sharded(one)]
+        self._hooks = [one.register_hook(lambda gradient: self._sums.append(gradient.detach().sum())) for one in plain]
+
+    def were_finite(self) -> bool:
+        """Whether all gradients since the last call were finite."""
+        finite = all(one.isfinite() for one in self._sums)
+        self._sums.clear()
+        return finite
+
+    def close(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
+
+
 class Guard:
     """Checks one rank's state. Main thread only, except for `_admits`."""
 
-    def __init__(self, session: Session, *, skip: bool) -> None:
-        """`skip` is the script's `skip_nonfinite`."""
-        self.by_design: ByDesign | None = None
-        """The tensors that were not finite when training started. Part of the state; None if that is not known."""
+    def __init__(
+        self, session: Session, state: ScriptState, retention: ScriptRetention, objects: list[Any], *, skip: bool
+    ) -> None:
+        """Begin to guard the state of these objects. `skip` is the script's `skip_nonfinite`. Raises ConfigError."""
         self.interrupt: Callable[[], None] = lambda: None
         """Raises if this rank must rejoin the job instead of waiting to be ended."""
-        self._session, self._may_skip = session, skip
-        self._scanner = Scanner()
-        self._enabled = False
-        self._found: NonFinite | None = None
-        self._finite_step = 0  # The newest step whose state was checked.
-        self._updates = 0  # Steps with an update since then.
-        self._redo_until = 0
-        self._position: tuple[int, int] | None = None  # Epoch and batch of the current step's update.
-        self._last = NonFinite(0, 0, "", 0)  # What a report would say about the last commit.
-        self._sums: list[torch.Tensor] = []  # In a redo: of this rank's gradients since the last commit.
-        self._hooks: list[Any] = []
-        self._stepped = False  # Whether an optimizer has stepped since the last commit.
-
-    def attach(self, state: ScriptState, retention: ScriptRetention, objects: list[Any]) -> None:
-        """Begin to guard the state of these objects. Raises ConfigError."""
-        modules = [one for one in objects if isinstance(one, torch.nn.Module)]
-        bookkeeping = [name for name, one in state.others.items() if type(one).__module__.startswith("holdfast.")]
-        self._scanner.logs = tuple(f"user.{name}." for name in bookkeeping)
-        self._skips = SkipCount(self._session, objects)
-        state.keep("skipped updates", self._skips)
+        self._session = session
         self._state = state
         self._retention = retention
-        self._snapshots = snapshots = retention.snapshots
-        self._enabled = checks_finite()
-        self._can_redo = self._enabled and self._session.managed and snapshots.enabled
+        self._loop: LoopState = state.others[OWN_NAME]
+        bookkeeping = [name for name, one in state.others.items() if type(one).__module__.startswith("holdfast.")]
+        self._finite = FiniteCheck(self._describe, logs=tuple(f"user.{name}." for name in bookkeeping))
+        self._skips = SkipCount(session, objects)
+        state.keep("skipped updates", self._skips)
+        can_redo = self._finite.enabled and session.managed and retention.snapshots.enabled
+        modules = [one for one in objects if isinstance(one, torch.nn.Module)]
         self._parameters = [parameter for module in modules for parameter in module.parameters()]
-        self._skipper = Skipper(state, by_gradients=self._may_skip and not self._can_redo)
-        self._corruptions = Corruptions(self._session, state, modules)
-        if self._enabled:
-            snapshots.admits = self._admits
+        self._skipper = Skipper(state, by_gradients=skip and not can_redo)
+        self._corruptions = Corruptions(session, state, modules)
+        self._redo = _RedoWatch()
+        self._updates = 0  # Steps with an update since the last check.
+        self._position: tuple[int, int] | None = None  # Epoch and batch, once an optimizer has stepped in this step.
+        self._last = NonFinite(0, 0, "", 0, can_redo=can_redo, may_skip=skip)  # For a report about the last commit.
+        if self._finite.enabled:
+            retention.snapshots.admits = self._admits
 
     def entered(self, formed: Form) -> None:
         """Follow the coordinator's orders for a generation, whose state has been restored."""
-        self._finite_step, self._updates, self._sums = formed.resume_step, 0, []
-        self._found = self._position = None
+        self._finite.reset(formed.resume_step)
+        self._updates = 0
+        self._position = None
         self._skips.entered(formed.resume_step)
         self._skipper.skip([step for step in formed.skipped_steps if step > formed.resume_step])
-        self._redo_until = max([formed.suspect_step, *formed.skipped_steps]) if self._enabled else 0
-        if self._redo_until > formed.resume_step and not self._hooks:
-            plain = [one for one in self._parameters if one.requires_grad and not is_sharded(one)]
-            self._hooks = [one.register_hook(self._note_gradient) for one in plain]
+        until = max([formed.suspect_step, *formed.skipped_steps]) if self._finite.enabled else 0
+        self._redo.close()
+        self._redo = _RedoWatch(self._parameters if until > formed.resume_step else (), until)
         atexit.unregister(self._at_exit)
         atexit.register(self._at_exit, os.getpid())
 
@@ -108,61 +118,61 @@ class Guard:
         """Stop guarding a state whose training has ended."""
         atexit.unregister(self._at_exit)
         self._skipper.skip(())
-        while self._hooks:
-            self._hooks.pop().remove()
+        self._redo.close()
 
     def starts(self) -> None:
-        """Note the tensors that are non-finite by design. See Scanner.by_design()."""
-        fresh, known = not self._state.step, self.by_design
-        if self._enabled:
-            entries = self._entries()
-            if known is None or fresh:
-                self.by_design = self._scanner.by_design(entries, fresh=fresh)
-            else:  # Earlier releases have recorded only the tensors that must be finite.
-                self.by_design = self._scanner.by_design(filterfalse(must_be_finite, entries), fresh=False) | {**known}
+        """Note the tensors that are non-finite by design. See FiniteCheck.by_design()."""
+        fresh = not self._state.step
+        if self._finite.enabled and (fresh or self._loop.by_design is None):
+            self._loop.by_design = self._finite.by_design(self._entries(), fresh=fresh)
+        elif self._finite.enabled:  # Earlier releases have recorded only the tensors that must be finite.
+            self._exempt(filterfalse(must_be_finite, self._entries()), fresh=False)
         self._skips.starts()
         self._skipper.committed(updated=True)
 
     # ---- every step -----------------------------------------------------------------------------------
 
-    def updating(self, batches: Batches | None) -> None:
+    def updating(self) -> None:
         """Call when the previous state has been copied, and an optimizer is about to change it."""
         self._halt_if_found()
-        self._position, self._stepped = _position(batches, used=False), True
+        self._position = _position(self._loop.batches, used=False)
         self._corruptions.before_update()
 
-    def committing(self, loss: float, batches: Batches | None, *, updated: bool) -> None:
-        """Call before a step is counted; after the fence if it has `updated`. Does not return in a bad state."""
+    def committing(self, loss: float, *, updated: bool) -> bool:
+        """Call before a step is counted, and after the previous copy if it has `updated`.
+
+        Returns whether an optimizer has applied an update. Does not return in a bad state.
+        """
         self._halt_if_found()
-        step, (epoch, batch) = self._state.step + 1, self._position or _position(batches, used=True)
-        overflowed, stepped, self._stepped = self._skips.overflowed(), self._stepped, False
-        if overflowed or (updated and (stepped or not self._state.optimizers)):
+        step = self._state.step + 1
+        stepped = updated and (self._position is not None or not self._state.optimizers)
+        epoch, batch = self._position or _position(self._loop.batches, used=True)
+        self._position = None
+        overflowed = self._skips.overflowed()
+        if overflowed or stepped:
             self._skips.count(step, skipped=overflowed or self._skipper.has_skipped)
-        if updated and not overflowed and (stepped or not self._state.optimizers):
-            self._session.look_for_forgotten(
-                self._state.outside, self._state.others.values(), step, "pass it to protect()"
-            )
         updated |= overflowed  # The forward pass that overflowed may have changed buffers.
         self._skipper.committed(updated=updated, overflowed=overflowed)
-        if step == 1 and self._enabled:  # A loop that only calls commit() fills its memory after starts().
-            self.by_design = self._scanner.by_design(self._memory_entries(), fresh=True) | {**(self.by_design or {})}
-        computed = loss is not math.nan and not math.isfinite(loss)  # The default stands for an unknown loss.
-        self._position = None
+        if step == 1 and self._finite.enabled:  # A loop that only calls commit() fills its memory after starts().
+            self._exempt(self._memory_entries(), fresh=True)
         if not updated:
-            return
+            return False
+        computed = loss is not math.nan and not math.isfinite(loss)  # The default stands for an unknown loss.
+        computed |= step <= self._redo.until and not self._redo.were_finite()
         self._updates += 1
-        self._last = NonFinite(0, step, "", 0, epoch, batch, computed)
-        if step <= self._redo_until:
-            sums, self._sums = self._sums, []
-            self._last = replace(self._last, computed=computed or not all(one.isfinite() for one in sums))
+        self._last = replace(self._last, epoch=epoch, batch=batch, computed=computed)
+        if step <= self._redo.until:
             self._check(step, self._entries())
             self._halt_if_found()
-        while self._hooks and step >= self._redo_until:
-            self._hooks.pop().remove()
+        if step >= self._redo.until:
+            self._redo.close()
+        return stepped and not overflowed
 
     def ends(self) -> None:
         """Call after the last step. Does not return if the final state is non-finite."""
-        self._check_last()
+        self._retention.snapshots.wait_for_copy()
+        if self._finite.enabled and self._state.step > self._finite.finite_step:
+            self._check(self._state.step, self._entries())
         self._halt_if_found()
         self._skips.ends()
 
@@ -175,47 +185,38 @@ class Guard:
         return [*state.entries(), *held, *self._memory_entries()]
 
     def _memory_entries(self) -> list[Entry]:
-        return metadata_entries({"user": {OWN_NAME: {"memory": self._state.others[OWN_NAME].memory}}})
+        return metadata_entries({"user": {OWN_NAME: {"memory": self._loop.memory}}})
 
-    def _note_gradient(self, gradient: torch.Tensor) -> None:
-        self._sums.append(gradient.detach().sum())
+    def _exempt(self, entries: Iterable[Entry], *, fresh: bool) -> None:
+        self._loop.by_design = {**self._finite.by_design(entries, fresh=fresh), **(self._loop.by_design or {})}
 
     def _admits(self, job: CopyJob) -> bool:
         """Scan a state before its snapshot, in the copy thread. Replicas scan all of it, because they may differ."""
-        if job.step > self._finite_step:
+        if job.step > self._finite.finite_step:
             others = [entry for entry in job.entries if entry.state in ("buffer", "extra")]
             self._check(job.step, [*self._state.listed, *others], job.mark)
         # The next update decides about NaNs in accumulated gradients: it may be skipped. Until then they are withheld.
         waiting = [entry for entry in job.entries if entry.state == "extra" and entry.name.startswith(_GRADIENTS)]
         trained = [entry for entry in waiting if entry.name.removeprefix(_GRADIENTS) not in self._state.untrained]
-        return self._found is None and not any(map(is_faulty, trained))
-
-    def _check_last(self) -> None:
-        self._snapshots.wait_for_copy()
-        if self._enabled and self._state.step > self._finite_step:
-            self._check(self._state.step, self._entries())
+        return self._finite.found is None and not any(map(is_faulty, trained))
 
     def _check(self, step: int, entries: list[Entry], mark: Any = None) -> None:
-        if self._found is not None or step <= self._finite_step:
+        if self._finite.found is not None or step <= self._finite.finite_step:
             return
-        if not (found := self._scanner.nonfinite(entries, mark, self.by_design)):
-            self._finite_step, self._updates = step, 0
-            return
-        self._found = replace(
-            self._last,
-            generation=self._session.generation,
-            step=step,
-            tensor=label(found[0]),
-            since=step if self._updates <= 1 else self._finite_step + 1,
-            sharded=found[0].whole is not None,
-            can_redo=self._can_redo,
-            may_skip=self._may_skip,
-        )
-        self._session.nonfinite(self._found)
+        self._finite.scan(step, entries, self._loop.by_design, mark)
+        if self._finite.found is None:
+            self._updates = 0
+        else:
+            self._session.nonfinite(self._finite.found)
+
+    def _describe(self, step: int, entry: Entry) -> NonFinite:
+        since = step if self._updates <= 1 else self._finite.finite_step + 1
+        report = replace(self._last, generation=self._session.generation, step=step, since=since)
+        return replace(report, tensor=label(entry), sharded=entry.whole is not None)
 
     def _halt_if_found(self) -> None:
         """Under an agent, wait until this process is ended. Raises JobFailed."""
-        if self._found is None:
+        if self._finite.found is None:
             return
         self._retention.wait_before_update()
         until = time.monotonic() + END_S
@@ -224,8 +225,8 @@ class Guard:
             self._session.stopping.border()
             self.interrupt()
             threading.Event().wait(POLL_S)
-        kept = "; no snapshot or checkpoint contains that state" if self._snapshots.enabled else ""
-        raise JobFailed(self._found.describe() + kept)
+        kept = "; no snapshot or checkpoint contains that state" if self._retention.snapshots.enabled else ""
+        raise JobFailed(self._finite.found.describe() + kept)
 
     def _at_exit(self, process: int) -> None:
         """Fail a script that exits normally with non-finite state, having left its loop early or caught the error."""

@@ -1,1 +1,1 @@
-"""Snapshots and checkpoints of a script's own loop, and the choice of the step to resume from."""
+"""Snapshots and checkpoints of a script's own loop, under any launcher."""

@@ -11,9 +11,7 @@ Each replica scans all of its state, not only the share that it snapshots, becau
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import PeerLost
@@ -23,7 +21,7 @@ from holdfast.proto.lease import Phase
 from ...comm.group import Group
 from ...rank.session import Session
 from ...snapshot.buffer import CopyJob
-from ...snapshot.finite import Scanner, checks_finite, metadata_entries
+from ...snapshot.finite import FiniteCheck, metadata_entries
 from ...snapshot.writer import Snapshots
 from ...state.owner import Entry
 from ..engine import Engine
@@ -34,15 +32,12 @@ class StateCheck:
 
     def __init__(self, engine: Engine, snapshots: Snapshots, session: Session) -> None:
         """Raises ConfigError."""
-        self._enabled = checks_finite()
         self._engine = engine
         self._snapshots = snapshots
         self._session = session
-        self._scanner = Scanner()
-        self._found: StepRedone | None = None
+        self._finite = FiniteCheck(self._describe)
         self._redoing: StepRedone | None = None
-        self._finite_step = NO_STEP  # the step of the latest state that was found to be finite
-        if self._enabled:
+        if self._finite.enabled:
             snapshots.admits = self._admits
 
     def starts(self, group: Group, *, from_disk: bool) -> None:
@@ -50,10 +45,10 @@ class StateCheck:
 
         Every rank records the tensors of all ranks, so that they are known wherever a layer is later restored.
         """
-        engine, lease = self._engine, self._session.lease
-        scans = self._enabled and (from_disk or not engine.step)  # An infinity in a live state may be a fault.
-        own = self._scanner.by_design(self._entries(), fresh=not engine.step) if scans else {}
-        lease.renew(Phase.WAITING)
+        engine = self._engine
+        scans = self._finite.enabled and (from_disk or not engine.step)  # A live state's infinity may be a fault.
+        own = self._finite.by_design(self._entries(), fresh=not engine.step) if scans else {}
+        self._session.lease.renew(Phase.WAITING)
         rows = map(json.loads, group.allgather_bytes(json.dumps(own).encode()).values())
         found = {name: has_nan for row in rows for name, has_nan in row.items()}
         engine.state.by_design = dict(sorted((found | engine.state.by_design).items()))
@@ -64,13 +59,13 @@ class StateCheck:
         Raises PeerLost to redo the update. If that cannot help, it stops the job.
         """
         self._snapshots.wait_before_update()
-        if scan and self._enabled and self._found is None:
+        if scan and self._finite.enabled and self._finite.found is None:
             entries = [entry for entry in self._entries() if buffers or entry.state not in ("buffer", "extra")]
-            if self._is_finite(self._engine.step, entries) and buffers:
-                self._finite_step = self._engine.step
-        found, redoing = self._found, self._redoing
+            self._finite.scan(self._engine.step, entries, self._engine.state.by_design, partial=not buffers)
+        found = self._finite.found
+        redoing = self._redoing
         if found is None:
-            if redoing is not None and self._finite_step >= redoing.step:
+            if redoing is not None and self._finite.finite_step >= redoing.step:
                 self._redoing = None
                 self._session.redone(replace(redoing, cause="transient", action="continued", rank=self._engine.rank))
         elif redoing is not None:
@@ -83,9 +78,10 @@ class StateCheck:
     def discard(self) -> bool:
         """Mark a non-finite state as invalid if there is a snapshot to return to. Returns whether it did."""
         self._snapshots.wait_before_update()
-        if self._found is None or self._snapshots.durability.sealed == NO_STEP:
+        if self._finite.found is None or self._snapshots.durability.sealed == NO_STEP:
             return False
-        self._found, self._redoing, self._finite_step = None, self._found, NO_STEP
+        self._redoing = self._finite.found
+        self._finite.reset()
         self._engine.forget()
         return True
 
@@ -94,13 +90,8 @@ class StateCheck:
 
     def _admits(self, job: CopyJob) -> bool:
         extra = [entry for entry in job.entries if entry.state == "extra"]
-        if finite := self._is_finite(job.step, [*job.all_entries, *extra], job.mark):
-            self._finite_step = job.step
-        return finite
+        return self._finite.scan(job.step, [*job.all_entries, *extra], self._engine.state.by_design, job.mark)
 
-    def _is_finite(self, step: int, entries: Sequence[Entry], mark: Any = None) -> bool:
-        """Scan the state after `step`, and record a finding."""
-        if bad := self._scanner.nonfinite(entries, mark, self._engine.state.by_design):
-            layer = -1 if bad[0].state == "extra" else int(bad[0].name.partition(".")[0])
-            self._found = StepRedone(self._session.generation, step, "state", "unknown", "stopped", layer=layer)
-        return not bad
+    def _describe(self, step: int, entry: Entry) -> StepRedone:
+        layer = -1 if entry.state == "extra" else int(entry.name.partition(".")[0])
+        return StepRedone(self._session.generation, step, "state", "unknown", "stopped", layer=layer)

@@ -7,6 +7,7 @@ import pydoc
 import subprocess
 import sys
 import textwrap
+from operator import attrgetter
 from unittest import mock
 
 import pytest
@@ -64,11 +65,13 @@ def test_only_the_documented_members_are_listed():
 @pytest.mark.parametrize(("name", "target"), deprecated.METHODS.items())
 def test_a_deprecated_method_warns_at_its_caller_and_forwards(name, target):
     loop = mock.create_autospec(ProtectedLoop, instance=True)
+    for part in filter(None, deprecated.PARTS):
+        setattr(loop, part, mock.create_autospec(deprecated.PARTS[part], instance=True))
     method = getattr(api.handle_for(loop), name)
     arguments = list(inspect.signature(method).parameters)
     with pytest.warns(DeprecationWarning, match=rf"Protected\.{name}\(\) is deprecated") as caught:
-        assert method(*arguments) is getattr(loop, target).return_value
-    getattr(loop, target).assert_called_once_with(*arguments)
+        assert method(*arguments) is attrgetter(target)(loop).return_value
+    attrgetter(target)(loop).assert_called_once_with(*arguments)
     assert caught[0].filename == __file__
 
 

@@ -1,0 +1,69 @@
+"""The state of a protected loop itself, which is snapshotted like an object of the script. Its keys are stored."""
+
+from __future__ import annotations
+
+from dataclasses import astuple
+from typing import Any
+
+from ...device import rng
+from ...device.backend import Device
+from ...recovery.foreign import SavedProgress
+from ...snapshot.finite import ByDesign
+from ...snapshot.mutation_check import refill
+from .loader import Batches
+from .worker_seeds import OtherLoaders
+
+
+class LoopState:
+    """`run.memory`, the position in the data, and the loop's bookkeeping."""
+
+    def __init__(self, device: Device, ranks: int, other_loaders: OtherLoaders) -> None:
+        self._device = device
+        self._ranks = ranks
+        self._other_loaders = other_loaders
+        self.memory: dict[str, Any] = {}
+        """Values that the user's loop carries from step to step."""
+        self.initial_memory: dict[str, Any] = {}  # `memory` when the loop began.
+        self.batches: Batches | None = None
+        self.position: Any = None  # The restored state of `batches`.
+        self.epoch_generators: Any = None
+        """The RNG state at the start of the epoch, in a loop over epochs()."""
+        self.announces_start = False
+        """Whether the loop announces its start. A loop that only calls commit() does not."""
+        self.ranks_before = 0  # The world size of the restored state.
+        self.inexact_since = 0  # The first step known to differ from an uninterrupted run; 0 for none.
+        self.by_design: ByDesign | None = None  # None if it is not known.
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state to snapshot."""
+        return {
+            "memory": self.memory,
+            "data": self.batches.state_dict() if self.batches is not None else self.position,
+            "ranks": self._ranks,
+            "told": self.announces_start,
+            "turn": self.epoch_generators,
+            "inexact_since": self.inexact_since,
+            "worker_seeds": self._other_loaders.state_dict(),
+            "nonfinite": self.by_design,
+            "replaced": [name for name, first in self.initial_memory.items() if self.memory.get(name) is not first],
+        }
+
+    def state_after(self, progress: SavedProgress) -> dict[str, Any]:
+        """The state with which the loop resumes from another framework's checkpoint."""
+        data = {"epoch": 0, "foreign": astuple(progress)}
+        return {**self.state_dict(), "data": data, "turn": rng.capture(self._device.devices)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the result of state_dict()."""
+        for name, kept in state["memory"].items():
+            self.memory[name] = kept if name in state.get("replaced", ()) else refill(self.memory.get(name), kept)
+        self._other_loaders.load_state_dict(state.get("worker_seeds"))
+        self.announces_start = state.get("told", False)
+        self.epoch_generators = state.get("turn")
+        self.position = state["data"]
+        self.ranks_before = state["ranks"]
+        self.inexact_since = state.get("inexact_since", 0)
+        resized = self.ranks_before != self._ranks
+        self.by_design = None if resized else state.get("nonfinite")  # Other shards, other tensors.
+        if resized and self.position is not None:  # Earlier releases have not recorded the loader's layout.
+            self.position = {"ranks": self.ranks_before, **self.position}

@@ -1,0 +1,241 @@
+"""Joins a `protect()` script's rank to each generation, and restores its state.
+
+report(): the steps that this rank could resume from ──▶ all ranks agree on one ──▶ enter(): restore it
+the script's setup continues ──▶ undo_setup(): restore again what it has changed ──▶ the first step
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from holdfast.proto.errors import Fenced, PeerLost, SnapshotError
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.lease import Phase
+from holdfast.proto.messages import Form, HeldBefore, Join, Participant, Restored, Source
+
+from .. import startup
+from ..comm.group import Group
+from ..device import rng
+from ..device.backend import Device, numerics_identity
+from ..device.determinism import is_repeatable
+from ..rank.session import Session
+from ..recovery.disk import Checkpoints
+from ..recovery.memory import Memory
+from ..recovery.settings import ResumeReport
+from ..state.reserved_memory import release_reserved
+from .data.epoch_loader import Epochs
+from .data.loader import Batches
+from .data.loop_state import LoopState
+from .guard.guard import Guard
+from .restart.import_reporter import ImportReporter
+from .restart.keeper import RankKeeper
+from .snapshot.external_launcher import ExternalLauncher
+from .snapshot.retention import ScriptRetention
+from .state.ddp_buckets import fix_buckets
+from .state.registration import OWN_NAME, Registration
+
+ALONE: Final = "the state of this process is not protected: start the script with `holdfast run`"
+NOT_DETERMINISTIC: Final = (
+    "deterministic algorithms are off: a recovery restores the state exactly, but the steps after it may differ from "
+    "an uninterrupted run. Call torch.use_deterministic_algorithms(True) and leave cudnn.benchmark off to prevent that"
+)
+
+
+class Restorer:
+    """The session.StatefulRank of a protected loop. Main thread only."""
+
+    def __init__(
+        self,
+        session: Session,
+        registered: Registration,
+        device: Device,
+        retention: ScriptRetention,
+        guard: Guard,
+        keeper: RankKeeper,
+        notify: Callable[[str], None],
+    ) -> None:
+        self.source = "fresh"
+        """Where the initial state came from: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
+        self.generators: Any = None
+        """The RNG state with which the loop must resume."""
+        self._session = session
+        self._state = state = registered.state
+        self._built = registered.built
+        self._loop: LoopState = state.others[OWN_NAME]
+        self._device = device
+        self._retention = retention
+        self._snapshots = retention.snapshots
+        self._guard = guard
+        self._keeper = keeper
+        self._notify = notify
+        self._memory = Memory(state, self._snapshots, session)
+        self._checkpoints = Checkpoints(state, session, lambda: state.setup(initialized=not registered.built))
+        self._compute = numerics_identity(None, device.device)
+        self._formed: Form | None = None  # The generation that restored the state, until the loop resumes.
+
+    def join(self, external: ExternalLauncher | None, imports: ImportReporter) -> None:
+        """Join the job in a new process, and restore or initialize the state."""
+        found = rng.capture(self._device.devices)
+        if self._session.managed:
+            self._session.rejoin(self, PeerLost("start"))
+            imports.report()
+        elif external is not None:
+            self._join_without_agent(external)
+        else:
+            self._notify(ALONE)
+            self.enter(Form(1, (Participant(0, 0, 0, Source("live")),), 0, fresh=True), None)
+        if not self._loop.ranks_before:  # No state was restored.
+            if self._session.trainer == 1:  # The setup of a later loop always runs with the other ranks.
+                startup.check_fresh_start()
+            for model in self._built:
+                model.initialize([] if self._keeper.reconnected else self._state.replicated)
+        else:
+            self._state.gather()
+        release_reserved()
+        self._start_generation()
+        self._keeper.joined()
+        if not self._session.identity.incarnation and not is_repeatable(self._device.device):
+            self._notify(NOT_DETERMINISTIC)
+        if self._state.step:
+            self.generators = rng.capture(self._device.devices)
+            if self._loop.announces_start:
+                # Setup code, such as a data split, must draw the same numbers as in the first run.
+                rng.restore(found, self._device.devices)
+            attributes = [] if self._loop.announces_start or self._loop.position else self._state.set_attributes()
+            self.report_unprotected([*self._state.outside.names, *attributes])
+            self._state.mark()
+
+    def rejoin(self) -> None:
+        """Discard the step that another rank's loss has interrupted, and restore the state in place."""
+        loop = self._loop
+        rewinds = loop.batches is None or loop.batches.rewinds
+        self._keeper.leave_step("" if rewinds else "has a loader that cannot go back")
+        loop.memory.clear()
+        loop.memory.update(loop.initial_memory)
+        self._session.rejoin(self, Fenced(self._session.generation, "another rank was lost"))
+        self._formed = None
+        self._start_generation()
+        if loop.batches is not None:
+            loop.batches.load_state_dict(loop.position)
+        self.generators = rng.capture(self._device.devices) if isinstance(loop.batches, Epochs) else None
+
+    def _join_without_agent(self, others: ExternalLauncher) -> None:
+        """Agree on a step and enter it. On SnapshotError the launcher restarts all ranks, which try another step."""
+        held = self._snapshots.arenas.held().get(0, {})
+        complete = frozenset.intersection(*(held.get(peer, frozenset()) for peer in self._state.peers()))
+        step = others.resume_step(complete.union(self._checkpoints.steps()))
+        rank = self._session.identity.rank
+        source = Source("snapshot" if step in complete else "disk" if step else "live")
+        if step not in complete and rank == min(others.near):
+            for slot in held.keys() - others.near:  # These slots belong to ranks that moved to other hosts.
+                self._snapshots.arenas.drop(slot)
+        try:
+            self.enter(Form(1, (Participant(rank, 0, 0, source),), step, fresh=not step), None)
+        except SnapshotError:
+            self._snapshots.arenas.drop(rank, step)
+            raise
+
+    def _start_generation(self) -> None:
+        """Run the collectives that follow a join, in new processes and in those that have kept running alike."""
+        self._keeper.start_again()
+        for wrapper in self._state.replicated:  # After the join, so that no rank waits long in the collective.
+            fix_buckets(wrapper)
+        self._guard.starts()
+
+    def report(self) -> Join:
+        """Describe the states that this process can resume from. Its live state counts only when the job starts."""
+        self._keeper.offer()
+        identity = self._session.identity
+        snapshots = self._snapshots
+        begins = not self._keeper.lost and identity.incarnation == 0 and not self._checkpoints.resumes
+        held = snapshots.arenas.held()
+        return Join(
+            rank=identity.rank,
+            live_step=self._state.step if begins else NO_STEP,
+            peers=self._state.peers(),
+            held=held.pop(0, {}),
+            before=tuple(HeldBefore(partition, slots) for partition, slots in held.items()),
+            disk=frozenset(self._checkpoints.steps()),
+            plan=self._state.plan_digest.hex(),
+            compute=self._compute,
+            image_bytes=snapshots.arenas.image_bytes(),
+            parity=snapshots.arenas.held_parity(),
+            snapshot_every=snapshots.every if snapshots.enabled else 0,
+            trainer=self._session.trainer,
+        )
+
+    def enter(self, formed: Form, group: Group | None) -> Restored:
+        """Restore the state that the generation resumes from."""
+        self._keeper.connect(formed, self._device.device)
+        self._snapshots.redundancy.placement = formed.placement
+        self._state.partition = formed.partition.number
+        if formed.fresh:
+            self._state.step = 0
+            sources = []
+        else:
+            sources = self._memory.restore(formed) + self._checkpoints.restore(formed)
+            self._formed = formed
+        self._session.lease.joined(formed.generation, formed.resume_step)
+        self._retention.resume_from_step(formed.resume_step, formed.kept.number)
+        self._retention.suspect_step = formed.suspect_step
+        self._guard.entered(formed)
+        kinds = {source.kind for source in sources}
+        local = "memory" if self._state.step else "fresh"
+        self.source = next((kind for kind in ("disk", "parity") if kind in kinds), local)
+        note = ""
+        ranks = self._session.identity.world_size
+        if formed.partition.number and self._loop.ranks_before != ranks:
+            note = f"the world size is now {ranks}, so batches, random numbers and sums of gradients differ"
+            self._loop.inexact_since = self._loop.inexact_since or self._state.step + 1
+        return Restored(formed.generation, formed.resume_step, tuple(sources), note, self._loop.inexact_since)
+
+    # ---- between the restore and the first step -------------------------------------------------------
+
+    def move(self, batches: Batches, batches_per_step: int) -> None:
+        """Move the loop's batches to the restored position, if there is one, and report what may differ."""
+        session = self._session
+        step = self._state.step
+        batches.place(session.identity.rank, session.identity.world_size, batches_per_step)
+        if (position := self._loop.position) is None:
+            return
+        session.guarded(lambda: batches.load_state_dict(position))
+        self._checkpoints.report.add(batches.report)
+        if (doubt := batches.doubt).reason and "foreign" not in position:
+            report = session.doubt if doubt.verifiable else session.inexact
+            report(step, f"the data may differ after step {step}: {doubt.reason}")
+
+    def undo_setup(self) -> None:
+        """Undo changes made by the setup code after a restart: the restored state already includes their effect."""
+        self._announce()
+        formed = self._formed
+        self._formed = None
+        if formed is None:
+            return
+        if changed := self._state.changed():
+            if shown := [name for name in changed if not self._state.is_implicit(name)]:
+                names = ", ".join("run.memory" if name == "run" else name for name in shown[:3])
+                self._notify(f"changed before the loop resumed, and reset to step {self._state.step}: {names}")
+            self._memory.restore(formed)
+            self._checkpoints.restore(formed)
+            self._session.lease.renew(Phase.SCRIPT)
+        self._state.gather()
+        self.report_unprotected([*self._state.set_attributes(), *self._state.unrestored()])
+        self._state.unmark()
+
+    def end_setup(self) -> None:
+        """Call at the first commit, after which nothing can be undone."""
+        self._announce()
+        self._formed = None
+        self._state.unmark()
+
+    def _announce(self) -> None:
+        """Report once how the script differs from its checkpoint. That is complete when the loop has its loader."""
+        if text := self._checkpoints.report.text():
+            self._notify(text)
+        self._checkpoints.report = ResumeReport()
+
+    def report_unprotected(self, names: list[str]) -> None:
+        """Report the run as inexact if any state, given by its `names`, was not restored."""
+        if names:
+            self._session.inexact(self._state.step, f"not included in any snapshot: {'; '.join(names)}")
