@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable
+from concurrent.futures import as_completed
 from datetime import timedelta
-from typing import Any, Final, Protocol
+from functools import partial
+from typing import Any, Final, Protocol, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -19,6 +22,11 @@ from holdfast.proto.errors import ConfigError
 from ..background import in_background
 from .mailbox import WAIT_S
 
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+ABORT_S: Final = 10.0
+"""An abort that takes longer means that the device is stuck. The process then exits, and the agent replaces it."""
 SOCKETS: Final = "sockets"
 TIMEOUT: Final = timedelta(seconds=2 * WAIT_S)
 """Longer than Holdfast's own limit: the coordinator detects failures, and a backend never has to."""
@@ -59,8 +67,23 @@ class Backends(Protocol):
     def create(self, store: Store, rank: int, size: int) -> Any:
         """A new backend. It may connect to the other ranks now or at its first operation."""
 
-    def abort(self, backends: Sequence[Any]) -> None:
-        """End the operations in progress and free the backends' resources, whether or not their peers are alive."""
+    def abort(self, backend: Any) -> None:
+        """End the operations in progress and free the backend's resources, even without its peers. See abort_all()."""
+
+
+def abort_all(abort: Callable[[T], None], communicators: Iterable[T]) -> None:
+    """Abort all at once, because each abort can wait for another communicator's kernel.
+
+    Exits the process if an abort fails or takes too long, since its operations may then never end.
+    """
+    aborts = [in_background(partial(abort, one), "holdfast-abort") for one in communicators]
+    try:
+        for aborted in as_completed(aborts, ABORT_S):
+            aborted.result()
+    except Exception as error:
+        outcome = f"taken more than {ABORT_S:.0f} s" if isinstance(error, TimeoutError) else f"failed: {error!r}"
+        log.error("aborting a communicator has %s; exiting so that this rank is replaced", outcome)
+        os._exit(1)
 
 
 def backends_of(name: str, address: str) -> Backends:
@@ -87,10 +110,9 @@ class NcclBackends:
         options._timeout = TIMEOUT
         return dist.ProcessGroupNCCL(store, rank, size, options)
 
-    def abort(self, backends: Sequence[Any]) -> None:
-        """See Backends. All at once, because each abort can wait for another communicator's kernel."""
-        for aborted in [in_background(backend.abort, "holdfast-abort") for backend in backends]:
-            aborted.result()
+    def abort(self, backend: Any) -> None:
+        """See Backends."""
+        backend.abort()
 
 
 class GlooBackends:
@@ -109,10 +131,9 @@ class GlooBackends:
         options._devices, options._threads, options._timeout = [self._device], 1, TIMEOUT
         return dist.ProcessGroupGloo(store, rank, size, options)
 
-    def abort(self, backends: Sequence[Any]) -> None:
+    def abort(self, backend: Any) -> None:
         """See Backends."""
-        for backend in backends:
-            abort_gloo(backend)
+        abort_gloo(backend)
 
 
 def abort_gloo(backend: Any) -> None:
@@ -138,7 +159,6 @@ class PluginBackends:
         options.store, options.group_rank, options.group_size, options.timeout = store, rank, size, TIMEOUT
         return self._plugin.creator_fn(options, None)
 
-    def abort(self, backends: Sequence[Any]) -> None:
+    def abort(self, backend: Any) -> None:
         """See Backends."""
-        for backend in backends:
-            backend.abort()
+        backend.abort()

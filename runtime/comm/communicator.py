@@ -10,8 +10,6 @@ leaves garbage in its output.
 
 from __future__ import annotations
 
-import logging
-import os
 import threading
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
@@ -25,13 +23,9 @@ from holdfast.proto.errors import ConfigError, PeerLost
 
 from ..background import in_background
 from ..device.streams import Mark, SideStream, adopt
-from .backends import Backends
+from .backends import Backends, abort_all
 from .mailbox import Mailbox
 
-log = logging.getLogger(__name__)
-
-ABORT_S: Final = 10.0
-"""An abort that takes longer means that the device is stuck. The process then exits, and the agent replaces it."""
 FAILURES_MAX: Final = 5
 """A backend that fails in this many generations, with no complete operation in between, is misconfigured."""
 Operation = Callable[[Any], dist.Work]
@@ -156,23 +150,10 @@ class Communicators:
             self._abort(discarded)
 
     def _abort(self, communicators: list[Communicator]) -> None:
-        def abort() -> None:
-            adopt(communicators[0].stream.stream)
-            deadline = threading.Timer(ABORT_S, _exit, [f"aborting a communicator has taken more than {ABORT_S:.0f} s"])
-            deadline.daemon = True
-            deadline.start()
-            try:
-                self._backends.abort([communicator.backend for communicator in communicators])
-            except Exception as error:  # Its operations may never end, and no thread reads this one's result.
-                _exit(f"aborting a communicator has failed: {error!r}")
-            finally:
-                deadline.cancel()
+        def abort(communicator: Communicator) -> None:
+            adopt(communicator.stream.stream)
+            self._backends.abort(communicator.backend)
 
         for communicator in communicators:
             communicator.condemn()
-        in_background(abort, "holdfast-abort")
-
-
-def _exit(reason: str) -> None:
-    log.error("%s; exiting so that this rank is replaced", reason)
-    os._exit(1)
+        in_background(lambda: abort_all(abort, communicators), "holdfast-abort")

@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch.distributed import Store
 
 from .... import torch_compat
-from ....comm.backends import abort_gloo
+from ....comm.backends import abort_all, abort_gloo
 from .rebuildable import RebuildableGroup
 from .setup_record import SetupRecord, outputs_of
 
@@ -95,14 +95,14 @@ class ProcessGroups:
         with self._lock:
             self.aborted = True
             connected = [(one.group, one.group.inner) for one in self._members if one.group.inner is not None]
-        for group, inner in connected:
-            _abort(group, inner)
+        abort_all(_abort, connected)
 
     def _attach(self, group: RebuildableGroup, inner: Any) -> None:
         with self._lock:
-            group.inner, aborted = inner, self.aborted
+            group.inner = inner
+            aborted = self.aborted
         if aborted:
-            _abort(group, inner)
+            abort_all(_abort, [(group, inner)])
 
     def _create(self, request: torch_compat.GroupRequest) -> RebuildableGroup:
         group = RebuildableGroup(request.rank, request.size, request.name, request.backends, self._dispatch)
@@ -135,7 +135,8 @@ class ProcessGroups:
         return record.run(group.label, operation, outputs_of(operation, arguments), start)
 
 
-def _abort(group: RebuildableGroup, inner: Any) -> None:
+def _abort(connected: tuple[RebuildableGroup, Any]) -> None:
+    group, inner = connected
     if group.backends.get("cpu") == "gloo":
         abort_gloo(inner._get_backend(torch.device("cpu")))
     if set(group.backends.values()) != {"gloo"}:

@@ -1,0 +1,43 @@
+"""A script's process groups are aborted as a Trainer's communicators are: together, and with a deadline."""
+
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from holdfast.runtime.comm import backends
+from holdfast.runtime.protect.restart.groups.registry import ProcessGroups
+
+
+@pytest.fixture
+def exits(monkeypatch):
+    codes = []
+    monkeypatch.setattr(backends, "os", SimpleNamespace(_exit=codes.append))
+    return codes
+
+
+def abort_groups(*aborts):
+    groups = ProcessGroups(None)
+    for abort in aborts:
+        group = SimpleNamespace(backends={"cuda": "nccl"}, inner=SimpleNamespace(abort=abort))
+        groups._members.append(SimpleNamespace(group=group))
+    groups.abort()
+
+
+def test_aborts_that_wait_for_each_other_complete(exits):
+    both = threading.Barrier(2, timeout=60)
+    abort_groups(both.wait, both.wait)
+    assert exits == []
+
+
+def test_an_abort_that_hangs_ends_the_process(exits, monkeypatch):
+    monkeypatch.setattr(backends, "ABORT_S", 0.01)
+    released = threading.Event()
+    abort_groups(lambda: released.wait(60))
+    released.set()
+    assert exits == [1]
+
+
+def test_an_abort_that_fails_ends_the_process(exits):
+    abort_groups(lambda: 1 / 0)
+    assert exits == [1]
