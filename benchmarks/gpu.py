@@ -100,7 +100,7 @@ def communicator() -> dict[str, Any]:
         (backend.recv if rank else backend.send)([tensor], 1 - rank, 0).wait()
         torch.accelerator.synchronize(device)
         took_s = time.perf_counter() - started
-        backends.abort([backend])
+        backends.abort(backend)
         return took_s
 
     with ThreadPoolExecutor(2) as threads:

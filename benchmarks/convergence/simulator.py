@@ -41,6 +41,7 @@ from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.engine import Engine
 from holdfast.runtime.trainer.recovery.restore import combine
 from holdfast.runtime.trainer.recovery.trial import trial_loss
+from holdfast.runtime.trainer.step import StepRunner
 
 QUICK_WINDOWS = 128
 """Validation windows for the curve. All methods use the same ones, which removes sampling noise from comparisons."""
@@ -108,11 +109,12 @@ class Simulator(Engine):
             raise ConfigError(f"{settings.pretrained} has {len(self.layers) - 2} blocks, but {STAGES} are needed")
         self._layers = [[key for key in self.state.parameters if key[0] == layer] for layer in range(LAYERS)]
         self._initial = self._copy_blocks(range(STAGES))
-        self.attach(Group(Endpoint(session.identity.address, 0), 1), Holdings())
+        self._runner = StepRunner(self, session.lease, lambda redone: None)
+        self._runner.attach(Group(Endpoint(session.identity.address, 0), 1), Holdings())
 
     def train_step(self) -> None:
         """A step without snapshots."""
-        self.apply(*self.compute(Holdings))
+        self._runner.apply(*self._runner.compute(Holdings))
         self.prefetcher.forget(self.step)
 
     # ---- state --------------------------------------------------------------------------------------

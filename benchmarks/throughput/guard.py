@@ -29,6 +29,7 @@ from holdfast.runtime.pipeline.evidence import Evidence
 from holdfast.runtime.snapshot.finite import FiniteCheck
 from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 from holdfast.runtime.trainer import engine
+from holdfast.runtime.trainer import step as step_module
 
 SCRIPT = "benchmarks.throughput.guard"
 WARM_STEPS = 2
@@ -62,7 +63,7 @@ def rank_main(mode: str, preset: str, replicas: str, folder: str) -> None:
     """Train for as long as the benchmark allows. `mode` is "guarded", "bare" or "timed"."""
     spent_s, config = Counter[str](), PRESETS[preset]
     if mode == "bare":
-        engine.Evidence = lambda step, injector: None
+        step_module.Evidence = lambda step, injector: None
         FiniteCheck.nonfinite = lambda self, entries, mark=None, by_design=None: []
     elif mode == "timed":
         time_guard(spent_s)

@@ -74,6 +74,11 @@ class Restorer:
         self._compute = numerics_identity(None, device.device)
         self._formed: Form | None = None  # The generation that restored the state, until the loop resumes.
 
+    @property
+    def step(self) -> int:
+        """The last step applied to the state."""
+        return self._state.step
+
     def join(self, external: ExternalLauncher | None, imports: ImportReporter) -> None:
         """Join the job in a new process, and restore or initialize the state."""
         found = rng.capture(self._device.devices)
@@ -97,7 +102,7 @@ class Restorer:
         self._keeper.joined()
         if not self._session.identity.incarnation and not is_repeatable(self._device.device):
             self._notify(NOT_DETERMINISTIC)
-        if self._state.step:
+        if self.step:
             self.generators = rng.capture(self._device.devices)
             if self._loop.announces_start:
                 # Setup code, such as a data split, must draw the same numbers as in the first run.
@@ -152,7 +157,7 @@ class Restorer:
         held = snapshots.arenas.held()
         return Join(
             rank=identity.rank,
-            live_step=self._state.step if begins else NO_STEP,
+            live_step=self.step if begins else NO_STEP,
             peers=self._state.peers(),
             held=held.pop(0, {}),
             before=tuple(HeldBefore(partition, slots) for partition, slots in held.items()),
@@ -181,13 +186,13 @@ class Restorer:
         self._retention.suspect_step = formed.suspect_step
         self._guard.entered(formed)
         kinds = {source.kind for source in sources}
-        local = "memory" if self._state.step else "fresh"
+        local = "memory" if self.step else "fresh"
         self.source = next((kind for kind in ("disk", "parity") if kind in kinds), local)
         note = ""
         ranks = self._session.identity.world_size
         if formed.partition.number and self._loop.ranks_before != ranks:
             note = f"the world size is now {ranks}, so batches, random numbers and sums of gradients differ"
-            self._loop.inexact_since = self._loop.inexact_since or self._state.step + 1
+            self._loop.inexact_since = self._loop.inexact_since or self.step + 1
         return Restored(formed.generation, formed.resume_step, tuple(sources), note, self._loop.inexact_since)
 
     # ---- between the restore and the first step -------------------------------------------------------
@@ -195,7 +200,7 @@ class Restorer:
     def move(self, batches: Batches, batches_per_step: int) -> None:
         """Move the loop's batches to the restored position, if there is one, and report what may differ."""
         session = self._session
-        step = self._state.step
+        step = self.step
         batches.place(session.identity.rank, session.identity.world_size, batches_per_step)
         if (position := self._loop.position) is None:
             return
@@ -215,7 +220,7 @@ class Restorer:
         if changed := self._state.changed():
             if shown := [name for name in changed if not self._state.is_implicit(name)]:
                 names = ", ".join("run.memory" if name == "run" else name for name in shown[:3])
-                self._notify(f"changed before the loop resumed, and reset to step {self._state.step}: {names}")
+                self._notify(f"changed before the loop resumed, and reset to step {self.step}: {names}")
             self._memory.restore(formed)
             self._checkpoints.restore(formed)
             self._session.lease.renew(Phase.SCRIPT)
@@ -238,4 +243,4 @@ class Restorer:
     def report_unprotected(self, names: list[str]) -> None:
         """Report the run as inexact if any state, given by its `names`, was not restored."""
         if names:
-            self._session.inexact(self._state.step, f"not included in any snapshot: {'; '.join(names)}")
+            self._session.inexact(self.step, f"not included in any snapshot: {'; '.join(names)}")

@@ -304,11 +304,11 @@ class Session:
             self._member.check()
 
     def committed(
-        self, step: int, loss: float, durability: Durability, *, first: bool, tell: bool = False, alarm: str = ""
+        self, step: int, loss: float, durability: Durability, *, first: bool, urgent: bool = False, alarm: str = ""
     ) -> None:
         """Report a generation's first commit, an alarm, or rank 0's periodic progress. Never blocks."""
         now = time.monotonic()
-        due = tell or step % 8 == 0 or now - self._reported_at > REPORT_S
+        due = urgent or step % 8 == 0 or now - self._reported_at > REPORT_S
         if self._member is not None and (first or alarm or (self.identity.rank == 0 and due)):
             self._reported_at = now
             protected = (durability.protected_under(), durability.protected)

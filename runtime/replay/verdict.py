@@ -8,7 +8,7 @@ from holdfast.proto import exit_codes as exits
 from holdfast.proto.replay import TrainerRecord
 
 from ..trainer.config import TrainerConfig
-from ..trainer.step_report import StepReport
+from ..trainer.engine import StepReport
 
 
 def layout_doubts(config: TrainerConfig, ranks: int, *, has_buffers: bool) -> list[str]:

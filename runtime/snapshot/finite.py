@@ -114,13 +114,14 @@ class FiniteCheck(Generic[Finding]):
         mark: Any = None,
         *,
         partial: bool = False,
-    ) -> bool:
-        """Record and return whether the state after `step` is finite. A `partial` scan can only show that it is not."""
+    ) -> Finding | None:
+        """Scan the state after `step`, and record and return a finding. A `partial` scan cannot prove it finite."""
         if faulty := self.nonfinite(entries, mark, by_design):
             self.found = self._describe(step, faulty[0])
-        elif not partial:
+            return self.found
+        if not partial:
             self.finite_step = step
-        return not faulty
+        return None
 
     def by_design(self, entries: Iterable[Entry], *, fresh: bool) -> dict[str, bool]:
         """Return the ByDesign of the state that training starts from.

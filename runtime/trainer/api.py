@@ -491,7 +491,8 @@ class Trainer:
         assert report is not None and report.step == number
         self._session.lease.renew(Phase.USER)
         self._session.stopping.border()  # a step that is never reported does not need a snapshot
-        validation_loss, validation_metrics = self._worker.engine.validated(number)
+        validation = self._worker.engine.validation
+        validation_loss, validation_metrics = validation.result(number) if validation is not None else (None, {})
         return StepResult(
             step=number,
             loss=report.loss,

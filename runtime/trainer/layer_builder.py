@@ -62,7 +62,7 @@ class LayerBuilder:
             self._model.mastered = state
         return state
 
-    def let_go(self, state: ModelState, staying: Collection[int], *, rebuild: bool) -> None:
+    def release(self, state: ModelState, staying: Collection[int], *, rebuild: bool) -> None:
         """Free device memory for other layers. Unless `rebuild` is set, layers in `staying` are not built again."""
         tied = {layer for tie in self.ties for layer, _ in tie.places}  # may share memory with a layer that leaves
         if state.optimizer is not None:

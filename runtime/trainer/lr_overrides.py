@@ -22,7 +22,9 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 
 from ..layers.state import ModelState
-from .resume_checks import Group
+
+GroupSettings = tuple[Mapping[str, Any], Sequence[str]]
+"""The settings of an optimizer's parameter group, and the names of its parameters."""
 
 Settings = list[dict[str, Any]]
 KEPT_STEPS: Final = 1 << 16
@@ -74,7 +76,7 @@ class OptimizerOverrides:
             for now, old in zip(self._settings(), self._captured, strict=True)
         ]
 
-    def tell(self, step: int) -> list[Any]:
+    def report(self, step: int) -> list[Any]:
         """Return this rank's overrides for the steps after `step`, as JSON-compatible values."""
         again = range(step + 1, self._reached + 1)
         found = [[one.names, {at: one.made[at] for at in again if at in one.made}] for one in self._records]
@@ -83,13 +85,13 @@ class OptimizerOverrides:
     def parting(self) -> str:
         """Return the overrides of the last few steps as JSON; empty if the script overrides nothing."""
         sets = self.newest != NO_STEP or any(self._made.get(self._reached, ()))
-        return json.dumps(self.tell(self._reached - PARTING_STEPS)) if sets else ""
+        return json.dumps(self.report(self._reached - PARTING_STEPS)) if sets else ""
 
-    def agree(self, step: int, reports: Iterable[Any], groups: Iterable[Group]) -> str:
+    def agree(self, step: int, reports: Iterable[Any], groups: Iterable[GroupSettings]) -> str:
         """Work out the overrides for repeating the steps after `step`.
 
         Args:
-            reports: The results of tell() on all ranks.
+            reports: The results of report() on all ranks.
             groups: The parameter groups of all ranks after `step`.
 
         Returns:

@@ -130,7 +130,7 @@ class Prefetcher:
 
     # ---- recovery -------------------------------------------------------------------------------------
 
-    def tell(self, step: int) -> str:
+    def report(self, step: int) -> str:
         """Report on the data after `step`: "lost", "kept", or "gives" if this rank has it and can also send it."""
         self.source.resume()
         position, before = self.source.position, self._states()
@@ -150,7 +150,7 @@ class Prefetcher:
         return "gives"
 
     def agree(self, step: int, reports: Mapping[int, str]) -> str:
-        """Act on every rank's result of tell(). Returns a message if the data changes, otherwise an empty string."""
+        """Act on every rank's result of report(). Returns a message if the data changes, otherwise an empty string."""
         self._takers = frozenset(rank for rank, one in reports.items() if one == "lost")
         self._giver, self._given, first = -1, step, step + 1
         if not self._takers:

@@ -1,7 +1,7 @@
 """Validation of a committed state: the mean loss over the same microbatches every time.
 
 It is a collective that runs forward passes in the training layout, changes no state, and gives every rank the same
-result. The engine decides when it is due.
+result.
 """
 
 from __future__ import annotations
@@ -63,6 +63,15 @@ class Validation:
         assert self._executor is not None
         self._executor.attach(group)
         self.newest = None
+
+    def is_due(self, step: int) -> bool:
+        """Whether the state after `step` has yet to be validated."""
+        every = self._config.validate_every
+        return bool(every and step and step % every == 0) and self.result(step)[0] is None
+
+    def result(self, step: int) -> tuple[float | None, dict[str, float]]:
+        """Return the loss and metrics of `step`, if it was validated."""
+        return (self.newest[1], self.metrics) if self.newest is not None and self.newest[0] == step else (None, {})
 
     def run(self, group: Group, step: int) -> tuple[int, float]:
         """Validate the state after `step`. Raises Fenced or PeerLost."""

@@ -5,7 +5,7 @@
 
 The snapshot copy overlaps the next step. The barrier establishes which snapshot is complete on every rank, and only
 then may the buffer of an older snapshot be overwritten. A step is therefore known to be recoverable at the next step's
-barrier. engine.py computes a step, and rank/session.py forms generations.
+barrier. step.py computes a step, and rank/session.py forms generations.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import itertools
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import NoReturn
 
@@ -46,6 +46,7 @@ from .recovery.migration import Live, Migration
 from .recovery.restore import choose_weights, restore_state
 from .recovery.trial import check_swap
 from .retention import BarrierRetention
+from .step import StepRunner
 from .step_timing import PaceWindow
 from .weight_sync import recall, spread, sync_initial_weights
 
@@ -62,6 +63,7 @@ class Worker:
         self.until = 0
         """The last step that the script requested."""
         self.engine = engine = Engine(config, identity, session.lease, session.injector)
+        self.runner = StepRunner(engine, session.lease, self._report_redone)
         session.use_device(engine.device.device)
         self.checkpoints = Checkpoints(engine, session, lambda: setup_of(engine.state, engine.model))
         exact = config.exact and is_repeatable(engine.device.device)
@@ -69,7 +71,6 @@ class Worker:
         self.snapshots.arenas.reserve()
         self._retention = BarrierRetention(self.snapshots, session, engine.device.device)
         self._state_check = StateCheck(engine, self.snapshots, session)
-        engine.on_redone = self._report_redone
         self.memory = Memory(engine, self.snapshots, session)
         self._candidates = Candidates(engine, self.checkpoints, session.lease)
         self.gatherer = WeightGatherer(engine, engine.model) if engine.model is not None else None
@@ -108,22 +109,24 @@ class Worker:
         session.check()
         passes = itertools.count()
         try:
-            gathered, gradients = engine.compute(lambda: self._ready(redo=next(passes) > 0))
+            gathered, gradients = self.runner.compute(lambda: self._ready(redo=next(passes) > 0))
         except Halted as halted:
             self._halt(halted.redone)
         seconds = time.monotonic() - started
         lease.set_snapshot_pending(True)
-        engine.apply(gathered, gradients)
+        self.runner.apply(gathered, gradients)
         step, first, before = engine.step, self._first, snapshots.durability
         self._retention.record(gathered.holdings)
         durability, self._first = snapshots.durability, False
         self._began = step if first else self._began
         lease.committed(step, gathered.loss, seconds, gathered.tokens, session.trainer)
         self._record_values()
-        tell = first or durability.protected_under() != before.protected_under()
-        tell = tell or before.sealed < self._began <= durability.sealed  # a planned membership change may start now
-        session.committed(step, gathered.loss, durability, first=first, tell=tell, alarm=snapshots.redundancy.alarm())
-        if (pace := self._pace.add(engine.pace(session.generation, seconds), seconds)) and pace.seconds:
+        urgent = first or durability.protected_under() != before.protected_under()
+        urgent = urgent or before.sealed < self._began <= durability.sealed  # a planned membership change may start
+        session.committed(
+            step, gathered.loss, durability, first=first, urgent=urgent, alarm=snapshots.redundancy.alarm()
+        )
+        if (pace := self._pace.add(self.runner.pace(session.generation, seconds), seconds)) and pace.seconds:
             session.pace(pace)
         lease.renew(Phase.USER)
         for kept in (engine.prefetcher, engine.loop):
@@ -202,9 +205,11 @@ class Worker:
             self._migration = None
 
     def _validate(self) -> None:
-        validated = self.engine.validate_if_due() if not self.session.solo else None
-        if validated is not None and self.engine.rank == 0:
-            self.snapshots.saver.validated(*validated, self.session.trainer)
+        validation = self.engine.validation
+        if validation is not None and not self.session.solo and validation.is_due(self.step):
+            step, loss = validation.run(self.engine.group, self.step)
+            if self.engine.rank == 0:
+                self.snapshots.saver.validated(step, loss, self.session.trainer)
 
     # ---- generations --------------------------------------------------------------------------------
 
@@ -259,7 +264,7 @@ class Worker:
             held_under=under,
             before=tuple(HeldBefore(partition, slots) for partition, slots in held.items()),
             stages=engine.stages() if engine.rank == 0 else (),
-            costs=engine.costs() if lossy.mode == "exact" else {},
+            costs=self.runner.costs() if lossy.mode == "exact" else {},
             replicates=engine.replicates(),
             by_hand=engine.adjustments.parting(),
             has_initial=lossy.allowed and self._candidates.has_initial,
@@ -283,14 +288,16 @@ class Worker:
         self._divisions = tuple(dict.fromkeys((formed.kept, formed.partition)))
         moved = self._follow(formed, group)
         candidates = self._candidates
-        restored = restore_state(engine, self.memory, self.checkpoints, candidates, group, formed, session.lease, moved)
+        restored = restore_state(
+            self.runner, self.memory, self.checkpoints, candidates, group, formed, session.lease, moved
+        )
         session.lease.joined(formed.generation, formed.resume_step)
         session.lease.describe(self.until, engine.plan.worked(engine.rank))
         session.lease.page.give_numerics(session.trainer, engine.compute_identity)
         self._record_values()  # this rank may not have committed the restored step itself
         if group is None:
             return replace(restored, inexact_since=engine.lossy.since)
-        ahead, holdings = engine.attach(group, snapshots.holdings(), formed.by_hand)
+        ahead, holdings = self.runner.attach(group, snapshots.holdings(), formed.by_hand)
         if self._migration is not None:
             self._migration.start()
         restored, inexact = choose_weights(engine, candidates, formed, restored)
@@ -325,7 +332,14 @@ class Worker:
         moves = group is not None and step > 0 and formed.kept.number != formed.partition.number
         is_live = moves and (engine.step, engine.partition) == (step, formed.kept.number)
         own = Live(engine, group.tensors) if group is not None and is_live else None
-        if engine.follow(formed.partition, step, own.set_aside if own is not None else None):
+
+        def release(staying: Collection[int]) -> None:
+            if own is not None:
+                own.set_aside(staying)
+            self.runner.abort()
+
+        if engine.follow(formed.partition, step, release):
+            self.runner.lay_out()
             self.snapshots.arenas.invalidate_size()
         if group is None or not moves:
             return None
@@ -361,6 +375,7 @@ class Worker:
         if engine.report is not None and engine.report.skipped_in_a_row == self.step and self.tracer is None:
             session.fail(NEVER_UPDATED)
         session.goodbye(self.step, engine.report.ledger if engine.report is not None else 0)
+        self.runner.abort()
         engine.leave()
         self.snapshots.leave()
         if gatherer is not None:

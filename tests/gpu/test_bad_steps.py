@@ -51,10 +51,10 @@ def test_the_guard_copies_nothing_to_the_host_in_a_healthy_step(sim):
     job.train(1)
     engine, holdings = job.engines[0], job.workers[0].snapshots.holdings
     start = sim.bytes_to_host()
-    engine.attempt(holdings, None)
+    job.workers[0].runner.attempt(holdings, None)
     unguarded = sim.bytes_to_host() - start
     engine.prefetcher.source.rewind()
-    engine.compute(holdings)
+    job.workers[0].runner.compute(holdings)
     assert sim.bytes_to_host() - start == 2 * unguarded > 0
 
 

@@ -234,7 +234,7 @@ class ThreadedJob:
             if name in self.arguments
         }
         worker = Worker(TrainerConfig(**{**self.arguments, **own}), FakeSession(identity))  # type: ignore[arg-type]
-        engine, gather, restore = worker.engine, worker.engine._gather, worker.memory.restore
+        engine, gather, restore = worker.engine, worker.runner._gather, worker.memory.restore
 
         def heard(*told: Any) -> Any:
             gathered = gather(*told)
@@ -252,7 +252,7 @@ class ThreadedJob:
             engine.load(formed.resume_step, tensors, over(metadata))
             return [Fetched(source.kind, 0, len(tensors))]
 
-        engine._gather = heard  # type: ignore[method-assign]
+        worker.runner._gather = heard  # type: ignore[method-assign]
         worker.memory.restore = from_memory  # type: ignore[method-assign]
         return worker
 

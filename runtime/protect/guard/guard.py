@@ -203,11 +203,10 @@ class Guard:
     def _check(self, step: int, entries: list[Entry], mark: Any = None) -> None:
         if self._finite.found is not None or step <= self._finite.finite_step:
             return
-        self._finite.scan(step, entries, self._loop.by_design, mark)
-        if self._finite.found is None:
+        if (found := self._finite.scan(step, entries, self._loop.by_design, mark)) is None:
             self._updates = 0
         else:
-            self._session.nonfinite(self._finite.found)
+            self._session.nonfinite(found)
 
     def _describe(self, step: int, entry: Entry) -> NonFinite:
         since = step if self._updates <= 1 else self._finite.finite_step + 1

@@ -19,61 +19,25 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from torch import nn
 
 from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.lease import Phase
-from holdfast.proto.planning.plan import Plan
-from holdfast.proto.recovery.durability import Holdings
 
-from ...comm.group import Group
 from ...data.source import wanted
-from ...device.backend import Device
 from ...device.determinism import is_repeatable
-from ...layers.state import ModelState
 from ...parallel.step_barrier import BarrierResult
 from ...pipeline.evidence import Checksums, Details, Evidence
-from ...pipeline.executor import Executor
-from ...rank.fault_injection import Injector
 from ...rank.heartbeat import Lease
-from ..loss_scaler import LossScaler
-from ..prefetch import Prefetcher
+from ..engine import Engine
 from ..recovery.roll_forward import Gradients
 from ..rollback import Undo
 from .diagnosis import Culprit, faulty_device, first_difference, rotated, suspect
-from .suspicion import Judgement
 
 REDOS: Final = 3
 """A step that is suspicious in this many redos, each time with other bits, counts as repeating."""
-
-
-class Redoable(Protocol):
-    """The part of the Engine that a redo uses."""
-
-    step: int
-    rank: int
-    plan: Plan
-    device: Device
-    state: ModelState
-    prefetcher: Prefetcher
-    scaler: LossScaler
-    injector: Injector
-    on_redone: Callable[[StepRedone], None]
-
-    @property
-    def group(self) -> Group:
-        """The communication group of the current generation."""
-
-    def attempt(self, ready: Callable[[], Holdings], evidence: Evidence | None) -> tuple[BarrierResult, Gradients]:
-        """Run one pass through the next step, up to its barrier."""
-
-    def judge(self, gathered: BarrierResult) -> Judgement:
-        """Decide what the barrier's result calls for."""
-
-    def make_executor(self, plan: Plan) -> Executor:
-        """Create the executor of this rank's part of `plan`."""
 
 
 class Halted(Exception):
@@ -96,12 +60,20 @@ class _Pass:
 class Redo:
     """One rank's part in redoing a step. Its methods are collective, and raise Fenced or PeerLost."""
 
-    def __init__(self, engine: Redoable, lease: Lease, before: Undo, ready: Callable[[], Holdings]) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        lease: Lease,
+        before: Undo,
+        attempt: Callable[[Evidence], tuple[BarrierResult, Gradients]],
+        on_redone: Callable[[StepRedone], None],
+    ) -> None:
         """`before` is the state from before the step."""
         self._engine = engine
         self._lease = lease
         self._before = before
-        self._ready = ready
+        self._attempt = attempt
+        self._on_redone = on_redone
         self._step = engine.step + 1
 
     def run(self, trigger: str, evidence: Evidence) -> tuple[BarrierResult, Gradients]:
@@ -110,7 +82,7 @@ class Redo:
         repeatable = is_repeatable(engine.device.device)
         passes = [self._gather(trigger, evidence)]
         while True:
-            gathered, gradients = engine.attempt(self._ready, evidence := self._rewind())
+            gathered, gradients = self._attempt(evidence := self._rewind())
             judged = engine.judge(gathered)
             passes.append(last := self._gather(judged.trigger, evidence))
             compare = partial(first_difference, engine.plan, right=last.checksums, repeatable=repeatable)
@@ -121,7 +93,7 @@ class Redo:
             del gradients  # the next pass reuses their memory
         for earlier, origin in zip(passes[:-1], origins, strict=True):
             if settled and (origin is not None or not last.trigger):
-                engine.on_redone(self._report(earlier.trigger, "transient", "continued", origin or Culprit()))
+                self._on_redone(self._report(earlier.trigger, "transient", "continued", origin or Culprit()))
         if last.trigger:
             self._repeats(last, judged.action)
         return gathered, gradients
@@ -136,7 +108,7 @@ class Redo:
         redone = self._report(last.trigger, "data", action, Culprit(-1, origin.microbatch, origin.layer))
         if action == "stopped":
             raise Halted(redone)
-        self._engine.on_redone(redone)
+        self._on_redone(redone)
 
     def _run_elsewhere(self) -> Details | None:
         """Run every microbatch on another replica without any effect on the state. None if there are no replicas."""

@@ -90,7 +90,7 @@ class StateCheck:
 
     def _admits(self, job: CopyJob) -> bool:
         extra = [entry for entry in job.entries if entry.state == "extra"]
-        return self._finite.scan(job.step, [*job.all_entries, *extra], self._engine.state.by_design, job.mark)
+        return self._finite.scan(job.step, [*job.all_entries, *extra], self._engine.state.by_design, job.mark) is None
 
     def _describe(self, step: int, entry: Entry) -> StepRedone:
         layer = -1 if entry.state == "extra" else int(entry.name.partition(".")[0])

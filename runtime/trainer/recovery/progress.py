@@ -4,7 +4,7 @@
     from the rank itself (`own`)    user objects, RNG state, base learning rates: initial, or from an older snapshot
 
 Parameter groups are matched by their settings, because two ranks may have different groups (for example, with and
-without weight decay). Invariant: everything that resume_checks.py compares across ranks comes from the live rank.
+without weight decay). Invariant: everything that agreement.py compares across ranks comes from the live rank.
 """
 
 from __future__ import annotations

@@ -43,6 +43,7 @@ from ...recovery.memory import Memory
 from ...recovery.peer import Parcel, receive_parcel, send_parcel, transfer_state
 from ...state.owner import MODEL_STATES
 from ..engine import Engine
+from ..step import StepRunner
 from .candidates import Candidates, Tensors
 from .progress import merge_progress, progress_of
 
@@ -50,7 +51,7 @@ log = logging.getLogger(__name__)
 
 
 def restore_state(
-    engine: Engine,
+    runner: StepRunner,
     memory: Memory,
     checkpoints: Checkpoints,
     candidates: Candidates,
@@ -63,13 +64,14 @@ def restore_state(
 
     Raises Fenced, PeerLost or SnapshotError.
     """
+    engine = runner.engine
     step, rolled = formed.resume_step, engine.roll_forward
     mine = formed.sources[engine.rank]
     gathered = None
     if group is not None and any(source.kind == "ready" for source in formed.sources.values()):
         gathered, born = _share_barrier_result(engine, group, step, lease)
         if mine.kind == "ready":
-            engine.apply_pending(gathered, born)
+            runner.apply_pending(gathered, born)
     rolled.pending = None  # a step that no other rank applied is repeated
     lease.renew(Phase.RECOVERING)
     sources = moved or []
@@ -85,7 +87,7 @@ def restore_state(
     if formed.inexact_since:
         engine.lossy.began(formed.inexact_since)
     if gathered is not None:
-        rolled.told, rolled.reported_step = gathered, step  # any survivor of another failure can share it again
+        rolled.result, rolled.reported_step = gathered, step  # any survivor of another failure can share it again
     lease.renew(Phase.RECOVERING)
     return Restored(formed.generation, step, tuple(sources), note)
 
@@ -96,8 +98,8 @@ def restore_state(
 def _share_barrier_result(engine: Engine, group: Group, step: int, lease: Lease) -> tuple[BarrierResult, int]:
     """Return the result of the barrier of `step`, and the generation in which the step was applied. Collective."""
     rolled, mine = engine.roll_forward, None
-    if rolled.told is not None and rolled.reported_step == engine.step == step:
-        mine = {"gathered": asdict(rolled.told), "born": engine.born}
+    if rolled.result is not None and rolled.reported_step == engine.step == step:
+        mine = {"gathered": asdict(rolled.result), "born": engine.born}
     lease.renew(Phase.WAITING)
     rows = [json.loads(row) for row in group.allgather_bytes(json.dumps(mine).encode()).values()]
     row = next(row for row in rows if row is not None)
@@ -187,16 +189,16 @@ def choose_weights(engine: Engine, candidates: Candidates, formed: Form, restore
 
     Returns this rank's report and the description of the generation, both with the choices for the rebuilt stages.
     """
-    choices, told = candidates.choose(formed), formed.inexact
+    choices, description = candidates.choose(formed), formed.inexact
     numbers = _stage_numbers(engine, formed) if choices else {}
     for stage, choice in {numbers[rank]: choice for rank, choice in choices.items()}.items():
-        told = told.replace(RebuildChoice().line(stage), choice.line(stage))
+        description = description.replace(RebuildChoice().line(stage), choice.line(stage))
     if (own := choices.get(engine.rank)) is not None:
         note = restored.note + own.measured if own.chosen == "average" else own.line(numbers[engine.rank])
         restored = replace(restored, note=note, choice=own)
     if restored.note:
         log.warning("step %d is not exact: %s", formed.resume_step, restored.note)
-    return restored, told
+    return restored, description
 
 
 def _stage_numbers(engine: Engine, formed: Form) -> dict[int, int]:

@@ -1,7 +1,7 @@
 """Lets a rank commit a step even though a failure interrupted it at the barrier.
 
 An interrupted rank retains the step as `pending`: its final gradients and the side effects of its forward passes. A
-rank that committed the step retains the barrier's result as `told`. If any rank has applied the step, the interrupted
+rank that committed the step retains the barrier's result. If any rank has applied the step, the interrupted
 ranks apply it too, with identical results; otherwise the step is repeated.
 
 This costs no messages in a step without failures. restore.py shares the barrier's result.
@@ -36,7 +36,7 @@ class RollForward:
 
     def __init__(self) -> None:
         self.pending: PendingStep | None = None
-        self.told: BarrierResult | None = None
+        self.result: BarrierResult | None = None
         self.reported_step = NO_STEP
 
     @property
@@ -46,8 +46,8 @@ class RollForward:
 
     def applied(self, step: int, gathered: BarrierResult) -> None:
         """Record that `step` was committed with the barrier result `gathered`."""
-        self.pending, self.told, self.reported_step = None, gathered, step
+        self.pending, self.result, self.reported_step = None, gathered, step
 
     def forget(self) -> None:
         """Discard everything, because the training state was replaced."""
-        self.pending, self.told, self.reported_step = None, None, NO_STEP
+        self.pending, self.result, self.reported_step = None, None, NO_STEP

@@ -145,7 +145,7 @@ class Plain:
 def cut(trainer: Trainer, step: int) -> None:
     """Let the barrier of `step` complete for all other ranks, while this rank misses the result."""
     engine = trainer._worker.engine
-    gather = engine._gather
+    gather = trainer._worker.runner._gather
     armed = [True]
 
     def deaf(*arguments: Any) -> Any:
@@ -154,7 +154,7 @@ def cut(trainer: Trainer, step: int) -> None:
             raise PeerLost("cut off")
         return result
 
-    engine._gather = deaf  # type: ignore[method-assign]
+    trainer._worker.runner._gather = deaf  # type: ignore[method-assign]
 
 
 def main() -> None:

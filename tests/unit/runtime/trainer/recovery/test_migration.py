@@ -426,7 +426,7 @@ def test_an_elastic_job_refuses_in_its_first_step_an_optimizer_that_stacks_the_s
 
     layers = [lambda: nn.Linear(DIM, DIM, bias=False)] * 2
     threaded = ThreadedJob(1, "exact", **arguments(layers=layers, data=Pairs(words=False), optimizer=stacked))
-    threaded.engines[0]._identity = replace(threaded.identity, elastic=True)
+    threaded.engines[0].identity = replace(threaded.identity, elastic=True)
     with nullcontext() if each else pytest.raises(ConfigError, match="one momentum for all parameters of a group"):
         threaded.train(1)
 

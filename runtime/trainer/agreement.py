@@ -1,0 +1,113 @@
+"""The values that all ranks exchange and check before a generation starts training.
+
+    step, loss scale, scheduler position    must be equal on every rank that has them
+    settings of a parameter's group         must be equal for all copies of it: replicas, shadows and tied weights
+
+Stages may otherwise have different groups and learning rates (layer-wise rates, or Muon alongside AdamW). Settings
+other than numbers and strings are not compared, because a function has a different address in every process.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.lease import Phase
+from holdfast.proto.recovery.durability import Holdings
+
+from ..device.determinism import NOT_REPEATABLE, is_repeatable
+from ..layers.tied_weights import Tie, agree
+from ..rank.heartbeat import Lease
+from .engine import Engine
+from .lr_overrides import GroupSettings
+
+
+def agree_on_start(
+    engine: Engine, lease: Lease, holdings: Holdings, left: Sequence[str]
+) -> tuple[tuple[Tie, ...], str, list[Holdings]]:
+    """Compare the ranks' positions, parameters and snapshots. Collective. Raises ConfigError if they disagree.
+
+    `left` has OptimizerOverrides.parting() of the ranks that have left. Returns the tied weights that are trained, why
+    the run is inexact from here on (empty if it is exact), and the holdings of all ranks.
+    """
+    group = engine.group
+    lease.renew(Phase.USER)
+    data = engine.prefetcher.report(engine.step)
+    names = [f"{layer}.{name}" for layer, name in engine.worked]
+    schedule = getattr(engine.state.scheduler, "last_epoch", None)
+    position = {"step": engine.step, "loss scale": engine.scaler.scale, "position of the schedule": schedule}
+    layers: dict[str, Any] = {"names": names, "position": position}
+    layers |= {"outside": engine.outside.names, "by_hand": engine.adjustments.report(engine.step)}
+    layers |= {"ties": [tie.names for tie in engine.ties], "groups": settings(engine.state.groups())}
+    lease.renew(Phase.WAITING)
+    rows = group.allgather_bytes(json.dumps(layers).encode())
+    own = {rank: json.loads(row) for rank, row in group.allgather_bytes(json.dumps([data, holdings]).encode()).items()}
+    lease.renew(Phase.RECOVERING)
+    first = {row: rank for rank, row in reversed(rows.items())}  # the replicas of a stage send identical rows
+    reports = {rank: json.loads(rows[rank]) for rank in sorted(first.values())}
+    stages = list(reports.values())
+    ties = agree([row["ties"] for row in stages], [row["names"] for row in stages])
+    tied = {name for tie in ties for name in tie.names}
+    engine.lossy.boosts.exempt(p for (layer, name), p in engine.state.trained.items() if f"{layer}.{name}" in tied)
+    check_position({rank: row["position"] for rank, row in reports.items()})
+    check_settings({rank: row["groups"] for rank, row in reports.items()}, ties)
+    other = engine.prefetcher.agree(engine.step, {rank: data for rank, (data, _) in own.items()})
+    by_hand, groups = ([one for row in stages for one in row[key]] for key in ("by_hand", "groups"))
+    by_hand += [one for text in left for one in json.loads(text)]
+    forgotten = ", ".join(sorted({name for row in stages for name in row["outside"]}))
+    notes = (
+        other,
+        engine.adjustments.agree(engine.step, by_hand, groups),
+        forgotten and f"no snapshot includes {forgotten}",
+        "" if is_repeatable(engine.device.device) or (group.generation <= 1 and not engine.step) else NOT_REPEATABLE,
+    )
+    if other := "; ".join(filter(None, notes)):
+        engine.lossy.began(engine.step + 1)
+    return ties, other, [Holdings(*held) for _, held in own.values()]
+
+
+def settings(groups: Iterable[Mapping[str, Any]]) -> list[GroupSettings]:
+    """Extract the comparable settings from the groups in ModelState.metadata()."""
+    return [
+        ({key: plain for key, value in group.items() if key != "names" and (plain := _plain(value))}, group["names"])
+        for group in groups
+    ]
+
+
+def _plain(value: Any) -> str:
+    """Format numbers and strings without loss. Returns an empty string for any other value."""
+    if isinstance(value, torch.Tensor) and value.numel() == 1:
+        value = value.item()
+    if isinstance(value, (list, tuple)):
+        parts = [_plain(item) for item in value]
+        return f"({', '.join(parts)})" if "" not in parts and parts else ""
+    return repr(value) if isinstance(value, (int, float, str)) else ""
+
+
+def check_position(reports: Mapping[int, Mapping[str, Any]]) -> None:
+    """Raise ConfigError if the ranks report different values for a key. None means that a rank has no value."""
+    for key in next(iter(reports.values())):
+        known = {rank: row[key] for rank, row in reports.items() if row[key] is not None}
+        if len(set(map(str, known.values()))) > 1:
+            raise ConfigError(f"the ranks disagree on the {key} that they resume with: {known}")
+
+
+def check_settings(reports: Mapping[int, Sequence[GroupSettings]], ties: Iterable[Tie]) -> None:
+    """Raise ConfigError if two copies of a parameter have different optimizer settings. `reports` is keyed by rank."""
+    first = {name: tie.names[0] for tie in ties for name in tie.names}
+    seen: dict[str, tuple[int, str, Mapping[str, Any]]] = {}
+    for rank, groups in reports.items():
+        for ours, names in groups:
+            for name in names:
+                other, its, theirs = seen.setdefault(first.get(name, name), (rank, name, ours))
+                if ours != theirs:
+                    key = min(key for key in {*ours, *theirs} if ours.get(key) != theirs.get(key))
+                    one, two = (f"{where.get(key, 'none')}" for where in (theirs, ours))
+                    raise ConfigError(
+                        f"one parameter would be updated in two ways: the optimizer's {key} is {one} for {its} on rank "
+                        f"{other}, and {two} for {name} on rank {rank}"
+                    )

@@ -1,0 +1,296 @@
+"""One rank's training step, from microbatches to the updated state.
+
+    compute()   forward/backward ▸ gradient exchange ▸ barrier: the losses, gradient norms and snapshots of all ranks
+    apply()     optimizer and scheduler: the state after the step
+
+The state does not change until the optimizer runs, so an earlier error costs only that step. Passing the barrier means
+that every rank has its final gradients. worker.py handles snapshots, recovery and the work between steps.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+import torch
+
+from holdfast.proto.bad_steps import StepRedone
+from holdfast.proto.errors import Fenced, PeerLost
+from holdfast.proto.lease import Phase
+from holdfast.proto.messages import LayerCost, Pace
+from holdfast.proto.planning.plan import Plan
+from holdfast.proto.recovery.durability import Holdings
+
+from ..comm.group import Group
+from ..device import rng
+from ..layers.masters import widened
+from ..layers.state import ModelState
+from ..layers.tied_weights import Tie
+from ..parallel.grad_norm import assign_norm_ranks, squared_norms
+from ..parallel.grad_reducer import GradientReducer
+from ..parallel.metrics import gather_metrics
+from ..parallel.step_barrier import BarrierResult, BarrierValues, DataRead, add, check_data, entered, exact
+from ..pipeline.evidence import Evidence
+from ..pipeline.executor import Outcome
+from ..pipeline.tied_gradients import TiedGradients
+from ..rank.heartbeat import Lease
+from .agreement import agree_on_start
+from .engine import Engine, StepReport
+from .guard.redo import Halted, Redo
+from .guard.suspicion import extended
+from .recovery.roll_forward import Gradients, PendingStep
+from .rollback import Undo
+
+_UPDATE = 0x09DA7E
+
+
+class StepRunner:
+    """Computes steps on an engine's state. It holds nothing that a snapshot needs."""
+
+    def __init__(self, engine: Engine, lease: Lease, on_redone: Callable[[StepRedone], None]) -> None:
+        self.engine = engine
+        self._lease = lease
+        self._on_redone = on_redone
+        self._before: Undo | None = None  # the state from before the step that is not yet applied
+        self._final: Gradients | None = None  # the gradients of the pass in progress, once they are final
+        self._movable = False  # whether the optimizer is known to store its state per parameter
+        self._counted: set[tuple[int, str]] = set()  # parameters whose norm this rank contributes to the barrier
+        self._trained_ties: tuple[Tie, ...] = ()
+        self._tied = TiedGradients()
+        self.lay_out()
+
+    def lay_out(self) -> None:
+        """Follow the engine's current plan."""
+        engine = self.engine
+        self._reducer = self._make_reducer({})
+        # Repartitioned stages differ in length, and a schedule that ignores this makes them wait.
+        costs = engine.layout.costs if not engine.division.stages else (1.0,) * engine.plan.layers
+        self._executor = engine.make_executor(engine.plan, costs)
+
+    def abort(self) -> None:
+        """Stop using the engine's layers, because they are about to change or training has ended."""
+        self._reducer.abort()
+        self._before = None
+
+    def attach(self, group: Group, holdings: Holdings, left: Sequence[str] = ()) -> tuple[str, list[Holdings]]:
+        """Start training over `group`. For the other arguments, the result and the errors, see agree_on_start()."""
+        self._tied = TiedGradients()
+        self._executor.attach(group)
+        self.engine.attach(group)
+        self._trained_ties, inexact, all_holdings = agree_on_start(self.engine, self._lease, holdings, left)
+        self._take_parts(tied={name for tie in self._trained_ties for name in tie.names})
+        self._counted = _counted_here(self.engine.plan, self.engine.rank, self.engine.state, self._trained_ties)
+        return inexact, all_holdings
+
+    def _make_reducer(self, apart: Mapping[int, Collection[int]]) -> GradientReducer:
+        engine = self.engine
+        return GradientReducer(
+            engine.plan,
+            engine.rank,
+            engine.state.by_layer,
+            apart=apart,
+            exact=engine.config.exact,
+            accumulate=engine.config.accumulate,
+        )
+
+    def _take_parts(self, tied: Collection[str]) -> None:
+        """With ZeRO-1, receive only this rank's shards of large gradients, except for those named in `tied`."""
+        engine = self.engine
+        shards = engine.state.shards
+        state = engine.state
+        if shards is None:
+            return
+        keys = [
+            key for key in engine.worked if key[0] not in engine.shadows.layers and f"{key[0]}.{key[1]}" not in tied
+        ]
+        shards.take_parts(keys)
+        layers = engine.plan.worked(engine.rank)
+        apart = {layer: {i for i, key in enumerate(state.keys([layer])) if key in shards.apart} for layer in layers}
+        self._reducer = self._make_reducer(apart)
+
+    def costs(self) -> dict[int, LayerCost]:
+        """Return the time and memory cost of the layers that this rank runs."""
+        engine = self.engine
+        nbytes = dict.fromkeys(engine.plan.worked(engine.rank), 0)
+        for entry in engine.entries():
+            layer = int(entry.name.partition(".")[0])
+            nbytes[layer] = nbytes.get(layer, 0) + entry.tensor.nbytes
+        return {layer: LayerCost(self._executor.seconds.get(layer, 0.0), size) for layer, size in nbytes.items()}
+
+    def pace(self, generation: int, step_s: float) -> Pace:
+        """Return the timings of the last step, which took `step_s` seconds."""
+        return Pace(generation, dict(self._executor.latest), self._executor.busy_s / step_s)
+
+    # ---- a step -------------------------------------------------------------------------------------
+
+    def compute(self, ready: Callable[[], Holdings]) -> tuple[BarrierResult, Gradients]:
+        """Run the next step through its barrier. Returns the values gathered from all ranks, and the gradients.
+
+        `ready` is called before the barrier, after which the state may change, and returns this rank's snapshot
+        holdings. If Fenced or PeerLost is raised, the state is unchanged. So it is after Halted: a suspicious step is
+        redone, and one that must not be committed raises that.
+        """
+        engine = self.engine
+        step = engine.step + 1
+        self._lease.renew(Phase.USER)  # reading data runs user code
+        engine.prefetcher.begin(step, engine.group)
+        before = self._before = Undo(engine.state, engine.device.device)
+        engine.adjustments.begin(step)
+        try:
+            result = self.attempt(ready, evidence := Evidence(step, engine.injector))
+            if not (trigger := engine.judge(result[0]).trigger):
+                return result
+            del result  # the redo reuses the memory of the gradients
+            return Redo(engine, self._lease, before, partial(self.attempt, ready), self._on_redone).run(
+                trigger, evidence
+            )
+        except (Fenced, PeerLost, Halted) as error:
+            self._reducer.abort()
+            # With ZeRO-1 the update needs the other holders, which may already have applied it.
+            if self._final is not None and engine.state.shards is None and not isinstance(error, Halted):
+                engine.roll_forward.pending = PendingStep(step, self._final, Undo(engine.state, engine.device.device))
+            before.restore()
+            engine.adjustments.take_back()
+            raise
+        finally:
+            self._final = None
+
+    def attempt(self, ready: Callable[[], Holdings], evidence: Evidence | None) -> tuple[BarrierResult, Gradients]:
+        """Run one pass through the next step, up to its barrier. Only compute() undoes and judges a pass."""
+        engine = self.engine
+        group = engine.group
+        step = engine.step + 1
+        self._final = None
+        self._reducer.begin(group.tensors.shares(), evidence)
+        self._tied.begin(group, engine.plan, self._trained_ties, engine.state.parameters)
+        source = engine.prefetcher.source
+        scale = engine.scaler.scale
+        outcome = self._executor.run(step, source, self._reducer, loss_scale=scale, evidence=evidence)
+        gradients = self._final = self._exchange(group, step, evidence)
+        return self._gather(group, step, outcome, gradients, ready(), evidence), gradients
+
+    def _exchange(self, group: Group, step: int, evidence: Evidence | None) -> Gradients:
+        engine = self.engine
+        self._lease.renew(Phase.EXCHANGE)
+        engine.injector.at("exchange", step)
+        self._lease.renew(Phase.WAITING)
+        totals = self._reducer.finish()
+        gradients: Gradients = dict.fromkeys(engine.state.parameters)
+        flat = [gradient for layer in sorted(totals) for gradient in totals[layer]]
+        gradients.update(zip(engine.worked, flat, strict=True))
+        if evidence is not None:
+            evidence.tied((key[0], gradients.get(key)) for tie in self._trained_ties for key in tie.places)
+        self._tied.finish(gradients)
+        engine.shadows.hand_on(group, gradients)
+        if engine.config.master_weights:  # norms, scaling and clipping are then computed in float32
+            return {key: None if gradient is None else widened(gradient) for key, gradient in gradients.items()}
+        return gradients
+
+    def _gather(
+        self, group: Group, step: int, outcome: Outcome, gradients: Gradients, held: Holdings, evidence: Evidence | None
+    ) -> BarrierResult:
+        """Run the step's barrier, which combines losses, data digests, gradient norms and snapshot holdings."""
+        engine = self.engine
+        self._lease.renew(Phase.EXCHANGE)
+        losses = outcome.losses
+        digests = engine.prefetcher.source.digests(step)
+        # A shadow's norm may differ from its worker's in the last bits, because strides set the order of the sum.
+        measured = [key for key in engine.worked if engine.lossy.allowed or key in self._counted]
+        present = [(key, g) for key in measured if (g := gradients[key]) is not None]
+        squares = squared_norms([(g, engine.state.parameters[key].numel()) for key, g in present])
+        engine.lossy.measured({key: math.sqrt(own[0]) for (key, _), own in zip(present, squares, strict=True)})
+        if evidence is not None:
+            evidence.final((key[0], own[0]) for (key, _), own in zip(present, squares, strict=True))
+        rate = engine.state.learning_rate
+        mine = BarrierValues(
+            (held,),
+            engine.rank,
+            rate,
+            math.inf if math.isnan(rate) else engine.rank,
+            DataRead.of(digests, engine.plan, engine.rank, every_hop=engine.prefetcher.every_hop),
+            exact(float(value) for value, _ in losses.values()),
+            exact(float(count) for _, count in losses.values()),
+            exact(map(float, (outcome.tokens[microbatch] for microbatch in losses))),
+            exact(part for (key, _), own in zip(present, squares, strict=True) if key in self._counted for part in own),
+        )
+        self._lease.renew(Phase.WAITING)
+        metrics = gather_metrics(group, outcome.metrics) if engine.config.metrics is not None else {}
+        total = BarrierValues.of(group.reduce(mine.vector(), add))
+        if not total.data.same:
+            row = torch.full((engine.plan.microbatches,), math.nan, dtype=torch.float64)
+            for microbatch, read in digests.items():
+                row[microbatch] = read
+            check_data(step, dict(zip(group.ranks, group.allgather(row), strict=True)))
+        return replace(BarrierResult.of(total), metrics=metrics)
+
+    def apply(self, gathered: BarrierResult, gradients: Gradients) -> None:
+        """Apply the next step's update. No other rank's failure can interrupt it before the ZeRO-1 all-gather."""
+        engine = self.engine
+        config = engine.config
+        lease = self._lease
+        step = engine.step + 1
+        lease.renew(Phase.OPTIMIZER)
+        if engine.model is not None:
+            engine.model.weights.release()
+        mean, norm = engine.unscaled(gathered)
+        before = self._before
+        self._before = None
+        scale = mean
+        skipped = engine.judge(gathered).action == "skipped"
+        if skipped and before is not None:
+            before.restore_nonfinite()
+        if not skipped:
+            if config.clip_norm is not None and norm > config.clip_norm:
+                scale *= config.clip_norm / (norm + 1e-6)
+            if present := [gradient for gradient in gradients.values() if gradient is not None]:
+                torch._foreach_mul_(present, scale)
+            engine.injector.at("optimizer", step)
+            if (shards := engine.state.shards) is not None:
+                engine.forget()  # the weights mix two steps until the other holders' shards arrive
+            with rng.seeded(engine.device.device, rng.key(config.seed, _UPDATE, step)):
+                engine.state.apply_gradients(gradients)
+            engine.injector.at("applied", step)
+            if engine.identity.elastic and not self._movable:
+                engine.state.check_movable()
+                self._movable = True
+            if shards is not None:
+                lease.renew(Phase.WAITING)
+                shards.gather(engine.group, lambda: engine.injector.at("gather", step))
+                lease.renew(Phase.OPTIMIZER)
+        if gathered.count:
+            engine.scaler.update(math.isfinite(norm))
+        engine.adjustments.applied(step)
+        engine.step = step
+        engine.born = engine.group.generation
+        ledger = entered(engine.report.ledger if engine.report is not None else 0, gathered.data)
+        values = (gathered.loss, gathered.tokens, norm, gathered.lr, skipped, gathered.sealed, ledger)
+        history = extended(config, engine.report.history if engine.report is not None else (), gathered.loss, norm)
+        in_a_row = (engine.report.skipped_in_a_row if engine.report is not None else 0) + 1 if skipped else 0
+        engine.report = StepReport(step, *values, gathered.metrics, history, in_a_row)
+        engine.roll_forward.applied(step, gathered)
+        engine.lossy.applied(mean, scale, gathered.loss)
+
+    def apply_pending(self, gathered: BarrierResult, born: int) -> None:
+        """Commit the pending step with the barrier result that other ranks got, exactly as if uninterrupted."""
+        engine = self.engine
+        pending = engine.roll_forward.pending
+        assert pending is not None, "the coordinator only rolls forward ranks with a pending step"
+        pending.after.restore()
+        engine.adjustments.begin(pending.step)
+        self.apply(gathered, pending.gradients)
+        engine.born = born
+
+
+def _counted_here(plan: Plan, rank: int, state: ModelState, ties: Sequence[Tie]) -> set[tuple[int, str]]:
+    """Return the parameters whose norm `rank` contributes: its ZeRO-1 shards and its share of the others.
+
+    Over all ranks, each element of each gradient is counted exactly once.
+    """
+    later = {place for tie in ties for place in tie.places[1:]}  # count a tied weight only once
+    parts = state.shards.apart if state.shards is not None else frozenset()
+    workers = {layer: plan.workers(layer) for layer in plan.worked(rank)}
+    unsharded = [key for key in state.keys(workers) if key not in later and key not in parts]
+    measurers = assign_norm_ranks([(workers[key[0]], state.parameters[key].numel()) for key in unsharded])
+    return {*parts, *(key for key, measurer in zip(unsharded, measurers, strict=True) if measurer == rank)}
