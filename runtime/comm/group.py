@@ -13,8 +13,10 @@ Receive only into new memory: a message that was in transit when its generation 
 
 from __future__ import annotations
 
+import json
 import struct
 from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 import torch
@@ -197,3 +199,8 @@ class Group:
         self._mailbox.fail(why)
         if self._distributed is not None:
             self._distributed.abort()
+
+
+def allgather_json(group: Group, value: Any) -> dict[int, Any]:
+    """Return every rank's JSON `value`, in rank order. Collective."""
+    return {rank: json.loads(row) for rank, row in group.allgather_bytes(json.dumps(value).encode()).items()}

@@ -61,7 +61,7 @@ class Weights:
             and value.itemsize > dtype.itemsize
             and parts.parameters[name].requires_grad
         }
-        """Initial values that `dtype` rounds, from which the master weights start (trainer/initial_masters.py)."""
+        """Initial values that `dtype` rounds, from which the master weights start (trainer/initial_weights.py)."""
         self.settled: set[str] = set()
         """The names in `unrounded` whose values are known to be the job's."""
         self._strides = {

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Mapping
 from typing import Any
@@ -11,7 +10,7 @@ import torch
 
 from holdfast.proto.errors import ConfigError
 
-from ..comm.group import Group
+from ..comm.group import Group, allgather_json
 from .step_barrier import exact
 
 Totals = dict[str, tuple[float, float]]
@@ -39,7 +38,7 @@ def gather_metrics(group: Group, microbatches: Mapping[int, Totals]) -> dict[str
         name: [exact(totals[name][part] for totals in microbatches.values() if name in totals) for part in (0, 1)]
         for name in sorted({name for totals in microbatches.values() for name in totals})
     }
-    rows = [json.loads(row) for row in group.allgather_bytes(json.dumps(own).encode()).values()]
+    rows = allgather_json(group, own).values()
     found = {}
     for name in sorted({name for row in rows for name in row}):
         total, count = (exact(value for row in rows if name in row for value in row[name][part])[0] for part in (0, 1))

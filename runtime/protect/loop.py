@@ -98,14 +98,15 @@ class ProtectedLoop:
         launcher_resume = session.identity.resume
         session.identity = disk.applied_to(session.identity)
         own_resume = session.identity.resume != launcher_resume  # Otherwise the launcher logs the resume.
-        session.checkpoints(disk.every, disk.compression)
+        if session.identity.checkpoints:
+            session.notify_agent(checkpoints=[session.identity.checkpoints, disk.every, disk.compression])
         others = None if session.managed else connect(session, device.device, disk)
         session.check_faults()
         registered = early or register(objects, session.identity, others.near if others else None)
         self._state = state = registered.state
         self.progress = LoopState(device, session.identity.world_size, self.other_loaders)
         state.keep(OWN_NAME, self.progress)
-        report_holds = session.holds if others is None else others.holds
+        report_holds = session.send if others is None else others.holds
         self._retention = ScriptRetention(state, session, device, every=every, send=report_holds)
         self._snapshots = self._retention.snapshots
         self._snapshots.arenas.reserve()

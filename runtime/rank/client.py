@@ -69,7 +69,7 @@ class AgentLink:
         with contextlib.suppress(OSError):
             self._socket.connect("\0" + identity.agent)
             self._socket.settimeout(COORDINATOR_DEADLINE_S)  # the wait ends at once if the agent is gone
-            self.say({"hello": {"rank": identity.rank, "incarnation": identity.incarnation, "pid": os.getpid()}})
+            self.send({"hello": {"rank": identity.rank, "incarnation": identity.incarnation, "pid": os.getpid()}})
             data, fds, _, _ = socket.recv_fds(self._socket, 65536, 1)
         if not fds or not data:
             # This is not a script error: a job can end, or a rank be replaced, while the rank is still starting.
@@ -81,9 +81,9 @@ class AgentLink:
         line, _, self._buffer = self._buffer.partition(b"\n")
         self.coordinator: str = json.loads(line)["welcome"]["coordinator"]
         if identity.together:
-            self.say({"together": True})
+            self.send({"together": True})
 
-    def say(self, message: dict[str, object]) -> None:
+    def send(self, message: dict[str, object]) -> None:
         """Send a message to the agent. Exits the process if the agent is gone."""
         try:
             self._socket.sendall(json.dumps(message).encode() + b"\n")
@@ -116,7 +116,7 @@ class Member:
 
     def __init__(self, identity: Identity, link: AgentLink, lease: Lease) -> None:
         self.identity = identity
-        self._link = link
+        self.agent = link
         self._lock = threading.Condition()
         self._address = link.coordinator
         who = (identity.rank, identity.incarnation, os.getpid(), identity.host, identity.world_size)
@@ -139,7 +139,7 @@ class Member:
 
     def next_trainer(self, number: int) -> int:
         """Announce the script's next trainer, and return the generation in which it starts."""
-        self._link.say({"trainer": number})
+        self.agent.send({"trainer": number})
         return self._protocol.current
 
     @property
@@ -151,14 +151,14 @@ class Member:
         """Wait for the order to join a generation newer than `newer_than`, and return its number."""
         with self._lock:
             if not newer_than and not self._protocol.target:
-                self.say(Ready())
+                self.send(Ready())
             self._wait(lambda: self._protocol.target > newer_than, "the coordinator's next generation")
             return self._protocol.target
 
     def join(self, join: Join) -> Form:
         """Join a generation and wait until it has formed. Raises Fenced if a newer one supersedes it."""
         with self._lock:
-            self.say(join)
+            self.send(join)
             form: Form = self._wait(lambda: self._protocol.formed(join.generation), "the other ranks")
         return form
 
@@ -169,20 +169,16 @@ class Member:
 
     def restored(self, restored: Restored) -> None:
         """Report that the state of the resume step has been restored."""
-        self.say(replace(restored, restored_ns=time.monotonic_ns()))
+        self.send(replace(restored, restored_ns=time.monotonic_ns()))
 
     def committed(self, committed: Committed) -> None:
         """Report a committed step. Never blocks."""
-        self.say(replace(committed, committed_ns=time.monotonic_ns()))
+        self.send(replace(committed, committed_ns=time.monotonic_ns()))
 
     @property
     def fenced(self) -> bool:
         """Whether this rank has been a member of a generation, and that generation is over (any thread)."""
         return self._protocol.target > self._protocol.current > 0
-
-    def rejoining(self, rejoining: bool) -> None:
-        """Tell the agent whether an exit of this process would be a consequence of another loss (any thread)."""
-        self._link.say({"rejoining": rejoining})
 
     def fenced_soon(self, patience_s: float) -> bool:
         """Whether the generation is over or ends within `patience_s` (any thread)."""
@@ -191,34 +187,10 @@ class Member:
 
     def goodbye(self, step: int, ledger: int = 0) -> None:
         """Leave the job. The state after `step` is fully snapshotted."""
-        self.say(Goodbye(self._protocol.current, step, ledger))
-        self.done()
+        self.send(Goodbye(self._protocol.current, step, ledger))
+        self.agent.send({"done": True})
 
-    def imported(self, modules: list[str]) -> None:
-        """Report the installed modules that this rank has imported."""
-        self._link.say({"imports": modules, "environment": {**os.environ}})
-
-    def checkpoints(self, folder: str, every: int | None, compression: str) -> None:
-        """Ask the agent to write a checkpoint to `folder` every `every` steps."""
-        self._link.say({"checkpoints": [folder, every, compression]})
-
-    def done(self, over: bool = True) -> None:
-        """Report that training is complete. If this rank is lost now, all ranks restart. `over=False` retracts it."""
-        self._link.say({"done": over})
-
-    def config_error(self, message: str) -> None:
-        """Report a configuration error, which the agent prints once. The job exits with code 2."""
-        self._link.say({"config_error": message})
-
-    def failed(self, reason: str) -> None:
-        """Make the agent end the job with code 1."""
-        self._link.say({"failed": reason})
-
-    def passed_over(self, trainer: int) -> None:
-        """Report that this trainer of the script had nothing left to do."""
-        self._link.say({"passed_over": trainer, "done": True})
-
-    def say(self, message: RankMessage) -> None:
+    def send(self, message: RankMessage) -> None:
         """Send a message to the coordinator (any thread). Never blocks."""
         with self._lock:
             self._protocol.say(message)

@@ -1,6 +1,6 @@
 """Report a rank's uncaught exception to the agent, which prints it once however many ranks raise it.
 
-    uncaught exception ──▶ told() ──▶ agent (ranks/exit_reason.py) ──▶ terminal or log
+    uncaught exception ──▶ describe_error() ──▶ agent (ranks/exit_reason.py) ──▶ terminal or log
 
 Holdfast and torch frames between the user's frames do not help to fix the script, so they are removed. The innermost
 frame is always kept. An exception raised in Holdfast's own code is shown in full.
@@ -31,7 +31,7 @@ TRACE_LIMIT: Final = 10_000
 """Only the end of a traceback is sent: the agent accepts lines of 64 KiB, and a character may take six bytes."""
 
 
-def told(error: BaseException) -> dict[str, str]:
+def describe_error(error: BaseException) -> dict[str, str]:
     """Describe an exception for the agent: a one-line "what", "where" in the user's code, and the "trace".
 
     "where" identifies the failure. An error that the device may have caused also has the key "device", and its "where"
@@ -91,7 +91,9 @@ def _may_be_communication(error: BaseException) -> bool:
 
 def excuse_setup(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     """The hook of a replacement until it has joined. If the script is at fault, the restart shows the traceback."""
-    print(f"holdfast: the setup cannot run alone, so all ranks restart: {told(error)['what']}", file=sys.stderr)
+    print(
+        f"holdfast: the setup cannot run alone, so all ranks restart: {describe_error(error)['what']}", file=sys.stderr
+    )
 
 
 def install(
@@ -120,7 +122,7 @@ def install(
 
     def report(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         try:
-            send({"raised": told(error)})
+            send({"raised": describe_error(error)})
         except Exception as failure:  # describing or sending it failed: show both errors
             sys.__excepthook__(type(failure), failure, failure.__traceback__)
             sys.__excepthook__(kind, error, trace)

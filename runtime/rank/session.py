@@ -28,24 +28,20 @@ from holdfast.proto import env
 from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import ConfigError, Fenced, JobFailed, PeerLost, SnapshotError
 from holdfast.proto.faults import ScriptedFault, parse_faults
-from holdfast.proto.fingerprint import Fingerprint
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.keep_ranks import CannotStay, CanStay
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
 from holdfast.proto.messages import (
     Committed,
     Form,
-    Holds,
     Join,
     Keep,
-    Pace,
     Participant,
+    RankMessage,
     Restored,
     Source,
     Suspect,
     WhereAre,
 )
-from holdfast.proto.nonfinite import NonFinite
 from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.fallback import MODES, Mode
 from holdfast.proto.repeat import setup
@@ -82,7 +78,7 @@ MIXED = (
 
 
 class StatefulRank(Protocol):
-    """A rank that carries its state from one generation to the next (trainer/worker.py)."""
+    """A rank that carries its state from one generation to the next (trainer/worker.py, protect/restorer.py)."""
 
     @property
     def step(self) -> int:
@@ -163,7 +159,7 @@ class Seat:
         self.stopping.outlive(identity.signals)
         self.stopping.excuse_workers(identity.signals)
         self.lease.own_end = self.stopping.own_end
-        excepthook.install(link.say, self._is_consequence if identity.together else lambda error: False)
+        excepthook.install(link.send, self._is_consequence if identity.together else lambda error: False)
         self.on_uncaught: Callable[[BaseException], None] = lambda error: None
         self.made = 0
         """Number of trainers created so far."""
@@ -283,15 +279,15 @@ class Session:
         """Whether this generation is over or ends within `patience_s`."""
         return self._member is not None and self._member.fenced_soon(patience_s)
 
-    def staying(self, message: CanStay | CannotStay) -> None:
-        """Report whether this process can keep running when another rank is lost. Never blocks."""
+    def send(self, message: RankMessage) -> None:
+        """Send a message to the coordinator, if there is one (any thread). Never blocks."""
         if self._member is not None:
-            self._member.say(message)
+            self._member.send(message)
 
-    def rejoining(self, rejoining: bool) -> None:
-        """See Member.rejoining()."""
+    def notify_agent(self, **fields: object) -> None:
+        """Send a message to the agent, if there is one (any thread)."""
         if self._member is not None:
-            self._member.rejoining(rejoining)
+            self._member.agent.send(fields)
 
     @property
     def managed(self) -> bool:
@@ -333,27 +329,12 @@ class Session:
             self._member.next_trainer(self.trainer)
         self._seat.training, self._member.interrupt, self._member.on_keep = self, self._interrupt, self._on_keep
 
-    def holds(self, holds: Holds | Fingerprint) -> None:
-        """Report this rank's snapshots or step fingerprint, for jobs without a step barrier. Never blocks."""
-        if self._member is not None:
-            self._member.say(holds)
-
-    def pace(self, pace: Pace) -> None:
-        """Report how fast this rank computes. Never blocks."""
-        if self._member is not None:
-            self._member.say(pace)
-
     def redone(self, redone: StepRedone) -> None:
         """Report a suspicious step that was computed again. Never blocks."""
         if self._member is None:
             log.warning("%s", redone.line())
         else:
-            self._member.say(redone)
-
-    def nonfinite(self, report: NonFinite) -> None:
-        """Report that the state of a `protect()` script is not finite (any thread). Never blocks."""
-        if self._member is not None:
-            self._member.say(report)
+            self._member.send(redone)
 
     def stop_at(self, redone: StepRedone) -> NoReturn:
         """End the job because of a bad step. Under an agent, wait to be terminated; otherwise raise JobFailed.
@@ -364,18 +345,8 @@ class Session:
             raise JobFailed(redone.line()) from None
         sys.stdout.flush()
         self.lease.renew(Phase.WAITING)
-        self._member.say(replace(redone, generation=self.generation))
+        self._member.send(replace(redone, generation=self.generation))
         raise Fenced(self._member.await_fence(self.generation), self._member.reason)
-
-    def imported(self, modules: list[str]) -> None:
-        """Report the script's imports, so that later processes can preload them."""
-        if self._member is not None:
-            self._member.imported(modules)
-
-    def checkpoints(self, every: int | None, compression: str) -> None:
-        """Ask the agent to write checkpoints to the identity's folder, unless it already does."""
-        if self._member is not None and self.identity.checkpoints:
-            self._member.checkpoints(self.identity.checkpoints, every, compression)
 
     def inexact(self, step: int, note: str) -> None:
         """Report that the steps after the restored `step` may differ from an uninterrupted run."""
@@ -405,8 +376,7 @@ class Session:
     def done(self, over: bool = True) -> None:
         """Report that all steps are done, so the script may now take any time. `over=False` means more follow."""
         self.over = over
-        if self._member is not None:
-            self._member.done(over)
+        self.notify_agent(done=over)
 
     def goodbye(self, step: int, ledger: int = 0) -> None:
         """Leave the job. The last step is snapshotted on all ranks."""
@@ -430,10 +400,10 @@ class Session:
     @staticmethod
     def pass_over() -> None:
         """Use up a trainer's number, for a training that had nothing left to do."""
-        if os.environ.get(env.AGENT) and (session := Session.from_environment(together=True))._member is not None:
+        if os.environ.get(env.AGENT) and (session := Session.from_environment(together=True)).managed:
             setup.resumed()
             session.over = True
-            session._member.passed_over(session.trainer)
+            session.notify_agent(passed_over=session.trainer, done=True)
 
     def guarded(self, call: Callable[[], T]) -> T:
         """Return the result of `call`. A ConfigError ends the script through refuse()."""
@@ -446,7 +416,7 @@ class Session:
         """Under an agent, report the error in one line and exit with code 2. Otherwise raise it."""
         if self._member is None:
             raise error
-        self._member.config_error(str(error))
+        self.notify_agent(config_error=str(error))
         sys.stdout.flush()
         raise SystemExit(2)
 
@@ -455,7 +425,7 @@ class Session:
         if self._member is None:
             raise JobFailed(reason)
         sys.stdout.flush()
-        self._member.failed(reason)
+        self.notify_agent(failed=reason)
         raise SystemExit(1)
 
     # ---- entering a generation -----------------------------------------------------------------------
@@ -471,7 +441,7 @@ class Session:
         while True:
             # A bad snapshot is reported too, so that the next generation does not resume from it.
             if isinstance(error, (PeerLost, SnapshotError)) and self.generation and not self._asks:
-                self._member.say(Suspect(self.generation, error.message))
+                self._member.send(Suspect(self.generation, error.message))
             try:
                 self._attempt(self._member, rank)
                 return
@@ -530,7 +500,7 @@ class Session:
             self._endpoint,
             generation,
             links=self._links,
-            ask=lambda who: member.say(WhereAre(generation, who)),
+            ask=lambda who: member.send(WhereAre(generation, who)),
             communicators=self._communicators,
         )
         member.attach(self._group)

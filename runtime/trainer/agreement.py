@@ -19,6 +19,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Phase
 from holdfast.proto.recovery.durability import Holdings
 
+from ..comm.group import allgather_json
 from ..device.determinism import NOT_REPEATABLE, is_repeatable
 from ..layers.tied_weights import Tie, agree
 from ..rank.heartbeat import Lease
@@ -45,7 +46,7 @@ def agree_on_start(
     layers |= {"ties": [tie.names for tie in engine.ties], "groups": settings(engine.state.groups())}
     lease.renew(Phase.WAITING)
     rows = group.allgather_bytes(json.dumps(layers).encode())
-    own = {rank: json.loads(row) for rank, row in group.allgather_bytes(json.dumps([data, holdings]).encode()).items()}
+    own = allgather_json(group, [data, holdings])
     lease.renew(Phase.RECOVERING)
     first = {row: rank for rank, row in reversed(rows.items())}  # the replicas of a stage send identical rows
     reports = {rank: json.loads(rows[rank]) for rank in sorted(first.values())}

@@ -7,7 +7,6 @@ them and is preferred as a source, because a failure or a repartition before the
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Mapping
 
 import torch
@@ -15,10 +14,11 @@ from torch import nn
 
 from holdfast.proto.errors import ConfigError
 
-from ..comm.group import Group
+from ..comm.group import Group, allgather_json
+from ..layers.state import ModelState
 from ..model.split import SplitModel
+from ..model.weight_residency import Weights
 from ..recovery.peer import receive_parcel, send_parcel
-from .initial_masters import share_initial_masters
 from .weight_sync import digest_of_tensors, tensors_of
 
 
@@ -51,14 +51,13 @@ def share_initial_weights(model: SplitModel, modules: Mapping[int, nn.Module], g
     hosted = {name: places for name, places in hosted.items() if name in parts.parameters or name in parts.buffers}
     wanted = {name: digest_of_tensors(places[:1]) for name, places in hosted.items() if name not in weights.agreed}
     known = weights.known | parts.buffers.keys()
-    sent = group.allgather_bytes(json.dumps([wanted, sorted(weights.agreed & known), sorted(known)]).encode())
-    rows = {rank: json.loads(row) for rank, row in sent.items()}
+    rows = allgather_json(group, [wanted, sorted(weights.agreed & known), sorted(known)])
     agreed, having = ({rank: {*row[part]} for rank, row in rows.items()} for part in (1, 2))
     sources = choose_sources({name for row in rows.values() for name in row[0]}, agreed, having)
     own = {n: wanted.get(n) or digest_of_tensors([value(n)]) for n, rank in sources.items() if rank == group.rank}
     differing = [[rank, [n for n in own if row[0].get(n, own[n]) != own[n]]] for rank, row in rows.items()]
-    for source, row in group.allgather_bytes(json.dumps([one for one in differing if one[1]]).encode()).items():
-        for taker, names in json.loads(row):
+    for source, row in allgather_json(group, [one for one in differing if one[1]]).items():
+        for taker, names in row:
             for name in names if group.rank in (source, taker) else ():
                 if group.rank == source:
                     send_parcel(group, taker, None, [(name, "weight", value(name))])
@@ -70,3 +69,41 @@ def share_initial_weights(model: SplitModel, modules: Mapping[int, nn.Module], g
     weights.filled |= weights.hosted
     if model.mastered is not None:
         share_initial_masters(weights, model.mastered, group)
+
+
+def share_initial_masters(weights: Weights, state: ModelState, group: Group) -> None:
+    """Create the masters that any rank lacks, on all ranks that host them. Collective. Raises Fenced or PeerLost.
+
+    With `dtype`, masters start from the script's unrounded values. A master takes the value of the lowest rank whose
+    own unrounded value rounds to that weight, so it does not matter how the other ranks were seeded. If no rank has
+    such a value, the master starts from the weight. When the exchange is repeated before the first step, ranks that
+    took part in an earlier one are preferred. Invariant: all copies of a master start from the same value.
+    """
+    unrounded, masters = weights.unrounded, state.masters()
+    lacking = {key[1]: state.parameters[key] for key, exists in masters.items() if not exists}
+    rows = allgather_json(group, {name: digest_of_tensors([weight]) for name, weight in lacking.items()})
+    rounded = {name: digest for row in rows.values() for name, digest in row.items()}
+    # Only values that this rank has already read are offered, because the others may be mapped from a file.
+    offered = {
+        name: digest_of_tensors([unrounded[name]])
+        for name in rounded.keys() & unrounded.keys() & weights.agreed
+        if digest_of_tensors([weights.rounded(name)]) == rounded[name]
+    }
+    rows = allgather_json(
+        group, [offered, sorted({name for _, name in masters} & rounded.keys()), sorted(weights.settled)]
+    )
+    sources = {name: rank for rank in sorted(rows, reverse=True) for name in rows[rank][0]}
+    sources |= {name: rank for rank in sorted(rows, reverse=True) for name in rows[rank][0].keys() & rows[rank][2]}
+    for taker, (has, hosted, _) in sorted(rows.items()):
+        for name in hosted:
+            source = sources.get(name)
+            if source is None or has.get(name) == rows[source][0][name]:
+                continue
+            if group.rank == source:
+                send_parcel(group, taker, None, [(name, "weight", unrounded[name])])
+            elif group.rank == taker:
+                unrounded[name] = receive_parcel(group, source).tensors[name, "weight"]
+    weights.settled |= {name for name, rank in sources.items() if rank == group.rank or name in rows[group.rank][1]}
+    for key in masters:
+        if key[1] in rounded:
+            state.start_master(key, unrounded[key[1]] if key[1] in sources else None)

@@ -14,7 +14,6 @@ starts after the other ranks have exited reads the weights from the snapshots on
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -23,7 +22,7 @@ import torch
 import xxhash
 from torch import nn
 
-from ..comm.group import Group
+from ..comm.group import Group, allgather_json
 from ..layers.state import kind_of
 from ..pipeline.shadow_layers import Link, cross
 from ..recovery.memory import Memory
@@ -58,8 +57,7 @@ def sync_initial_weights(engine: Engine, group: Group) -> None:
     own = {
         str(index): (kind_of(modules[index]), digest_of_tensors(tensors.values())) for index, tensors in given.items()
     }
-    reports = group.allgather_bytes(json.dumps([engine.begun, own]).encode())
-    rows = {rank: json.loads(row) for rank, row in reports.items()}
+    rows = allgather_json(group, [engine.begun, own])
     first = next((rank for rank, (begun, _) in rows.items() if not begun), None)
     if first is None:
         return
@@ -103,7 +101,7 @@ def spread(engine: Engine, group: Group) -> None:
     mine = {
         str(index): kind_of(modules[index]) for index, layer in enumerate(engine.layers) if isinstance(layer, nn.Module)
     }
-    kinds = {rank: json.loads(row) for rank, row in group.allgather_bytes(json.dumps(mine).encode()).items()}
+    kinds = allgather_json(group, mine)
     for index in range(plan.layers):
         source = plan.workers(index)[0]
         kind = kinds[source].get(str(index))

@@ -127,7 +127,7 @@ class Worker:
             step, gathered.loss, durability, first=first, urgent=urgent, alarm=snapshots.redundancy.alarm()
         )
         if (pace := self._pace.add(self.runner.pace(session.generation, seconds), seconds)) and pace.seconds:
-            session.pace(pace)
+            session.send(pace)
         lease.renew(Phase.USER)
         for kept in (engine.prefetcher, engine.loop):
             kept.forget(durability.reached() if snapshots.enabled else step - 2)

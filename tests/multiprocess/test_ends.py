@@ -126,7 +126,7 @@ from holdfast.runtime.trainer import Trainer
 if sys.argv[1] == "mid":
     link = AgentLink(identity_from_environment())
     link._socket.recv(1)  # its end
-    link.say({"done": True})
+    link.send({"done": True})
 else:
     Trainer()
 print("goes on")

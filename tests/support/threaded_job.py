@@ -179,7 +179,7 @@ class FakeSession:
     def look_for_forgotten(self, *given: object) -> None:
         """The other ranks' modules are in this process too."""
 
-    def pace(self, pace: object) -> None:
+    def send(self, message: object) -> None:
         """Nobody listens."""
 
     def committed(self, *news: object, **more: object) -> None: ...

@@ -206,7 +206,7 @@ class Guard:
         if (found := self._finite.scan(step, entries, self._loop.by_design, mark)) is None:
             self._updates = 0
         else:
-            self._session.nonfinite(found)
+            self._session.send(found)
 
     def _describe(self, step: int, entry: Entry) -> NonFinite:
         since = step if self._updates <= 1 else self._finite.finite_step + 1

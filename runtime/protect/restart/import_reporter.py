@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import Final
 
@@ -24,7 +25,7 @@ class ImportReporter:
         modules = imported(preloaded) if len(sys.modules) > preloaded + FEW_MODULES else []
         if len(modules) > self._reported:
             self._reported = len(modules)
-            self._session.imported(modules)
+            self._session.notify_agent(imports=modules, environment={**os.environ})
 
 
 def imported(before: int) -> list[str]:

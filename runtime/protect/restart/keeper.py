@@ -126,13 +126,13 @@ class RankKeeper:
         """Have all ranks restarted at the next failure. `reason` continues the words "rank N"."""
         if self.active:
             self._refusal, self._initial = reason, None
-            self._session.staying(CannotStay(self._session.generation, reason))
+            self._session.send(CannotStay(self._session.generation, reason))
 
     def give_up(self, reason: str) -> NoReturn:
         """Have all ranks restarted now, and wait for that."""
         session, until = self._session, time.monotonic() + END_S
-        session.rejoining(True)
-        session.staying(CannotStay(session.generation, reason, waits=True))
+        session.notify_agent(rejoining=True)
+        session.send(CannotStay(session.generation, reason, waits=True))
         while time.monotonic() < until:
             session.lease.renew(Phase.WAITING)
             threading.Event().wait(POLL_S)
@@ -143,7 +143,7 @@ class RankKeeper:
     def _on_fence(self) -> None:
         self._snapshots.redundancy.interrupt()
         if self._groups is not None and self.active and self._session.fenced:
-            self._session.rejoining(True)
+            self._session.notify_agent(rejoining=True)  # An exit would now be a consequence of the other loss.
             self._groups.abort()
             self._retention.wake()
 
@@ -260,7 +260,7 @@ class RankKeeper:
         if not self._snapshots.enabled:
             self.refuse("takes no snapshots")
         store = join(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])) if groups.alone else ""
-        self._session.staying(CanStay(self._session.generation, self._patience_s, store))
+        self._session.send(CanStay(self._session.generation, self._patience_s, store))
 
     def connect(self, formed: Form, device: torch.device) -> None:
         """Connect the groups through the generation's store, if the other ranks do. Collective."""
@@ -285,7 +285,7 @@ class RankKeeper:
             store = TCPStore(*split(formed.store), is_master=False)
             groups.connect(PrefixStore(f"generation {formed.generation}", store))
         self._session.lease.renew(Phase.RECOVERING)
-        self._session.rejoining(False)
+        self._session.notify_agent(rejoining=False)
 
     def start_again(self) -> None:
         """Give a replacement DDP's initial weights, and a survivor its initial state, if no step exists. Collective."""

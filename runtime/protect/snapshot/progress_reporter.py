@@ -75,7 +75,7 @@ class Reporter:
             return
         self._state.entries()
         fingerprint = self._take(step, ())
-        self._in_order(lambda: self._session.holds(fingerprint()))
+        self._in_order(lambda: self._session.send(fingerprint()))
 
     def _take(self, step: int, entries: Iterable[Entry]) -> Callable[[], Fingerprint]:
         state, generation = self._state, self._session.generation

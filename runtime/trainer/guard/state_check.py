@@ -10,7 +10,6 @@ Each replica scans all of its state, not only the share that it snapshots, becau
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 
 from holdfast.proto.bad_steps import StepRedone
@@ -18,7 +17,7 @@ from holdfast.proto.errors import PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 
-from ...comm.group import Group
+from ...comm.group import Group, allgather_json
 from ...rank.session import Session
 from ...snapshot.buffer import CopyJob
 from ...snapshot.finite import FiniteCheck, metadata_entries
@@ -49,7 +48,7 @@ class StateCheck:
         scans = self._finite.enabled and (from_disk or not engine.step)  # A live state's infinity may be a fault.
         own = self._finite.by_design(self._entries(), fresh=not engine.step) if scans else {}
         self._session.lease.renew(Phase.WAITING)
-        rows = map(json.loads, group.allgather_bytes(json.dumps(own).encode()).values())
+        rows = allgather_json(group, own).values()
         found = {name: has_nan for row in rows for name, has_nan in row.items()}
         engine.state.by_design = dict(sorted((found | engine.state.by_design).items()))
 

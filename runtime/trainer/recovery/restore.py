@@ -16,7 +16,6 @@ Invariant: a rank that is being rebuilt has no valid state until the rebuild is 
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -33,7 +32,7 @@ from holdfast.proto.recovery.fallback import INEXACT, announce, stage_numbers
 from holdfast.proto.recovery.known import Routes, layer_of, plan_routes
 from holdfast.proto.recovery.neighbours import Average, Copy, LayerLayout, Recipe, describe, plan_rebuild
 
-from ...comm.group import Group
+from ...comm.group import Group, allgather_json
 from ...layers.state import LayerSpec, name_in_block
 from ...layers.tied_weights import join_ties
 from ...parallel.step_barrier import BarrierResult
@@ -101,7 +100,7 @@ def _share_barrier_result(engine: Engine, group: Group, step: int, lease: Lease)
     if rolled.result is not None and rolled.reported_step == engine.step == step:
         mine = {"gathered": asdict(rolled.result), "born": engine.born}
     lease.renew(Phase.WAITING)
-    rows = [json.loads(row) for row in group.allgather_bytes(json.dumps(mine).encode()).values()]
+    rows = allgather_json(group, mine).values()
     row = next(row for row in rows if row is not None)
     holdings = tuple(Holdings(*rank) for rank in row["gathered"]["holdings"])
     return BarrierResult(**{**row["gathered"], "holdings": holdings}), row["born"]
@@ -216,7 +215,7 @@ def _survey(engine: Engine, group: Group, formed: Form, lossy: list[int]) -> _St
         "names": [entry.name for entry in engine.entries() if entry.state in MODEL_STATES and engine.rank in lossy],
         "recent": [*engine.lossy.recent] or last,
     }
-    rows = {rank: json.loads(row) for rank, row in group.allgather_bytes(json.dumps(mine).encode()).items()}
+    rows = allgather_json(group, mine)
     kinds = {int(layer): str(kind) for row in rows.values() for layer, kind in row["kinds"].items()}
     layers = range(engine.plan.layers)
     layout = LayerLayout(tuple(kinds[layer] for layer in layers), tuple(engine.plan.holders(layer) for layer in layers))

@@ -7,13 +7,13 @@ unchanged afterwards, also if the pass is interrupted.
 
 from __future__ import annotations
 
-import json
 import logging
 
 from holdfast.proto.lease import Phase
 from holdfast.proto.planning.plan import Plan
 from holdfast.proto.recovery.choice import swap_warning
 
+from ...comm.group import allgather_json
 from ...data.source import wanted
 from ...parallel.step_barrier import mean
 from ...rank.heartbeat import Lease
@@ -38,8 +38,8 @@ def trial_loss(engine: Engine, lease: Lease, plan: Plan | None = None, counted: 
         prefetcher.source.rewind(wanted(engine.plan, engine.rank, every_hop=prefetcher.every_hop))
     own = [(microbatch, float(value), count) for microbatch, (value, count) in outcome.losses.items()]
     lease.renew(Phase.WAITING)
-    rows = engine.group.allgather_bytes(json.dumps(own).encode())
-    losses = sorted(one for row in rows.values() for one in json.loads(row))[counted]
+    rows = allgather_json(engine.group, own)
+    losses = sorted(one for row in rows.values() for one in row)[counted]
     lease.renew(Phase.RECOVERING)
     # math.fsum() raises an error for infinities of both signs.
     return mean([sum(value for _, value, _ in losses)], [count for _, _, count in losses])

@@ -95,16 +95,16 @@ def test_at_every_moment_some_step_is_held_by_all(lockstep: bool) -> None:
         for _ in range(600):
             index = chance.randrange(len(ranks))
             rank, slowest = ranks[index], min(rank.step for rank in ranks)
-            match chance.choice(["commit", "copy", "copy", "say", "say", "hear", "hear"]):
+            match chance.choice(["commit", "copy", "copy", "send", "send", "receive", "receive"]):
                 case "commit" if not lockstep or rank.step == slowest:
                     sent[index].append(rank.commit())
                 case "copy":
                     rank.copy()
-                case "say" if sent[index]:
+                case "send" if sent[index]:
                     keep = retention.record(index, sent[index].popleft())
                     for queue in heard if keep is not None else ():
                         queue.append(keep)
-                case "hear" if heard[index]:
+                case "receive" if heard[index]:
                     rank.keep = heard[index].popleft()
             common = set.intersection(*(set(rank.steps.values()) for rank in ranks)) - {NO_STEP}
             assert common, (seed, [rank.steps for rank in ranks])

@@ -10,7 +10,7 @@ import torch
 
 from holdfast.launcher.agent.ranks.exit_reason import OomKills, Raised
 from holdfast.launcher.agent.ranks.failure_detector import Death, Refuse, Replace, decide_replacement
-from holdfast.runtime.rank.excepthook import told
+from holdfast.runtime.rank.excepthook import describe_error
 from holdfast.runtime.trainer.config import TrainerConfig
 
 
@@ -29,7 +29,7 @@ def test_an_error_in_a_layer_shows_the_users_frames_and_the_innermost_frame() ->
         def forward(self, x: torch.Tensor) -> torch.Tensor:
             return torch.nn.functional.layer_norm(x, (3,))
 
-    message = told(error_of(lambda: torch.nn.Sequential(Layer())(torch.zeros(2, 4))))
+    message = describe_error(error_of(lambda: torch.nn.Sequential(Layer())(torch.zeros(2, 4))))
     assert set(places(message["trace"])[:-1]) == {"test_exit_reason.py"}
     assert places(message["trace"])[-1] == "functional.py"
     assert message["what"].startswith("RuntimeError: Given normalized_shape")
@@ -43,24 +43,26 @@ def test_the_cause_of_an_error_is_shown_with_it() -> None:
         except RuntimeError as error:
             raise KeyError("label") from error
 
-    trace = told(error_of(fails))["trace"]
+    trace = describe_error(error_of(fails))["trace"]
     assert trace.index("shape '[3]' is invalid") < trace.index("direct cause") < trace.index("KeyError: 'label'")
 
 
 def test_an_error_in_holdfast_shows_the_full_traceback() -> None:
-    message = told(error_of(lambda: TrainerConfig(layers=[], loss=None, optimizer=None, data=None, microbatch_size=0)))
+    message = describe_error(
+        error_of(lambda: TrainerConfig(layers=[], loss=None, optimizer=None, data=None, microbatch_size=0))
+    )
     assert "config.py" in places(message["trace"])
 
 
 def test_an_error_without_a_message_or_traceback_still_has_a_name() -> None:
-    assert told(KeyError()) == {"what": "KeyError", "where": "KeyError", "trace": "KeyError\n"}
+    assert describe_error(KeyError()) == {"what": "KeyError", "where": "KeyError", "trace": "KeyError\n"}
 
 
 def test_device_errors_on_one_line_differ_by_their_messages_but_not_by_addresses_or_numbers() -> None:
     def where(message: str) -> str:
         wrapper = ValueError("the step failed")
         wrapper.__cause__ = RuntimeError(message)
-        return told(wrapper)["where"]
+        return describe_error(wrapper)["where"]
 
     kinds = [
         "CUDA error: illegal access at {} on device {} ({}, {})",
