@@ -335,7 +335,7 @@ class ThreadedJob:
             engine.injector.faults = list(parse_faults(";".join(faults)))  # type: ignore[assignment]
         self.restored = {}
         members = tuple(Participant(rank, 0, 0, source) for rank, source in sorted(decision.sources.items()))
-        told = {"inexact": self.formation.told, "inexact_since": self.formation.since}
+        told = {"inexact": self.formation.description, "inexact_since": self.formation.since}
         self.enter(Form(self.generation + 1, members, decision.step, fresh=decision.fresh, **told))
         return decision
 

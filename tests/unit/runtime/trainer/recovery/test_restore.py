@@ -297,7 +297,7 @@ def test_a_healthy_step_sends_not_a_byte_more_than_one_of_an_exact_job() -> None
 def test_a_rebuilt_rank_reports_its_method_and_all_ranks_record_the_first_inexact_step() -> None:
     threaded = ThreadedJob(4, "neighbours", **arguments([1] * 4))
     lose(threaded, "rank=2,step=3,at=forward:0")
-    assert threaded.formation.told == "stage 2 rebuilt from its neighbours"
+    assert threaded.formation.description == "stage 2 rebuilt from its neighbours"
     assert {engine.lossy.since for engine in threaded.engines} == {3}
     assert [restored.note[:34] for _, restored in sorted(threaded.restored.items())] == [
         "", "", "stage 2 is rebuilt: averaged from ", "",
