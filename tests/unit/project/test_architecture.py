@@ -1,0 +1,19 @@
+"""The architecture page shows the import rules that import-linter enforces."""
+
+import re
+import tomllib
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+
+
+def test_the_diagram_of_the_source_tree_matches_the_contracts():
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    enforced = {
+        one["containers"][0].removeprefix("holdfast."): [layer for layer in one["layers"] if ":" not in layer]
+        for one in contracts
+        if one["type"] == "layers"
+    }
+    page = re.sub(r"\n +▶", " ▶", (ROOT / "docs/design/architecture.md").read_text())
+    shown = {name: order.split(" ▶ ") for name, order in re.findall(r"^([\w.]+): +(.* ▶ .*)$", page, re.MULTILINE)}
+    assert shown == enforced
