@@ -53,30 +53,16 @@ nav:
   - Guides:
       - guides/protect.md
       - guides/frameworks.md
-      - guides/deepspeed.md
-      - guides/repeated-setup.md
-      - guides/fast-recovery.md
-      - guides/keep-ranks.md
-      - guides/data-loading.md
-      - guides/verification.md
-      - guides/check.md
       - guides/trainer.md
-      - guides/gpus.md
+      - guides/exactness.md
+      - guides/fast-recovery.md
       - guides/multi-host.md
-      - guides/elastic.md
       - guides/clusters.md
-      - guides/admission.md
-      - guides/encryption.md
-      - guides/checkpoints.md
-      - guides/resuming.md
-      - guides/object-storage.md
-      - guides/framework-checkpoints.md
+      - guides/gpus.md
       - guides/bad-steps.md
-      - guides/bad-devices.md
-      - guides/replay.md
+      - guides/checkpoints.md
+      - guides/checkpoint-tools.md
       - guides/monitoring.md
-      - guides/chaos.md
-      - guides/capacity-planning.md
   - Reference:
       - reference/api.md
       - reference/cli.md
@@ -94,6 +80,5 @@ nav:
       - design/architecture.md
       - design/fault-model.md
       - design/recovery-modes.md
-      - design/scalability.md
-      - design/decisions.md
+      - adr/README.md
       - design/glossary.md

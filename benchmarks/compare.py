@@ -2,7 +2,7 @@
 
     holdfast bench compare --prepare      only install the baselines and create DeepSpeed's checkpoints
     holdfast bench compare --short        one round; results and plot go to holdfast-runs/
-    holdfast bench compare                three rounds; in a checkout, updates the results and docs/performance.md
+    holdfast bench compare                three rounds; in a checkout, updates the recorded results
 
 The measurements come from the benchmarks recovery, protect, engine and checkpoints. The systems take turns in every
 round. The contests of real_size follow, with their own result file; --short skips them unless --only names them. If a
@@ -35,7 +35,7 @@ from holdfast.benchmarks.throughput import real_size
 from holdfast.runtime.testing.report import BenchmarkReport, machine, markdown, spread
 
 TABLES = {"recovery": ("pipeline", "ddp"), "step": ("engine",), "checkpoints": ("convert", "export")}
-"""The contests of each table in docs/performance.md. A table's marker is "bench compare NAME"."""
+"""The contests of each table in benchmarks/results/README.md. A table's marker is "bench compare NAME"."""
 OURS = "Holdfast"
 COLUMNS = ["", "baseline", "baseline, s", "Holdfast, s", "baseline / Holdfast"]
 FAILURES = (RuntimeError, SystemExit, subprocess.SubprocessError, checkpoints.NotInstalled)
@@ -206,7 +206,7 @@ def title_of(contest: str) -> str:
 
 
 def update_tables(checkout: Path, found: dict[str, Sides], rounds: int) -> None:
-    """Rewrite this benchmark's tables on the performance page. `found` must include every contest."""
+    """Rewrite this benchmark's tables on the results page. `found` must include every contest."""
     where = f"Median (minimum-maximum) of {rounds} rounds; {machine()}; {time.strftime('%Y-%m-%d')}."
     for table, contests in TABLES.items():
         body = rows({title: found[title] for title in map(title_of, contests)})

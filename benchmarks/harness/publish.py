@@ -1,4 +1,4 @@
-"""Table cells and destinations for the benchmarks that refresh their tables in docs/performance.md."""
+"""Table cells and destinations for the benchmarks that refresh their tables in benchmarks/results/README.md."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 from holdfast.runtime.testing.report import find_checkout
 
-PAGE = "docs/performance.md"
+PAGE = "benchmarks/results/README.md"
 
 
 def seconds(values: dict[str, float]) -> str:
@@ -38,7 +38,7 @@ def between_markers(text: str, marker: str, content: str) -> str:
 
 
 def update_page(checkout: Path, marker: str, content: str) -> None:
-    """Replace one table of the performance page."""
+    """Replace one table of the results page."""
     page = checkout / PAGE
     try:
         page.write_text(between_markers(page.read_text(), marker, f"\n{content}\n"))

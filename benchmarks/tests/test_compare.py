@@ -30,11 +30,11 @@ def test_sides_take_turns_and_one_that_fails_has_its_reason_in_the_table() -> No
     ]
 
 
-def test_publishing_rewrites_only_the_marked_tables_of_the_performance_page(
+def test_publishing_rewrites_only_the_marked_tables_of_the_results_page(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     original, page = (ROOT / PAGE).read_text(), tmp_path / PAGE
-    page.parent.mkdir()
+    page.parent.mkdir(parents=True)
     page.write_text(original)
     sides = {compare.OURS: spread([1.0]), "new baseline": spread([2.0])}
     compare.update_tables(tmp_path, {compare.title_of(name): sides for name in compare.CONTESTS}, 1)

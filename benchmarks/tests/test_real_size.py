@@ -67,7 +67,7 @@ def test_growth_is_relative_to_the_growth_of_the_state() -> None:
 def test_publishing_one_contest_keeps_the_rows_of_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for folder in ("benchmarks/results", "tests", "docs"):
         (tmp_path / folder).mkdir(parents=True)
-    page = tmp_path / "docs" / "performance.md"
+    page = tmp_path / "benchmarks" / "results" / "README.md"
     page.write_text("before\n<!-- bench real_size -->\n<!-- /bench real_size -->\nafter")
     monkeypatch.chdir(tmp_path)
     for name, side in (("replicas_2", "stale"), ("replicas_32", "other"), ("replicas_2", "fresh")):

@@ -1,6 +1,6 @@
 """Measure step time and peak memory with 1.5 GB of synthetic state, and with a pretrained 135 M model.
 
-    holdfast bench real_size                           in a checkout, updates the results and docs/performance.md
+    holdfast bench real_size                           in a checkout, updates the recorded results
     holdfast bench real_size --only growth             writes to holdfast-runs/
     holdfast bench real_size --only growth --publish   updates only the rows of that contest
 

@@ -12,7 +12,8 @@ import pytest
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGES = ("runtime", "launcher", "ckpt", "proto")
 PAGES = [
-    *("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benchmarks/README.md"),
+    *("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"),
+    *("benchmarks/README.md", "benchmarks/results/README.md"),
     *sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("docs/**/*.md")),
 ]
 FOLDERS = "|".join([*PACKAGES, "benchmarks", "docs", "examples", "tests", r"\.ci"])
@@ -34,7 +35,8 @@ def prose(page: str) -> str:
 
 def test_every_environment_variable_is_documented():
     used = {name for text in sources() for name in re.findall(r"\bHOLDFAST_[A-Z_]+", text)}
-    documented = set(re.findall(r"^\| `(HOLDFAST_\w+)`", prose("docs/reference/environment.md"), re.MULTILINE))
+    first_cells = re.findall(r"^\|[^|]*", prose("docs/reference/environment.md"), re.MULTILINE)
+    documented = set(re.findall(r"`(HOLDFAST_\w+)`", "".join(first_cells)))
     assert "HOLDFAST_TOKEN" in used
     assert used - documented == set()
 
@@ -57,3 +59,17 @@ def test_relative_links_lead_to_existing_files(page):
 def test_repository_paths_in_backticks_exist(page):
     paths = re.findall(rf"`((?:{FOLDERS})/[\w./*-]*)(?:`|::| )", prose(page))
     assert [path for path in paths if not any(ROOT.glob(path))] == []
+
+
+def test_the_quoted_figures_are_the_recorded_ones():
+    def figures(text: str) -> set[str]:
+        return set(re.findall(r"\d+\.\d+", text))
+
+    performance = prose("docs/performance.md")
+    recorded = figures(prose("benchmarks/results/README.md"))
+    quoted = re.findall(r"^\|[^|]*\|(.*)\| `(?:compare|real_size)\b", performance, re.MULTILINE)
+    headline = prose("README.md").partition("\n## Results\n")[2].partition("\n## ")[0]
+    assert quoted
+    assert headline
+    assert figures("".join(quoted)) - recorded == set()
+    assert figures(headline) - figures(performance) == set()

@@ -336,7 +336,7 @@ def test_zero3_and_back_keeps_masters_moments_steps_and_groups(capsys: Capture, 
 
 def test_the_guides_three_commands_convert_a_zero3_checkpoint_of_8_ranks(tmp_path: Path) -> None:
     """Run the commands exactly as printed, in a folder that has DeepSpeed's files under the guide's name."""
-    guide = (Path(__file__).parents[4] / "docs/guides/checkpoints.md").read_text()
+    guide = (Path(__file__).parents[4] / "docs/guides/checkpoint-tools.md").read_text()
     section = guide.partition('## "I have a DeepSpeed ZeRO-3 checkpoint from 8 GPUs"\n')[2].partition("\n## ")[0]
     commands = [line.strip() for line in section.splitlines() if line.startswith("    holdfast ckpt ")]
     assert len(commands) == 3, commands

@@ -259,7 +259,7 @@ def test_status_is_strict_json_and_every_field_is_documented() -> None:
     messages = (pb.StatusReply, pb.Exactness, pb.RankRow, pb.HostRow, pb.RedundancyRow, pb.StageRow)
     names = {one.name for message in messages for one in message.DESCRIPTOR.fields}
     names |= {one.name for one in fields(RunSummary)}
-    page = (ROOT / "docs/guides/monitoring.md").read_text()
+    page = (ROOT / "docs/reference/events.md").read_text()
     assert {name for name in names if f"`{name}`" not in page} == set()
 
 
