@@ -72,7 +72,7 @@ class Workload:
 class LayerCosts:
     """Rates in GB/s and times in seconds.
 
-    The defaults were measured on two cores; docs/guides/capacity-planning.md names the benchmark for each.
+    The defaults were measured on two cores; docs/adr/0022-goodput-model.md names the benchmark for each.
     """
 
     copy_rate: float = 6.2

@@ -239,7 +239,7 @@ GROUPS: Final = {
         Option("--tls-ca", "FILE", "certificate authorities that sign the hosts' certificates (PEM)"),
         Option("--tls-name", "NAME", "name in every host's certificate (default: the host's address)"),
     ),
-    "bad devices (docs/guides/bad-devices.md)": (
+    "bad devices (docs/guides/bad-steps.md)": (
         Option(
             "--health-check",
             "CMD",

@@ -66,7 +66,7 @@ class PeerLost(HoldfastError):
 class DeviceFault(HoldfastError):
     """A rank has evidence that its device is at fault, such as wrong results, although it might pass a probe.
 
-    Left uncaught, it makes the agent try the rank on another device (docs/guides/bad-devices.md).
+    Left uncaught, it makes the agent try the rank on another device (docs/guides/bad-steps.md).
     """
 
     handled_by: ClassVar[str] = "agent"

@@ -23,7 +23,7 @@ def main(argv: Sequence[str]) -> int:
     parser = OneLineParser("holdfast status", "Show the current state of a running job.")
     parser.add_argument("--job", help="job name; required if several jobs are running")
     parser.add_argument(
-        "--json", action="store_true", help="print the complete status as JSON (see docs/guides/monitoring.md)"
+        "--json", action="store_true", help="print the complete status as JSON (see docs/reference/events.md)"
     )
     arguments = parser.parse_args(list(argv))
     job = registry.find(arguments.job)
@@ -38,7 +38,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def as_json(events: str, state: dict[str, Any]) -> str:
-    """Format a status reply as JSON (see docs/guides/monitoring.md). JSON has no NaN, so a non-finite loss is null."""
+    """Format a status reply as JSON (see docs/reference/events.md). JSON has no NaN, so a non-finite loss is null."""
     unknown = {} if math.isfinite(state.get("loss", 0.0)) else {"loss": None}
     return json.dumps(state | unknown | {"events": events or None})
 

@@ -20,7 +20,7 @@ NONE: Final = "\N{EN DASH}"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunSummary:
-    """The output of `holdfast report --json`; see docs/guides/monitoring.md. None means that a value is unknown."""
+    """The output of `holdfast report --json`; see docs/reference/events.md. None means that a value is unknown."""
 
     job: str
     outcome: str

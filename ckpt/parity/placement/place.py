@@ -12,7 +12,7 @@ domain's chunks / m. Fewer stripes would violate an invariant.
 
 Hosts are grouped (groups.py) because every distinct set of hosts that shares a stripe is another set whose joint
 failure loses state. For 6+2 on 128 hosts there are 16 such sets. Random placement would give 128, and three losses
-would be fatal eight times as often (docs/guides/multi-host.md). Invariants:
+would be fatal eight times as often (docs/adr/0023-parity-groups.md). Invariants:
 
 - Every byte of every image is in exactly one data chunk. A stripe's data comes from distinct slots and hosts.
 - A stripe has at most one shard per host if there are k+m hosts. With fewer hosts, stripes are shorter.

@@ -32,7 +32,7 @@ from .watcher import Slot, SlotState, Watcher, describe_end, exit_of
 
 DEVICE_GONE: Final = f"exit {os.EX_UNAVAILABLE}"
 """The exit code with which a script's own health check reports that its device is gone."""
-REPEATED_SETUP: Final = "docs/guides/repeated-setup.md"
+REPEATED_SETUP: Final = "docs/guides/protect.md#the-repeated-setup"
 EARLY_EXIT: Final = "exit 0"
 """The reason for the loss of a replacement that exited before it had resumed training."""
 

@@ -73,3 +73,9 @@ def test_the_quoted_figures_are_the_recorded_ones():
     assert headline
     assert figures("".join(quoted)) - recorded == set()
     assert figures(headline) - figures(performance) == set()
+
+
+def test_the_pages_that_the_source_names_exist():
+    pages = {page for text in sources() for page in re.findall(r"\bdocs/[\w/-]+\.md", text)}
+    assert pages
+    assert [page for page in pages if not (ROOT / page).exists()] == []
