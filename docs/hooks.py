@@ -24,14 +24,14 @@ PARENT_LINK = re.compile(r"(?<=\]\()(\.\./[^)#\s]*)[^)\s]*")
 
 
 def help_section(*command: str) -> str:
-    """Return a Markdown section with the complete help of a command."""
+    """Return a Markdown section with the output of `holdfast COMMAND --help`."""
     title, output = " ".join(["holdfast", *command]), io.StringIO()
     with (
         mock.patch.dict(os.environ, COLUMNS="100"),
         contextlib.redirect_stdout(output),
         contextlib.suppress(SystemExit),
     ):
-        cli.main([*command, "--help-all" if command == ("run",) else "--help"])
+        cli.main([*command, "--help"])
     if not output.getvalue().startswith("usage:"):
         raise PluginError(f"`{title} --help` printed no usage text")
     return f"{'###' if len(command) > 1 else '##'} {title}\n\n```text\n{output.getvalue().rstrip()}\n```\n"
