@@ -1,22 +1,25 @@
-"""The scripts and commands of docs/quickstart.md work in an empty folder and print what the page shows."""
+"""The scripts and sessions of the README and the manual work in an empty folder and print what they show."""
 
 from __future__ import annotations
 
 import os
 import re
 import shlex
+import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from support import warm
+from support import manual, warm
 from support.jobs import DEADLINE_S
 
-PAGE = Path(__file__).parents[2] / "docs/quickstart.md"
-SCRIPT = re.compile(r'^```python title="(.+?)"\n(.*?)^```', re.MULTILINE | re.DOTALL)
-COMMAND = re.compile(r"^\$ (.+)\n((?:(?!\$ |```).*\n)*)", re.MULTILINE)
+IN_CI = (manual.QUICKSTART, "docs/guides/multi-host.md")
+PAGES = [
+    pytest.param(page, marks=() if page in IN_CI else pytest.mark.long) for page in manual.PAGES if manual.session(page)
+]
 TIMING = re.compile(r"in [\d.]+ m?s|resumed from step \d+, step \d+ committed")
 """Durations, and the step that a recovery resumes from, which depends on how far the last snapshot got."""
 RECOVERED = re.compile(r"\[holdfast\] recovered .*\n")
@@ -39,11 +42,11 @@ def matches(shown: str, printed: str) -> bool:
     return re.fullmatch(pattern, comparable(printed)) is not None
 
 
-def run(command: str, folder: Path) -> str:
+def run(command: str, folder: Path, start: type[subprocess.Popen] = warm.Popen) -> str:
     """Run a `holdfast` command, and return stdout and stderr interleaved as on a terminal."""
     program, *arguments = shlex.split(command)
     assert program == "holdfast"
-    with warm.Popen(
+    with start(
         [sys.executable, "-m", "holdfast.launcher.cli", *arguments],
         cwd=folder,
         stdin=subprocess.DEVNULL,
@@ -53,7 +56,7 @@ def run(command: str, folder: Path) -> str:
         start_new_session=True,
     ) as process:
         try:
-            printed, _ = process.communicate(timeout=DEADLINE_S * (2 if arguments == ["demo"] else 1))
+            printed, _ = process.communicate(timeout=DEADLINE_S * (4 if "HOLDFAST_LONG" in os.environ else 1))
         except subprocess.TimeoutExpired:
             process.kill()
             raise
@@ -61,17 +64,36 @@ def run(command: str, folder: Path) -> str:
     return printed
 
 
-@pytest.mark.slow("runs three jobs and five checkpoint commands in sequence")
-def test_the_quickstart_prints_what_it_shows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def folder(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A folder that holds only the scripts that the page may use."""
     monkeypatch.delenv("HOLDFAST_REPORT")
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
-    page = PAGE.read_text(encoding="utf-8")
-    for name, source in SCRIPT.findall(page):
+    for name, source in manual.scripts(page).items():
         (tmp_path / name).write_text(source)
-    # The demo takes longer than all other commands together.
-    commands = [one for one in COMMAND.findall(page) if one[0] != "holdfast demo" or "HOLDFAST_LONG" in os.environ]
-    assert commands
+    return tmp_path
 
-    for command, shown in commands:
-        printed = run(command, tmp_path)
+
+@pytest.mark.slow("runs a page's jobs in sequence")
+@pytest.mark.parametrize("page", PAGES)
+def test_a_page_prints_what_it_shows(page: str, folder: Path) -> None:
+    for command, shown in manual.session(page):
+        if command == "holdfast demo" and "HOLDFAST_LONG" not in os.environ:
+            continue  # it takes longer than all other commands together
+        printed = run(command, folder)
         assert matches(shown, printed), f"$ {command}\n{printed}\nbut the page shows:\n{shown}"
+
+
+@pytest.mark.long
+@pytest.mark.slow("runs three agents")
+@pytest.mark.parametrize("page", ["docs/guides/multi-host.md"])
+def test_the_pipeline_on_three_hosts_prints_the_losses_of_the_quickstart(page: str, folder: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        endpoint = f"127.0.0.1:{free.getsockname()[1]}"
+    command = shlex.join(["holdfast", *manual.command_lines(page)[0]]).replace("host0:29400", endpoint)
+    assert endpoint in command
+    with ThreadPoolExecutor(3) as pool:
+        printed = "".join(pool.map(lambda _: run(command, folder, subprocess.Popen), range(3)))
+    shown = next(shown for line, shown in manual.session(manual.QUICKSTART) if line.endswith("pipeline.py"))
+    losses = re.compile(r"step \d+: loss .*")
+    assert losses.findall(printed) == losses.findall(shown) != []

@@ -1,0 +1,45 @@
+"""The examples of the README and the manual.
+
+A Python block with a `title` is a complete script, and a `console` block is a session that the tests run. Other Python
+blocks are excerpts, and other commands need a cluster or the reader's files, so the tests only parse them.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+PAGES = [
+    "README.md",
+    "benchmarks/README.md",
+    *sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("docs/**/*.md")),
+]
+QUICKSTART = "docs/quickstart.md"
+
+
+def text_of(page: str) -> str:
+    return (ROOT / page).read_text(encoding="utf-8")
+
+
+def python_blocks(page: str) -> list[tuple[str, str]]:
+    """The file name and source of each Python block. An excerpt has an empty name."""
+    return re.findall(r'^```python(?: title="(.+?)")?\n(.*?)^```', text_of(page), re.MULTILINE | re.DOTALL)
+
+
+def scripts(page: str) -> dict[str, str]:
+    """The complete scripts of a page, and those of other pages that it may use."""
+    pages = (QUICKSTART, "docs/guides/frameworks.md", page)
+    return {name: source for one in pages for name, source in python_blocks(one) if name}
+
+
+def session(page: str) -> list[tuple[str, str]]:
+    """Each command of the `console` blocks, with the output that the page shows."""
+    return re.findall(r"^\$ (.+)\n((?:(?!\$ |```).*\n)*)", text_of(page), re.MULTILINE)
+
+
+def command_lines(page: str) -> list[list[str]]:
+    """The arguments of every line that is a `holdfast` command."""
+    lines = re.findall(r"^ *(?:\$ |sudo |\w+=\S+ )*holdfast ([^|&\n]+)", text_of(page), re.MULTILINE)
+    return [shlex.split(line, comments=True) for line in lines]
