@@ -8,7 +8,7 @@ Each place has its own gradient, which is summed over microbatches before it is 
 their memory, optimizer state and update. Each place has its own buffers, such as batch-norm statistics.
 
 Invariant: all copies start with the first place's value and receive the same gradients. When ranks join,
-trainer/resume_checks.py verifies that the copies also have the same optimizer settings.
+trainer/agreement.py verifies that the copies also have the same optimizer settings.
 """
 
 from __future__ import annotations

@@ -298,7 +298,7 @@ def found(make_scenario: Callable[[int], Scenario], chosen: range) -> bool:
     return False
 
 
-def older_buffer(steps: list[int], step: int, kept: Durability, *, must: bool = False) -> int:
+def older_buffer(steps: list[int], keep: object, former: int | None) -> int:
     return steps.index(min(steps))
 
 
@@ -346,7 +346,7 @@ def who_leads(rule: Any) -> list[tuple[Any, str, Any]]:
 
 
 MUTANTS: dict[str, tuple[Callable[[int], Scenario], list[tuple[Any, str, Any]]]] = {
-    "the older buffer is overwritten, protected or not": (promised, [(process_module, "choose", older_buffer)]),
+    "the older buffer is overwritten, protected or not": (promised, [(process_module, "free_buffer", older_buffer)]),
     "the older parity is overwritten, kept or not": (promised, [(machine_module, "choose_buffer", older_parity)]),
     "protected is the smallest of the newest steps": (
         promised_uneven,

@@ -17,6 +17,7 @@ from holdfast.launcher.coordinator.script import retention
 from holdfast.launcher.coordinator.script.kept_ranks import KeptRanks
 from holdfast.launcher.coordinator.script.redo import ScriptRedo
 from holdfast.launcher.coordinator.script.restart import ScriptRestart
+from holdfast.proto.recovery.durability import decide_keep
 
 from support.simhosts.network import MS, S
 from support.simhosts.play import seeds, simulate
@@ -104,6 +105,12 @@ def test_a_transient_bad_step_is_redone_and_one_that_repeats_is_skipped() -> Non
 
 # ---- the simulation detects planted bugs --------------------------------------------------------------------------
 
+
+def retaining(rule: Any) -> Any:
+    """Return decide_keep() with another `rule` for the retained steps."""
+    return lambda held, *rest, **named: replace(decide_keep(held, *rest, **named), steps=frozenset(rule(held)))
+
+
 MUTANTS: dict[str, tuple[Any, str, Any]] = {
     "a successor ignores an unfinished restart": (ScriptRestart, "on_connected", lambda *_: []),
     "a restart reuses an incarnation": (ScriptRestart, "_next_incarnation", lambda _: 1),
@@ -112,8 +119,8 @@ MUTANTS: dict[str, tuple[Any, str, Any]] = {
     "ranks are kept whatever has happened": (KeptRanks, "why_not", lambda *_, moves: ""),
     "a redo waits for a report from every rank": (script_redo, "GATHER_NS", 1000 * S),
     "the redone step is forgotten": (ScriptRedo, "suspect_step", 0),
-    "no snapshot is retained": (retention, "needed", lambda *_, **__: set()),
-    "every snapshot is retained": (retention, "needed", lambda held, *_, **__: held),
+    "no snapshot is retained": (retention, "decide_keep", retaining(lambda held: ())),
+    "every snapshot is retained": (retention, "decide_keep", retaining(lambda held: held)),
 }
 
 

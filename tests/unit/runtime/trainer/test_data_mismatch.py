@@ -171,7 +171,7 @@ def test_reading_modifies_a_user_object_once_per_step() -> None:
     for prefetcher, counted in ((survivor, seen), make_prefetcher()):
         counted.load_state_dict(kept["user"]["seen"])
         prefetcher.load(1, kept)
-        assert prefetcher.tell(1) == "gives"
+        assert prefetcher.report(1) == "gives"
         prefetcher.begin(2, group)
         assert counted.count == 6
         assert prefetcher.metadata(1) == kept
