@@ -28,7 +28,7 @@ from holdfast.proto.errors import ConfigError
 from .. import torch_compat
 from ..device import rng
 from ..device.backend import uses_gpu
-from .digest import digest
+from ..state.digest import digest
 from .microbatch import Batch, pair
 from .sampler import Counted
 from .stream import CPU, Steps

@@ -14,7 +14,6 @@ handles a mismatch.
 from __future__ import annotations
 
 import copy
-from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
@@ -22,9 +21,11 @@ from typing import Any, Final, Protocol
 import torch
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.limits import NESTING
 
 from ..device import rng
-from .digest import digest
+from ..state.digest import digest
+from ..state.inspection import all_items, instances_in
 
 CPU: Final = torch.device("cpu")
 KEPT_BYTES_MAX: Final = 1 << 28
@@ -137,7 +138,8 @@ class Steps:
     def _prune(self) -> None:
         room = KEPT_BYTES_MAX
         for step in sorted(self._read, reverse=True):
-            room -= sum(map(_nbytes, self._read[step].items))
+            tensors = instances_in(enumerate(self._read[step].items), torch.Tensor, NESTING, all_items)
+            room -= sum(tensor.nbytes for tensor in tensors)
             if room < 0 and step < self._newest - 1:
                 del self._read[step]
 
@@ -222,17 +224,3 @@ class Steps:
         self._read[step] = _Read(given["before"], given["items"])
         self._newest, self._begun = step, True
         self._prune()
-
-
-def _nbytes(value: Any) -> int:
-    """The total size of the tensors in a batch."""
-    waiting, size = deque([value]), 0
-    while waiting:
-        value = waiting.pop()
-        if isinstance(value, torch.Tensor):
-            size += value.nbytes
-        elif isinstance(value, dict):
-            waiting.extend(value.values())
-        elif isinstance(value, (tuple, list)):
-            waiting.extend(value)
-    return size

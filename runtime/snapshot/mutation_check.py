@@ -15,13 +15,12 @@ import torch
 
 from holdfast.ckpt.memory import metadata as blob
 
-from ..data.digest import digest
+from ..state.digest import checksum, digest
 from ..state.dtensor import local_of
 
 FIRST_STEPS: Final = 16
 PERIOD_STEPS: Final = 251
 """A prime, so that the check eventually coincides with anything a script does every 10 or 100 steps."""
-_WORDS: Final = {1: torch.int8, 2: torch.int16}
 
 
 class Watch:
@@ -32,17 +31,12 @@ class Watch:
         self._versions = [(name, tensor, tensor._version) for name, tensor in tensors if not tensor.is_inference()]
         summed = self._versions if step <= FIRST_STEPS or step % PERIOD_STEPS == 0 else []
         weights = [(name, local_of(one).detach()) for name, one, _ in summed if isinstance(one, torch.nn.Parameter)]
-        self._sums = [(name, weight, _checksum(weight)) for name, weight in weights]
+        self._sums = [(name, weight, checksum(weight)) for name, weight in weights]
 
     def changed(self) -> set[str]:
         """Return the names of the parameters whose weights or optimizer state were modified."""
         counted = {name for name, tensor, version in self._versions if tensor._version != version}
-        return counted | {name for name, weight, before in self._sums if not torch.equal(_checksum(weight), before)}
-
-
-def _checksum(tensor: torch.Tensor) -> torch.Tensor:
-    word = _WORDS.get(tensor.element_size(), torch.int32)
-    return tensor.contiguous().view(-1).view(word).sum(dtype=word)
+        return counted | {name for name, weight, before in self._sums if not torch.equal(checksum(weight), before)}
 
 
 def fingerprint(value: Any) -> Any:

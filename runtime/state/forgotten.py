@@ -8,12 +8,9 @@ elements, because torch does not count writes through `.data`. Later steps cost 
 from __future__ import annotations
 
 import contextlib
-import inspect
 import itertools
-import sys
-import traceback
 from collections import deque
-from collections.abc import Hashable, Iterable, Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -21,36 +18,14 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import nn
 
+from .digest import sample
 from .dtensor import local_of
+from .inspection import attributes_of, few_items, is_of, locals_of, script_frames
 
 UPDATES: Final = 3
 DEPTH: Final = 3
-WIDE: Final = 32
-"""A longer container is assumed to be a dataset or a log, and is not searched."""
 SAMPLE: Final = 256
 """The number of elements of each tensor that its checksum covers."""
-_CONTAINERS: Final[dict[Any, Any]] = {dict: dict.values, list: list.__iter__, tuple: tuple.__iter__}
-"""Containers are read with the base class's methods, because those of a subclass may shuffle or import."""
-
-
-def items_of(value: Any) -> list[Any]:
-    """The items of a small dictionary, list or tuple. Empty for any other value."""
-    for kind, items in _CONTAINERS.items():
-        if issubclass(type(value), kind) and kind.__len__(value) <= WIDE:
-            return [*items(value)]
-    return []
-
-
-def script_variables(*, with_globals: bool = False) -> Iterator[tuple[str, Any]]:
-    """The variables of the callers outside Holdfast, innermost first."""
-    for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if not frame.f_globals.get("__name__", "").startswith("holdfast."):
-            scope = frame.f_locals
-            yield from [*scope.items(), *(frame.f_globals.items() if with_globals else ())]
-            # Before Python 3.13 the frame caches this copy of its locals, and so their tensors. Clear the copy, unless
-            # the script also holds it through locals().
-            if type(scope) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED and sys.getrefcount(scope) <= 3:
-                scope.clear()
 
 
 class ForgottenModules:
@@ -81,7 +56,8 @@ class ForgottenModules:
 
     def _watch(self, protected: set[int]) -> None:
         known = set(protected)
-        for name, module in _held_by(list(script_variables(with_globals=True))):
+        variables = [one for frame in script_frames() for one in (*locals_of(frame).items(), *frame.f_globals.items())]
+        for name, module in _held_by(variables):
             if isinstance(module, nn.Module) and id(module) not in known and isinstance(module, Hashable):
                 self._watched[module] = (f"the module {name} ({type(module).__name__})", None)
                 known.update(map(id, module.modules()))
@@ -92,21 +68,14 @@ def _held_by(variables: Iterable[tuple[str, Any]]) -> Iterator[tuple[str, nn.Mod
     pending, seen = deque((name, value, DEPTH) for name, value in variables), set()
     while pending:
         name, value, depth = pending.popleft()
-        if id(value) in seen or issubclass(type(value), (type, ModuleType, FunctionType, MethodType)):
+        if id(value) in seen or is_of(value, (type, ModuleType, FunctionType, MethodType)):
             continue
         seen.add(id(value))
-        if issubclass(type(value), (nn.Module, torch.Tensor)):
+        if is_of(value, (nn.Module, torch.Tensor)):
             yield name, value
         elif depth:
-            pending += [(name, item, depth - 1) for item in items_of(value)]
-            pending += [(f"{name}.{key}", item, depth - 1) for key, item in [*_attributes(value).items()]]
-
-
-def _attributes(value: Any) -> Mapping[str, Any]:
-    with contextlib.suppress(AttributeError):
-        found = object.__getattribute__(value, "__dict__")  # getattr() may run the script's code.
-        return found if type(found) is dict else {}
-    return {}
+            pending += [(name, item, depth - 1) for _, item in few_items(value)]
+            pending += [(f"{name}.{key}", item, depth - 1) for key, item in attributes_of(value).items()]
 
 
 def _tensors(modules: Iterable[nn.Module], without: set[int]) -> Iterator[torch.Tensor]:
@@ -125,6 +94,5 @@ def _address(tensor: torch.Tensor) -> int:
 
 def _checksum(tensor: torch.Tensor) -> str:
     with contextlib.suppress(RuntimeError, ValueError, TypeError):  # Lazy, meta, sparse or quantized.
-        part = local_of(tensor).detach().reshape(-1)
-        return repr(part[:: max(1, part.numel() // SAMPLE) | 1].cpu().double().sum().item())
+        return repr(sample(local_of(tensor).detach().reshape(-1), SAMPLE).cpu().double().sum().item())
     return ""

@@ -13,9 +13,10 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-import xxhash
 
+from ..state.digest import hash_of, host_bytes, sample_with_ends
 from ..state.dtensor import local_of
+from ..state.inspection import all_items, is_of
 
 SAMPLE_ELEMENTS: Final = 4096
 _NUMBERS: Final = (type(None), bool, int, float, complex)
@@ -23,17 +24,10 @@ _SEQUENCES: Final[tuple[Any, ...]] = (list, tuple, deque, set, frozenset)
 _BIT_GENERATORS: Final = (np.random.PCG64, np.random.PCG64DXSM, np.random.MT19937, np.random.Philox, np.random.SFC64)
 
 
-def is_of(value: Any, kinds: Any) -> bool:
-    """isinstance() that does not consult the `__class__` property of a proxy."""
-    return issubclass(type(value), kinds)
-
-
 def combined(parts: Iterable[Any]) -> str:
     """One digest of several strings or buffers."""
-    hasher = xxhash.xxh3_64()
-    for part in parts:
-        hasher.update(f"{len(part)}:{part}".encode(errors="surrogatepass") if isinstance(part, str) else part)
-    return f"#{hasher.hexdigest()}"
+    buffers = (f"{len(one)}:{one}".encode(errors="surrogatepass") if isinstance(one, str) else one for one in parts)
+    return f"#{hash_of(buffers):016x}"
 
 
 def plain_tensor(value: Any) -> torch.Tensor | None:
@@ -52,21 +46,9 @@ def plain_tensor(value: Any) -> torch.Tensor | None:
 def tensor_digest(tensor: torch.Tensor, *, sampled: bool = False) -> str:
     """Digest of the type, the shape and all bytes; with `sampled`, of some elements of a large tensor."""
     header = f"{tensor.dtype}{tuple(tensor.shape)}"
-    tensor = tensor.detach().resolve_conj().resolve_neg()
     if sampled and tensor.numel() > 3 * SAMPLE_ELEMENTS:
-        tensor = _take(tensor)
-    if not tensor.numel():
-        return combined([header])
-    flat = tensor.cpu().reshape(-1)
-    flat = flat if flat.stride() == (1,) else flat.clone(memory_format=torch.contiguous_format)
-    return combined([header, flat.view(torch.uint8).numpy()])
-
-
-def _take(tensor: torch.Tensor) -> torch.Tensor:
-    """Sampled elements, by slicing: it works for every type, and copies nothing of a contiguous tensor."""
-    flat = tensor.reshape(-1)
-    parts = (flat[:SAMPLE_ELEMENTS], flat[:: flat.numel() // SAMPLE_ELEMENTS], flat[-SAMPLE_ELEMENTS:])
-    return torch.cat([part.cpu() for part in parts])
+        tensor = torch.cat([part.cpu() for part in sample_with_ends(tensor.detach().reshape(-1), SAMPLE_ELEMENTS)])
+    return combined([header, host_bytes(tensor).numpy()] if tensor.numel() else [header])
 
 
 def _array_digest(value: Any) -> str:
@@ -75,8 +57,7 @@ def _array_digest(value: Any) -> str:
     if array.dtype.hasobject:
         return combined([header])
     if array.size > 3 * SAMPLE_ELEMENTS:
-        flat, stride = array.flat, array.size // SAMPLE_ELEMENTS
-        array = np.concatenate([flat[:SAMPLE_ELEMENTS], flat[::stride], flat[-SAMPLE_ELEMENTS:]])
+        array = np.concatenate(sample_with_ends(array.flat, SAMPLE_ELEMENTS))
     return combined([header, array.tobytes()])
 
 
@@ -133,5 +114,5 @@ def container_items(value: Any, limit: int) -> tuple[int, list[tuple[Any, Any]]]
     if length > limit and base is dict:
         pairs = dict.items(value)
         return length, [pair for end in (pairs, reversed(pairs)) for _, pair in zip(range(half), end, strict=False)]
-    items = list(dict.items(value)) if base is dict else list(enumerate(base.__iter__(value)))
+    items = list(all_items(value, kinds=(base,)))
     return length, items if length <= limit else items[:half] + items[-half:]

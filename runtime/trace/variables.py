@@ -13,7 +13,6 @@ import itertools
 import logging
 import sys
 import sysconfig
-import traceback
 import types
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
@@ -24,8 +23,9 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from holdfast.proto.trace import Variable, VariableKind
 
+from ..state.inspection import is_of, locals_of, script_frames
 from ..state.owner import Entry
-from .values import combined, container_items, generator_digest, is_of, plain_tensor, simple_digest
+from .values import combined, container_items, generator_digest, plain_tensor, simple_digest
 
 log = logging.getLogger(__name__)
 DEPTH: Final = 4
@@ -54,21 +54,12 @@ def script_variables(entries: Sequence[Entry]) -> dict[str, Variable]:
 def _scopes() -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the scopes outermost first, so that an object gets the same name wherever in the loop the search runs."""
     yield "", dict(vars(sys.modules["__main__"]))
-    for frame, _ in reversed(list(traceback.walk_stack(inspect.currentframe()))):
+    for frame in reversed(list(script_frames())):
         if frame.f_code.co_flags & inspect.CO_OPTIMIZED and _is_own(frame.f_globals.get("__name__")):
-            yield f"{frame.f_code.co_name}()", _locals(frame)
+            yield f"{frame.f_code.co_name}()", locals_of(frame)
     for name, module in sorted(sys.modules.copy().items()):
         if type(module) is types.ModuleType and name not in ("__main__", "__mp_main__") and _is_own(name):
             yield f"module {name}", dict(vars(module))
-
-
-def _locals(frame: types.FrameType) -> dict[str, Any]:
-    cache = frame.f_locals
-    found = dict(cache)
-    # Before Python 3.13 the frame retains this copy, and so a step's activations, unless it is cleared.
-    if type(cache) is dict and sys.getrefcount(cache) <= 3:
-        cache.clear()
-    return found
 
 
 def _is_own(name: object) -> bool:
@@ -120,7 +111,7 @@ def _children(value: Any) -> Children:
     kind = type(value)
     if kind is types.GeneratorType:
         frame = value.gi_frame
-        held = _locals(frame) if frame is not None and _is_own(frame.f_globals.get("__name__")) else {}
+        held = locals_of(frame) if frame is not None and _is_own(frame.f_globals.get("__name__")) else {}
     elif kind is types.FunctionType:
         held = {**_closure(value), **vars(value)} if _is_own(value.__module__) else {}
     elif issubclass(kind, type):

@@ -17,6 +17,7 @@ from holdfast.proto.errors import ConfigError
 
 from ...data.sampler import items_of, nested, of_torch
 from ...data.stream import CPU
+from ...state.inspection import CONTAINERS, all_items, attributes_of
 from .hugging_face import loses_samples
 from .rng_log import KINDS, of_process
 
@@ -169,14 +170,12 @@ def unseen(loader: DataLoader[Any], wrappers: Sequence[Any] = ()) -> str:
 
 def _parts(thing: Any) -> list[tuple[str, Any]]:
     """(".attribute" or "[key]", value) for each part. Does not call __getattr__, and skips large containers."""
-    if type(thing) in (list, tuple, dict):
-        items = thing.items() if type(thing) is dict else enumerate(thing)
-        return [(f"[{key!r}]", value) for key, value in items] if len(thing) <= ITEMS_MOST else []
+    if type(thing) in CONTAINERS:
+        return [(f"[{key!r}]", value) for key, value in all_items(thing, ITEMS_MOST)]
     if isinstance(thing, MethodType):
         return [("", thing.__self__)]
     found = {"args": thing.args, "keywords": thing.keywords, "func": thing.func} if type(thing) is partial else {}
-    with suppress(AttributeError):
-        found |= {} if isinstance(thing, (type, ModuleType)) else object.__getattribute__(thing, "__dict__")
+    found |= {} if isinstance(thing, (type, ModuleType)) else attributes_of(thing)
     return [(f".{name}", value) for name, value in found.items()]
 
 

@@ -20,8 +20,9 @@ from torch.optim import Optimizer
 from holdfast.proto.errors import ConfigError
 
 from ... import torch_compat
+from ...state.digest import MIN_SAMPLES, sample
 from ...state.dtensor import local_of
-from ..snapshot.fingerprints import MIN_SAMPLES, sample
+from ...state.inspection import CONTAINERS, few_items
 from ..state.adapters import Implicit, bare, parameters_of, trained_bytes
 from ..state.labels import labelled
 from ..state.values import GENERATORS, Packer, Unpacker, has_state, is_empty, is_storable
@@ -29,8 +30,6 @@ from ..state.values import GENERATORS, Packer, Unpacker, has_state, is_empty, is
 log = logging.getLogger(__name__)
 
 SMALL_BYTES: Final = 16 << 20
-WIDE: Final = 32
-"""A longer list or dictionary is assumed to be data, and is not searched."""
 Extra = Mapping[str, Any] | Sequence[Any]
 
 
@@ -143,10 +142,8 @@ def _packed(name: str, thing: Any) -> Any:
 
 def _attributes(label: str, owner: Any) -> Iterator[tuple[str, Any]]:
     for name, value in vars(owner).items():
-        if type(value) in (list, tuple, dict):
-            items: Iterable[tuple[Any, Any]] = value.items() if type(value) is dict else enumerate(value)
-            if len(value) <= WIDE:
-                yield from ((f"{label} {name}[{key}]", item) for key, item in items if _is_stateful(item))
+        if type(value) in CONTAINERS:
+            yield from ((f"{label} {name}[{key}]", item) for key, item in few_items(value) if _is_stateful(item))
         elif _is_stateful(value):
             yield f"{label} {name}", value
 

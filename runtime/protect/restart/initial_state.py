@@ -11,14 +11,12 @@ import os
 from pathlib import Path
 
 import torch
-import xxhash
 
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto import env
 
 from ... import torch_compat
-from ...state.tensor_views import bytes_of
-from ..snapshot.fingerprints import MIN_SAMPLES, sample
+from ...state.digest import MIN_SAMPLES, hash_of, host_bytes, sample
 from ..state.script_state import ScriptState
 
 
@@ -32,13 +30,12 @@ class InitialState:
 
     def publish(self, *, expected: bool) -> bool:
         """Leave the digest for later processes. With `expected`, return whether it equals the one that is there."""
-        path, hasher = Path(os.environ[env.SETUP_RECORDS], f"initial-{os.environ['RANK']}"), xxhash.xxh3_64()
-        for tensor in self._tensors.values():
-            hasher.update(bytes_of(sample(tensor, MIN_SAMPLES).clone(memory_format=torch.contiguous_format)))
+        path = Path(os.environ[env.SETUP_RECORDS], f"initial-{os.environ['RANK']}")
+        found = hash_of(host_bytes(sample(one, MIN_SAMPLES)).numpy() for one in self._tensors.values()).to_bytes(8)
         with contextlib.suppress(OSError):
             if expected:
-                return path.read_bytes() == hasher.digest()
-            path.write_bytes(hasher.digest())
+                return path.read_bytes() == found
+            path.write_bytes(found)
         return not expected
 
     def _load(self, state: ScriptState) -> None:

@@ -17,11 +17,12 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-import xxhash
 
 from holdfast.proto.fingerprint import BATCH, BUFFERS, GENERATORS, OPTIMIZER_SETTINGS, OPTIMIZER_STATE, WEIGHTS
 
 from ...device.backend import Device
+from ...state.digest import MIN_SAMPLES, hash_of, sample, sample_by_index, windows
+from ...state.inspection import Items, all_items, instances_in, is_of
 from ...state.owner import Entry
 from ...state.tensor_views import DTYPES, bytes_of
 
@@ -29,7 +30,6 @@ WINDOWS: Final = 256
 """The weights and optimizer state are sampled in this many contiguous windows, at least one per tensor. torch.cat()
 copies contiguous views with one kernel, but strided ones one by one.
 """
-MIN_SAMPLES: Final = 64
 SMALL_BYTES: Final = 8192
 """Other tensors up to this size are read completely. The state of a random generator is smaller."""
 BATCH_TENSORS: Final = 8
@@ -38,26 +38,6 @@ _UNCOMPARED: Final = ("user.trainer.", "user.run.data", "user.run.turn")
 """A framework's logged metrics may be timings, and a loader may describe the same position in several ways."""
 
 Samples = dict[str, list[torch.Tensor]]
-
-
-def sample(tensor: torch.Tensor, count: int) -> torch.Tensor:
-    """A one-dimensional view of about `count` evenly spaced elements, or of all elements of a smaller tensor."""
-    if not tensor.is_contiguous():
-        tensor = tensor.permute(*sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
-        while not tensor.is_contiguous():
-            tensor = tensor[0]
-    size = tensor.numel()
-    stride = size // count | 1  # An odd stride does not stay in one column of a matrix with 2**n columns.
-    return tensor.as_strided((-(-size // stride),), (stride,))
-
-
-def windows(tensor: torch.Tensor, count: int) -> list[torch.Tensor]:
-    """`count` evenly spaced views of MIN_SAMPLES elements each, or one view of all elements of a smaller tensor."""
-    flat = sample(tensor, tensor.numel() + 1)
-    if len(flat) <= count * MIN_SAMPLES:
-        return [flat]
-    starts = ((2 * number + 1) * (len(flat) - MIN_SAMPLES) // (2 * count) for number in range(count))
-    return [flat[start : start + MIN_SAMPLES] for start in starts]
 
 
 def part_of(entry: Entry) -> str:
@@ -109,10 +89,10 @@ class Fingerprinter:
         named = [(part, entry) for entry in others if (part := part_of(entry))]
         for part, entry in sorted(named, key=lambda one: one[1].name):
             tensor = entry.tensor
-            parts[part].append(_by_index(tensor, SMALL_BYTES if tensor.nbytes <= SMALL_BYTES else MIN_SAMPLES))
+            parts[part].append(sample_by_index(tensor, SMALL_BYTES if tensor.nbytes <= SMALL_BYTES else MIN_SAMPLES))
         gathered = {part: _gather(views) for part, views in parts.items() if views}
         settings = [sorted(item for item in group.items() if isinstance(item[1], float)) for group in groups]
-        known = {OPTIMIZER_SETTINGS: xxhash.xxh3_64_intdigest(repr(settings).encode())}
+        known = {OPTIMIZER_SETTINGS: hash_of([repr(settings).encode()])}
         mark = self._device.mark()
         return lambda: known | {part: self._digest(tensors, mark) for part, tensors in gathered.items()}
 
@@ -120,17 +100,7 @@ class Fingerprinter:
         if mark is not None:
             sources, tensors = tensors, [torch.empty(one.shape, dtype=one.dtype, device="cpu") for one in tensors]
             self._device.copy_to_host(tensors, sources, mark)
-        hasher = xxhash.xxh3_64()
-        for tensor in tensors:
-            hasher.update(bytes_of(tensor.cpu()))
-        return hasher.intdigest()
-
-
-def _by_index(tensor: torch.Tensor, count: int) -> torch.Tensor:
-    """Like sample(), but independent of the memory layout, which may change when an object is restored."""
-    if tensor.is_contiguous():
-        return sample(tensor, count)
-    return tensor.take(torch.arange(0, tensor.numel(), tensor.numel() // count | 1, device=tensor.device))
+        return hash_of(bytes_of(tensor.cpu()) for tensor in tensors)
 
 
 def _views(state: Sequence[Entry]) -> Samples:
@@ -150,22 +120,18 @@ def _gather(views: list[torch.Tensor]) -> list[torch.Tensor]:
         return [torch.cat(group) for group in alike.values()]
 
 
-def _tensors(batch: Any, depth: int = 3) -> Iterator[torch.Tensor]:
+def _tensors(batch: Any) -> Iterator[torch.Tensor]:
     """The plain tensors and numeric arrays at the beginning of a batch."""
-    if type(batch) is np.ndarray and batch.dtype.kind in "biuf":
-        yield torch.from_numpy(np.frombuffer(batch.flat[: 4 * MIN_SAMPLES].tobytes(), np.uint8).copy())
-    elif type(batch) is torch.Tensor:
-        if batch.layout is torch.strided and batch.dtype in DTYPES and not (batch.is_nested or batch.is_meta):
-            yield batch.detach()
-    elif depth:
-        for item in islice(_items(batch), BATCH_TENSORS):
-            yield from _tensors(item, depth - 1)
+    for one in instances_in([("", batch)], (torch.Tensor, np.ndarray), 3, _first_items):
+        if type(one) is np.ndarray and one.dtype.kind in "biuf":
+            yield torch.from_numpy(np.frombuffer(one.flat[: 4 * MIN_SAMPLES].tobytes(), np.uint8).copy())
+        elif type(one) is torch.Tensor and one.dtype in DTYPES:
+            is_dense = one.layout is torch.strided and not one.is_nested
+            if is_dense and not one.is_meta:
+                yield one.detach()
 
 
-def _items(container: Any) -> Iterator[Any]:
-    """Iterate with the methods of the built-in base class, because those of a subclass may compute or raise."""
+def _first_items(container: Any) -> Items:
     container = container.data if isinstance(container, UserDict) else container
-    if isinstance(container, dict):
-        yield from (item for _, item in sorted(dict.items(container), key=lambda pair: str(pair[0])))
-    elif isinstance(container, (list, tuple)):
-        yield from list.__iter__(container) if isinstance(container, list) else tuple.__iter__(container)
+    items = all_items(container)
+    return islice(sorted(items, key=lambda pair: str(pair[0])) if is_of(container, dict) else items, BATCH_TENSORS)

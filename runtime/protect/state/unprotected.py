@@ -25,7 +25,7 @@ from torch.utils.hooks import RemovableHandle
 
 from ...data.sampler import nested
 from ...layers.tied_weights import living
-from ...state.forgotten import items_of, script_variables
+from ...state.inspection import few_items, instances_in, locals_of, script_frames
 from ...state.optimizer import local_optimizer
 from .adapters import bare, members_of
 
@@ -93,14 +93,13 @@ def _loaders(kept: set[int], batches: Any) -> WeakKeyDictionary[Any, int]:
 
 def _variables() -> Variables:
     """The storages of the tensors in the callers' variables, with the variables' names."""
-    return Variables({one: name for name, value in script_variables() for one in _storages(value)})
+    variables = (pair for frame in script_frames() for pair in locals_of(frame).items())
+    return Variables({one: name for name, value in variables for one in _storages(value)})
 
 
-def _storages(value: Any, depth: int = 4) -> Iterator[torch.UntypedStorage]:
-    if type(value) is torch.Tensor and torch._C._has_storage(value):
-        yield value.untyped_storage()
-    for item in items_of(value) if depth else ():
-        yield from _storages(item, depth - 1)
+def _storages(value: Any) -> Iterator[torch.UntypedStorage]:
+    tensors = instances_in([("", value)], torch.Tensor, 4, few_items)
+    return (one.untyped_storage() for one in tensors if type(one) is torch.Tensor and torch._C._has_storage(one))
 
 
 def _is_eager(thing: Any) -> bool:

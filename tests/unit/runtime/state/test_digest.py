@@ -5,7 +5,7 @@ from collections import UserDict
 import numpy as np
 import torch
 
-from holdfast.runtime.data.digest import digest
+from holdfast.runtime.state.digest import digest
 
 
 def batches():
@@ -42,3 +42,8 @@ def test_batch_digests_equal_those_in_existing_checkpoints():
         "read-only array": 1549120808645719,
         "opaque": 2330848408014769,
     }
+
+
+def test_a_column_of_a_batch_with_one_sample_has_a_digest():
+    """torch calls it contiguous although its stride is not 1."""
+    assert digest(torch.arange(4).view(1, 4)[:, 2]) == digest(torch.tensor([2]))

@@ -22,7 +22,8 @@ from holdfast.proto.messages import (
     StopJob,
 )
 from holdfast.runtime.device.backend import CpuDevice
-from holdfast.runtime.protect.snapshot.fingerprints import Fingerprinter, sample
+from holdfast.runtime.protect.snapshot.fingerprints import Fingerprinter
+from holdfast.runtime.state.digest import sample
 from holdfast.runtime.state.owner import Entry
 
 RANKS = (0, 1)

@@ -1,0 +1,72 @@
+"""Reads a script's containers, objects and stack frames without running any of its code.
+
+Containers are read with the methods of their built-in base class, because those of a subclass may shuffle, import or
+raise. torch's pytree does not serve here: it has no bounds, skips subclasses, and calls registered functions.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import traceback
+from collections.abc import Callable, Iterable, Iterator
+from types import FrameType
+from typing import Any, Final
+
+WIDE: Final = 32
+"""A longer container is assumed to be a dataset or a log, and is not searched."""
+CONTAINERS: Final[tuple[Any, ...]] = (dict, list, tuple)
+Items = Iterable[tuple[Any, Any]]
+
+
+def is_of(value: Any, kinds: Any) -> bool:
+    """isinstance() that does not consult the `__class__` property of a proxy."""
+    return issubclass(type(value), kinds)
+
+
+def all_items(value: Any, longest: int = sys.maxsize, kinds: tuple[Any, ...] = CONTAINERS) -> Items:
+    """The (key or index, item) pairs of a container. Empty if it is longer than `longest`, or of none of `kinds`."""
+    for kind in kinds:
+        if is_of(value, kind) and kind.__len__(value) <= longest:
+            return dict.items(value) if kind is dict else enumerate(kind.__iter__(value))
+    return ()
+
+
+def few_items(value: Any) -> Items:
+    """A copy of all_items() for a small container, which another thread may be changing."""
+    return list(all_items(value, WIDE))
+
+
+def instances_in(items: Items, kinds: Any, depth: int, expand: Callable[[Any], Items]) -> Iterator[Any]:
+    """Yield the items that are of `kinds`, in order. Other items are expanded, down to `depth` levels."""
+    for _, item in items:
+        if issubclass(type(item), kinds):
+            yield item
+        elif depth and type(item) not in (int, float, str):
+            yield from instances_in(expand(item), kinds, depth - 1, expand)
+
+
+def attributes_of(value: Any) -> dict[str, Any]:
+    """A copy of an instance's dictionary. Unlike vars(), it calls no __getattr__()."""
+    try:
+        return dict(all_items(object.__getattribute__(value, "__dict__")))
+    except AttributeError:
+        return {}
+
+
+def script_frames() -> Iterator[FrameType]:
+    """The frames of the callers outside Holdfast, innermost first."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        if not str(frame.f_globals.get("__name__")).startswith("holdfast."):
+            yield frame
+
+
+def locals_of(frame: FrameType) -> dict[str, Any]:
+    """A copy of the frame's variables."""
+    cache = frame.f_locals
+    found = dict(cache)
+    # Before Python 3.13 the frame caches a copy of its locals, and so a step's activations. Clear that copy, unless the
+    # script also holds it through locals().
+    if type(cache) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED and sys.getrefcount(cache) <= 3:
+        cache.clear()
+    return found
