@@ -58,10 +58,10 @@ class Loaded(NamedTuple):
 class SampleReader:
     """The dataset that torch's DataLoader sees. Its keys are tasks."""
 
-    def __init__(self, dataset: Any, collate: Callable[[Any], Any], seed: int, *, whole: bool = False) -> None:
-        """With `whole`, the dataset returns complete batches, and is indexed once with all of a task's indices."""
+    def __init__(self, dataset: Any, collate: Callable[[Any], Any], seed: int, *, batched: bool = False) -> None:
+        """With `batched`, the dataset returns complete batches, and is indexed once with all of a task's indices."""
         self.dataset = dataset
-        self._whole = whole
+        self._batched = batched
         self._collate = collate
         self._seed = seed
 
@@ -77,7 +77,7 @@ class SampleReader:
 
     def read(self, indices: Any) -> Any:
         """The collated samples."""
-        if self._whole:
+        if self._batched:
             return self._collate(self.dataset[indices])
         if callable(several := getattr(self.dataset, "__getitems__", None)):
             return self._collate(several(indices))

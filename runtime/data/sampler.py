@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader, DistributedSampler, SequentialSampler
 from holdfast.proto.errors import ConfigError
 
 from ..device import rng
-from .rebatching import RestOfEpoch
+from .loaders import items_of, nested, of_torch, set_epoch
 from .stream import Steps
 
 _SHUFFLE, _DRAWN = 0xDA7A, 0xD4A3
@@ -81,28 +81,6 @@ class Counted:
 
     def reload(self, step: int) -> None:
         """Nothing to load."""
-
-
-def items_of(loader: Any) -> Any:
-    """The source of a loader's or sampler's items: its batch sampler, else its sampler, else None."""
-    batches = getattr(loader, "batch_sampler", None)
-    return getattr(loader, "sampler", None) if batches is None else batches
-
-
-def nested(loader: Any) -> list[Any]:
-    """A loader or sampler, followed by the chain of samplers that it reads from."""
-    found = []
-    while loader is not None:
-        found.append(loader)
-        loader = items_of(loader)
-    return found
-
-
-def of_torch(sampler: Any) -> bool:
-    """Whether a sampler draws only from the generator passed to it, as torch's own samplers and plain lists do."""
-    return type(sampler) in (list, tuple, range, RestOfEpoch) or type(sampler).__module__.startswith(
-        ("torch.utils.data", "torchdata.")
-    )
 
 
 class Shuffler:
@@ -165,8 +143,7 @@ def epoch_of(
     own: Any = nullcontext if all(map(of_torch, samplers)) else rng.Private(seeds)
     with shuffler, own():
         for one in samplers:
-            if callable(set_epoch := getattr(one, "set_epoch", None)):
-                set_epoch(epoch)
+            set_epoch(one, epoch)
         items = iter(sampler)
         deque(islice(items, skip), maxlen=0)
     while True:

@@ -11,18 +11,23 @@ recomputed after a failure has the same microbatches, or the recovery is reporte
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from typing import Any, Protocol
 
-from torch.utils.data import DataLoader, IterableDataset, default_collate
+from torch.utils.data import DataLoader, default_collate
 
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.planning.plan import Path, Plan
 
 from .dataset import DatasetSource, SampleReader
+from .hugging_face import loses_samples
+from .loaders import has_state, is_map_style
 from .microbatch import Batch, copied, pair, stacked
 from .sampler import Counted, order_of
 from .stream import Position, Steps
+
+log = logging.getLogger(__name__)
 
 
 class DataSource(Protocol):
@@ -134,12 +139,17 @@ def make_source(
     """
     wanted = dict.fromkeys(range(microbatches), 2) if wanted is None else wanted
     size = microbatch_size
-    if isinstance(data, DataLoader) and not isinstance(data.dataset, IterableDataset) and not _positioned(data):
+    if is_map_style(data) and not _positioned(data):
         collate = stacked if data.collate_fn is default_collate else data.collate_fn
-        reader = SampleReader(data.dataset, collate, seed, whole=data.batch_sampler is None)
+        reader = SampleReader(data.dataset, collate, seed, batched=data.batch_sampler is None)
         order = order_of(data, size=size, count=microbatches, seed=seed)
         return DatasetSource(reader, order, wanted=wanted, loader=data, once=once)
-    if hasattr(data, "state_dict") and hasattr(data, "load_state_dict") and hasattr(data, "__iter__"):
+    if has_state(data) and hasattr(data, "__iter__"):
+        if not once and loses_samples(data):
+            log.warning(
+                "the state of this Hugging Face stream may omit samples in its shuffle buffer, map() or filter(), so "
+                "the data may change when all ranks restart: use a map-style dataset to resume exactly"
+            )
         return StreamSource(data, microbatches=microbatches, seed=seed)
     if isinstance(data, DataLoader):
         raise ConfigError(

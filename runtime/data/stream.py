@@ -26,8 +26,10 @@ from holdfast.proto.inputs.limits import NESTING
 from ..device import rng
 from ..state.digest import digest
 from ..state.inspection import all_items, instances_in
+from .hugging_face import forget_loaded_state
 
 CPU: Final = torch.device("cpu")
+END: Final = object()
 KEPT_BYTES_MAX: Final = 1 << 28
 """Items of older steps are dropped beyond this size. Rolling back to those steps rewinds the stream itself."""
 _EPOCH, _STEP = 0xE90C, 0x57E9
@@ -90,6 +92,7 @@ class Steps:
         self._read: dict[int, _Read] = {}
         self._expected: list[int] = []
         self._lost = False
+        self._resuming = False  # Whether a position was loaded, and nothing was read since.
 
     def read(self, step: int) -> list[Any]:
         """The items of `step`. Reads the stream up to that step."""
@@ -125,15 +128,17 @@ class Steps:
 
     def _next(self) -> Any:
         assert self._iterator is not None
-        try:
-            return next(self._iterator)
-        except StopIteration:
+        item = next(self._iterator, END)
+        if self._resuming:
+            self._resuming = False
+            forget_loaded_state(self._stream)
+        if item is END:
             self._epoch += 1
             self._begin_epoch()
-        try:
-            return next(self._iterator)
-        except StopIteration:
-            raise ConfigError(f"{self._what} yields no items, even at the start of an epoch") from None
+            item = next(self._iterator, END)
+        if item is END:
+            raise ConfigError(f"{self._what} yields no items, even at the start of an epoch")
+        return item
 
     def _prune(self) -> None:
         room = KEPT_BYTES_MAX
@@ -181,6 +186,7 @@ class Steps:
             )
         self._given = {"stream": state["stream"], "epoch": state["epoch"]}
         self._stream.load_state_dict(copy.deepcopy(state["stream"]))
+        self._resuming = True
         self._iterator, self._epoch, self._newest, self._begun = None, state["epoch"], step, True
         self._read, self._expected, self._lost = {}, state["next"], False
 

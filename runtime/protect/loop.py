@@ -31,6 +31,7 @@ from holdfast.proto.messages import Form, Join, Keep, Participant, Restored, Sou
 
 from .. import startup
 from ..comm.group import Group
+from ..data.stream import END
 from ..device import rng
 from ..device.backend import device_of
 from ..device.determinism import is_repeatable
@@ -42,7 +43,6 @@ from ..state.reserved_memory import release_reserved
 from ..trace.writer import Tracer
 from .data.epoch_loader import Epochs
 from .data.loader import Batches
-from .data.map_style import END
 from .data.worker_seeds import OtherLoaders
 from .frameworks.automatic import refuse_unless_supported
 from .guard.guard import Guard

@@ -17,12 +17,11 @@ from holdfast.ckpt.deprecated import install_aliases
 from holdfast.proto.compat import features
 from holdfast.proto.compat.framework_tables import ACCELERATE
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.data.stream import CPU
+from holdfast.runtime.data.stream import CPU, END
 from holdfast.runtime.device import rng
 from holdfast.runtime.protect.api import Protected, handle_for
 from holdfast.runtime.protect.data.dispatched import Dispatched
 from holdfast.runtime.protect.data.epoch_loader import Epochs
-from holdfast.runtime.protect.data.map_style import END
 from holdfast.runtime.protect.frameworks.automatic import refuse_unless_supported
 from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.snapshot.checkpointing import CheckpointRequest

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from torch.utils.data import DataLoader, DistributedSampler
 
+from holdfast.runtime.data.source import make_source
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import Batches
 
@@ -67,6 +68,23 @@ def test_a_loaded_state_does_not_shorten_later_epochs_if_nobody_calls_set_epoch(
     assert [batch["x"].tolist() for batch in second] == batches[3:]
     second.begin(1)
     assert [batch["x"].tolist() for batch in second] == batches
+
+
+@pytest.mark.parametrize("stateful", [False, True])
+@pytest.mark.parametrize("step", [3, 7])
+def test_a_loaded_state_does_not_shorten_a_trainers_later_epochs(step: int, stateful: bool, tmp_path: Path) -> None:
+    wrap = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader if stateful else lambda data: data
+    streams = [wrap(stream("generator", tmp_path)) for _ in range(2)]
+    unbroken, resumed = (make_source(one, microbatch_size=1, microbatches=3, seed=0).position for one in streams)
+    expected = [unbroken.read(later) for later in range(step + 1, 20)]
+    resumed.load_state(step, unbroken.state(step))
+    assert [resumed.read(later) for later in range(step + 1, 20)] == expected
+
+
+@pytest.mark.parametrize(("stage", "warns"), [("none", False), ("shuffle", True)])
+def test_a_trainer_warns_of_a_stream_that_loses_samples(stage: str, warns: bool, tmp_path: Path, caplog: Any) -> None:
+    make_source(STAGES[stage](stream("generator", tmp_path)), microbatch_size=1, microbatches=3, seed=0)
+    assert ("may omit samples" in caplog.text) == warns
 
 
 def test_fabrics_loader_resumes_with_the_order_of_its_epoch() -> None:

@@ -1,4 +1,4 @@
-"""Inspects a user's loader without reading from it."""
+"""Decides how protect() can resume a user's loader, and whether that is exact. Nothing here reads from it."""
 
 from __future__ import annotations
 
@@ -7,23 +7,28 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
-from types import MethodType, ModuleType
 from typing import Any, Final
 
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from holdfast.proto.errors import ConfigError
 
-from ...data.sampler import items_of, nested, of_torch
+from ...data.hugging_face import loses_samples
+from ...data.loaders import (
+    has_state,
+    is_map_style,
+    is_plain_loader,
+    items_of,
+    layers,
+    name_of,
+    nested,
+    of_torch,
+    parts_of,
+)
 from ...data.stream import CPU
-from ...state.inspection import CONTAINERS, all_items, attributes_of
-from .hugging_face import loses_samples
 from .rng_log import KINDS, of_process
 
-LOOKED_AT_MOST: Final = 5000
-ITEMS_MOST: Final = 64
-WRAPPERS_MAX: Final = 4
+OBJECTS_MAX: Final = 5000
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,31 +42,12 @@ class DataDoubt:
     one sample in a thousand."""
 
 
-def layers(loader: Any) -> list[Any]:
-    """`loader` and the wrappers inside it, down to their single DataLoader. Just `loader` if there is no such chain."""
-    is_accelerates = "base_dataloader" in getattr(loader, "__dict__", {})  # It claims to be a DataLoader.
-    if type(loader) in (list, tuple, range) or (isinstance(loader, DataLoader) and not is_accelerates):
-        return [loader]
-    seen, paths = {id(loader)}, [[loader]]
-    for _ in range(WRAPPERS_MAX):
-        paths = [[*path, part] for path in paths for _, part in _parts(path[-1]) if _may_wrap(part)]
-        paths = list({id(path[-1]): path for path in paths if id(path[-1]) not in seen}.values())
-        seen.update(id(path[-1]) for path in paths)
-        if found := [path for path in paths if issubclass(type(path[-1]), DataLoader)]:
-            return found[0] if len(found) == 1 else [loader]
-    return [loader]
-
-
-def _may_wrap(thing: Any) -> bool:
-    return hasattr(type(thing), "__iter__") and not isinstance(thing, (str, bytes))
-
-
 def epoch_receivers(loader: Any) -> list[Any]:
     """The wrappers, samplers and datasets that have set_epoch(), each once."""
     found = [one for layer in layers(loader) for one in (*nested(layer), getattr(layer, "dataset", None))]
     found += [_FabricEpoch(one) for one in layers(loader) if is_fabrics(one, "_FabricDataLoader")]
     # A wrapper such as DeepSpeed's creates its DataLoader only when it is read, but holds the sampler from the start.
-    found += [part for _, part in _parts(loader) if isinstance(part, Sampler)]
+    found += [part for _, part in parts_of(loader) if isinstance(part, Sampler)]
     return list({id(one): one for one in found if callable(getattr(one, "set_epoch", None))}.values())
 
 
@@ -84,7 +70,7 @@ def own_generators(loader: Any) -> dict[str, Any]:
     """The random generators that are attributes of the loader, its wrappers or its samplers, each once, by name."""
     found, seen = {}, set(map(id, of_process(CPU).values()))
     for number, holder in enumerate(one for layer in layers(loader) for one in nested(layer)):
-        for name, value in _parts(holder):
+        for name, value in parts_of(holder):
             if isinstance(value, KINDS) and not isinstance(value, random.SystemRandom) and id(value) not in seen:
                 seen.add(id(value))
                 found[f"{number}{name}"] = value
@@ -95,16 +81,6 @@ def has_history(loader: DataLoader[Any]) -> bool:
     """Whether the order may depend on earlier epochs: a custom sampler without set_epoch() may count them itself."""
     samplers = nested(items_of(loader))
     return not all(map(of_torch, samplers)) and not any(hasattr(one, "set_epoch") for one in samplers)
-
-
-def length_of(loader: Any) -> int | None:
-    """Its length, if it has one."""
-    if isinstance(loader, DataLoader) and isinstance(loader.dataset, IterableDataset):
-        return None  # After len(), torch warns if the dataset yields more than that estimate.
-    try:
-        return len(loader)
-    except (TypeError, NotImplementedError):
-        return None
 
 
 def check(loader: Any) -> None:
@@ -120,83 +96,41 @@ def check(loader: Any) -> None:
             )
 
 
-def name_of(value: Any) -> str:
-    """The name of the value's class."""
-    return type(value).__qualname__
-
-
-def is_plain_loader(loader: Any) -> bool:
-    """Whether it iterates exactly as torch's DataLoader does, without a subclass's overrides."""
-    names = ("__iter__", "_get_iterator", "_index_sampler", "_auto_collation")
-    return isinstance(loader, DataLoader) and all(getattr(type(loader), n) is getattr(DataLoader, n) for n in names)
-
-
-def has_state(thing: Any) -> bool:
-    """Whether it has state_dict() and load_state_dict()."""
-    return callable(getattr(thing, "state_dict", None)) and callable(getattr(thing, "load_state_dict", None))
-
-
 def has_indices(loader: Any) -> bool:
     """Whether the samples of each batch are known without loading it."""
-    return is_plain_loader(loader) and not isinstance(loader.dataset, IterableDataset) and not has_state(loader)
-
-
-def set_epoch(thing: Any, epoch: int) -> None:
-    """Call its set_epoch(), if it has one."""
-    if callable(method := getattr(thing, "set_epoch", None)):
-        method(epoch)
+    return is_plain_loader(loader) and is_map_style(loader) and not has_state(loader)
 
 
 def unseen(loader: DataLoader[Any], wrappers: Sequence[Any] = ()) -> str:
     """Describe an unprotected random generator in the dataset, its transforms, the collator or a wrapper; or ""."""
     resets, collator = "is a random generator that is not protected, and resets at a restart", loader.collate_fn
-    if (named := dict(_parts(collator))).get(".seed") is not None and named.get(".generator", "") is None:
+    if (named := dict(parts_of(collator))).get(".seed") is not None and named.get(".generator", "") is None:
         return f"{name_of(collator)}.generator {resets}"  # The collators of transformers create it lazily.
     kept = [*of_process(CPU).values(), *own_generators(loader).values(), *nested(loader)]
-    roots = [(name_of(one) + name, part) for one in wrappers for name, part in _parts(one)]
+    roots = [(name_of(one) + name, part) for one in wrappers for name, part in parts_of(one)]
     seen, queue = set(map(id, kept)), deque[tuple[str, Any]]([("", loader.dataset), ("", collator), *roots])
     seen.update(map(id, wrappers))
     seen.update(id(one) for wrapper in wrappers for one in own_generators(wrapper).values())
-    while queue and len(seen) < LOOKED_AT_MOST:
+    while queue and len(seen) < OBJECTS_MAX:
         name, thing = queue.popleft()
         if id(thing) not in seen:
             seen.add(id(thing))
             if isinstance(thing, KINDS):
                 return f"{name} {resets}"
             owner = name if type(thing) in (list, tuple, dict) else name_of(thing)
-            queue += ((owner + key, value) for key, value in _parts(thing))
+            queue += ((owner + key, value) for key, value in parts_of(thing))
     return ""
-
-
-def _parts(thing: Any) -> list[tuple[str, Any]]:
-    """(".attribute" or "[key]", value) for each part. Does not call __getattr__, and skips large containers."""
-    if type(thing) in CONTAINERS:
-        return [(f"[{key!r}]", value) for key, value in all_items(thing, ITEMS_MOST)]
-    if isinstance(thing, MethodType):
-        return [("", thing.__self__)]
-    found = {"args": thing.args, "keywords": thing.keywords, "func": thing.func} if type(thing) is partial else {}
-    found |= {} if isinstance(thing, (type, ModuleType)) else attributes_of(thing)
-    return [(f".{name}", value) for name, value in found.items()]
 
 
 def keeper_of(loader: Any) -> Any:
     """The object whose state_dict() has the loader's position: the loader, its streamed dataset, or None."""
-    if any(loses_samples(one) for one in iterables_in(loader)):
+    if loses_samples(loader):
         return None
     # Accelerate's loaders have both methods, which work if the loader that they wrap has them.
     if has_state(getattr(loader, "base_dataloader", loader)):
         return loader
     streams = is_plain_loader(loader) and loader.num_workers == 0 and has_state(loader.dataset)
     return loader.dataset if streams else None
-
-
-def iterables_in(loader: Any) -> list[Any]:
-    """The loader and its dataset, and the iterables that they hold in attributes."""
-    found = level = [loader]
-    for _ in range(WRAPPERS_MAX):
-        level = list({id(part): part for one in level for _, part in _parts(one) if _may_wrap(part)}.values())
-        found = found + level
-    return found
 
 
 def unsure(loader: Any, keeper: Any) -> DataDoubt:

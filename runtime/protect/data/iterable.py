@@ -14,28 +14,17 @@ from itertools import chain, count
 from typing import Any, Final
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import ConfigError
 
 from ... import torch_compat
-from ...data.sampler import items_of, nested, of_torch
-from .hugging_face import forget_loaded_state
-from .introspection import (
-    DataDoubt,
-    has_history,
-    has_indices,
-    iterables_in,
-    keeper_of,
-    layers,
-    length_of,
-    name_of,
-    own_generators,
-    unseen,
-    unsure,
-)
-from .map_style import END, Around, StandIn
+from ...data.hugging_face import forget_loaded_state
+from ...data.loaders import is_map_style, items_of, layers, length_of, name_of, nested, of_torch
+from ...data.stream import END
+from .introspection import DataDoubt, has_history, has_indices, keeper_of, own_generators, unseen, unsure
+from .map_style import Around, StandIn
 from .rng_log import OPENING, DrawLog, Generators, States, of_process
 from .worker_seeds import seeded_by, signature
 
@@ -78,7 +67,7 @@ class OwnPosition:
                 own = None if self.keeper is None else copy.deepcopy(self.keeper.state_dict())
                 batch = next(given, END)
                 if kept and not number:
-                    forget_loaded_state(iterables_in(self._loader))
+                    forget_loaded_state(self._loader)
                 if batch is END and kept and not number:  # The saved state was still at the end of the previous epoch.
                     batch = next(given := iter(self._loader), END)
             if batch is END:
@@ -111,7 +100,7 @@ class Streamed:
         self._log = DrawLog(Generators(of_process(device) | own_generators(loader)), name_of(loader))
         *self._wrappers, inner = layers(loader)
         self._inner: Any = inner if isinstance(inner, DataLoader) else None
-        self._indexed = self._inner is not None and not isinstance(inner.dataset, IterableDataset)
+        self._indexed = is_map_style(inner)
         # Persistent workers continue their random numbers over the epochs, so reading one epoch again is not enough.
         self._stand_in = StandIn(inner) if has_indices(inner) and inner.persistent_workers else None
         self._workers: tuple[int | None, dict[int, States]] = (None, {})

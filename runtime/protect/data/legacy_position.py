@@ -16,11 +16,12 @@ import numpy as np
 from torch.utils.data import get_worker_info
 
 from ...data.dataset import loading
-from ...data.sampler import Shuffler, epoch_of, items_of, nested, of_torch
+from ...data.loaders import items_of, nested, of_torch, set_epoch
+from ...data.sampler import Shuffler, epoch_of
 from ...data.stream import CPU
 from ...device import rng
 from ...device.backend import pinned_as
-from .introspection import DataDoubt, has_history, has_indices, set_epoch, unseen, unsure
+from .introspection import DataDoubt, has_history, has_indices, unseen, unsure
 from .iterable import NOT_KEPT, OwnPosition
 from .map_style import TaskReader
 
@@ -102,7 +103,7 @@ class Reseeded:
 
     def _loaded(self, tasks: Iterator[Any]) -> Iterator[Any]:
         loader = self._loader
-        reader = _SeededReader(loader.dataset, loader.collate_fn, 0, whole=loader.batch_sampler is None)
+        reader = _SeededReader(loader.dataset, loader.collate_fn, 0, batched=loader.batch_sampler is None)
         stand_in = loading(reader, loader, tasks, **pinned_as(loader))
         assert stand_in.generator is not None
         stand_in.generator.manual_seed(self._seeds[2])

@@ -18,24 +18,16 @@ import torch
 
 from holdfast.proto.errors import ConfigError
 
+from ...data.loaders import layers
 from ...data.rebatching import RestOfEpoch
-from ...data.stream import CPU
+from ...data.stream import CPU, END
 from ...recovery.foreign import SavedProgress
 from ...recovery.settings import ResumeReport
 from ..state import differences
-from .introspection import (
-    DataDoubt,
-    check,
-    epoch_receivers,
-    has_history,
-    has_indices,
-    keeper_of,
-    layers,
-    own_generators,
-)
+from .introspection import DataDoubt, check, epoch_receivers, has_history, has_indices, keeper_of, own_generators
 from .iterable import Streamed
 from .legacy_position import Reseeded, is_legacy
-from .map_style import END, Indexed, TaskReader
+from .map_style import Indexed, TaskReader
 from .position import LoaderLayout, Sharding, with_order_only
 from .rng_log import Generators
 

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from itertools import chain, count, islice
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import DataLoader, get_worker_info
@@ -21,16 +21,15 @@ from torch.utils.data import DataLoader, get_worker_info
 from holdfast.proto.errors import ConfigError
 
 from ...data.dataset import SampleReader, loading
-from ...data.sampler import items_of, nested, of_torch
-from ...data.stream import CPU
+from ...data.loaders import items_of, length_of, name_of, nested, of_torch, set_epoch
+from ...data.stream import CPU, END
 from ...device import rng
 from ...device.backend import pinned_as
 from ..state import differences
-from .introspection import DataDoubt, has_history, length_of, name_of, own_generators, set_epoch, unseen
+from .introspection import DataDoubt, has_history, own_generators, unseen
 from .rng_log import OPENING, DrawLog, Generators, States, changed, of_process
 from .worker_seeds import seeded_by
 
-END: Final = object()
 Around = Callable[[int], AbstractContextManager[None]]
 """Gives the context in which the read with that number runs."""
 
@@ -118,7 +117,7 @@ class StandIn:
         tasks = (_Task(n, one, epoch, self._to_send.pop(n % workers, {})) for n, one in enumerate(indices, first))
         self._tasks.left = chain([None] * (first % workers), tasks)  # Empty tasks align batches with their workers.
         if self._copy is None:
-            reader = TaskReader(loader.dataset, loader.collate_fn, 0, whole=loader.batch_sampler is None)
+            reader = TaskReader(loader.dataset, loader.collate_fn, 0, batched=loader.batch_sampler is None)
             reader.epoch, reader.around = epoch, None if loader.num_workers else self._around
             settings = {"persistent_workers": loader.persistent_workers, **pinned_as(loader)}
             self._copy = loading(reader, loader, self._tasks, **settings)

@@ -17,10 +17,9 @@ from typing import Any, Final
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from ... import torch_compat
+from ...data.loaders import items_of, layers, length_of, name_of, nested, of_torch
 from ...data.rebatching import RestOfEpoch, batches_left, rest_of_shard
-from ...data.sampler import items_of, nested, of_torch
-from .introspection import layers, length_of, name_of
-from .map_style import END
+from ...data.stream import END
 from .rng_log import OPENING
 
 _LOGS: Final = {"sampler": 0, "reads": 0, "samples": OPENING - 1}

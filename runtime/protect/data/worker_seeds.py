@@ -18,9 +18,9 @@ import torch
 from torch.utils.data import DataLoader, get_worker_info
 
 from ... import torch_compat
+from ...data.loaders import length_of, name_of
 from ...layers.tied_weights import living
 from ..state import differences
-from .introspection import length_of, name_of
 
 
 class SeedPolicy(Protocol):

@@ -23,7 +23,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, dataloader
 from torch.utils.hooks import RemovableHandle
 
-from ...data.sampler import nested
+from ...data.loaders import nested
 from ...layers.tied_weights import living
 from ...state.inspection import few_items, instances_in, locals_of, script_frames
 from ...state.optimizer import local_optimizer

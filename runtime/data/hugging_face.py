@@ -1,14 +1,15 @@
 """Decides whether a streaming dataset of Hugging Face `datasets` can resume from its state_dict() exactly.
 
 That state leaves out the samples that a stage has read but not yet yielded: the content of a shuffle buffer, and the
-rest of an Arrow table that map() or filter() is working through. A dataset whose stages are not known to resume exactly
-is read again from the start of the epoch instead.
+rest of an Arrow table that map() or filter() is working through. If a dataset's stages are not known to resume exactly,
+protect() reads it again from the start of the epoch, and Trainer warns.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any, Final
+
+from .loaders import iterables_in
 
 EXACT_STAGES: Final = (
     frozenset(("ArrowExamplesIterable", "SelectColumnsIterable")),
@@ -24,18 +25,21 @@ def _is_streaming(thing: Any) -> bool:
     )
 
 
-def loses_samples(thing: Any) -> bool:
-    """Whether it is a `datasets.IterableDataset` whose state may not describe its position exactly."""
-    if not _is_streaming(thing):
-        return False
-    stages, stage = set(), getattr(thing, "_ex_iterable", thing)
+def loses_samples(loader: Any) -> bool:
+    """Whether it is or reads a `datasets.IterableDataset` whose state may not describe its position exactly."""
+    return not all(map(_resumes_exactly, filter(_is_streaming, iterables_in(loader))))
+
+
+def _resumes_exactly(dataset: Any) -> bool:
+    stages = set()
+    stage = getattr(dataset, "_ex_iterable", dataset)
     while stage is not None:
         stages.add(type(stage).__name__)
         stage = getattr(stage, "ex_iterable", None)
-    return not any(stages <= exact for exact in EXACT_STAGES)
+    return any(stages <= exact for exact in EXACT_STAGES)
 
 
-def forget_loaded_state(things: Iterable[Any]) -> None:
+def forget_loaded_state(loader: Any) -> None:
     """Call after the first read. A dataset would otherwise start every later pass of the same epoch number there."""
-    for dataset in filter(_is_streaming, things):
+    for dataset in filter(_is_streaming, iterables_in(loader)):
         dataset.load_state_dict(None)
