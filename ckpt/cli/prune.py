@@ -157,7 +157,7 @@ def _unwanted(series: Sequence[SavedCheckpoint], arguments: argparse.Namespace, 
 def _size(path: Place) -> int:
     if isinstance(path, Location):
         with explained(path, "listing a folder"):
-            return sum(entry.nbytes for entry in path.files().values())
+            return sum(path.files().values())
     files = [Path(folder, name) for folder, _, names in os.walk(path) for name in names] if path.is_dir() else [path]
     return sum(file.lstat().st_size for file in files)
 

@@ -16,7 +16,7 @@ from holdfast.proto.inputs.values import parse_path
 from ..remote.location import Location, Place
 from ..universal.accounting import CONFIGS
 from ..universal.declared_ties import with_declared_ties
-from ..universal.disk import explained, is_below, place_of, resolved
+from ..universal.disk import explained, is_below, place_of
 from ..universal.errors import UsageError, ignoring_faults
 from ..universal.inventory import with_files, with_neighbours
 from ..universal.model import Checkpoint
@@ -71,12 +71,12 @@ def _with_every_file(checkpoint: Checkpoint, path: Place) -> Checkpoint:
     if checkpoint.home is not None:
         # The root of an adopted single file is its folder, but the other files there do not belong to it.
         is_folder = is_below(checkpoint.root, path)
-        if not (is_folder or resolved(default_home(checkpoint.root)) == resolved(checkpoint.home)):
+        if not (is_folder or default_home(checkpoint.root).resolve() == checkpoint.home.resolve()):
             return checkpoint
         checkpoint = with_files(replace(checkpoint, parsed=_parsed_by_reader(checkpoint)))
     elif not checkpoint.foreign:
         checkpoint = with_files(checkpoint)
-    if resolved(checkpoint.root).parent == resolved(path) != resolved(checkpoint.root):
+    if checkpoint.root.resolve().parent == path.resolve() != checkpoint.root.resolve():
         checkpoint = with_neighbours(checkpoint, path, copy=checkpoint.foreign)
     return _described(checkpoint) if checkpoint.foreign else checkpoint
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 from ..dtypes import TORCH_NAMES
 from ..remote.location import Place
 from ..universal.accounting import ADAPTER, CONFIGS, FRAMEWORK, framework_of
-from ..universal.disk import explained, size_of
+from ..universal.disk import explained
 from ..universal.errors import CorruptError
 from ..universal.jsonio import parse_saved
 from ..universal.model import Checkpoint
@@ -24,7 +24,7 @@ _DTYPE_KEYS: Final = ("dtype", "torch_dtype")
 def read_json(root: Place, name: str) -> Any:
     """Parse a JSON file that a framework or a user wrote."""
     with explained(root / name, "reading a JSON file"):
-        if size_of(root / name) > JSON_BYTES_MAX:
+        if (root / name).stat().st_size > JSON_BYTES_MAX:
             raise CorruptError(f"the JSON file is larger than {JSON_BYTES_MAX >> 20} MiB", file=name)
         return parse_saved((root / name).read_bytes(), name)
 

@@ -65,7 +65,7 @@ def _listed(url: Location) -> dict[str, int]:
         if url.is_file():
             neighbours = (url, url.parent / MODEL_CONFIG, url.parent / ADAPTER_CONFIG)
             return {one.name: one.size() for one in neighbours if one == url or one.is_file()}
-        sizes = {f"{url.name}/{name}".removeprefix("/"): entry.nbytes for name, entry in url.files().items()}
+        sizes = {f"{url.name}/{name}".removeprefix("/"): nbytes for name, nbytes in url.files().items()}
     if not sizes:
         raise UsageError("no such file or folder", path=str(url))
     if len(sizes) > FILES_MAX:

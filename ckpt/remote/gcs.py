@@ -9,7 +9,6 @@ import contextlib
 import errno
 import functools
 from collections.abc import Callable, Iterable, Iterator
-from datetime import datetime
 from typing import Any, Final
 
 import aiohttp
@@ -75,7 +74,7 @@ class GcsStore:
             except FileNotFoundError:
                 raise OSError(errno.ENXIO, "the bucket does not exist") from None
             for item in page.get("items", ()):
-                yield ListedObject(item["name"], int(item["size"]), datetime.fromisoformat(item["updated"]).timestamp())
+                yield ListedObject(item["name"], int(item["size"]))
             yield from map(ListedObject, page.get("prefixes", ()))
             if not page.get("nextPageToken"):
                 return

@@ -14,6 +14,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
+from stat import S_IFREG
 from typing import Final
 from urllib.parse import unquote
 
@@ -73,6 +74,8 @@ class Location:
     def absolute(self) -> Location:
         return self
 
+    resolve = absolute
+
     def connect(self) -> None:
         """Import the client library and create this process's client, which the first request does otherwise."""
         _store(self.scheme)
@@ -81,6 +84,10 @@ class Location:
 
     def size(self) -> int:
         return _store(self.scheme).size(self.bucket, self.key)
+
+    def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
+        """Describe the object as a regular file. Only the type and the size are set."""
+        return os.stat_result((S_IFREG, 0, 0, 0, 0, 0, self.size(), 0, 0, 0))
 
     def read_bytes(self) -> bytes:
         return _store(self.scheme).get(self.bucket, self.key, None)
@@ -107,10 +114,10 @@ class Location:
         names = {entry.key.removeprefix(self._prefix).rstrip("/") for entry in self._entries(recursive=False)}
         return [self / name for name in sorted(names - {""})]
 
-    def files(self) -> dict[str, ListedObject]:
-        """Map the relative path of every object under this prefix, at any depth, to its size and time."""
+    def files(self) -> dict[str, int]:
+        """Map the relative path of every object under this prefix, at any depth, to its size."""
         found = [entry for entry in self._entries(recursive=True) if not entry.key.endswith("/")]
-        return {entry.key.removeprefix(self._prefix): entry for entry in found}
+        return {entry.key.removeprefix(self._prefix): entry.nbytes for entry in found}
 
     def _entries(self, *, recursive: bool) -> Iterator[ListedObject]:
         return _store(self.scheme).entries(self.bucket, self._prefix, recursive=recursive)

@@ -103,7 +103,7 @@ class S3Store:
         while True:
             page = self._call("list_objects_v2", Bucket=bucket, **query)
             for item in page.get("Contents", ()):
-                yield ListedObject(item["Key"], item["Size"], item["LastModified"].timestamp())
+                yield ListedObject(item["Key"], item["Size"])
             yield from (ListedObject(item["Prefix"]) for item in page.get("CommonPrefixes", ()))
             if not page.get("IsTruncated"):  # a short or empty page need not be the last
                 return

@@ -23,8 +23,6 @@ class ListedObject:
 
     key: str
     nbytes: int = 0
-    modified_s: float = 0.0
-    """Seconds since the epoch, by the store's clock."""
 
 
 class Store(Protocol):

@@ -5,6 +5,7 @@
     snapshot_copy       verified copy from the arenas into the saver's own memory
     compose             the ranks' shares combined into the tensors and metadata of one universal checkpoint
     disk_space          early pruning when the disk is full
+    store               the folder of checkpoints: local_store or object_store
     service             the main loop
 
 Several hosts write one checkpoint together:

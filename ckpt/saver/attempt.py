@@ -34,9 +34,9 @@ from typing import Any, Final, Self
 
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotIncomplete
 
-from ..remote.location import Location, Place
+from ..remote.location import Place
 from ..remote.retry import UnavailableError, within
-from ..universal.disk import Disk, explained
+from ..universal.disk import Disk, explained, if_readable
 from ..universal.retention import leftovers
 from .board import board_at
 from .step_selection import BRIEF_S, Holdings, name_of
@@ -55,15 +55,11 @@ def attempt_name(step: int, run: str, host: str) -> str:
 
 def begun(folder: Place, run: str) -> list[Place]:
     """Return the folders of this run's attempts that are under way. Raises ObjectStoreError during an outage."""
-    try:
-        with within(BRIEF_S):
-            found = [path for path in leftovers(folder) if f".tmp-{run}-" in path.name]
-            return [path for path in found if board_at(path, Disk()).is_open()]
-    except OSError:
-        if isinstance(folder, Location):
-            with explained(folder, "looking for a checkpoint in progress"):
-                raise
-        return []
+    active = []
+    with if_readable(folder, "looking for a checkpoint in progress"), within(BRIEF_S):
+        found = [path for path in leftovers(folder) if f".tmp-{run}-" in path.name]
+        active = [path for path in found if board_at(path, Disk()).is_open()]
+    return active
 
 
 class Attempt:
@@ -73,10 +69,10 @@ class Attempt:
         self.folder: Final = folder
         self.id: Final = folder.name.partition("@")[0].rpartition("-")[2]
         self.leader: Final = folder.name.partition("@")[2]
-        self._host = host
+        self.host: Final = host
         self._board = board_at(folder, disk)
         self._held: tuple[int, Holdings] = (0, {})
-        self._heard: dict[str, tuple[str, float]] = {}  # host -> its last heartbeat, and when that was first seen
+        self._seen: dict[str, tuple[str, float]] = {}  # host -> its last heartbeat, and when that was first seen
         self._looked_s = 0.0
         self._left = threading.Event()
         self._beats = threading.Thread(target=self._beat, name="saver-attempt", daemon=True)
@@ -85,7 +81,7 @@ class Attempt:
 
     def publish(self, what: str, value: Any) -> None:
         """Publish a value to the other hosts, under a name that has not been used yet."""
-        path = self.folder / f"{self._host}.{what}"
+        path = self.folder / f"{self.host}.{what}"
         with explained(path, "publishing checkpoint progress to other hosts"):
             self._board.put(path.name, json.dumps(value, separators=(",", ":"), allow_nan=False).encode())
 
@@ -99,8 +95,8 @@ class Attempt:
     def _beat(self) -> None:
         for count in itertools.count(1):
             with contextlib.suppress(OSError):  # the other hosts notice the missing heartbeat
-                self._board.touch(f"{self._host}.beat-{count:09}")
-                self._board.unlink(f"{self._host}.beat-{count - 1:09}")
+                self._board.touch(f"{self.host}.beat-{count:09}")
+                self._board.unlink(f"{self.host}.beat-{count - 1:09}")
             if self._left.wait(BEAT_S):
                 return
 
@@ -145,9 +141,9 @@ class Attempt:
                 raise PeerLost(reason, host=_shown(host))
         beats, now = _newest(names, "beat"), time.monotonic()
         for host in awaited:
-            beat, since = self._heard.setdefault(host, ("", now))
+            beat, since = self._seen.setdefault(host, ("", now))
             if beats.get(host, "") != beat:
-                self._heard[host] = beats.get(host, ""), now
+                self._seen[host] = beats.get(host, ""), now
             elif now - since > SILENT_S:
                 raise PeerLost("a host was lost while a checkpoint was being written", host=_shown(host))
 
@@ -164,7 +160,7 @@ class Attempt:
     # ---- context manager -------------------------------------------------------------------------------
 
     def __enter__(self) -> Self:
-        if self.leader == self._host:
+        if self.leader == self.host:
             with explained(self.folder, "creating the checkpoint folder"):
                 self._board.create()
         self._beats.start()
@@ -174,7 +170,7 @@ class Attempt:
         if isinstance(error, HoldfastError) and not isinstance(error, PeerLost):  # PeerLost is not this host's failure
             reason = re.sub(r"[^\w ,-]+", " ", error.message)[:_REASON_MAX]
             with contextlib.suppress(OSError):  # the others then notice that its heartbeats stop
-                self._board.touch(f"{self._host}.failed-{reason}")
+                self._board.touch(f"{self.host}.failed-{reason}")
         self._left.set()
         self._beats.join()
 

@@ -21,14 +21,12 @@ service.py has the main loop and the handling of failures. Invariants:
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import threading
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotIncomplete
@@ -38,28 +36,21 @@ from ..dtypes import ITEM_BYTES
 from ..memory.client import BufferInfo, ManagerClient
 from ..memory.deadlines import allowance_s
 from ..memory.table import ArenaEntry
-from ..remote.location import Location, Place
+from ..remote.location import Place
 from ..selection import tiles_of
-from ..universal.disk import Disk, explained
+from ..universal.disk import Disk
 from ..universal.errors import CheckpointError, ObjectStoreError
-from ..universal.manifest import decode, encode
-from ..universal.model import Checkpoint
-from ..universal.open import open_checkpoint
-from ..universal.retention import remove_hidden
 from ..universal.write.boxes import gathered
-from ..universal.write.object_commit import commit
-from ..universal.write.save import Part, save_universal
-from ..universal.write.upload import upload_payload
-from ..universal.write.writer import Assembled, Details, WriteOptions, Writer
+from ..universal.write.save import Part
+from ..universal.write.writer import Details
 from .attempt import POLL_S, SILENT_S, Attempt, attempt_name, begun
-from .board import ObjectBoard
 from .compose import compose
-from .parts import Work, assign, merge, renamed, written_as
+from .parts import Work, assign, written_as
 from .service import Options, Saver, interrupted
 from .share_description import Description, RemoteBytes, describe
 from .shared_page import SaverPage
 from .snapshot_copy import Taken, free, take
-from .step_selection import Holdings, common, holders, holdings, name_of, next_due
+from .step_selection import Holdings, common, holders, holdings, next_due
 
 log = logging.getLogger("holdfast.saver")
 
@@ -116,7 +107,7 @@ class MultiHostSaver(Saver):
         other = self._begun()
         if other is not None:
             self._join(other)
-            self._committed()  # before the leader prunes the checkpoints that this host's ranks know of
+            self._store.steps()  # before the leader prunes the checkpoints that this host's ranks know of
         elif self._outage is not None:
             self._page.due = NO_STEP
             if leads and self._newest() >= self._next:
@@ -124,7 +115,7 @@ class MultiHostSaver(Saver):
         elif due:
             self._lead(self._page.reserved)
         else:
-            self._committed.follow()  # a host that writes no part can miss a whole attempt
+            self._store.refresh()  # a host that writes no part can miss a whole attempt
         return due or other is not None
 
     def _last(self) -> bool:
@@ -142,10 +133,10 @@ class MultiHostSaver(Saver):
         while wanted > max(self._newest_saved(), 0):
             other = self._begun()
             if other is not None:
-                since, before = time.monotonic(), self._committed()
+                since, before = time.monotonic(), self._store.steps()
                 wanted, until = self._join(other) or wanted, time.monotonic() + AGAIN_S
                 # If a leader timed out on a lost host, do not let every other host repeat that wait in turn.
-                may_lead = time.monotonic() - since < SILENT_S or self._committed() != before
+                may_lead = time.monotonic() - since < SILENT_S or self._store.steps() != before
             elif leads or (may_lead and time.monotonic() > until):
                 saved = self._lead(max(held[0]) if leads else wanted, last=True)
                 if saved or self._begun() is None:  # otherwise it yielded to another attempt
@@ -166,9 +157,9 @@ class MultiHostSaver(Saver):
         """Whether this host leads. A new leader removes leftover attempts and checks which step is saved."""
         if 0 in held and not self._leads:
             # At worst, this aborts the attempt of a host that is still alive.
-            for path in interrupted(self._options.folder):
-                self._remove(path)
-            self._clear_unfinished()
+            for name in interrupted(self._options.folder):
+                self._remove(name)
+            self._store.remove_interrupted()
             self._saved = self._newest_saved()
             self._next = next_due(self._saved, self._options.every)
             log.info("this host is the leader: step %d is saved, %d is next", self._saved, self._next)
@@ -227,20 +218,10 @@ class MultiHostSaver(Saver):
             work = assign(composed.parts, hosts)
             if self._host in work:
                 own = list(_own(attempt, work[self._host], {one.slot: one for one in taken}))
-                self._store_part(attempt, step, own, chosen.index(self._host))
+                self._store.write_part(attempt, step, own, chosen.index(self._host))
             return composed.rated(metric), work, copied
         finally:
             free(taken)
-
-    def _store_part(self, attempt: Attempt, step: int, own: list[Part], number: int) -> None:
-        """Make this host's part durable, and then publish it."""
-        target, archive = self._options.folder / name_of(step), self._options.archive
-        if isinstance(target, Location):
-            part = upload_payload(target, own, checkpoint_id=attempt.id, writer=number, archive=archive)
-            attempt.publish("part", json.loads(encode(part)))
-        else:
-            options = WriteOptions(id=attempt.id, archive=archive)
-            save_universal(str(attempt.folder / f"{self._host}.part"), own, options=options, disk=self._disk)
 
     # ---- the leader-----------------------------------------------------------------------------------
 
@@ -257,14 +238,15 @@ class MultiHostSaver(Saver):
                     return True
                 attempt.publish("choice", {"step": step, "hosts": list(hosts.items()), "last": last})
                 details, work, copied = self._write_part(attempt, step, hosts, last=last)
-                checkpoint = self._commit(attempt, details, work, step)
+                attempt.gather("part", work)
+                checkpoint = self._store.commit_parts(attempt, step, work, details)
         except HoldfastError as error:
             if not self._made_room(error):
                 return self._failed(step, error)
-            self._remove(folder)
+            self._remove(folder.name)
             return self._lead(step, last=last)  # saves a later step if the ranks have overwritten this one
         finally:
-            self._remove(folder)
+            self._remove(folder.name)
         self._written(step, checkpoint, started=started, copied=copied)
         return True
 
@@ -295,43 +277,11 @@ class MultiHostSaver(Saver):
                 raise PeerLost("no reachable saver has the state of some ranks", step=step, ranks=ranks)
             attempt.pause()
 
-    def _commit(self, attempt: Attempt, details: Details, work: Work, step: int) -> Checkpoint:
-        """Merge the parts of all hosts into one checkpoint. Files are moved, not copied."""
-        attempt.gather("part", work)
-        target, archive = self._options.folder / name_of(step), self._options.archive
-        if isinstance(target, Location):
-            return commit(_uploaded(attempt, work, target), details, archive=archive)
-        assert isinstance(attempt.folder, Path)
-        parts = {host: open_checkpoint(attempt.folder / f"{host}.part") for host in work}
-        names = renamed(parts)
-        layout = merge(work, parts, names)
-        folder = attempt.folder / "checkpoint"
-        with explained(folder, "merging the parts of a checkpoint"):
-            self._disk.mkdir(folder)
-            for (host, path), name in names.items():
-                self._disk.mkdir((folder / name).parent)
-                self._disk.rename(attempt.folder / f"{host}.part" / path, folder / name)
-        facts = {name: parts[host].files[path] for (host, path), name in names.items()}
-        with Writer(target, WriteOptions(archive=archive), self._disk) as writer:
-            writer.take_over(Assembled(folder, attempt.id, layout, facts, self._disk))
-            return writer.commit(details)
-
-    def _remove(self, folder: Place) -> None:
+    def _remove(self, name: str) -> None:
         try:
-            if isinstance(folder, Location):
-                ObjectBoard(folder).remove()
-            else:
-                remove_hidden(folder, self._disk)
+            self._store.remove_attempt(name)
         except (CheckpointError, OSError) as error:
-            log.info("could not remove %s: %s", folder, error)
-
-
-def _uploaded(attempt: Attempt, work: Work, target: Location) -> Checkpoint:
-    """Describe the tensors and files that all hosts have uploaded."""
-    parts = {host: decode(attempt.read(host, "part"), home=target, root=target, metadata={}) for host in work}
-    layout = merge(work, parts, {(host, path): path for host, part in parts.items() for path in part.files})
-    files = {path: facts for part in parts.values() for path, facts in part.files.items()}
-    return Checkpoint(target, "holdfast", layout.states, id=attempt.id, files=files)
+            log.info("could not remove %s: %s", self._options.folder / name, error)
 
 
 def _own(attempt: Attempt, chosen: list[tuple[Part, int, int]], taken: dict[int, Taken]) -> Iterator[Part]:

@@ -19,10 +19,9 @@ import json
 import logging
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError, SnapshotIncomplete
@@ -30,27 +29,19 @@ from holdfast.proto.ids import NO_STEP
 
 from ..memory.client import BufferInfo, ManagerClient
 from ..parity.client import PARITY_SLOT
-from ..remote.location import Location, Place
+from ..remote.location import Place
 from ..remote.retry import within
-from ..universal.disk import Disk, explained
+from ..universal.disk import Disk, if_readable
 from ..universal.errors import CheckpointError, StorageError
-from ..universal.folder_moves import remove_unfinished
 from ..universal.model import Checkpoint
-from ..universal.retention import Candidate, committed, leftovers, plan_prune, prune, remove_hidden, write_latest
-from ..universal.write.journal import Journal
-from ..universal.write.object_commit import commit, new_id
-from ..universal.write.save import save_universal
-from ..universal.write.upload import upload_payload
-from ..universal.write.writer import WriteOptions
-from .bucket import remove_abandoned
+from ..universal.objects import read_range
+from ..universal.retention import Candidate, leftovers, plan_prune, prune, write_latest
 from .compose import Composed, compose
-from .disk_space import is_disk_full, may_not_fit, plan_early_prune
+from .disk_space import is_disk_full, plan_early_prune
 from .shared_page import SaverPage
 from .snapshot_copy import Taken, free, ranks_of, take
 from .step_selection import (
     BRIEF_S,
-    NAME,
-    KnownSteps,
     committed_steps,
     common,
     holdings,
@@ -59,6 +50,7 @@ from .step_selection import (
     pick,
     pick_last,
 )
+from .store import store_at
 
 log = logging.getLogger("holdfast.saver")
 
@@ -113,7 +105,8 @@ class Saver:
         self._slots: Collection[int] = range(options.world_size)
         self._divided: dict[int, Collection[int]] = {}
         """Maps a partition number to its ranks, as recorded in their snapshots."""
-        self._committed = KnownSteps(options.folder, partial(page.add_checkpoints, options.trainer))
+        publish = partial(page.add_checkpoints, options.trainer)
+        self._store = store_at(options.folder, self._disk, archive=options.archive, publish=publish)
         self._saved = self._newest_saved()
         self._next = next_due(self._saved, options.every)
         self._last_reason = ""
@@ -150,9 +143,9 @@ class Saver:
     def _under(self, buffers: Iterable[BufferInfo], partition: int | None = None) -> tuple[BufferInfo, ...]:
         """Return the complete snapshots of a partition (default: the newest), and select its ranks for saving."""
         ranks = range(self._options.world_size)
-        whole = [buffer for buffer in buffers if buffer.whole and buffer.slot != PARITY_SLOT]  # parity has no partition
-        number = max((buffer.partition for buffer in whole), default=0) if partition is None else partition
-        found = tuple(buffer for buffer in whole if buffer.partition == number)
+        complete = [one for one in buffers if one.whole and one.slot != PARITY_SLOT]  # parity has no partition
+        number = max((buffer.partition for buffer in complete), default=0) if partition is None else partition
+        found = tuple(buffer for buffer in complete if buffer.partition == number)
         if found and number not in self._divided:
             with contextlib.suppress(SnapshotError):  # overwritten meanwhile: retried on the next poll
                 self._divided[number] = ranks_of(self._need_client(), found[0]) or ranks
@@ -254,7 +247,6 @@ class Saver:
 
     def _written(self, step: int, checkpoint: Checkpoint, *, started: float, copied: float) -> None:
         self._saved = max(self._saved, step)
-        self._committed.add(step)
         self._next = next_due(max(self._saved, self._newest()), self._options.every)
         self._last_reason, self._page.failed = "", False
         path, nbytes = checkpoint.root, sum(facts.nbytes for facts in checkpoint.files.values())
@@ -263,22 +255,16 @@ class Saver:
         self._tidy(step)
 
     def _write(self, step: int, taken: list[Taken], *, last: bool) -> Checkpoint:
-        options = self._options
-        path = options.folder / name_of(step)
-        composed = compose(taken, job=options.job, time_s=time.time())
+        composed = compose(taken, job=self._options.job, time_s=time.time())
         self._prepare_folder()
         try:
             details = composed.rated(self._metric(composed, step, last=last))
-            if isinstance(path, Location):
-                payload = upload_payload(path, composed.parts, checkpoint_id=new_id(), archive=options.archive)
-                return commit(payload, details, archive=options.archive)
-            how = WriteOptions(archive=options.archive)
             try:
-                return save_universal(path, composed.parts, details, how, self._disk)
+                return self._store.save(step, composed.parts, details)
             except StorageError as error:
                 if not self._made_room(error):
                     raise
-            return save_universal(path, composed.parts, details, how, self._disk)
+            return self._store.save(step, composed.parts, details)
         finally:
             composed.parts.clear()  # views of memory that is about to be freed
 
@@ -314,7 +300,7 @@ class Saver:
         first = reason.partition("[")[0] != self._last_reason
         self._last_reason = reason.partition("[")[0]
         storage = isinstance(error, StorageError) or is_disk_full(error)
-        if is_disk_full(error) and len(self._committed()) == 1:
+        if is_disk_full(error) and len(self._store.steps()) == 1:
             reason += "; the only checkpoint is not removed to make room, so the disk must hold two"
         self._report({"event": "checkpoint_failed", "step": step, "reason": reason, "first": first, "storage": storage})
         return False
@@ -322,7 +308,7 @@ class Saver:
     # ---- the folder -----------------------------------------------------------------------------------
 
     def _newest_saved(self) -> int:
-        return max([self._options.start, *self._committed()])
+        return max([self._options.start, *self._store.steps()])
 
     def _candidates(self) -> list[Candidate]:
         there = committed_steps(self._options.folder)
@@ -331,18 +317,15 @@ class Saver:
 
     def _prepare_folder(self) -> None:
         """Before each checkpoint, recreate the folder if it was moved away, and prune early if space is short."""
-        if isinstance(self._options.folder, Location):
-            return
         with contextlib.suppress(OSError):  # the write reports the error
-            self._options.folder.mkdir(parents=True, exist_ok=True)
-        there = committed_steps(self._options.folder)
-        if there and (self._was_full or may_not_fit(self._options.folder / name_of(max(there)))):
+            self._store.create()
+        if self._store.needs_room(was_full=self._was_full):
             self._prune_early()
 
     def _made_room(self, error: HoldfastError) -> bool:
         """After a failed write: whether the disk was full and has more room now. Free space does not show a quota."""
         self._was_full |= is_disk_full(error)
-        return is_disk_full(error) and self._prune_early()
+        return is_disk_full(error) and self._store.needs_room(was_full=True) and self._prune_early()
 
     def _prune_early(self) -> bool:
         """Remove the checkpoints that the next commit would. Returns whether any was removed."""
@@ -361,59 +344,32 @@ class Saver:
         options = self._options
         try:
             # Other hosts may have committed later steps while this one was frozen.
-            write_latest(options.folder, name_of(max([step, *self._committed()])), self._disk)
+            write_latest(options.folder, name_of(max([step, *self._store.steps()])), self._disk)
             names = plan_prune(self._candidates(), keep_last=options.keep, keep_best=options.keep_best)
             prune(options.folder, names, self._disk)
-            if isinstance(options.folder, Location):
-                remove_abandoned(options.folder, step)
+            self._store.remove_abandoned(step)
         except CheckpointError as error:
             self._report({"event": "checkpoint_untidy", "step": step, "reason": str(error)})
 
     def _clear_leftovers(self) -> None:
         """Remove partial checkpoints left by killed savers. A folder that another process has locked is skipped."""
-        if isinstance(self._options.folder, Location):
-            return  # there are no locks, so _tidy() removes them once a later step is committed
-        for path in interrupted(self._options.folder):
-            assert isinstance(path, Path)
-            try:
-                Journal(self._disk, path).close()
-                remove_hidden(path, self._disk)
-                log.info("removed %s left by an interrupted write", path)
-            except (OSError, CheckpointError) as error:
-                log.info("did not remove %s: %s", path, error)
-        self._clear_unfinished()
-
-    def _clear_unfinished(self) -> None:
-        """Remove the steps whose commit or removal was interrupted, on a file system that cannot rename folders."""
-        if isinstance(self._options.folder, Path):
-            for path in self._options.folder.glob("step-*"):
-                with contextlib.suppress(OSError):  # a write of that step reports it
-                    if NAME.match(path.name) and not committed(path):
-                        remove_unfinished(path, self._disk)
+        self._store.remove_interrupted(interrupted(self._options.folder))
 
 
-def interrupted(folder: Place) -> list[Place]:
-    """Return the folders of uncommitted checkpoints, including one that is still being written."""
+def interrupted(folder: Place) -> Iterator[str]:
+    """Yield the folder names of uncommitted checkpoints, even one in progress. Unless iterated, it lists nothing."""
+    found = []
     with contextlib.suppress(OSError), within(BRIEF_S):
-        found = [path for path in leftovers(folder) if path.name.startswith(".step-")]
-        return [path for path in found if isinstance(path, Location) or (path.is_dir() and not path.is_symlink())]
-    return []
-
-
-def _trainer_state(path: Place) -> bytes:
-    file = path / "state" / "trainer.json"
-    if isinstance(file, Location):  # an outage raises, or the best checkpoint would be pruned as one without a metric
-        with explained(file, "reading a checkpoint's metric"), contextlib.suppress(FileNotFoundError):
-            return file.read_range(0, _METRIC_BYTES_MAX)
-        return b""
-    with file.open("rb") as stream:
-        return stream.read(_METRIC_BYTES_MAX)
+        found = leftovers(folder)
+    yield from (path.name for path in found if path.name.startswith(".step-"))
 
 
 def metric_of(path: Place) -> float | None:
     """Return the metric recorded in a checkpoint, or None if it has none."""
-    try:
-        value = json.loads(_trainer_state(path)).get("metric")
-    except (OSError, ValueError, AttributeError, RecursionError):
-        return None
+    file = path / "state" / "trainer.json"
+    value = None
+    unrated = contextlib.suppress(FileNotFoundError, ValueError, AttributeError, RecursionError)
+    # An outage raises, or the best checkpoint would be pruned as one without a metric.
+    with if_readable(file, "reading a checkpoint's metric"), unrated:
+        value = json.loads(read_range(file, 0, _METRIC_BYTES_MAX)).get("metric")
     return float(value) if isinstance(value, (int, float)) and not isinstance(value, bool) else None

@@ -7,22 +7,17 @@ due = 20:   snapshots of all ranks ──▶ first step >= 20 that is complete o
 
 from __future__ import annotations
 
-import contextlib
 import itertools
-import os
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from holdfast.proto.ids import NO_STEP
 
 from ..memory.client import BufferInfo
-from ..remote.location import Location, Place
-from ..remote.retry import within
-from ..universal.disk import explained, place_of
-from ..universal.errors import ObjectStoreError
-from ..universal.retention import POINTER, committed, read_pointer
-from .shared_page import LISTED_STEPS
+from ..remote.location import Place
+from ..universal.disk import if_readable, place_of
+from ..universal.retention import committed
 
 NAME: Final = re.compile(r"step-(\d{8,15})\Z")
 EVERY: Final = 1000
@@ -51,13 +46,10 @@ def folder_of(folder: Place | str, trainer: int) -> Place:
 
 
 def _names(folder: Place) -> list[str]:
-    if isinstance(folder, Location):
-        with explained(folder, "listing checkpoints"):
-            return [path.name for path in folder.iterdir()]
-    try:
-        return sorted(os.listdir(folder))
-    except OSError:
-        return []
+    names = []
+    with if_readable(folder, "listing checkpoints"):
+        names = sorted(path.name for path in folder.iterdir())
+    return names
 
 
 def trainer_folders(folder: Place) -> list[Place]:
@@ -74,49 +66,6 @@ def committed_steps(folder: Place | str, newest: int | None = None) -> dict[int,
     found = {int(match[1]): base / name for name in _names(base) if (match := NAME.match(name))}
     steps = itertools.islice((step for step in sorted(found, reverse=True) if committed(found[step])), newest)
     return {step: found[step] for step in sorted(steps)}
-
-
-class KnownSteps:
-    """The checkpoints in a folder, for a process that must not wait for an object store during an outage."""
-
-    def __init__(self, folder: Place, publish: Callable[[Iterable[int]], None] = lambda steps: None) -> None:
-        """`publish` is called with steps that are found committed in an object store."""
-        self._folder = folder
-        self._publish = publish
-        self._last: dict[int, Place] = {}
-        self._latest: str | None = None
-        """What "latest" contained before the last listing by follow()."""
-
-    def __call__(self) -> dict[int, Place]:
-        """Like committed_steps(). Of an object store it returns the newest few, or the last answer after BRIEF_S."""
-        if not isinstance(self._folder, Location):
-            return committed_steps(self._folder)
-        with contextlib.suppress(OSError, ObjectStoreError):
-            self._folder.connect()  # imports take time, which must not count as an outage
-            with within(BRIEF_S):
-                self._list()
-        return self._last
-
-    def add(self, step: int) -> None:
-        """Record a checkpoint that this process has committed."""
-        if isinstance(self._folder, Location):
-            self._last = {**self._last, step: self._folder / name_of(step)}
-            self._publish([step])
-
-    def follow(self) -> None:
-        """Notice the commits of other hosts in an object store. It takes one request unless "latest" has changed."""
-        if isinstance(self._folder, Location):
-            with contextlib.suppress(OSError, ObjectStoreError), within(BRIEF_S):
-                latest = ""
-                with contextlib.suppress(FileNotFoundError):
-                    latest = read_pointer(self._folder / POINTER)
-                if latest != self._latest:
-                    self._list()
-                    self._latest = latest
-
-    def _list(self) -> None:
-        self._last = committed_steps(self._folder, LISTED_STEPS)
-        self._publish(self._last)
 
 
 def next_due(last: int, every: int) -> int:

@@ -52,6 +52,13 @@ def explained(path: Place | str, doing: str, *, part: str = "") -> Iterator[None
         raise StorageError(f"{error.strerror or error} while {doing}", file=str(path)) from error
 
 
+@contextlib.contextmanager
+def if_readable(place: Place, doing: str) -> Iterator[None]:
+    """Ignore a local OSError. An object store's raises ObjectStoreError, as an outage must not look like absence."""
+    with explained(place, doing) if isinstance(place, Location) else contextlib.suppress(OSError):
+        yield
+
+
 def local_path(given: Path | str) -> Path:
     """A path argument of the checkpoint library, with `~` expanded. Raises UsageError for a URL."""
     try:
@@ -68,19 +75,9 @@ def place_of(given: Place | str) -> Place:
         raise UsageError(error.message) from None
 
 
-def size_of(file: Place) -> int:
-    """Return the size of a file or an object. Raises OSError."""
-    return file.size() if isinstance(file, Location) else file.stat().st_size
-
-
-def resolved(place: Place) -> Place:
-    """Return the one spelling of a place: a local path is made absolute, and its links are followed."""
-    return place if isinstance(place, Location) else place.resolve()
-
-
 def is_below(place: Place, folder: Place) -> bool:
     """Whether `place` is `folder` or is inside it, after following links."""
-    return Path(str(resolved(place))).is_relative_to(str(resolved(folder)))
+    return Path(str(place.resolve())).is_relative_to(str(folder.resolve()))
 
 
 def free_bytes(path: Path) -> int:

@@ -135,7 +135,7 @@ def object_sizes(root: Location) -> dict[str, int]:
 
     with explained(root, "listing a folder"):
         listed = root.files()
-    return {name: entry.nbytes for name, entry in listed.items() if not (MANIFEST in listed and attempt_of(name))}
+    return {name: nbytes for name, nbytes in listed.items() if not (MANIFEST in listed and attempt_of(name))}
 
 
 def _objects(root: Location, known: Collection[str]) -> Iterator[tuple[str, int | str]]:

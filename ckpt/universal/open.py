@@ -25,7 +25,7 @@ from ..remote.location import Location, Place
 from ..util.gc_pause import uncollected
 from ..util.threads import threads
 from .chunks import digest
-from .disk import explained, is_below, place_of
+from .disk import explained, if_readable, is_below, place_of
 from .errors import CheckpointError, CorruptError, IncompleteError, ObjectStoreError
 from .geometry import validate
 from .jsonio import parse_canonical
@@ -39,10 +39,11 @@ METADATA_BYTES_MAX: Final = 256 << 20
 
 def is_ours(path: Place | str) -> bool:
     """Whether a folder has a manifest or a COMMIT file of Holdfast's format."""
-    if isinstance(path, Location):
-        with explained(path, "opening a checkpoint"):
-            return (path / COMMIT).is_file() or (path / MANIFEST).is_file()
-    return os.path.isfile(os.path.join(path, MANIFEST)) or os.path.isfile(os.path.join(path, COMMIT))
+    folder = Path(path) if isinstance(path, str) else path
+    found = False
+    with if_readable(folder, "opening a checkpoint"):
+        found = (folder / COMMIT).is_file() or (folder / MANIFEST).is_file()
+    return found
 
 
 def named_by_latest(folder: Place) -> Place | None:
@@ -59,17 +60,12 @@ def open_checkpoint(path: Place | str) -> Checkpoint:
         raise error
 
     checkpoint = load(place_of(path), refuse)
-    sizes = _listed_sizes(checkpoint.root) if isinstance(checkpoint.root, Location) and not checkpoint.home else {}
+    with explained(root := checkpoint.root, "opening a checkpoint"):  # One listing replaces a request for each file.
+        sizes = root.files() if isinstance(root, Location) and not checkpoint.home else {}
     for name, facts in checkpoint.files.items():
         if sizes.get(name) != facts.nbytes:
             check_file(checkpoint, name, facts)
     return checkpoint
-
-
-def _listed_sizes(root: Location) -> dict[str, int]:
-    """One listing replaces a request for each file."""
-    with explained(root, "opening a checkpoint"):
-        return {name: entry.nbytes for name, entry in root.files().items()}
 
 
 @uncollected()
@@ -123,7 +119,7 @@ def _root(home: Place, base: str) -> Place:
 def _read(home: Place, name: str, bytes_max: int) -> bytes:
     path = home / name
     with explained(path, "opening a checkpoint", part=name):
-        size = path.size() if isinstance(path, Location) else _regular_size(path.lstat(), name)
+        size = _regular_size(path.stat(follow_symlinks=False), name)
         if size > bytes_max:
             raise CorruptError("the file exceeds the length limit for its kind", file=name, bytes=size)
         return path.read_bytes()
@@ -162,7 +158,7 @@ def check_file(checkpoint: Checkpoint, name: str, facts: FileFacts) -> None:
     """Raise unless the file exists, is a regular file below the root, and has the expected size."""
     full = checkpoint.root / name
     with explained(full, "opening a checkpoint", part=name):
-        size = full.size() if isinstance(full, Location) else _regular_size(full.stat(), name)
+        size = _regular_size(full.stat(), name)
     if checkpoint.home is None and not is_below(full, checkpoint.root):
         raise CorruptError("a symbolic link points outside the checkpoint", file=name)
     if size != facts.nbytes:

@@ -30,6 +30,7 @@ from .disk import Disk, explained, place_of
 from .errors import IncompleteError, UsageError
 from .folder_moves import withdraw
 from .manifest import COMMIT, MANIFEST
+from .objects import read_range
 
 POINTER: Final = "latest"
 ITERATION: Final = "latest_checkpointed_iteration.txt"
@@ -69,10 +70,7 @@ def write_latest(folder: Place | str, name: str, disk: Disk | None = None) -> No
 def read_pointer(file: Place) -> str:
     """The name or number in a file such as "latest", which users edit; "" if it is not text. Raises OSError."""
     with contextlib.suppress(InputError):
-        if isinstance(file, Location):
-            return decode(file.read_range(0, 4096)).strip()
-        with file.open("rb") as stream:
-            return decode(stream.read(4096)).strip()
+        return decode(read_range(file, 0, 4096)).strip()
     return ""
 
 

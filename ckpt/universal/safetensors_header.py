@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from ..dtypes import ITEM_BYTES
 from ..remote.location import Place
-from .disk import explained, size_of
+from .disk import explained
 from .errors import CUT_SHORT, CorruptError
 from .jsonio import parse
 from .model import ELEMENTS_MAX, RANK_MAX
@@ -52,7 +52,7 @@ class Header:
 def read_header(path: Place) -> Header:
     """The header of a file, checked against the size of the file."""
     with explained(path, "reading a safetensors header"):
-        size = size_of(path)
+        size = path.stat().st_size
         length = int.from_bytes(read_range(path, 0, 8), "little")
         if size < 8 or length > min(size - 8, HEADER_BYTES_MAX):
             advice = {"next": CUT_SHORT} if length <= HEADER_BYTES_MAX else {}

@@ -30,7 +30,8 @@ from holdfast.ckpt.remote.location import Location, locate
 from holdfast.ckpt.remote.retry import within
 from holdfast.ckpt.saver.compose import of_replica
 from holdfast.ckpt.saver.shared_page import published_checkpoints
-from holdfast.ckpt.saver.step_selection import BRIEF_S, KnownSteps, committed_steps, folder_of, name_of, still_exists
+from holdfast.ckpt.saver.step_selection import BRIEF_S, committed_steps, folder_of, name_of, still_exists
+from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.selection import Selection, shape_of, tiles_of
 from holdfast.ckpt.snapshot_metadata import Origin, SnapshotMetadata, is_from_trainer
 from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, ObjectStoreError
@@ -75,7 +76,7 @@ class Checkpoints:
         self.compared = bool(identity.incarnation)
         """Whether that report was already made, or is not wanted."""
         self._folder = folder_of(identity.checkpoints, session.trainer) if identity.checkpoints else None
-        self._listed = KnownSteps(self._folder) if self._folder else dict
+        self._listed = store_at(self._folder).steps if self._folder else dict
         self._bad: set[int] = set()
         self._outages = Counter[int]()
         step, _, self._path = identity.resume.partition(":")

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.ckpt.saver.bucket import prepare
 from holdfast.ckpt.saver.step_selection import committed_steps
+from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.tools.verify import verify
 
@@ -61,7 +61,7 @@ def test_three_hosts_are_killed_and_a_job_with_another_layout_resumes_from_their
     assert verify(download(path, tmp_path / "copy")) == []
     assert len([name for name in open_checkpoint(path).files if name.startswith("optim/exp_avg-")]) == 3
 
-    prepare(folder)  # like the next job, it finishes a commit that the kill has interrupted
+    store_at(folder).prepare()  # like the next job, it finishes a commit that the kill has interrupted
     step = max(committed_steps(folder))
     script = (SCRIPT, "--steps", str(step + 3))
     out = ("--replicas", "2", "--stages", "1", "--out", str(tmp_path / "again/out"))

@@ -16,10 +16,10 @@ import pytest
 
 from holdfast.ckpt.remote import retry
 from holdfast.ckpt.remote.location import Location
-from holdfast.ckpt.saver.bucket import prepare
 from holdfast.ckpt.saver.service import Options, Saver
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.ckpt.saver.step_selection import committed_steps
+from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.retention import prune
@@ -113,7 +113,7 @@ def test_killing_a_saver_or_the_server_never_leaves_a_checkpoint_that_only_looks
             seaweed.start()
         found = newest_intact(folder)
         assert found == step if code == 0 else found in (newest, step), seed
-        prepare(folder)
+        store_at(folder).prepare()
         newest = found if found == max(committed_steps(folder)) else newest_intact(folder)
         prune(folder, [path.name for path in committed_steps(folder).values()][:-1])  # keeps the checks short
         counts[f"{victim}: {'committed' if found == step else 'finished later' if newest == step else 'lost'}"] += 1

@@ -27,7 +27,6 @@ import xxhash
 
 from ...dtypes import ITEM_BYTES
 from ..accounting import is_private
-from ..disk import resolved
 from ..dtype_conversion import FLOATS, NUMPY, common, convert
 from ..errors import IncompleteError, LossyError, MappingError, UsageError
 from ..geometry import is_flat
@@ -250,4 +249,4 @@ def _identity(reader: Reader) -> object:
     while isinstance(reader, View):  # a view changes names and shapes, but reads the same files
         reader = reader.sources[0]
     checkpoint = reader.checkpoint
-    return checkpoint.id or (resolved(checkpoint.home or checkpoint.root), frozenset(checkpoint.by_file()))
+    return checkpoint.id or ((checkpoint.home or checkpoint.root).resolve(), frozenset(checkpoint.by_file()))

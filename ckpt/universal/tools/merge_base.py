@@ -12,7 +12,6 @@ from pathlib import PurePosixPath
 from typing import Any, Final
 
 from ..accounting import ADAPTER, CONFIGS, FRAMEWORK, UNREAD, framework_of, notes_of, some
-from ..disk import resolved
 from ..errors import MappingError
 from ..file_kinds import ALL_KINDS, kinds_of
 from ..inventory import without
@@ -29,7 +28,7 @@ def base_of(every: Sequence[Checkpoint], weights: Sequence[float]) -> int:
 
     def order(index: int) -> tuple[object, ...]:
         one = every[index]
-        files = str(resolved(one.root)), sorted(one.by_file())
+        files = str(one.root.resolve()), sorted(one.by_file())
         return weights[index] != 0, step_of(one) or 0.0, weights[index], one.id, files
 
     return max(range(len(every)), key=order)

@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
-from ..chunks import Codec, chunk_bytes_for, digest
+from ..chunks import Buffer, Codec, chunk_bytes_for, digest
 from ..disk import Disk
 from ..errors import CorruptError
 from ..layout import PlannedFile
@@ -34,6 +34,25 @@ def packed_slab(raw: Slab, offset: int, chunk_bytes: int, stored: tuple[int, ...
     return replace(raw, span=span, codec="zstd-planes", chunk_bytes=chunk_bytes, stored=stored, digests=digests)
 
 
+def packed_header(file: PlannedFile, sizes: Iterable[int]) -> bytes:
+    """Return the header of a file's compressed form, given the stored size of each slab."""
+    raw = parse_header(file.header[8:], file.nbytes, file.path)
+    return build_header([(one.name, "U8", (n,), n) for one, n in zip(raw.entries, sizes, strict=True)], raw.metadata)
+
+
+def packed_chunks(slabs: Sequence[Slab], stored: Iterable[Iterable[Buffer]], at: int, out: Packed) -> Iterator[Buffer]:
+    """Yield the `stored` chunks of each slab, which are written from offset `at` on, and describe the slab in `out`."""
+    for slab, chunks in zip(slabs, stored, strict=True):
+        sizes = []
+        digests = []
+        for chunk in chunks:
+            sizes.append(len(chunk))
+            digests.append(digest(chunk))
+            yield chunk
+        out.append((at, chunk_bytes_for(slab.nbytes, archive=True), tuple(sizes), tuple(digests)))
+        at += sum(sizes)
+
+
 def compress_file(
     disk: Disk, folder: Path, file: PlannedFile, slabs: Sequence[Slab], jobs: int
 ) -> tuple[bytes, Packed]:
@@ -43,10 +62,8 @@ def compress_file(
     """
     path = folder / file.path
     fresh = path.with_name(path.name + SUFFIX)
-    before = parse_header(file.header[8:], file.nbytes, file.path)
-    names, metadata = [entry.name for entry in before.entries], before.metadata
     # Reserve room for the header. The stored sizes are not known yet, but never have more digits than the raw sizes.
-    room = len(build_header([(n, "U8", (s.nbytes,), s.nbytes) for n, s in zip(names, slabs, strict=True)], metadata))
+    room = len(packed_header(file, (slab.nbytes for slab in slabs)))
     packed: Packed = []
     at = room
     source = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -54,17 +71,10 @@ def compress_file(
     try:
         os.ftruncate(target, 0)
         with ThreadPoolExecutor(jobs, thread_name_prefix="archive") as pool:
-            for slab in slabs:
-                start, sizes, digests = at, [], []
-                for data in _compressed(pool, jobs, source, slab):
-                    disk.pwrite(target, memoryview(data), at)
-                    sizes.append(len(data))
-                    digests.append(digest(data))
-                    at += len(data)
-                size = chunk_bytes_for(slab.nbytes, archive=True)
-                packed.append((start, size, tuple(sizes), tuple(digests)))
-        rows = [(name, "U8", (sum(p[2]),), sum(p[2])) for name, p in zip(names, packed, strict=True)]
-        header = build_header(rows, metadata)
+            for data in packed_chunks(slabs, (_compressed(pool, jobs, source, slab) for slab in slabs), room, packed):
+                disk.pwrite(target, memoryview(data), at)
+                at += len(data)
+        header = packed_header(file, (sum(sizes) for _, _, sizes, _ in packed))
         body = header[8:] + b" " * (room - len(header))
         header = len(body).to_bytes(8, "little") + body
         disk.pwrite(target, memoryview(header), 0)

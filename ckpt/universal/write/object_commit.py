@@ -83,7 +83,7 @@ def finish(target: Location) -> None:
         value = parse_canonical(manifest, MANIFEST)
         files, winner = topics(value)[2], value.get("id")
         staged = {path: f"{_STAGED}{path}.{winner}" for path in files if not attempt_of(path)}
-        sizes = {path: entry.nbytes for path, entry in target.files().items()}
+        sizes = target.files()
         if any(sizes.get(staged.get(path, path)) != facts.nbytes for path, facts in files.items()):
             return
         for path, source in staged.items():

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from typing import Final
 
 from ...remote.location import Location
@@ -21,8 +22,8 @@ from ..chunks import Buffer, Codec, chunk_bytes_for, digest
 from ..disk import explained
 from ..layout import PlannedFile, make_layout
 from ..model import Checkpoint, FileFacts, Slab, TensorState
-from ..safetensors_header import build_header, parse_header
-from .archive import packed_slab
+from .archive import packed_chunks, packed_header, packed_slab
+from .journal import Packed
 from .save import Chosen, Part, bytes_of, choose_parts
 
 JOBS: Final = 8
@@ -123,25 +124,11 @@ def _send_compressed(place: Location, file: PlannedFile, slabs: list[Slab], sour
             yield codec.compress(chunk, slabs[index].dtype) or chunk
 
     fits = file.nbytes - len(file.header) <= COMPRESSED_FILE_BYTES_MAX
-    kept = {index: list(stored(index)) for index in range(len(slabs))} if fits else {}
-    sizes = [tuple(map(len, kept[index] if fits else stored(index))) for index in range(len(slabs))]
-    raw = parse_header(file.header[8:], file.nbytes, file.path)
-    rows = [(entry.name, "U8", (sum(one),), sum(one)) for entry, one in zip(raw.entries, sizes, strict=True)]
-    header = build_header(rows, raw.metadata)
-    written: list[Slab] = []
-
-    def blocks() -> Iterator[Buffer]:
-        yield header
-        at = len(header)
-        for index, slab in enumerate(slabs):
-            digests = []
-            for chunk in kept[index] if fits else stored(index):
-                digests.append(digest(chunk))
-                yield chunk
-            size = chunk_bytes_for(slab.nbytes, archive=True)
-            written.append(packed_slab(slab, at, size, sizes[index], tuple(digests)))
-            at += sum(sizes[index])
-
-    nbytes = len(header) + sum(map(sum, sizes))
-    place.upload(blocks(), nbytes)
-    return written, FileFacts(nbytes, digest(header))
+    kept = [list(stored(index)) for index in range(len(slabs))] if fits else []
+    sizes = [sum(map(len, chunks)) for chunks in kept or map(stored, range(len(slabs)))]
+    header = packed_header(file, sizes)
+    packed: Packed = []
+    blocks = packed_chunks(slabs, kept or map(stored, range(len(slabs))), len(header), packed)
+    nbytes = len(header) + sum(sizes)
+    place.upload(chain([header], blocks), nbytes)
+    return [packed_slab(slab, *one) for slab, one in zip(slabs, packed, strict=True)], FileFacts(nbytes, digest(header))

@@ -18,9 +18,8 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.ckpt.remote.location import Location, Place, locate
-from holdfast.ckpt.saver.bucket import prepare
 from holdfast.ckpt.saver.step_selection import EVERY, KEEP, committed_steps, trainer_folders
-from holdfast.ckpt.saver.trial import try_commit
+from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.disk import explained
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.retention import committed
@@ -118,15 +117,15 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
             "--checkpoint-dir needs snapshots, because checkpoints are written from them: remove --snapshots off"
         )
     with _reaching("--checkpoint-dir"):
-        if isinstance(folder, Location):
-            prepare(folder)
+        if folder is not None:
+            store_at(folder).prepare()
         there = committed_steps(folder) if folder is not None else {}
     own = arguments.resume == LATEST and not there and isinstance(folder, Path) and (folder / OWN).is_dir()
     resume, start = _start("" if own else arguments.resume, there)
     if folder is not None and hosts == 1:
         check_history(folder, start, asked=bool(arguments.resume))
-    if isinstance(folder, Path):
-        try_commit(folder, "--checkpoint-dir")
+    if folder is not None:
+        store_at(folder).create(check_as="--checkpoint-dir")
     return Saving(
         folder=folder,
         every=arguments.checkpoint_every,

@@ -25,7 +25,8 @@ from holdfast.ckpt.memory.client import BufferInfo, ManagerClient
 from holdfast.ckpt.parity.client import PARITY_SLOT, ParityServiceClient
 from holdfast.ckpt.parity.placement.redundancy import Placement
 from holdfast.ckpt.saver.shared_page import SaverPage, published_checkpoints
-from holdfast.ckpt.saver.step_selection import KnownSteps, folder_of
+from holdfast.ckpt.saver.step_selection import folder_of
+from holdfast.ckpt.saver.store import store_at
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.log import job_log
@@ -416,7 +417,7 @@ class SaverProcess(Service):
         assert self._saving.folder is not None
         start = self._saving.start if self._trainer == 1 else NO_STEP
         published = published_checkpoints(self.page, self._trainer) or ()  # the store may not answer now
-        step = max([start, *published, *KnownSteps(folder_of(self._saving.folder, self._trainer))()])
+        step = max([start, *published, *store_at(folder_of(self._saving.folder, self._trainer)).steps()])
         missing = f"the last state of trainer {self._unsaved_trainer}" if self._unsaved_trainer else ""
         if not self._saved and trained > max(step, 0):
             missing = f"the state after step {trained}"

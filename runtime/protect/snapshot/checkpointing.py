@@ -21,11 +21,10 @@ from typing import Any, Final
 from holdfast.ckpt.ipc.launch import SAVER, module_command, saver_arguments, start_daemon
 from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.deadlines import allowance_s
-from holdfast.ckpt.remote.location import Location, locate
-from holdfast.ckpt.saver.bucket import prepare
+from holdfast.ckpt.remote.location import locate
 from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage
-from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, KnownSteps, committed_steps
-from holdfast.ckpt.saver.trial import try_commit
+from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, committed_steps
+from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.proto import env, exit_codes
 from holdfast.proto.errors import ConfigError
@@ -63,16 +62,13 @@ class CheckpointRequest:
         if not identity.snapshots:
             raise ConfigError("checkpoint_dir needs snapshots, because checkpoints are written from them: turn them on")
         folder = locate(self.folder, "checkpoint_dir").absolute()
+        store = store_at(folder)
         try:
-            if isinstance(folder, Location):
-                if not identity.incarnation:
-                    prepare(folder)
-            elif not identity.incarnation and not identity.local_rank:
-                try_commit(folder, "checkpoint_dir")
-            else:
-                folder.mkdir(parents=True, exist_ok=True)
+            if not identity.incarnation:
+                store.prepare()
+            store.create(check_as="" if identity.incarnation or identity.local_rank else "checkpoint_dir")
             # A rank that the agent has restarted recovers from memory, which an outage of the store must not prevent.
-            there = KnownSteps(folder)() if identity.incarnation else committed_steps(folder, 1)
+            there = store.steps() if identity.incarnation else committed_steps(folder, 1)
         except OSError as error:
             raise ConfigError(f"checkpoint_dir {folder} cannot be written: {error.strerror}") from None
         except CheckpointError as error:

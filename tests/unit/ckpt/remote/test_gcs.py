@@ -125,7 +125,7 @@ def test_objects_are_written_read_by_range_listed_in_pages_and_removed(
     (run / "c/d").upload([b"012", b"3456789"], 10)
     with pytest.raises(ValueError, match="was given 9"):
         (run / "short").upload([b"012345678"], 10)
-    assert {name: entry.nbytes for name, entry in run.files().items()} == {"a@b": 3, "c/d": 10}
+    assert run.files() == {"a@b": 3, "c/d": 10}
     assert [one.name for one in run.iterdir()] == ["a@b", "c"]
     assert [(run / "c/d").read_range(*span) for span in ((2, 5), (8, 20), (10, 12))] == [b"234", b"89", b""]
     assert ((run / "a@b").read_bytes(), (run / "c/d").size()) == (b"abc", 10)

@@ -47,9 +47,7 @@ def test_objects_are_written_read_by_range_listed_in_pages_and_removed(
     for name in ("a", "b/1", "b/2", "c/1", "d"):
         (run / name).write_bytes(b"0123456789")
     (s3.root / "run2/a").write_bytes(b"")
-    assert {name: entry.nbytes for name, entry in run.files().items()} == dict.fromkeys(
-        ["a", "b/1", "b/2", "c/1", "d"], 10
-    )
+    assert run.files() == dict.fromkeys(["a", "b/1", "b/2", "c/1", "d"], 10)
     assert [one.name for one in run.iterdir()] == ["a", "b", "c", "d"]
     assert [(run / "a").read_range(*span) for span in ((2, 5), (8, 20), (10, 12))] == [b"234", b"89", b""]
     with pytest.raises(FileExistsError):

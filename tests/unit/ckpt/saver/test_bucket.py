@@ -11,9 +11,9 @@ import pytest
 
 from holdfast.ckpt.remote import retry
 from holdfast.ckpt.remote.store import PART_BYTES
-from holdfast.ckpt.saver.bucket import remove_abandoned
 from holdfast.ckpt.saver.service import metric_of
-from holdfast.ckpt.saver.step_selection import KnownSteps, committed_steps
+from holdfast.ckpt.saver.step_selection import committed_steps
+from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.errors import ObjectStoreError
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
@@ -106,7 +106,7 @@ def test_an_outage_costs_one_checkpoint_and_retention_removes_what_it_left(
 ) -> None:
     monkeypatch.setattr(retry, "TRIES", 1)
     folder = s3.root / "run"
-    run, known = Run(fake_manager, page, folder, keep=1), KnownSteps(folder)
+    run, known = Run(fake_manager, page, folder, keep=1), store_at(folder).steps
     fill(fake_manager, 0, 10)
     run.await_(lambda: run.news and page.due == 20)
     assert list(known()) == [10]
@@ -153,5 +153,5 @@ def test_retention_leaves_alone_the_checkpoints_of_other_prefixes(s3: Moto) -> N
     upload.upload_payload(s3.root / "run-2/step-00000007", parts, checkpoint_id=new_id())
     before = set(s3.root.files())
     upload.upload_payload(s3.root / names[0], parts, checkpoint_id=new_id())
-    remove_abandoned(s3.root / "run", 10)
+    store_at(s3.root / "run").remove_abandoned(10)
     assert set(s3.root.files()) == before

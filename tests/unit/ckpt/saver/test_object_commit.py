@@ -12,8 +12,8 @@ import pytest
 from holdfast.ckpt.remote import location
 from holdfast.ckpt.remote.location import Location
 from holdfast.ckpt.remote.store import ListedObject
-from holdfast.ckpt.saver.bucket import prepare, remove_abandoned
 from holdfast.ckpt.saver.step_selection import committed_steps, name_of
+from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.errors import UsageError
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.ckpt.universal.read import Reader
@@ -81,7 +81,7 @@ def save(step: int, writer: int) -> bool:
     with contextlib.suppress(UsageError):
         commit(payload, Details(metadata={"trainer": writer, "data": writer}))
         prune(RUN, [path.name for path in committed_steps(RUN).values()][:-1])
-        remove_abandoned(RUN, step)
+        store_at(RUN).remove_abandoned(step)
         return True
     return False
 
@@ -130,7 +130,7 @@ def test_after_a_death_at_any_request_the_next_job_finds_a_complete_checkpoint(m
             save(10, 1)
         store.left = -1
         before = max(writers())
-        prepare(RUN)
+        store_at(RUN).prepare()
         after = max(writers())
         outcomes.add((before, after))
         assert after == 10 or (save(10, 2) and writers() == {10: 2})

@@ -14,7 +14,7 @@ import pytest
 
 from holdfast.ckpt.formats.registry import open_any
 from holdfast.ckpt.saver.board import FolderBoard
-from holdfast.ckpt.saver.trial import try_commit
+from holdfast.ckpt.saver.local_store import try_commit
 from holdfast.ckpt.universal.disk import Disk, Unsynced
 from holdfast.ckpt.universal.errors import CheckpointError, StorageError, UsageError
 from holdfast.ckpt.universal.folder_moves import remove_unfinished

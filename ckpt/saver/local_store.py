@@ -1,0 +1,140 @@
+"""A folder of checkpoints on a local or shared file system, where a rename commits."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import shutil
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from holdfast.proto.errors import ConfigError
+
+from ..remote.location import Place
+from ..universal.disk import Disk, explained
+from ..universal.errors import CheckpointError
+from ..universal.folder_moves import remove_unfinished
+from ..universal.model import Checkpoint
+from ..universal.open import open_checkpoint
+from ..universal.retention import committed, prune, remove_hidden, write_latest
+from ..universal.write.journal import Journal
+from ..universal.write.save import Part, save_universal
+from ..universal.write.writer import Assembled, Details, WriteOptions, Writer
+from .attempt import Attempt
+from .disk_space import is_disk_full, may_not_fit
+from .parts import Work, merge, renamed
+from .step_selection import NAME, committed_steps, name_of
+
+log = logging.getLogger("holdfast.saver")
+
+_REMEDY: Final = (
+    "use a file system that can write at any offset, sync and rename files, or for a mounted bucket its s3:// or "
+    "gs:// URL"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class LocalStore:
+    """See CheckpointStore."""
+
+    folder: Path
+    disk: Disk
+    archive: bool
+
+    def prepare(self) -> None:
+        """Do nothing: an interrupted commit is removed instead."""
+
+    def create(self, *, check_as: str = "") -> None:
+        if check_as:
+            try_commit(self.folder, check_as)
+        else:
+            self.folder.mkdir(parents=True, exist_ok=True)
+
+    def steps(self) -> dict[int, Place]:
+        return committed_steps(self.folder)
+
+    def refresh(self) -> None:
+        """Do nothing: the ranks list the folder themselves."""
+
+    def needs_room(self, *, was_full: bool) -> bool:
+        steps = self.steps()
+        return bool(steps) and (was_full or may_not_fit(self.folder / name_of(max(steps))))
+
+    def save(self, step: int, parts: Sequence[Part], details: Details) -> Checkpoint:
+        options = WriteOptions(archive=self.archive)
+        return save_universal(self.folder / name_of(step), parts, details, options, self.disk)
+
+    def write_part(self, attempt: Attempt, step: int, parts: Sequence[Part], writer: int) -> None:
+        options = WriteOptions(id=attempt.id, archive=self.archive)
+        save_universal(str(attempt.folder / f"{attempt.host}.part"), parts, options=options, disk=self.disk)
+
+    def commit_parts(self, attempt: Attempt, step: int, work: Work, details: Details) -> Checkpoint:
+        staging = self.folder / attempt.folder.name
+        parts = {host: open_checkpoint(staging / f"{host}.part") for host in work}
+        names = renamed(parts)
+        layout = merge(work, parts, names)
+        folder = staging / "checkpoint"
+        with explained(folder, "merging the parts of a checkpoint"):
+            self.disk.mkdir(folder)
+            for (host, path), name in names.items():
+                self.disk.mkdir((folder / name).parent)
+                self.disk.rename(staging / f"{host}.part" / path, folder / name)
+        facts = {name: parts[host].files[path] for (host, path), name in names.items()}
+        with Writer(self.folder / name_of(step), WriteOptions(archive=self.archive), self.disk) as writer:
+            writer.take_over(Assembled(folder, attempt.id, layout, facts, self.disk))
+            return writer.commit(details)
+
+    def remove_attempt(self, name: str) -> None:
+        if self._is_folder(name):
+            remove_hidden(self.folder / name, self.disk)
+
+    def _is_folder(self, name: str) -> bool:
+        return os.path.isdir(self.folder / name) and not os.path.islink(self.folder / name)
+
+    def remove_interrupted(self, attempts: Iterable[str] = ()) -> None:
+        for name in filter(self._is_folder, attempts):
+            try:
+                Journal(self.disk, self.folder / name).close()  # raises if another process has locked it
+                self.remove_attempt(name)
+                log.info("removed %s left by an interrupted write", self.folder / name)
+            except (OSError, CheckpointError) as error:
+                log.info("did not remove %s: %s", self.folder / name, error)
+        # On a file system that cannot rename folders, a step's own commit or removal may have been interrupted.
+        for path in self.folder.glob("step-*"):
+            with contextlib.suppress(OSError):  # a write of that step reports it
+                if NAME.match(path.name) and not committed(path):
+                    remove_unfinished(path, self.disk)
+
+    def remove_abandoned(self, step: int) -> None:
+        """Do nothing: a failed attempt writes only to its own folder."""
+
+
+def try_commit(folder: Path, option: str) -> None:
+    """Create the folder, and commit, open and remove a tiny checkpoint in it, so that no job trains without saving.
+
+    A full disk only causes a warning, because the saver can make room and tries again at each checkpoint.
+
+    Raises:
+        ConfigError: The folder cannot hold checkpoints. The message names it as `option`.
+    """
+    trial, name = folder / f".probe-{os.urandom(8).hex()}", name_of(0)
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        trial.mkdir()
+    except OSError as error:
+        raise ConfigError(f"{option} {folder} cannot be written: {error.strerror}") from None
+    try:
+        save_universal(trial / name, [Part("probe", "weight", "U8", (8,), 0, 8, bytes(8))])
+        open_checkpoint(trial / name)
+        write_latest(trial, name)
+        write_latest(trial, name)  # some file systems rename a file only to a new name
+        prune(trial, [name])
+    except CheckpointError as error:
+        if not is_disk_full(error):
+            raise ConfigError(f"{option} {folder} cannot hold checkpoints: {error.message}; {_REMEDY}") from None
+        log.warning("%s %s is full: no checkpoint can be written until it has room", option, folder)
+    finally:
+        shutil.rmtree(trial, ignore_errors=True)
