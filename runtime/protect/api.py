@@ -13,7 +13,7 @@ from holdfast.proto.errors import ConfigError
 from .deprecated import DeprecatedMembers
 from .loop import ProtectedLoop
 from .snapshot.checkpointing import CheckpointRequest
-from .state.labels import labelled
+from .state.objects import labelled
 
 
 class Protected(DeprecatedMembers):

@@ -58,8 +58,8 @@ from .state.adapters import layers_of, without_containers
 from .state.build import Built
 from .state.ddp_buckets import fix_buckets
 from .state.deepspeed_state import DeepSpeedState
+from .state.objects import tensors_in
 from .state.registration import OWN_NAME, Registration, register, register_in_advance
-from .state.script_state import tensors_in
 from .state.unprotected import COMMITS, overlooked
 
 ALONE: Final = "the state of this process is not protected: start the script with `holdfast run`"
@@ -294,14 +294,14 @@ class ProtectedLoop:
         if formed is None:
             return
         if changed := self._state.changed():
-            if shown := [name for name in changed if not self._state.is_implicit(name)]:
+            if shown := [name for name in changed if not self._state.objects.is_implicit(name)]:
                 names = ", ".join("run.memory" if name == "run" else name for name in shown[:3])
                 self.notify(f"changed before the loop resumed, and reset to step {self.step}: {names}")
             self._memory.restore(formed)
             self._checkpoints.restore(formed)
             self._session.lease.renew(Phase.SCRIPT)
         self._state.gather()
-        self._report_unprotected([*self._state.set_attributes(), *self._state.unrestored()])
+        self._report_unprotected([*self._state.set_attributes(), *self._state.objects.unrestored()])
         self._state.unmark()
 
     def _report_unprotected(self, names: list[str]) -> None:

@@ -25,7 +25,7 @@ from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.frameworks.automatic import refuse_unless_supported
 from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.snapshot.checkpointing import CheckpointRequest
-from holdfast.runtime.protect.state.labels import labelled
+from holdfast.runtime.protect.state.objects import labelled
 
 if TYPE_CHECKING:
     from accelerate import Accelerator

@@ -12,7 +12,7 @@ from holdfast.runtime.protect.data.introspection import is_fabrics
 from holdfast.runtime.protect.frameworks.automatic import refuse_unless_supported
 from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.snapshot.checkpointing import CheckpointRequest
-from holdfast.runtime.protect.state.labels import labelled
+from holdfast.runtime.protect.state.objects import labelled
 
 
 def protect(fabric: Any, *objects: Any, every: int = 1, skip_nonfinite: bool = False, **named: Any) -> Protected:

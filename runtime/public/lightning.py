@@ -33,7 +33,7 @@ from holdfast.runtime.protect.frameworks.lightning_record import record_of
 from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.state import differences
 from holdfast.runtime.protect.state.adapters import Implicit
-from holdfast.runtime.protect.state.labels import labelled
+from holdfast.runtime.protect.state.objects import labelled
 from holdfast.runtime.protect.state.values import Packer, Unpacker
 from holdfast.runtime.rank.session import Session
 from holdfast.runtime.recovery.foreign import SavedProgress

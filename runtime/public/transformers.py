@@ -39,7 +39,7 @@ from holdfast.runtime.protect.frameworks.trl_rollouts import Rollouts, has_rollo
 from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.snapshot.sequence import repeats_script
 from holdfast.runtime.protect.state.adapters import FrameworkRecord
-from holdfast.runtime.protect.state.labels import labelled
+from holdfast.runtime.protect.state.objects import labelled
 from holdfast.runtime.recovery.foreign import SavedProgress
 
 from .accelerate import follow

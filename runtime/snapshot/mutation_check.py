@@ -13,9 +13,7 @@ from typing import Any, Final
 
 import torch
 
-from holdfast.ckpt.memory import metadata as blob
-
-from ..state.digest import checksum, digest
+from ..state.digest import checksum
 from ..state.dtensor import local_of
 
 FIRST_STEPS: Final = 16
@@ -37,12 +35,6 @@ class Watch:
         """Return the names of the parameters whose weights or optimizer state were modified."""
         counted = {name for name, tensor, version in self._versions if tensor._version != version}
         return counted | {name for name, weight, before in self._sums if not torch.equal(checksum(weight), before)}
-
-
-def fingerprint(value: Any) -> Any:
-    """Return a value that is equal for equal metadata, and is unaffected by later changes to `value`."""
-    encoded, tensors = blob.encode(value, is_tensor=lambda each: isinstance(each, torch.Tensor))
-    return repr(encoded), digest([(path, "", tensor) for path, tensor in tensors])
 
 
 def refill(there: Any, kept: Any, *, inner: bool = False) -> Any:

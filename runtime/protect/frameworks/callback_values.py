@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from ..state.adapters import Implicit
-from ..state.labels import labelled
+from ..state.objects import labelled
 
 _FRAMEWORKS: Final = frozenset({"transformers", "trl", "lightning", "pytorch_lightning", "holdfast"})
 _BASES: Final = frozenset({"TrainerCallback", "Callback"})

@@ -24,7 +24,7 @@ from ...state.digest import MIN_SAMPLES, sample
 from ...state.dtensor import local_of
 from ...state.inspection import CONTAINERS, few_items
 from ..state.adapters import Implicit, bare, parameters_of, trained_bytes
-from ..state.labels import labelled
+from ..state.objects import labelled
 from ..state.values import GENERATORS, Packer, Unpacker, has_state, is_empty, is_storable
 
 log = logging.getLogger(__name__)

@@ -1,7 +1,7 @@
 """The protected state of a script that trains with a DeepSpeed engine.
 
     weights, masters, optimizer state    views of this rank's parts (deepspeed_layout.py), under the parameters' names
-    buffers, other parameters            as for any module (state.py)
+    buffers, other parameters            as for any module (script_state.py)
     counters, loss scale, scheduler      deepspeed_engine.py
 
 Invariant: load() runs no collective, because ranks may load a different number of times. It fills only this rank's
@@ -106,11 +106,10 @@ class DeepSpeedState(ScriptState):
         """See ScriptState."""
         if self._placed != self._locations():
             self._register()
-            self._list()
         return super().entries()
 
-    def _listed(self) -> bool:
-        return all([self._moments.unchanged(), super()._listed()])
+    def _list_is_current(self) -> bool:
+        return all([self._moments.unchanged(), super()._list_is_current()])
 
     def _list(self) -> None:
         super()._list()
@@ -120,7 +119,7 @@ class DeepSpeedState(ScriptState):
                 if not _is_own_master(part):
                     found.append(self._part_entry(name, MASTER, part.master))
                 found += self._moments.entries(name)
-            self._entries += [replace(one, early=True, frozen=False) if name in self._early else one for one in found]
+            self.listed += [replace(one, early=True, frozen=False) if name in self._early else one for one in found]
 
     def _watched(self, entry: Entry) -> torch.Tensor:
         if entry.state == "weight" and entry.name in self._parts:
@@ -131,11 +130,6 @@ class DeepSpeedState(ScriptState):
     def optimizers(self) -> list[torch.optim.Optimizer]:
         """See ScriptState."""
         return [*super().optimizers, *[self._inner] * self._wraps]
-
-    @property
-    def param_groups(self) -> list[dict[str, Any]]:
-        """See ScriptState."""
-        return [group for optimizer in self.optimizers for group in optimizer.param_groups]
 
     def future_entries(self, *, at_most: bool = False) -> list[Entry]:
         """See ScriptState."""

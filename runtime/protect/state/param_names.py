@@ -44,7 +44,7 @@ class Named:
     """The persistent buffers. Some may be None."""
     modules: list[nn.Module] = field(default_factory=list)
     """All submodules except wrappers."""
-    speaking: dict[str, nn.Module] = field(default_factory=dict)
+    with_extra_state: dict[str, nn.Module] = field(default_factory=dict)
     """The modules that define get_extra_state()."""
     ties: list[tuple[str, str]] = field(default_factory=list)
     """(first name, other name) for each tied tensor. The tensor is listed under its first name."""
@@ -68,7 +68,7 @@ def named(modules: Mapping[str, nn.Module]) -> Named:
                 found.replicated.append(part)
             speaks = type(part).get_extra_state is not nn.Module.get_extra_state
             if speaks and first.setdefault(id(part), path) == path:
-                found.speaking[path] = part
+                found.with_extra_state[path] = part
             kept: dict[str, Any] = part._parameters
             buffers = {key for key in part._buffers if key not in part._non_persistent_buffers_set}
             for places, held, keys in ((found.parameters, kept, kept), (found.buffers, part._buffers, buffers)):

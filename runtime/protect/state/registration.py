@@ -15,7 +15,8 @@ from ...rank.session import identity_from_environment
 from .build import Built, claim
 from .deepspeed_engine import engine_among
 from .deepspeed_state import state_of
-from .script_state import ScriptState, tensors_in
+from .objects import tensors_in
+from .script_state import ScriptState
 
 log = logging.getLogger(__name__)
 OWN_NAME: Final = "run"

@@ -198,7 +198,7 @@ def test_a_trainers_attributes_are_restored_and_a_large_module_is_stored_only_on
     old.teacher.weight.data.mul_(0.5)
     restart(old.state, new.state)
     torch.testing.assert_close(new.train(), old.train(), rtol=0, atol=0)
-    assert new.state.unrestored() == []
+    assert new.state.objects.unrestored() == []
 
 
 def test_an_object_that_a_callback_has_not_recreated_is_reported():
@@ -207,7 +207,7 @@ def test_an_object_that_a_callback_has_not_recreated_is_reported():
 
     new = script(SimpleNamespace())
     restart(script(SimpleNamespace(copy=nn.Linear(1, 1))), new)
-    assert new.unrestored() == ["Average copy"]
+    assert new.objects.unrestored() == ["Average copy"]
 
 
 def test_an_extra_object_cannot_replace_a_main_one():
@@ -298,7 +298,7 @@ def test_unusual_held_objects_are_restored_or_passed_over():
     expected = old.lazy(old.scripted(x))
     restart(old_state, new_state)
     assert torch.equal(new.lazy(new.scripted(x)), expected)
-    assert (new.queue.items.tolist(), new_state.unrestored()) == ([1, 1, 1], [])
+    assert (new.queue.items.tolist(), new_state.objects.unrestored()) == ([1, 1, 1], [])
 
 
 def test_a_large_module_that_is_replaced_by_a_copy_is_stored(monkeypatch):

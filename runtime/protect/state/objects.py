@@ -1,0 +1,124 @@
+"""The objects that a script passes to protect(): their names in snapshots, and the kind of state that each has."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from itertools import chain
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+from holdfast.ckpt.memory import metadata as blob
+from holdfast.proto.errors import ConfigError
+
+from ...state.dtensor import is_sharded, local_of
+from ...state.optimizer import is_partitioned, is_torchs
+from ...state.tensor_views import DTYPES
+from .adapters import Implicit, OptimizerExtras, active_layers, adapted, bare
+from .unsupported import refuse_unsupported
+
+
+class ScriptObjects:
+    """The objects by name, as modules, optimizers and others. Raises ConfigError if one cannot be snapshotted."""
+
+    def __init__(self, objects: Mapping[str, Any]) -> None:
+        objects = {name: adapted(value) for name, value in objects.items()}
+        refuse_unsupported(objects)
+        self.modules = {name: value for name, value in objects.items() if isinstance(value, nn.Module)}
+        self.optimizers = {n: bare(value) for n, value in objects.items() if isinstance(value, torch.optim.Optimizer)}
+        self.only_torch_optimizers = all(
+            is_torchs(one) for name in self.optimizers for one in active_layers(objects[name])
+        )
+        self.others = {n: v for n, v in objects.items() if n not in self.modules and n not in self.optimizers}
+        for name, value in self.others.items():
+            if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
+                raise ConfigError(f"{name} (a {type(value).__qualname__}) has no state_dict() and load_state_dict()")
+        self.extras: dict[str, Any] = {f"{name} state_dict": OptimizerExtras(objects[name]) for name in self.optimizers}
+
+    def is_implicit(self, name: str) -> bool:
+        """Whether Holdfast found this object automatically. Callbacks normally create such state after protect()."""
+        return isinstance(self.others.get(name), Implicit)
+
+    def unrestored(self) -> list[str]:
+        """Return the names of snapshotted state that had no object in this process to be restored into."""
+        return [name for value in self.others.values() if isinstance(value, Implicit) for name in value.missing]
+
+    def state_dicts(self) -> dict[str, Any]:
+        """The state of the other objects, without the implicit ones that have none."""
+        states = {name: value.state_dict() for name, value in self.others.items()}
+        return {name: one for name, one in states.items() if not self.is_implicit(name) or one}
+
+    def check_others(self) -> int:
+        """Return the size of the tensors in the other objects' state dicts. Raises ConfigError if unsupported."""
+        nbytes = 0
+        for name, value in self.others.items():
+            _, tensors = blob.encode(value.state_dict(), name, is_tensor=lambda each: isinstance(each, torch.Tensor))
+            for path, tensor in tensors:
+                check_tensor(path, tensor)
+                if is_sharded(tensor):
+                    raise ConfigError(f"{path} is a DTensor: pass its module to protect()")
+                nbytes += tensor.nbytes
+        return nbytes
+
+    def group_counts(self) -> list[int]:
+        return [len(optimizer.param_groups) for optimizer in self.optimizers.values()]
+
+    def group_sizes(self) -> list[int]:
+        return [len(group["params"]) for optimizer in self.optimizers.values() for group in optimizer.param_groups]
+
+    def add_groups(self, parameters: Mapping[str, Any], counts: list[int], groups: list[dict[str, Any]]) -> None:
+        """Add the parameter groups that the script had added after protect(). `counts` is per optimizer."""
+        for optimizer, count in zip(self.optimizers.values(), counts, strict=False):
+            for group in groups[len(optimizer.param_groups) : count]:
+                settings = {key: value for key, value in group.items() if key != "names"}
+                if "param_names" in optimizer.param_groups[0]:
+                    settings["param_names"] = list(group["names"])
+                add = partial(_add_if_new, optimizer) if is_partitioned(optimizer) else optimizer.param_groups.append
+                add({**settings, "params": [parameters[n] for n in group["names"]]})
+                vars(optimizer)["add_param_group"] = partial(_add_if_new, optimizer)
+            groups = groups[count:]
+
+
+def labelled(objects: Iterable[Any]) -> dict[str, Any]:
+    """Name objects after their classes. The second and later objects of a class get a number."""
+    found: dict[str, Any] = {}
+    for thing in objects:
+        name = _name_of(thing)
+        found[name if name not in found else f"{name}{sum(one.startswith(name) for one in found) + 1}"] = thing
+    return found
+
+
+def _name_of(thing: Any) -> str:
+    """The class name of the object inside any wrappers."""
+    while isinstance(inner := getattr(thing, "_orig_mod", getattr(thing, "module", None)), torch.nn.Module):
+        thing = inner
+    return type(thing).__name__
+
+
+def tensors_in(objects: Iterable[Any]) -> Iterator[torch.Tensor]:
+    """The local parts of the parameters and buffers among the arguments of protect(), and of bare tensors."""
+    for one in objects:
+        if isinstance(one, nn.Module):
+            yield from map(local_of, chain(one.parameters(), one.buffers()))
+        elif isinstance(one, torch.Tensor):
+            yield local_of(one)
+
+
+def _add_if_new(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None:
+    """add_param_group() for a restarted script, which may add a group that has already been restored."""
+    given = [group["params"]] if isinstance(group["params"], torch.Tensor) else list(group["params"])
+    there = {id(parameter) for one in optimizer.param_groups for parameter in one["params"]}
+    if not all(id(one[1] if isinstance(one, tuple) else one) in there for one in given):
+        type(optimizer).add_param_group(optimizer, {**group, "params": given})
+
+
+def check_tensor(name: str, tensor: torch.Tensor) -> None:
+    """Raise ConfigError if this kind of tensor cannot be snapshotted."""
+    part = local_of(tensor)
+    if is_lazy(tensor) or part.is_meta:
+        raise ConfigError(f"{name} is a lazy or meta tensor: materialize the model before protect()")
+    if part.dtype not in DTYPES or part.layout != torch.strided or hasattr(part, "__tensor_flatten__"):
+        raise ConfigError(f"cannot snapshot {name}: it is a {type(part).__name__} of {part.dtype}, {part.layout}")

@@ -1,0 +1,109 @@
+"""Finds the parameters of a script's modules, their local shards, and the optimizers that train them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from itertools import chain
+from operator import is_
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from holdfast.proto.errors import ConfigError
+
+from ...state.dtensor import LocalShard, is_sharded, local_of, replicas_of, shard_of
+from ...state.optimizer import OptimizerState
+from ...state.owner import Entry
+from .objects import ScriptObjects, check_tensor
+from .param_names import Named
+
+_TABLES: Final = (nn.Embedding, nn.EmbeddingBag)
+
+
+class Parameters:
+    """The parameters at one moment. Raises ConfigError if one cannot be snapshotted."""
+
+    def __init__(self, objects: ScriptObjects, found: Named) -> None:
+        self._objects = objects
+        self._replicated = found.replicated
+        self.by_name: dict[str, torch.Tensor] = {}
+        self.shards: dict[str, LocalShard] = {}
+        for name, place in (found.parameters | found.buffers).items():
+            tensor = place.get()
+            if tensor is None:
+                continue
+            check_tensor(name, tensor)
+            if shard := shard_of(tensor, name):
+                self.shards[name] = shard
+            if name in found.parameters:
+                self.by_name[name] = tensor
+        # With max_norm, a forward rescales the embedding rows in this rank's batch, so replicas differ.
+        parts = [part for module in objects.modules.values() for part in module.modules()]
+        scaled = {id(part.weight) for part in parts if isinstance(part, _TABLES) and part.max_norm is not None}
+        self.rescaled = {name for name, parameter in self.by_name.items() if id(parameter) in scaled}
+        self.entry = partial(_entry, self.shards)
+        self.optimizer_states = self._optimizers()
+        self.elsewhere = {name for kept in self.optimizer_states for name in kept.elsewhere()}
+        trained = {id(parameter) for kept in self.optimizer_states for parameter in kept.trained.values()}
+        self.untrained = {n: p for n, p in self.by_name.items() if id(p) not in trained and not p.is_inference()}
+        self._places = [found.parameters[name] for name in self.by_name if name not in self.shards]
+        self.unsharded = [parameter for name, parameter in self.by_name.items() if name not in self.shards]
+        self._sharded: list[Any] = [parameter for name, parameter in self.by_name.items() if name in self.shards]
+        self._group_sizes = objects.group_sizes()
+
+    def _optimizers(self) -> list[OptimizerState]:
+        names = {id(parameter): name for name, parameter in self.by_name.items()}
+        trainer_of: dict[str, str] = {}
+        kept = []
+        for label, optimizer in self._objects.optimizers.items():
+            trained: dict[str, Any] = {}
+            for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
+                name = names.get(id(parameter))
+                if name is None:
+                    raise ConfigError(
+                        f"{label} trains a parameter of shape {list(parameter.shape)} that is in no protected module: "
+                        "pass its module to protect(), and create the optimizer after the model is wrapped and moved"
+                    )
+                if trainer_of.setdefault(name, label) != label:
+                    raise ConfigError(f"{name} is trained by two optimizers, {trainer_of[name]} and {label}")
+                trained[name] = parameter
+            kept.append(OptimizerState(optimizer, trained, self.entry))
+        return kept
+
+    def are_current(self) -> bool:
+        """Whether the script has neither replaced a parameter nor added one to an optimizer."""
+        there = [place.held.get(place.key) for place in self._places]
+        return all(map(is_, there, self.unsharded)) and self._group_sizes == self._objects.group_sizes()
+
+    def signature(self) -> tuple[list[int], list[bool]]:
+        """The addresses and `requires_grad`. Some optimizers, and FSDP2 in its first forward, replace the storage."""
+        local = chain(self.unsharded, [parameter._local_tensor for parameter in self._sharded])
+        return [part.data_ptr() for part in local], [parameter.requires_grad for parameter in self.by_name.values()]
+
+    def replicas(self, rank: int) -> tuple[int, ...]:
+        """The ranks whose wrappers keep all weights and gradients equal to those of `rank`, including that one."""
+        alone = (rank,)
+        replicas: dict[int, tuple[int, ...]] = {}
+        for wrapper in self._replicated:
+            if not wrapper.parameters_to_ignore and not wrapper._comm_hooks:
+                ranks = tuple(sorted(dist.get_process_group_ranks(wrapper.process_group)))
+                replicas |= dict.fromkeys(map(id, wrapper.parameters()), ranks)
+        found = {replicas_of(p) if is_sharded(p) else replicas.get(id(p), alone) for p in self.by_name.values()}
+        return found.pop() if len(found) == 1 else alone
+
+
+def _entry(
+    shards: Mapping[str, LocalShard], name: str, state: str, tensor: torch.Tensor, *, early: bool = False
+) -> Entry:
+    """Return the entry for the local part of a parameter, a buffer or an optimizer state tensor."""
+    part = local_of(tensor)
+    check_tensor(f"{state} of {name}", part)
+    shard = shards.get(name)
+    if shard is None or not part.dim():
+        return Entry(name, state, part, early)
+    if part.shape != shard.shape:
+        raise ConfigError(f"cannot snapshot optimizer state {state}: it is sharded differently from parameter {name}")
+    return Entry(name, state, part, early, shard.whole, shard.start, selection=shard.selection)
