@@ -7,20 +7,17 @@ engine owns the training state.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
-
-import torch
-from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 
 from holdfast.ckpt.deprecated import install_aliases
 from holdfast.proto.compat import features
 from holdfast.proto.compat.framework_tables import ACCELERATE
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.data.stream import CPU, END
+from holdfast.runtime.data.stream import END
 from holdfast.runtime.device import rng
 from holdfast.runtime.protect.api import Protected, handle_for
-from holdfast.runtime.protect.data.dispatched import Dispatched
+from holdfast.runtime.protect.data.accelerate_loaders import follow, position_in
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.frameworks.automatic import refuse_unless_supported
 from holdfast.runtime.protect.loop import ProtectedLoop
@@ -119,7 +116,7 @@ class _AcceleratorLoop(ProtectedLoop):
         if self._epochs is None or self._loader is not loader:
             self._loader, self._restored_generators = loader, self._generators
             self._epochs = self.track_position(
-                lambda: _position_in(loader, self._restore_generators, self._device.device),
+                lambda: position_in(loader, self._restore_generators, self._device.device),
                 self._accelerator.gradient_accumulation_steps,
             )
             if self._position is not None:
@@ -164,31 +161,6 @@ class _AcceleratorLoop(ProtectedLoop):
         if self._epochs is not None and self._in_batch:
             self._epochs.used += 1
         self._in_batch = False
-
-
-def follow(loader: Any, restore_rng: Callable[[], None], device: torch.device = CPU) -> Epochs:
-    """Make every pass over a prepared loader resume from a tracked position, and return that position.
-
-    See Epochs for the arguments.
-
-    Raises:
-        ConfigError: The loader was not prepared by Accelerate, or is empty.
-    """
-    epochs = (Dispatched if _is_dispatcher(loader) else _position_in)(loader, restore_rng, device)
-    loader.base_dataloader = epochs.loader
-    return epochs
-
-
-def _is_dispatcher(loader: Any) -> bool:
-    return issubclass(type(loader), DataLoaderDispatcher)
-
-
-def _position_in(loader: Any, restore_rng: Callable[[], None], device: torch.device) -> Epochs:
-    if _is_dispatcher(loader):
-        raise ConfigError("DataLoaderDispatcher is not supported: use DataLoaderConfiguration(dispatch_batches=False)")
-    if not issubclass(type(loader), DataLoaderShard):
-        raise ConfigError(f"the loader must come from accelerator.prepare(), got a {type(loader)}")
-    return Epochs(loader.base_dataloader, restore_rng, device)
 
 
 class _Counter:

@@ -111,8 +111,9 @@ def _own_modules() -> list[str]:
         except ImportError:
             continue
         found = pkgutil.walk_packages(path, package + ".", onerror=lambda name: None)
-        # Skip programs of other processes, and `public`, which is there only in a checkout and imports Lightning.
-        names += [module.name for module in found if not re.search(r"\.(__main__|manager|public\b.*)$", module.name)]
+        # Skip programs of other processes, and modules that import a framework. `public` is there only in a checkout.
+        skipped = r"\.(__main__|manager|transformers_callback|public\b.*)$"
+        names += [module.name for module in found if not re.search(skipped, module.name)]
     return names
 
 

@@ -217,7 +217,7 @@ def test_an_extra_object_cannot_replace_a_main_one():
 
 def test_lightnings_checkpoint_hooks_get_back_what_they_added():
     lightning = pytest.importorskip("lightning")
-    from holdfast.lightning import _CheckpointHooks
+    from holdfast.runtime.protect.frameworks.lightning_callback import _CheckpointHooks
 
     class Module(lightning.LightningModule):
         def on_save_checkpoint(self, checkpoint):
@@ -256,7 +256,7 @@ def test_lightnings_checkpoint_hooks_get_back_what_they_added():
 
 def test_a_lightning_hook_that_adds_nothing_is_called_less_and_less():
     lightning = pytest.importorskip("lightning")
-    from holdfast.lightning import _CheckpointHooks
+    from holdfast.runtime.protect.frameworks.lightning_callback import _CheckpointHooks
 
     class Exports(lightning.LightningModule):
         def on_save_checkpoint(self, checkpoint):

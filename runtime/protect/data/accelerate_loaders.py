@@ -1,17 +1,22 @@
-"""The data position of Accelerate's DataLoaderDispatcher, which transformers uses for iterable datasets by default.
+"""The data position of Accelerate's loaders.
 
-Rank 0 reads one batch for each rank and broadcasts them. The other ranks call `iter()` on their loaders, which draws a
-seed, but never read. A last batch that is too short is padded with the first samples of the epoch, so those are part of
-the position.
+In a DataLoaderDispatcher, which transformers uses for iterable datasets by default, rank 0 reads one batch for each
+rank and broadcasts them. The other ranks call `iter()` on their loaders, which draws a seed, but never read. A last
+batch that is too short is padded with the first samples of the epoch, so those are part of the position.
 """
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 
+from holdfast.proto.errors import ConfigError
+
+from ...data.stream import CPU
+from ...state.inspection import is_of
 from .epoch_loader import Epochs
 from .introspection import DataDoubt
 
@@ -77,3 +82,31 @@ class Dispatched(Epochs):
         """See Batches."""
         super().load_state_dict({**state, "ranks": 1} if "ranks" in state else state)
         self._padding = state.get("padding", [])
+
+
+def follow(loader: Any, restore_rng: Callable[[], None], device: torch.device = CPU) -> Epochs:
+    """Make every pass over a prepared loader resume from a tracked position, and return that position.
+
+    See Epochs for the arguments.
+
+    Raises:
+        ConfigError: The loader was not prepared by Accelerate, or is empty.
+    """
+    epochs = (Dispatched if _is_accelerates(loader, "DataLoaderDispatcher") else position_in)(
+        loader, restore_rng, device
+    )
+    loader.base_dataloader = epochs.loader
+    return epochs
+
+
+def position_in(loader: Any, restore_rng: Callable[[], None], device: torch.device) -> Epochs:
+    """The position in a prepared loader that every rank reads itself. Raises ConfigError for any other."""
+    if _is_accelerates(loader, "DataLoaderDispatcher"):
+        raise ConfigError("DataLoaderDispatcher is not supported: use DataLoaderConfiguration(dispatch_batches=False)")
+    if not _is_accelerates(loader, "DataLoaderShard"):
+        raise ConfigError(f"the loader must come from accelerator.prepare(), got a {type(loader)}")
+    return Epochs(loader.base_dataloader, restore_rng, device)
+
+
+def _is_accelerates(loader: Any, kind: str) -> bool:
+    return is_of(loader, getattr(importlib.import_module("accelerate.data_loader"), kind))
