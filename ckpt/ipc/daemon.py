@@ -1,6 +1,6 @@
 """The daemon's side of its life cycle, shared by the coordinator, snapshot manager, parity service and saver.
 
-    parser() ──▶ begin(): take the job token ──▶ the daemon's work ──▶ tell(): JSON lines to the agent ──▶ exit
+    parser() ──▶ begin(): take the job token ──▶ the daemon's work ──▶ report(): JSON lines to the agent ──▶ exit
 
 launch.py is the parent's side. The agent holds the daemon's standard input open, so end of file means that the agent
 has exited. Exit code 2 means bad arguments, and 3 means that another process owns the socket. This module imports
@@ -90,7 +90,7 @@ def own_socket(name: str, owner: str) -> socket.socket:
     return listener
 
 
-def tell(arguments: argparse.Namespace, news: Mapping[str, object]) -> None:
+def report(arguments: argparse.Namespace, news: Mapping[str, object]) -> None:
     """Send one JSON line to the agent, if there is an agent."""
     if arguments.news_fd >= 0:
         with contextlib.suppress(BrokenPipeError):

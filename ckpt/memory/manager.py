@@ -359,7 +359,7 @@ def main(argv: Sequence[str]) -> int:
         threading.Thread(
             target=_watch_launcher, args=(arguments.life_pid, manager), name="smp-life", daemon=True
         ).start()
-    daemon.tell(arguments, {"pid": os.getpid()})
+    daemon.report(arguments, {"pid": os.getpid()})
     try:
         manager.run()
         log.info("ended: %s", manager.ended)

@@ -65,7 +65,7 @@ def main(argv: Sequence[str]) -> int:
     except HoldfastError as error:
         daemon.fail(exits.AGAIN if isinstance(error, PeerLost) else error.exit_code, str(error))
     signal.signal(signal.SIGTERM, lambda number, frame: parity_service.stop("SIGTERM"))
-    daemon.tell(arguments, {"address": join(*peers.getsockname()[:2])})
+    daemon.report(arguments, {"address": join(*peers.getsockname()[:2])})
     parity_service.run()
     log.info("ended: %s", parity_service.ended)
     return 0 if parity_service.orderly else 1

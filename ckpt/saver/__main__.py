@@ -80,7 +80,7 @@ def main(argv: Sequence[str]) -> int:
 
     def report(news: dict[str, Any]) -> None:
         log.info("%s", news)
-        daemon.tell(arguments, news)
+        daemon.report(arguments, news)
         if arguments.news_fd < 0:
             what = f"saved: {news['path']}" if "path" in news else f"{news['event']}: {news['reason']}"
             with contextlib.suppress(OSError):  # the launcher and its pipes may be gone

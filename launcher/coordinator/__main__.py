@@ -128,7 +128,7 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
     if not arguments.standby:
         event = "coordinator_restarted" if generation else "coordinator_started"
         log.write({"event": event, "job": arguments.job, "address": protocol.address, "pid": os.getpid()})
-    daemon.tell(arguments, {"address": protocol.address})
+    daemon.report(arguments, {"address": protocol.address})
     await _until_stdin_closes()
     control.end_sessions()
     await server.stop(grace=0.2)
