@@ -14,7 +14,6 @@ handles a mismatch.
 from __future__ import annotations
 
 import copy
-from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
@@ -22,11 +21,15 @@ from typing import Any, Final, Protocol
 import torch
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.limits import NESTING
 
 from ..device import rng
-from .digest import digest
+from ..state.digest import digest
+from ..state.inspection import all_items, instances_in
+from .hugging_face import forget_loaded_state
 
 CPU: Final = torch.device("cpu")
+END: Final = object()
 KEPT_BYTES_MAX: Final = 1 << 28
 """Items of older steps are dropped beyond this size. Rolling back to those steps rewinds the stream itself."""
 _EPOCH, _STEP = 0xE90C, 0x57E9
@@ -89,6 +92,7 @@ class Steps:
         self._read: dict[int, _Read] = {}
         self._expected: list[int] = []
         self._lost = False
+        self._resuming = False  # Whether a position was loaded, and nothing was read since.
 
     def read(self, step: int) -> list[Any]:
         """The items of `step`. Reads the stream up to that step."""
@@ -124,20 +128,23 @@ class Steps:
 
     def _next(self) -> Any:
         assert self._iterator is not None
-        try:
-            return next(self._iterator)
-        except StopIteration:
+        item = next(self._iterator, END)
+        if self._resuming:
+            self._resuming = False
+            forget_loaded_state(self._stream)
+        if item is END:
             self._epoch += 1
             self._begin_epoch()
-        try:
-            return next(self._iterator)
-        except StopIteration:
-            raise ConfigError(f"{self._what} yields no items, even at the start of an epoch") from None
+            item = next(self._iterator, END)
+        if item is END:
+            raise ConfigError(f"{self._what} yields no items, even at the start of an epoch")
+        return item
 
     def _prune(self) -> None:
         room = KEPT_BYTES_MAX
         for step in sorted(self._read, reverse=True):
-            room -= sum(map(_nbytes, self._read[step].items))
+            tensors = instances_in(enumerate(self._read[step].items), torch.Tensor, NESTING, all_items)
+            room -= sum(tensor.nbytes for tensor in tensors)
             if room < 0 and step < self._newest - 1:
                 del self._read[step]
 
@@ -179,6 +186,7 @@ class Steps:
             )
         self._given = {"stream": state["stream"], "epoch": state["epoch"]}
         self._stream.load_state_dict(copy.deepcopy(state["stream"]))
+        self._resuming = True
         self._iterator, self._epoch, self._newest, self._begun = None, state["epoch"], step, True
         self._read, self._expected, self._lost = {}, state["next"], False
 
@@ -222,17 +230,3 @@ class Steps:
         self._read[step] = _Read(given["before"], given["items"])
         self._newest, self._begun = step, True
         self._prune()
-
-
-def _nbytes(value: Any) -> int:
-    """The total size of the tensors in a batch."""
-    waiting, size = deque([value]), 0
-    while waiting:
-        value = waiting.pop()
-        if isinstance(value, torch.Tensor):
-            size += value.nbytes
-        elif isinstance(value, dict):
-            waiting.extend(value.values())
-        elif isinstance(value, (tuple, list)):
-            waiting.extend(value)
-    return size

@@ -29,12 +29,12 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.messages import Keep
 
 from .. import startup
+from ..data.stream import END
 from ..device import rng
 from ..device.backend import device_of
 from ..trace.writer import Tracer
 from .data.loader import Batches
 from .data.loop_state import LoopState
-from .data.map_style import END
 from .data.worker_seeds import OtherLoaders
 from .frameworks.automatic import refuse_unless_supported
 from .guard.guard import Guard
@@ -48,8 +48,8 @@ from .snapshot.retention import ScriptRetention
 from .snapshot.sequence import Turn
 from .state.adapters import layers_of, without_containers
 from .state.deepspeed_state import DeepSpeedState
+from .state.objects import tensors_in
 from .state.registration import OWN_NAME, Registration, register, register_in_advance
-from .state.script_state import tensors_in
 from .state.unprotected import COMMITS
 
 Batch = TypeVar("Batch")

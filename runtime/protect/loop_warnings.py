@@ -9,8 +9,9 @@ import torch
 
 from ..device.backend import Device
 from .state import differences
+from .state.objects import tensors_in
 from .state.registration import OWN_NAME
-from .state.script_state import ScriptState, tensors_in
+from .state.script_state import ScriptState
 from .state.unprotected import overlooked
 
 UNCOMMITTED: Final = 100

@@ -218,14 +218,14 @@ class Restorer:
         if formed is None:
             return
         if changed := self._state.changed():
-            if shown := [name for name in changed if not self._state.is_implicit(name)]:
+            if shown := [name for name in changed if not self._state.objects.is_implicit(name)]:
                 names = ", ".join("run.memory" if name == "run" else name for name in shown[:3])
                 self._notify(f"changed before the loop resumed, and reset to step {self.step}: {names}")
             self._memory.restore(formed)
             self._checkpoints.restore(formed)
             self._session.lease.renew(Phase.SCRIPT)
         self._state.gather()
-        self.report_unprotected([*self._state.set_attributes(), *self._state.unrestored()])
+        self.report_unprotected([*self._state.set_attributes(), *self._state.objects.unrestored()])
         self._state.unmark()
 
     def end_setup(self) -> None:
