@@ -1,4 +1,4 @@
-"""The messages between agents and coordinators that describe hosts. All others are in proto/messages.py. No I/O."""
+"""The messages between agents and coordinators that describe hosts. All others are in proto/messages/. No I/O."""
 
 from __future__ import annotations
 
@@ -13,16 +13,14 @@ from holdfast.ckpt.parity.placement.redundancy import (
     make_stripe,
     replica_sets,
 )
-from holdfast.proto.bad_device import PLACE, BadDevice
 from holdfast.proto.gen import control_pb2 as pb
-from holdfast.proto.messages import (
+from holdfast.proto.messages.agent import (
     Acknowledged,
     Adopt,
     AgentFailed,
     AgentWelcome,
     Announce,
     Beat,
-    HeldBefore,
     InjectOrder,
     JobDone,
     Leaving,
@@ -30,16 +28,16 @@ from holdfast.proto.messages import (
     Promised,
     RankExited,
     RankStarted,
-    RestartPolicy,
     Retire,
     Retired,
     StopJob,
     Term,
-    local,
 )
+from holdfast.proto.messages.bad_device import PLACE, BadDevice
+from holdfast.proto.messages.rank import HeldBefore, RestartPolicy, local
+from holdfast.proto.messages.stalls import KillRank, Stalls
 from holdfast.proto.net.codec import of_proto, to_proto
 from holdfast.proto.planning.plan import Partition
-from holdfast.proto.stalls import KillRank, Stalls
 
 BEAT_NS = 250_000_000
 """Interval of the heartbeats between agent and coordinator."""

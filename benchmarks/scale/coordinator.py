@@ -35,7 +35,8 @@ from holdfast.launcher.messages import AgentHello, Host
 from holdfast.launcher.options import JobOptions
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Committed, Hello, Join, LayerCost, RankExited, RankStarted, Restored
+from holdfast.proto.messages.agent import RankExited, RankStarted
+from holdfast.proto.messages.rank import Committed, Hello, Join, LayerCost, Restored
 from holdfast.proto.net.codec import envelope
 from holdfast.proto.net.tls.channels import call_metadata, open_async_channel
 from holdfast.proto.planning.plan import Stage

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
 from holdfast.proto.log import job_log
-from holdfast.proto.messages import JobDone
+from holdfast.proto.messages.agent import JobDone
 from holdfast.proto.net.channel import verified
 from holdfast.proto.net.tls.credentials import check_tls, tls_options
 

@@ -7,32 +7,35 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from holdfast.proto.bad_steps import StepRedone
-from holdfast.proto.fingerprint import Fingerprint
-from holdfast.proto.keep_ranks import CannotStay, CanStay
-from holdfast.proto.messages import (
+from holdfast.proto.messages.agent import (
     Acknowledged,
-    Address,
     AgentFailed,
     Beat,
+    Leaving,
+    RankExited,
+    RankStarted,
+    Retired,
+    StopJob,
+)
+from holdfast.proto.messages.bad_steps import StepRedone
+from holdfast.proto.messages.fingerprint import Fingerprint
+from holdfast.proto.messages.rank import (
+    Address,
+    CannotStay,
+    CanStay,
     Committed,
     Goodbye,
     Holds,
     Join,
-    Leaving,
+    NonFinite,
     Pace,
-    RankExited,
     RankMessage,
-    RankStarted,
     Ready,
     Restored,
-    Retired,
-    StopJob,
     Suspect,
     WhereAre,
 )
-from holdfast.proto.nonfinite import NonFinite
-from holdfast.proto.stalls import Stalls
+from holdfast.proto.messages.stalls import Stalls
 
 from ..messages import AgentMessage, Host, WarmRanks
 from .events import bad_devices, drain, elastic, host_events, rank_events

@@ -6,9 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from holdfast.proto.messages import (
-    Term,
-)
+from holdfast.proto.messages.agent import Term
 
 from ..messages import FIRST, LEASE_NS, ClusterState
 from .placement.cluster_publisher import ClusterPublisher

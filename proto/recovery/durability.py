@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from ..ids import NO_STEP
-from ..messages import Keep
+from ..messages.rank import Keep
 
 STEP_MAX: Final = 1 << 52
 """A step limit that a float64 represents exactly. It marks a host that has no parity to store."""

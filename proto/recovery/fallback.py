@@ -30,7 +30,7 @@ from dataclasses import replace
 from typing import Final, Literal
 
 from ..ids import NO_STEP
-from ..messages import Join, Source
+from ..messages.rank import Join, Source
 from ..planning.plan import NO_STATE
 from .choice import RebuildChoice
 from .neighbours import LayerLayout, plan_rebuild

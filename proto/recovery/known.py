@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from ..messages import Source
+from ..messages.rank import Source
 
 Routes = dict[tuple[int, int], dict[str, str]]
 """(sender, receiver) -> the receiver's name of each tensor -> the sender's. All ranks follow them in this order."""

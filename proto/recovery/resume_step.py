@@ -26,7 +26,7 @@ from dataclasses import dataclass, field, replace
 from itertools import groupby
 
 from ..ids import NO_STEP
-from ..messages import LIVE, Join, Source
+from ..messages.rank import LIVE, Join, Source
 
 
 @dataclass(frozen=True, slots=True)

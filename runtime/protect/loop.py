@@ -26,7 +26,7 @@ from holdfast.proto.compat import features
 from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Keep
+from holdfast.proto.messages.rank import Keep
 
 from .. import startup
 from ..data.stream import END

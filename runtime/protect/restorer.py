@@ -12,7 +12,7 @@ from typing import Any, Final
 from holdfast.proto.errors import Fenced, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Form, HeldBefore, Join, Participant, Restored, Source
+from holdfast.proto.messages.rank import Form, HeldBefore, Join, Participant, Restored, Source
 
 from .. import startup
 from ..comm.group import Group

@@ -29,7 +29,7 @@ from holdfast.proto.errors import ConfigError, Fenced, PeerLost
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Word
-from holdfast.proto.messages import (
+from holdfast.proto.messages.rank import (
     Addresses,
     Committed,
     Fence,

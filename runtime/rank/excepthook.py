@@ -17,9 +17,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final
 
-from holdfast.proto.bad_device import error_kind
 from holdfast.proto.errors import DeviceFault, is_device_error, with_causes
 from holdfast.proto.lost_peer import news_patience_s
+from holdfast.proto.messages.bad_device import error_kind
 
 OURS: Final = str(Path(os.path.abspath(__file__)).parents[2]) + os.sep
 LINE_LIMIT: Final = 300

@@ -10,7 +10,7 @@ with the rank's identity and status, followed by all messages that still apply. 
 * An order for a generation older than the one that the rank was fenced into has no effect.
 * Messages of one generation are not resent in the next, except for Goodbye.
 
-session.py decides when to join and what to report. The messages are defined in proto/messages.py.
+session.py decides when to join and what to report. The messages are defined in proto/messages/rank.py.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import Fenced
-from holdfast.proto.fingerprint import Fingerprint
-from holdfast.proto.messages import (
+from holdfast.proto.messages.bad_steps import StepRedone
+from holdfast.proto.messages.fingerprint import Fingerprint
+from holdfast.proto.messages.rank import (
     Address,
     Addresses,
     Committed,

@@ -25,12 +25,12 @@ from typing import ClassVar, NoReturn, Protocol, TypeVar
 import torch
 
 from holdfast.proto import env
-from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import ConfigError, Fenced, JobFailed, PeerLost, SnapshotError
 from holdfast.proto.faults import ScriptedFault, parse_faults
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
-from holdfast.proto.messages import (
+from holdfast.proto.messages.bad_steps import StepRedone
+from holdfast.proto.messages.rank import (
     Committed,
     Form,
     Join,
@@ -42,10 +42,10 @@ from holdfast.proto.messages import (
     Suspect,
     WhereAre,
 )
+from holdfast.proto.messages.stalls import JOB_HUNG
 from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.fallback import MODES, Mode
 from holdfast.proto.repeat import setup
-from holdfast.proto.stalls import JOB_HUNG
 
 from ..comm.backends import SOCKETS, backends_of, choose_transport
 from ..comm.communicator import Communicators

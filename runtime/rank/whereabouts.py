@@ -24,7 +24,7 @@ from typing import Final
 import torch.distributed as dist
 
 from holdfast.proto.lease import Phase
-from holdfast.proto.stalls import RecordedCollective, Whereabouts
+from holdfast.proto.messages.stalls import RecordedCollective, Whereabouts
 
 from .. import torch_compat
 from ..comm.mailbox import Mailbox

@@ -43,7 +43,7 @@ from holdfast.ckpt.universal.read import Reader
 from holdfast.proto.errors import ConfigError, SnapshotCorrupt
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Fetched, Form
+from holdfast.proto.messages.rank import Fetched, Form
 
 from ..comm.group import Group
 from ..rank.session import Session

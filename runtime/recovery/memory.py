@@ -33,7 +33,7 @@ from holdfast.ckpt.pieces import Piece
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 from holdfast.proto.errors import PeerLost, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Fetched, Form
+from holdfast.proto.messages.rank import Fetched, Form
 from holdfast.proto.planning.plan import Partition
 
 from ..rank.session import Session

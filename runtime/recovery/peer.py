@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 from holdfast.ckpt.memory import metadata as blob
-from holdfast.proto.messages import Fetched, Form
+from holdfast.proto.messages.rank import Fetched, Form
 
 from ..comm.group import Group
 from ..comm.mailbox import Work

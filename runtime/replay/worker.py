@@ -28,7 +28,7 @@ from holdfast.proto import env
 from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import JobFailed
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
-from holdfast.proto.messages import Form, Participant, Restored, Source
+from holdfast.proto.messages.rank import Form, Participant, Restored, Source
 from holdfast.proto.planning.planner import choose_grid
 from holdfast.proto.replay import ReplayRequest, TrainerRecord
 

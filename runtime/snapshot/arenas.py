@@ -15,7 +15,7 @@ from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import HeldParity
+from holdfast.proto.messages.rank import HeldParity
 
 from ..device.backend import Device, numa_node
 from ..rank.session import Session

@@ -28,7 +28,7 @@ from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Keep
+from holdfast.proto.messages.rank import Keep
 from holdfast.proto.recovery.durability import STEP_MAX, Durability, decide_keep, reserved
 
 log = logging.getLogger(__name__)

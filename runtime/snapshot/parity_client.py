@@ -21,7 +21,7 @@ from holdfast.ckpt.parity.replica_delivery import Delivery, Image, ParityWork
 from holdfast.ckpt.parity.seal_record import SealRecord
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import HeldParity
+from holdfast.proto.messages.rank import HeldParity
 from holdfast.proto.recovery.durability import STEP_MAX
 
 from ..rank.config import Identity

@@ -29,7 +29,7 @@ from holdfast.ckpt.memory.arena import BUFFERS, SPARES, arena_bytes
 from holdfast.ckpt.parity.replica_delivery import ParityWork
 from holdfast.proto.errors import SnapshotError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Keep
+from holdfast.proto.messages.rank import Keep
 from holdfast.proto.recovery.durability import Durability, Holdings
 
 from ..device.backend import Device

@@ -16,10 +16,10 @@ from functools import partial
 
 import torch
 
-from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import Fenced, PeerLost
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import LayerCost, Pace
+from holdfast.proto.messages.bad_steps import StepRedone
+from holdfast.proto.messages.rank import LayerCost, Pace
 from holdfast.proto.planning.plan import Plan
 from holdfast.proto.recovery.durability import Holdings
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.proto.messages import Pace
+from holdfast.proto.messages.rank import Pace
 
 STEPS: Final = 3
 SECONDS: Final = 1.0

@@ -17,11 +17,11 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import NoReturn
 
-from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import DeviceFault, Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase, StepValues
-from holdfast.proto.messages import Fetched, Form, HeldBefore, Join, Restored
+from holdfast.proto.messages.bad_steps import StepRedone
+from holdfast.proto.messages.rank import Fetched, Form, HeldBefore, Join, Restored
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Holdings
 

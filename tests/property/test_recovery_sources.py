@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from holdfast.proto.messages import Join
+from holdfast.proto.messages.rank import Join
 from holdfast.proto.recovery.fallback import INEXACT, MODES, decide, layout_of
 from holdfast.proto.recovery.neighbours import Average, Copy, plan_rebuild
 from holdfast.proto.recovery.resume_step import Impossible, Resume, decide_resume

@@ -18,7 +18,7 @@ from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.placement.rank_assignment import RankAssignment
 from holdfast.launcher.coordinator.placement.repartition import Division, Partitioner
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Join, Source
+from holdfast.proto.messages.rank import Join, Source
 from holdfast.proto.planning.plan import Partition, Stage
 from holdfast.proto.recovery.resume_step import Resume
 

@@ -20,7 +20,8 @@ from holdfast.launcher.coordinator.events import rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.membership import State
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Fence, Form, Hello, Join, RankExited, StopJob
+from holdfast.proto.messages.agent import RankExited, StopJob
+from holdfast.proto.messages.rank import Fence, Form, Hello, Join
 from holdfast.proto.recovery.durability import newest_common
 from holdfast.runtime.snapshot.double_buffer import choose_buffer
 

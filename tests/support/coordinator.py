@@ -10,12 +10,7 @@ from holdfast.launcher.coordinator.events import elastic, host_events, rank_even
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Action, Publish, Record
 from holdfast.launcher.messages import ClusterState, Host, Topology
-from holdfast.proto.messages import (
-    HeldParity,
-    Hello,
-    Join,
-    Pace,
-)
+from holdfast.proto.messages.rank import HeldParity, Hello, Join, Pace
 from holdfast.proto.planning.plan import Stage
 
 S = 1_000_000_000

@@ -14,7 +14,7 @@ from holdfast.ckpt.saver.compose import compose
 from holdfast.ckpt.saver.snapshot_copy import free, take
 from holdfast.ckpt.saver.step_selection import name_of
 from holdfast.ckpt.universal.write.save import save_universal
-from holdfast.proto.messages import Fetched, Form, Participant, Source
+from holdfast.proto.messages.rank import Fetched, Form, Participant, Source
 from holdfast.runtime.device.backend import CpuDevice
 from holdfast.runtime.rank.config import Identity
 from holdfast.runtime.recovery.disk import Checkpoints

@@ -27,7 +27,7 @@ from holdfast.proto.errors import JobFailed, PeerLost
 from holdfast.proto.faults import CORRUPTIONS, FaultKind, parse_faults
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
-from holdfast.proto.messages import Fetched, Form, Join, Participant, RankOrder, Restored, Source
+from holdfast.proto.messages.rank import Fetched, Form, Join, Participant, RankOrder, Restored, Source
 from holdfast.proto.net.codec import body_of
 from holdfast.proto.recovery.fallback import Mode, decide, stages
 from holdfast.proto.recovery.resume_step import Impossible, Resume

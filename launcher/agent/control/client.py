@@ -22,7 +22,8 @@ import grpc
 
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
-from holdfast.proto.messages import Acknowledged, AgentWelcome, Beat, HeldBefore, JobDone, Leaving, Promised
+from holdfast.proto.messages.agent import Acknowledged, AgentWelcome, Beat, JobDone, Leaving, Promised
+from holdfast.proto.messages.rank import HeldBefore
 from holdfast.proto.net.address import split
 from holdfast.proto.net.channel import Outbox
 from holdfast.proto.net.codec import body_of, envelope

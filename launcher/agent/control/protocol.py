@@ -23,11 +23,10 @@ from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Final
 
-from holdfast.proto.messages import (
+from holdfast.proto.messages.agent import (
     Acknowledged,
     AgentWelcome,
     Beat,
-    HeldBefore,
     Leaving,
     Promise,
     Promised,
@@ -35,6 +34,7 @@ from holdfast.proto.messages import (
     RankStarted,
     Retire,
 )
+from holdfast.proto.messages.rank import HeldBefore
 
 from ...messages import (
     BEAT_NS,

@@ -17,8 +17,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 
-from holdfast.proto.bad_device import BadDevice
-from holdfast.proto.stalls import GPU_HUNG
+from holdfast.proto.messages.bad_device import BadDevice
+from holdfast.proto.messages.stalls import GPU_HUNG
 
 from ...messages import Host
 from .failure_detector import FROM_OUTSIDE, Death, Refuse, decide_replacement

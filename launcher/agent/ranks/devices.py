@@ -18,10 +18,10 @@ from typing import Final
 from urllib.parse import quote
 
 from holdfast.proto import env
-from holdfast.proto.bad_device import PLACE, BadDevice
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
+from holdfast.proto.messages.bad_device import PLACE, BadDevice
 
 from ...options import JobOptions
 from ..gpus import UUID_PREFIXES

@@ -37,7 +37,7 @@ from enum import Enum, IntEnum
 from typing import Final
 
 from holdfast.proto.lease import COMPUTE_PHASES, Finding, LeasePage, Phase, Word
-from holdfast.proto.stalls import GPU_HUNG, Activity, RankStall, Whereabouts
+from holdfast.proto.messages.stalls import GPU_HUNG, Activity, RankStall, Whereabouts
 
 from ...options import Limits
 

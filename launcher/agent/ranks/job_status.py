@@ -8,7 +8,7 @@ from typing import Final
 
 from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed, TryAgain
-from holdfast.proto.messages import StopJob
+from holdfast.proto.messages.agent import StopJob
 
 from ..exit_code import JobInterrupted
 from .watcher import Slot, SlotState, Watcher

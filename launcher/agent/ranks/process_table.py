@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from holdfast.proto.messages import RankStarted
+from holdfast.proto.messages.agent import RankStarted
 
 from ...processes import RankHandler, kill_sessions, reap_orphans
 from ..control.client import CoordinatorSession

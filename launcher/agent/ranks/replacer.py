@@ -12,12 +12,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from holdfast.proto.bad_device import BadDevice, contradicted_by
 from holdfast.proto.errors import DeviceFault, JobFailed
 from holdfast.proto.exit_codes import left_early
 from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
-from holdfast.proto.messages import Adopt, AgentFailed, HeldBefore, RestartPolicy, Retire, Retired
+from holdfast.proto.messages.agent import Adopt, AgentFailed, Retire, Retired
+from holdfast.proto.messages.bad_device import BadDevice, contradicted_by
+from holdfast.proto.messages.rank import HeldBefore, RestartPolicy
 
 from ...options import JobOptions
 from ..control.client import CoordinatorSession

@@ -20,7 +20,8 @@ from typing import Any, Final
 
 from holdfast.proto import env
 from holdfast.proto.lease import Word
-from holdfast.proto.messages import Adopt, RestartPolicy
+from holdfast.proto.messages.agent import Adopt
+from holdfast.proto.messages.rank import RestartPolicy
 from holdfast.proto.net.address import join, split
 from holdfast.proto.repeat import setup
 

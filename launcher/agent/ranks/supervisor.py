@@ -25,19 +25,10 @@ from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.lease import LET_GO, Word
 from holdfast.proto.log import job_log
-from holdfast.proto.messages import (
-    Adopt,
-    AgentFailed,
-    Announce,
-    HeldBefore,
-    InjectOrder,
-    JobDone,
-    RestartPolicy,
-    Retire,
-    StopJob,
-)
+from holdfast.proto.messages.agent import Adopt, AgentFailed, Announce, InjectOrder, JobDone, Retire, StopJob
+from holdfast.proto.messages.rank import HeldBefore, RestartPolicy
+from holdfast.proto.messages.stalls import KillRank, Stalls
 from holdfast.proto.net.channel import VIA
-from holdfast.proto.stalls import KillRank, Stalls
 
 from ...messages import AgentOrder, Topology
 from ...options import JobOptions

@@ -27,9 +27,9 @@ from holdfast.proto.faults import FaultKind
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.lease import HELD, LET_GO, ON_CPU, ON_GPU, PAGE_BYTES, LeasePage, Phase, Word
 from holdfast.proto.linux import ProcessHandle, memory_file
-from holdfast.proto.messages import Beat, RankExited
+from holdfast.proto.messages.agent import Beat, RankExited
+from holdfast.proto.messages.stalls import KillRank, RankStall, Stalls, Whereabouts
 from holdfast.proto.net.codec import of_proto
-from holdfast.proto.stalls import KillRank, RankStall, Stalls, Whereabouts
 
 from ...options import Limits
 from ...processes import AdoptedProcess, is_running, kill_group, parse_stat

@@ -30,7 +30,7 @@ from holdfast.ckpt.saver.store import store_at
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.log import job_log
-from holdfast.proto.messages import HeldBefore
+from holdfast.proto.messages.rank import HeldBefore
 
 from ...coordinator_client import ControlClient
 from ...event_log import EventLog

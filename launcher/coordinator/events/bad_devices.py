@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from holdfast.proto.bad_device import BadDevice, contradicted_by
-from holdfast.proto.messages import AgentFailed, Announce, StopJob
+from holdfast.proto.messages.agent import AgentFailed, Announce, StopJob
+from holdfast.proto.messages.bad_device import BadDevice, contradicted_by
 
 from ...messages import Host
 from ..job import Job

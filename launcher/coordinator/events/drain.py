@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.proto.bad_device import BadDevice
-from holdfast.proto.messages import Announce
+from holdfast.proto.messages.agent import Announce
+from holdfast.proto.messages.bad_device import BadDevice
 
 from ...messages import Host, Notice
 from ..generation import start

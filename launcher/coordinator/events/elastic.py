@@ -5,7 +5,8 @@ None of these is urgent, so each becomes a planned change (planned_change.py).
 
 from __future__ import annotations
 
-from holdfast.proto.messages import Announce, Pace
+from holdfast.proto.messages.agent import Announce
+from holdfast.proto.messages.rank import Pace
 
 from ..generation import start
 from ..job import Job

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from holdfast.proto.messages import Beat, HeldBefore, StopJob
+from holdfast.proto.messages.agent import Beat, StopJob
+from holdfast.proto.messages.rank import HeldBefore
 
 from ...messages import Host
 from ..generation import forming, start

@@ -2,19 +2,9 @@
 
 from __future__ import annotations
 
-from holdfast.proto.bad_steps import StepRedone
-from holdfast.proto.keep_ranks import CannotStay, CanStay
-from holdfast.proto.messages import (
-    Announce,
-    Fence,
-    Hello,
-    Holds,
-    JobDone,
-    Join,
-    RankExited,
-    Restored,
-    StopJob,
-)
+from holdfast.proto.messages.agent import Announce, JobDone, RankExited, StopJob
+from holdfast.proto.messages.bad_steps import StepRedone
+from holdfast.proto.messages.rank import CannotStay, CanStay, Fence, Hello, Holds, Join, Restored
 
 from ..generation import forming, start
 from ..generation.trainer_sequence import catch_up

@@ -14,7 +14,8 @@ from typing import Final
 
 from holdfast.proto import exit_codes
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import LIVE, Form, HeldBefore, Participant, StopJob
+from holdfast.proto.messages.agent import StopJob
+from holdfast.proto.messages.rank import LIVE, Form, HeldBefore, Participant
 from holdfast.proto.recovery.resume_step import Impossible, Resume
 
 from ..job import Job

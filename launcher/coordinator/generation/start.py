@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.proto.messages import StopJob
+from holdfast.proto.messages.agent import StopJob
 
 from ..job import Job
 from ..script.restart import IDLE_RESTARTS

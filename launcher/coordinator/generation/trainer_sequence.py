@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from holdfast.proto.messages import LIVE, Form, Join, Participant, StopJob
+from holdfast.proto.messages.agent import StopJob
+from holdfast.proto.messages.rank import LIVE, Form, Join, Participant
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.resume_step import Impossible
 

@@ -11,7 +11,8 @@ from dataclasses import replace
 from typing import Any, Final
 
 from holdfast.ckpt.parity.placement.redundancy import Placement
-from holdfast.proto.messages import Form, Term
+from holdfast.proto.messages.agent import Term
+from holdfast.proto.messages.rank import Form
 
 from ...messages import FIRST, ClusterState, Topology, placement_message
 from ..state.actions import Action, Publish

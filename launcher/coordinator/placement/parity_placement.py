@@ -14,7 +14,8 @@ from typing import Final
 
 from holdfast.ckpt.parity.placement.place import decodable, place, survivable
 from holdfast.ckpt.parity.placement.redundancy import NONE, SHARDS_MAX, HostInfo, Placement, Redundancy, SlotInfo
-from holdfast.proto.messages import Announce, Committed, Join
+from holdfast.proto.messages.agent import Announce
+from holdfast.proto.messages.rank import Committed, Join
 from holdfast.proto.planning.plan import Partition
 from holdfast.proto.recovery.fallback import stages
 from holdfast.proto.recovery.resume_step import Impossible, united

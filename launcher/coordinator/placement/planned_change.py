@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Join
+from holdfast.proto.messages.rank import Join
 from holdfast.proto.planning.plan import Stage
 
 from .repartition import Partitioner

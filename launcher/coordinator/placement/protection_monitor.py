@@ -13,7 +13,8 @@ from typing import Final
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.parity.placement.redundancy import Placement
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Announce, Committed
+from holdfast.proto.messages.agent import Announce
+from holdfast.proto.messages.rank import Committed
 
 from ..state.actions import Action, Record
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping
 
-from holdfast.proto.messages import Adopt, JobDone, Retire
+from holdfast.proto.messages.agent import Adopt, JobDone, Retire
 
 from ...messages import ClusterState, Host
 from ..state.actions import Action, Record

@@ -23,7 +23,7 @@ from math import inf
 from typing import Final
 
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Join, LayerCost, Source
+from holdfast.proto.messages.rank import Join, LayerCost, Source
 from holdfast.proto.planning.elastic_planner import EQUAL, Costs, repartition, reroute, step_seconds
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume, held_everywhere

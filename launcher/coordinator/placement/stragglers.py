@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Final
 
-from holdfast.proto.messages import Pace
+from holdfast.proto.messages.rank import Pace
 
 SLOW: Final = 1.5
 """A verdict changes when the measured slowdown differs from it by this factor."""

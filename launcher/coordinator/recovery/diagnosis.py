@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Final
 
-from holdfast.proto.stalls import RankStall
+from holdfast.proto.messages.stalls import RankStall
 
 NAMED_MAX: Final = 4
 """How many ranks of a group, groups, and links the text names."""

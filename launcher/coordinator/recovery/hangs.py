@@ -18,8 +18,8 @@ from dataclasses import replace
 from typing import Final
 
 from holdfast.proto import exit_codes
-from holdfast.proto.messages import Announce, StopJob
-from holdfast.proto.stalls import GPU_HUNG, JOB_HUNG, KillRank, RankStall, Stalls
+from holdfast.proto.messages.agent import Announce, StopJob
+from holdfast.proto.messages.stalls import GPU_HUNG, JOB_HUNG, KillRank, RankStall, Stalls
 
 from ..placement.rank_assignment import RankAssignment
 from ..state.actions import Action, Record

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.proto.messages import Announce
+from holdfast.proto.messages.agent import Announce
 
 from ...messages import Host
 from ..state.actions import Action, Probe

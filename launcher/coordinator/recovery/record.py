@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Restored
+from holdfast.proto.messages.rank import Restored
 from holdfast.proto.recovery.resume_step import Resume
 
 from ..placement.repartition import Division

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from holdfast.proto.fingerprint import Fingerprint
-from holdfast.proto.messages import Announce, Holds, Join, Keep, Restored
-from holdfast.proto.nonfinite import NonFinite
+from holdfast.proto.messages.agent import Announce
+from holdfast.proto.messages.fingerprint import Fingerprint
+from holdfast.proto.messages.rank import Holds, Join, Keep, NonFinite, Restored
 from holdfast.proto.recovery.fallback import stages
 from holdfast.proto.recovery.resume_step import Reachable, Resume, decide_before
 

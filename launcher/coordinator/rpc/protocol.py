@@ -20,28 +20,22 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any, Final
 
-from holdfast.proto.messages import (
-    Addresses,
+from holdfast.proto.messages.agent import (
     Adopt,
     AgentWelcome,
     Announce,
     Beat,
-    Fence,
-    Form,
-    Hello,
     InjectOrder,
     JobDone,
-    Keep,
     Promise,
     Promised,
-    RankMessage,
-    RankOrder,
     RankStarted,
     Retire,
     StopJob,
     Term,
 )
-from holdfast.proto.stalls import KillRank
+from holdfast.proto.messages.rank import Addresses, Fence, Form, Hello, Keep, RankMessage, RankOrder
+from holdfast.proto.messages.stalls import KillRank
 
 from ...messages import (
     BEAT_NS,

@@ -19,7 +19,7 @@ import grpc.aio
 
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
-from holdfast.proto.messages import Form, RankMessage, RankOrder
+from holdfast.proto.messages.rank import Form, RankMessage, RankOrder
 from holdfast.proto.net.address import split
 from holdfast.proto.net.channel import LEADER_HEADER, signed
 from holdfast.proto.net.codec import body_of, envelope

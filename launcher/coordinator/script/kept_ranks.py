@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast.proto.keep_ranks import CannotStay, CanStay
+from holdfast.proto.messages.rank import CannotStay, CanStay
 
 from ..state.membership import Membership, State
 

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.proto import exit_codes
-from holdfast.proto.bad_steps import StepRedone
-from holdfast.proto.messages import Announce, StopJob
-from holdfast.proto.nonfinite import NonFinite
+from holdfast.proto.messages.agent import Announce, StopJob
+from holdfast.proto.messages.bad_steps import StepRedone
+from holdfast.proto.messages.rank import NonFinite
 
 from ..state.actions import Action, Record
 

@@ -14,7 +14,8 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from holdfast.proto.messages import Adopt, RestartPolicy
+from holdfast.proto.messages.agent import Adopt
+from holdfast.proto.messages.rank import RestartPolicy
 
 from ...messages import WarmRanks
 from ..placement.cluster_publisher import ClusterPublisher

@@ -11,7 +11,7 @@ would trigger a decision.
 from __future__ import annotations
 
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Holds, Keep
+from holdfast.proto.messages.rank import Holds, Keep
 from holdfast.proto.recovery.durability import Durability, Holdings, decide_keep
 
 

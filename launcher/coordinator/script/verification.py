@@ -14,8 +14,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast.proto.fingerprint import COMPARED_STEPS, OPTIMIZER_STATE, WEIGHTS, Fingerprint, likely_cause
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.messages.fingerprint import COMPARED_STEPS, OPTIMIZER_STATE, WEIGHTS, Fingerprint, likely_cause
 
 RECORDED_STEPS: Final = 32
 

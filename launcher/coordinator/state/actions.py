@@ -1,11 +1,12 @@
-"""Actions that `Job` returns and protocol.py carries out, in addition to messages from proto/messages.py."""
+"""Actions that events return and protocol.py carries out, in addition to messages from proto/messages/."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from holdfast.proto.messages import Addresses, Adopt, Announce, Fence, Form, JobDone, Keep, Retire, StopJob
-from holdfast.proto.stalls import KillRank
+from holdfast.proto.messages.agent import Adopt, Announce, JobDone, Retire, StopJob
+from holdfast.proto.messages.rank import Addresses, Fence, Form, Keep
+from holdfast.proto.messages.stalls import KillRank
 
 from ...messages import ClusterState, Topology
 

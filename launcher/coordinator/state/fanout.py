@@ -18,7 +18,7 @@ from math import inf
 from typing import Any, Final
 
 from holdfast.proto.gen import control_pb2 as pb
-from holdfast.proto.messages import Addresses, Form, Join, Participant
+from holdfast.proto.messages.rank import Addresses, Form, Join, Participant
 from holdfast.proto.net.codec import envelope, to_proto
 from holdfast.proto.recovery.fallback import INEXACT
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from operator import attrgetter
 
-from holdfast.proto.messages import Join, RestartPolicy
+from holdfast.proto.messages.rank import Join, RestartPolicy
 from holdfast.proto.recovery.fallback import INEXACT, decide
 from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume
 

@@ -20,7 +20,7 @@ from enum import Enum
 from itertools import chain
 
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Address, Fence, Hello, Join, RestartPolicy, WhereAre
+from holdfast.proto.messages.rank import Address, Fence, Hello, Join, RestartPolicy, WhereAre
 
 from .actions import Action, Record
 from .fanout import AddressBook

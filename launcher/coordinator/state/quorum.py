@@ -25,7 +25,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from holdfast.proto.messages import Term
+from holdfast.proto.messages.agent import Term
 
 from ...messages import ClusterState, Host, newest
 from .hosts import has_quorum

@@ -27,8 +27,7 @@ import torch
 
 from holdfast.proto.errors import ConfigError, JobFailed
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Form
-from holdfast.proto.nonfinite import NonFinite
+from holdfast.proto.messages.rank import Form, NonFinite
 
 from ...rank.session import Session
 from ...snapshot.buffer import CopyJob

@@ -29,9 +29,8 @@ from holdfast.proto import env
 from holdfast.proto.compat import features
 from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.keep_ranks import CannotStay, CanStay
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Form
+from holdfast.proto.messages.rank import CannotStay, CanStay, Form
 from holdfast.proto.net.address import join, split
 
 from ... import torch_compat

@@ -43,7 +43,7 @@ from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
 from holdfast.proto.linux import ProcessHandle
-from holdfast.proto.messages import Holds, Keep
+from holdfast.proto.messages.rank import Holds, Keep
 from holdfast.proto.recovery.durability import Durability, decide_keep, reserved
 
 from ...rank.fault_injection import Injector

@@ -18,7 +18,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from holdfast.proto.fingerprint import BATCH, BUFFERS, GENERATORS, OPTIMIZER_SETTINGS, OPTIMIZER_STATE, WEIGHTS
+from holdfast.proto.messages.fingerprint import BATCH, BUFFERS, GENERATORS, OPTIMIZER_SETTINGS, OPTIMIZER_STATE, WEIGHTS
 
 from ...device.backend import Device
 from ...state.digest import MIN_SAMPLES, hash_of, sample, sample_by_index, windows

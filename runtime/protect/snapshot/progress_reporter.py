@@ -14,8 +14,8 @@ from typing import Any
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.fingerprint import COMPARED_STEPS, Fingerprint
-from holdfast.proto.messages import Holds
+from holdfast.proto.messages.fingerprint import COMPARED_STEPS, Fingerprint
+from holdfast.proto.messages.rank import Holds
 
 from ...device.backend import Device
 from ...rank.session import Session

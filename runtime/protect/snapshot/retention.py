@@ -21,7 +21,7 @@ from typing import Final
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Holds, Keep
+from holdfast.proto.messages.rank import Holds, Keep
 from holdfast.proto.recovery.durability import Durability, Holdings
 
 from ...device.backend import Device

@@ -23,8 +23,8 @@ from typing import Final
 
 from torch import nn
 
-from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.lease import Phase
+from holdfast.proto.messages.bad_steps import StepRedone
 
 from ...data.source import wanted
 from ...device.determinism import is_repeatable

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
+from holdfast.proto.messages.bad_steps import StepRedone
 
 from ...comm.group import Group, allgather_json
 from ...rank.session import Session

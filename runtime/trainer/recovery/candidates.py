@@ -22,7 +22,7 @@ from torch import nn
 from holdfast.proto.errors import PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Form
+from holdfast.proto.messages.rank import Form
 from holdfast.proto.recovery.choice import RebuildChoice, loss_limit, prefers_older
 from holdfast.proto.recovery.known import Routes, layer_of
 

@@ -30,7 +30,7 @@ from holdfast.ckpt.memory.digest import DIGEST_BYTES, digest_of
 from holdfast.ckpt.pieces import Piece
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Fetched, Form
+from holdfast.proto.messages.rank import Fetched, Form
 from holdfast.proto.planning.plan import Plan
 
 from ...background import in_background

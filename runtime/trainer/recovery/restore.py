@@ -25,7 +25,7 @@ from typing import Any
 import torch
 
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Fetched, Form, Restored
+from holdfast.proto.messages.rank import Fetched, Form, Restored
 from holdfast.proto.recovery.choice import RebuildChoice
 from holdfast.proto.recovery.durability import Holdings
 from holdfast.proto.recovery.fallback import INEXACT, announce, stage_numbers

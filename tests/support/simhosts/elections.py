@@ -10,7 +10,8 @@ import heapq
 import random
 
 from holdfast.launcher.messages import FIRST
-from holdfast.proto.messages import Adopt, Beat, Fence, Form, StopJob
+from holdfast.proto.messages.agent import Adopt, Beat, StopJob
+from holdfast.proto.messages.rank import Fence, Form
 
 from .network import MS, S
 from .scenario import Scenario

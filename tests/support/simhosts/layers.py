@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from functools import cache
 
-from holdfast.proto.messages import Form, LayerCost
+from holdfast.proto.messages.rank import Form, LayerCost
 from holdfast.proto.planning.plan import Partition, Stage, staged_plan
 
 PER_STAGE = 2

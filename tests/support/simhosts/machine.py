@@ -11,7 +11,7 @@ from holdfast.ckpt.parity.placement.redundancy import Placement
 from holdfast.ckpt.parity.store import choose_buffer
 from holdfast.launcher.messages import Topology
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import HeldParity
+from holdfast.proto.messages.rank import HeldParity
 from holdfast.proto.recovery.durability import STEP_MAX
 
 from .network import MS, Actor, S

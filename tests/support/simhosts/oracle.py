@@ -19,7 +19,8 @@ from holdfast.launcher.coordinator.state.hosts import has_quorum
 from holdfast.launcher.coordinator.state.quorum import Election, Try, may_elect
 from holdfast.launcher.messages import BEAT_NS, SILENT_NS, ClusterChange, ClusterState, newest
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Fence, Form, JobDone
+from holdfast.proto.messages.agent import JobDone
+from holdfast.proto.messages.rank import Fence, Form
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import PATIENCE, Durability
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from holdfast.ckpt.memory.arena import SPARES
 from holdfast.proto.errors import Fenced
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import (
+from holdfast.proto.messages.rank import (
     Committed,
     Fence,
     Form,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from holdfast.launcher.agent.ranks.spawner import CATCH_UP_STEPS
 from holdfast.launcher.messages import WarmRanks
-from holdfast.proto.messages import Adopt, RankStarted
+from holdfast.proto.messages.agent import Adopt, RankStarted
 
 from .process import Process
 from .script_process import ScriptProcess

@@ -12,12 +12,22 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from holdfast.launcher.messages import LEASE_NS
-from holdfast.proto.fingerprint import WEIGHTS, Fingerprint
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.keep_ranks import CannotStay, CanStay
 from holdfast.proto.lost_peer import NEWS_LEASES
-from holdfast.proto.messages import Committed, Fence, Form, Holds, Join, Keep, RestartPolicy, Restored
-from holdfast.proto.nonfinite import NonFinite
+from holdfast.proto.messages.fingerprint import WEIGHTS, Fingerprint
+from holdfast.proto.messages.rank import (
+    CannotStay,
+    CanStay,
+    Committed,
+    Fence,
+    Form,
+    Holds,
+    Join,
+    Keep,
+    NonFinite,
+    RestartPolicy,
+    Restored,
+)
 from holdfast.proto.recovery.durability import Durability
 from holdfast.runtime.protect.snapshot.retention import (
     FINISH_S,

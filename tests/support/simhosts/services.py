@@ -26,21 +26,21 @@ from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.rpc.protocol import CoordinatorProtocol, End, Output, Send
 from holdfast.launcher.coordinator.state.actions import Probe, Record
 from holdfast.launcher.messages import BEAT_NS, AgentMessage, Host, Topology
-from holdfast.proto.bad_device import PLACE, BadDevice
-from holdfast.proto.messages import (
+from holdfast.proto.messages.agent import (
     Acknowledged,
     Adopt,
     AgentFailed,
     AgentWelcome,
     Beat,
-    HeldBefore,
     Leaving,
     Promised,
     RankExited,
     RankStarted,
     Retire,
 )
-from holdfast.proto.stalls import RankStall, Stalls, Whereabouts
+from holdfast.proto.messages.bad_device import PLACE, BadDevice
+from holdfast.proto.messages.rank import HeldBefore
+from holdfast.proto.messages.stalls import RankStall, Stalls, Whereabouts
 
 from .network import MS, SERVER, Client, Party, Pipe, S
 from .process import Process

@@ -13,7 +13,7 @@ from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.event_log import has_formed, last_generation
 from holdfast.launcher.messages import placement_of
 from holdfast.proto.gen import control_pb2 as pb
-from holdfast.proto.messages import Form
+from holdfast.proto.messages.rank import Form
 from holdfast.proto.recovery.durability import Durability, Holdings
 
 from .layers import Layers

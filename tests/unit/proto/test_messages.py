@@ -26,7 +26,8 @@ from holdfast.launcher.messages import (
     placement_of,
 )
 from holdfast.proto.gen import control_pb2 as pb
-from holdfast.proto.messages import (
+from holdfast.proto.messages.agent import RankStarted, StopJob, Term
+from holdfast.proto.messages.rank import (
     Address,
     Addresses,
     Committed,
@@ -38,11 +39,8 @@ from holdfast.proto.messages import (
     Participant,
     RankMessage,
     RankOrder,
-    RankStarted,
     Restored,
     Source,
-    StopJob,
-    Term,
 )
 from holdfast.proto.net.codec import body_of, envelope
 

@@ -11,7 +11,7 @@ from holdfast.ckpt.remote import retry
 from holdfast.ckpt.remote.location import Location
 from holdfast.ckpt.universal.retention import write_latest
 from holdfast.proto.errors import SnapshotCorrupt
-from holdfast.proto.messages import Form, Participant, Source
+from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.runtime.rank.config import Identity
 from holdfast.runtime.recovery.disk import Checkpoints
 

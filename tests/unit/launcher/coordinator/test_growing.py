@@ -10,7 +10,8 @@ from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.events import elastic, rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.placement.repartition import Partitioner
-from holdfast.proto.messages import Adopt, Fence, Join, Retire, StopJob
+from holdfast.proto.messages.agent import Adopt, Retire, StopJob
+from holdfast.proto.messages.rank import Fence, Join
 from holdfast.proto.planning.plan import Stage, stages_of
 from holdfast.proto.planning.planner import grid_plan
 

@@ -13,19 +13,8 @@ from holdfast.launcher.coordinator.placement.parity_placement import PLACEMENTS_
 from holdfast.launcher.coordinator.state.actions import Action, Probe, Publish, Record, StepDown, WelcomeAgent
 from holdfast.launcher.coordinator.state.membership import State
 from holdfast.launcher.messages import SILENT_NS
-from holdfast.proto.messages import (
-    Adopt,
-    Announce,
-    Fence,
-    Form,
-    HeldBefore,
-    Hello,
-    JobDone,
-    Join,
-    RankExited,
-    StopJob,
-    Term,
-)
+from holdfast.proto.messages.agent import Adopt, Announce, JobDone, RankExited, StopJob, Term
+from holdfast.proto.messages.rank import Fence, Form, HeldBefore, Hello, Join
 from holdfast.proto.recovery.resume_step import Impossible
 
 from support.coordinator import (

@@ -5,7 +5,8 @@ from __future__ import annotations
 from holdfast.launcher.agent.control.protocol import AgentProtocol
 from holdfast.launcher.coordinator.events import drain, rank_events
 from holdfast.launcher.coordinator.job import Job
-from holdfast.proto.messages import Fence, Form, Restored, Retire, StopJob
+from holdfast.proto.messages.agent import Retire, StopJob
+from holdfast.proto.messages.rank import Fence, Form, Restored
 
 from support.coordinator import (
     CHAIN,

@@ -18,18 +18,8 @@ from holdfast.launcher.coordinator.state.fanout import rank_messages
 from holdfast.launcher.messages import BEAT_NS, AgentHello, ClusterChange, ClusterState, Host, placement_of
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import (
-    Acknowledged,
-    Fence,
-    Form,
-    HeldParity,
-    Hello,
-    Join,
-    LayerCost,
-    RankExited,
-    RankMessage,
-    RankStarted,
-)
+from holdfast.proto.messages.agent import Acknowledged, RankExited, RankStarted
+from holdfast.proto.messages.rank import Fence, Form, HeldParity, Hello, Join, LayerCost, RankMessage
 from holdfast.proto.net.codec import body_of, envelope
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 

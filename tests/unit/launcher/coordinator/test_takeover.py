@@ -23,7 +23,8 @@ from holdfast.launcher.coordinator.rpc.server import Control
 from holdfast.launcher.event_log import EventLog
 from holdfast.launcher.messages import Host
 from holdfast.proto.gen import control_pb2_grpc
-from holdfast.proto.messages import Form, Hello, Join, RankMessage, RankStarted, Term
+from holdfast.proto.messages.agent import RankStarted, Term
+from holdfast.proto.messages.rank import Form, Hello, Join, RankMessage
 from holdfast.proto.net.tls.channels import add_port
 
 from support.waiting import wait_for

@@ -8,7 +8,8 @@ from holdfast.launcher.agent.ranks.failure_detector import Milestone, ends_early
 from holdfast.launcher.coordinator.events import rank_events
 from holdfast.launcher.coordinator.generation import start
 from holdfast.launcher.coordinator.script.restart import IDLE_RESTARTS
-from holdfast.proto.messages import JobDone, RankExited, RestartPolicy, StopJob
+from holdfast.proto.messages.agent import JobDone, RankExited, StopJob
+from holdfast.proto.messages.rank import RestartPolicy
 
 from support.coordinator import Cluster, of
 

@@ -10,7 +10,7 @@ import pytest
 from holdfast.launcher.coordinator.recovery.record import Recovery
 from holdfast.launcher.coordinator.state.exactness import Exactness
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.messages import Join, Restored, Source
+from holdfast.proto.messages.rank import Join, Restored, Source
 from holdfast.proto.net.codec import of_proto, to_proto
 from holdfast.proto.recovery.choice import RebuildChoice, loss_limit, prefers_older, swap_warning
 from holdfast.proto.recovery.known import plan_routes

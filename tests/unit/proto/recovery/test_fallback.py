@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.proto.messages import Join, Source
+from holdfast.proto.messages.rank import Join, Source
 from holdfast.proto.recovery.fallback import MODES, decide, stages
 from holdfast.proto.recovery.resume_step import Impossible, Resume, decide_resume
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Join, Source
+from holdfast.proto.messages.rank import Join, Source
 from holdfast.proto.recovery.resume_step import Impossible, Resume, decide_resume
 
 

@@ -22,7 +22,7 @@ from holdfast.ckpt.universal.chunks import chunk_bytes_for
 from holdfast.ckpt.universal.read import Reader
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Join, Source
+from holdfast.proto.messages.rank import Join, Source
 from holdfast.proto.planning.planner import grid_plan
 from holdfast.proto.recovery.resume_step import Resume, decide_resume
 from holdfast.runtime.comm.data_plane import SocketPlane

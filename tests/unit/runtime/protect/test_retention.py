@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.launcher.coordinator.script.retention import Retention
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Holds, Keep
+from holdfast.proto.messages.rank import Holds, Keep
 from holdfast.runtime.snapshot.double_buffer import free_buffer
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from holdfast.proto.errors import Fenced
-from holdfast.proto.messages import (
+from holdfast.proto.messages.rank import (
     Address,
     Addresses,
     Committed,

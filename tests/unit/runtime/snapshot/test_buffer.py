@@ -23,7 +23,7 @@ from holdfast.ckpt.memory.digest import Prefix, RunningDigest, block_sum, digest
 from holdfast.ckpt.parity.seal_record import measure
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, SnapshotError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Form, Participant, Source
+from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.proto.recovery.durability import Durability, Holdings
 from holdfast.runtime.device.backend import CpuDevice
 from holdfast.runtime.device.write_tracking import WriteTracker

@@ -15,7 +15,7 @@ from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.ckpt.scheduler_state import merge_scheduler
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Join, Source
+from holdfast.proto.messages.rank import Join, Source
 from holdfast.proto.recovery.durability import Durability, Holdings
 from holdfast.proto.recovery.resume_step import Impossible, Resume, decide_resume
 from holdfast.runtime.recovery.remap import Old, Ref, compose

@@ -20,7 +20,7 @@ from holdfast.ckpt.parity.seal_record import SealRecord, cut, image_end_of, meas
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Record as EventRecord
 from holdfast.proto.errors import ProtocolViolation
-from holdfast.proto.messages import Announce
+from holdfast.proto.messages.agent import Announce
 from holdfast.runtime.device.backend import CpuDevice
 from holdfast.runtime.snapshot.replica_shards import TensorImage, clear_gaps, images_of, marked, shares
 from holdfast.runtime.state.owner import Entry

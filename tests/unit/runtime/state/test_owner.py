@@ -16,7 +16,7 @@ from holdfast.ckpt.parity.replica_delivery import Delivery, ParityRow, ParityWor
 from holdfast.proto.errors import SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Word
-from holdfast.proto.messages import Form, Participant, Source
+from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.runtime.device.backend import CpuDevice, _address
 from holdfast.runtime.rank.config import Identity
 from holdfast.runtime.recovery.memory import Memory

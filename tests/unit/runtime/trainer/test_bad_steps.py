@@ -13,9 +13,9 @@ import pytest
 import torch
 from torch import nn
 
-from holdfast.proto.bad_steps import StepRedone
 from holdfast.proto.errors import ConfigError, DeviceFault, JobFailed, PeerLost
 from holdfast.proto.faults import parse_faults
+from holdfast.proto.messages.bad_steps import StepRedone
 from holdfast.proto.recovery.resume_step import Resume
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.guard.diagnosis import differs

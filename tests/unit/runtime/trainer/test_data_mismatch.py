@@ -18,7 +18,7 @@ from torch import nn
 
 from holdfast.launcher.coordinator.recovery.record import Recovery
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.messages import Restored
+from holdfast.proto.messages.rank import Restored
 from holdfast.runtime.state.digest import digest
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.layout import Layout

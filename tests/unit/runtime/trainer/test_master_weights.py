@@ -13,7 +13,7 @@ from holdfast import ConfigError
 from holdfast.ckpt import tensors
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.launcher.cli import main
-from holdfast.proto.messages import Form, Participant, Source
+from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.runtime.trainer.config import TrainerConfig
 

@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import default_collate
 
 from holdfast import ConfigError, Trainer
-from holdfast.proto.messages import Form, Participant, Source
+from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 from holdfast.runtime.model.weight_residency import is_absent

@@ -22,7 +22,7 @@ from holdfast.launcher.agent.control.protocol import (
 )
 from holdfast.launcher.coordinator.rpc.protocol import ELECT_NS
 from holdfast.launcher.messages import FOLLOWER, SILENT_NS, ClusterState, Host
-from holdfast.proto.messages import (
+from holdfast.proto.messages.agent import (
     Acknowledged,
     AgentWelcome,
     Beat,

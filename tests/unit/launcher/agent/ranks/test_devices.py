@@ -13,8 +13,8 @@ from holdfast.launcher.agent.ranks.device_blame import Remedy, after_check, choo
 from holdfast.launcher.agent.ranks.device_check import CheckedDevice, DeviceCheck, require_startable
 from holdfast.launcher.agent.ranks.devices import HostDevices
 from holdfast.launcher.agent.ranks.failure_detector import Death
-from holdfast.proto.bad_device import BadDevice
 from holdfast.proto.errors import ConfigError, DeviceFault, is_device_error
+from holdfast.proto.messages.bad_device import BadDevice
 
 
 def test_device_errors_are_told_from_the_scripts() -> None:

@@ -11,7 +11,8 @@ from holdfast.launcher.agent.ranks.replacer import Replacer
 from holdfast.launcher.agent.ranks.spawner import Spawner
 from holdfast.launcher.agent.ranks.watcher import Slot, SlotState
 from holdfast.launcher.options import JobOptions
-from holdfast.proto.messages import Adopt, RestartPolicy
+from holdfast.proto.messages.agent import Adopt
+from holdfast.proto.messages.rank import RestartPolicy
 
 
 class Agent:

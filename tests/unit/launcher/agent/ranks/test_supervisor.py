@@ -18,7 +18,7 @@ from holdfast.launcher.messages import Host, Topology
 from holdfast.launcher.options import JobOptions
 from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Word
-from holdfast.proto.messages import Beat, StopJob
+from holdfast.proto.messages.agent import Beat, StopJob
 from holdfast.runtime.rank.shutdown import Stopping
 
 

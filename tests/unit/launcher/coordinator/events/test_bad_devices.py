@@ -11,9 +11,9 @@ from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.events import bad_devices, drain, rank_events
 from holdfast.launcher.coordinator.state.actions import Action
 from holdfast.launcher.coordinator_client import state_of
-from holdfast.proto.bad_device import BadDevice
 from holdfast.proto.gen import control_pb2 as pb
-from holdfast.proto.messages import Adopt, AgentFailed, RankExited, StopJob
+from holdfast.proto.messages.agent import Adopt, AgentFailed, RankExited, StopJob
+from holdfast.proto.messages.bad_device import BadDevice
 
 from support.coordinator import Cluster, event, host, of
 

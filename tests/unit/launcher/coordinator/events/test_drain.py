@@ -8,7 +8,7 @@ from holdfast.launcher.cli.status import describe
 from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.events import drain
 from holdfast.launcher.coordinator.job import Job
-from holdfast.proto.messages import Adopt
+from holdfast.proto.messages.agent import Adopt
 
 from support.coordinator import (
     CHAIN,

@@ -15,7 +15,8 @@ from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Action
 from holdfast.launcher.coordinator.state.membership import State
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.messages import Fence, Form, Hello, Join, RankExited, StopJob
+from holdfast.proto.messages.agent import RankExited, StopJob
+from holdfast.proto.messages.rank import Fence, Form, Hello, Join
 from holdfast.runtime import Trainer
 
 T = TypeVar("T", bound=Action)

@@ -8,7 +8,7 @@ from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Redundancy, SlotInfo
 from holdfast.launcher.coordinator.placement.protection_monitor import ProtectionMonitor
 from holdfast.launcher.coordinator.state.actions import Record
-from holdfast.proto.messages import Committed
+from holdfast.proto.messages.rank import Committed
 
 
 def mirror(nbytes=4096):

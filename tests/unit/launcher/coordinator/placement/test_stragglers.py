@@ -10,7 +10,7 @@ import pytest
 from holdfast.launcher.cli.status import describe
 from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.placement.stragglers import REPORTS, Stragglers
-from holdfast.proto.messages import Fence, Pace
+from holdfast.proto.messages.rank import Fence, Pace
 from holdfast.proto.planning.plan import Stage
 from holdfast.runtime.trainer.step_timing import PaceWindow
 

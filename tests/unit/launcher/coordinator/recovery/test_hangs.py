@@ -17,8 +17,9 @@ from holdfast.launcher.observe.screen import dashboard
 from holdfast.launcher.options import Limits
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages import Fence, RestartPolicy, StopJob
-from holdfast.proto.stalls import JOB_HUNG, KillRank, RecordedCollective, Stalls, Whereabouts
+from holdfast.proto.messages.agent import StopJob
+from holdfast.proto.messages.rank import Fence, RestartPolicy
+from holdfast.proto.messages.stalls import JOB_HUNG, KillRank, RecordedCollective, Stalls, Whereabouts
 
 from support.coordinator import Cluster, S, event, of
 

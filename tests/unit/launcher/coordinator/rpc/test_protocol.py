@@ -17,17 +17,8 @@ from holdfast.launcher.coordinator.rpc.protocol import ELECT_NS, CoordinatorProt
 from holdfast.launcher.coordinator.state.actions import Probe
 from holdfast.launcher.coordinator.state.hosts import PROBE_NS
 from holdfast.launcher.messages import AgentHello, ClusterState, Host
-from holdfast.proto.messages import (
-    Adopt,
-    AgentWelcome,
-    Beat,
-    Hello,
-    Promise,
-    Promised,
-    RankExited,
-    RankStarted,
-    Term,
-)
+from holdfast.proto.messages.agent import Adopt, AgentWelcome, Beat, Promise, Promised, RankExited, RankStarted, Term
+from holdfast.proto.messages.rank import Hello
 
 S = 1_000_000_000
 

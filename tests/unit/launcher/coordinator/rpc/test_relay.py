@@ -18,7 +18,7 @@ from holdfast.launcher.coordinator.rpc.server import Control
 from holdfast.launcher.event_log import EventLog
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
-from holdfast.proto.messages import Fence, Form, Hello, Join, RankOrder
+from holdfast.proto.messages.rank import Fence, Form, Hello, Join, RankOrder
 from holdfast.proto.net.channel import LEADER_HEADER
 from holdfast.proto.net.codec import body_of, envelope
 from holdfast.proto.net.tls.channels import add_port, open_async_channel

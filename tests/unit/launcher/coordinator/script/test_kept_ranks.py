@@ -8,8 +8,8 @@ from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.events import host_events, rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Action, Record
-from holdfast.proto.keep_ranks import CannotStay, CanStay
-from holdfast.proto.messages import Adopt, Form, Hello, Join, RankExited, RestartPolicy, Restored
+from holdfast.proto.messages.agent import Adopt, RankExited
+from holdfast.proto.messages.rank import CannotStay, CanStay, Form, Hello, Join, RestartPolicy, Restored
 
 from support.coordinator import S, host, of
 

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 from holdfast.launcher.coordinator.script.redo import GATHER_NS, BadStep, Decision, ScriptRedo
 from holdfast.launcher.coordinator.script.verification import Verifier
-from holdfast.proto.fingerprint import WEIGHTS
-from holdfast.proto.messages import Fingerprint, StopJob
-from holdfast.proto.nonfinite import NonFinite
+from holdfast.proto.messages.agent import StopJob
+from holdfast.proto.messages.fingerprint import WEIGHTS
+from holdfast.proto.messages.rank import Fingerprint, NonFinite
 
 BAD = NonFinite(1, 7, "w", 7, may_skip=True)
 

@@ -9,20 +9,8 @@ from holdfast.launcher.coordinator.events import host_events, rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Action
 from holdfast.launcher.messages import WarmRanks
-from holdfast.proto.messages import (
-    Adopt,
-    Beat,
-    Fence,
-    Form,
-    Hello,
-    Holds,
-    Join,
-    RankExited,
-    RankStarted,
-    RestartPolicy,
-    Retire,
-    StopJob,
-)
+from holdfast.proto.messages.agent import Adopt, Beat, RankExited, RankStarted, Retire, StopJob
+from holdfast.proto.messages.rank import Fence, Form, Hello, Holds, Join, RestartPolicy
 
 from support.coordinator import (
     S,

@@ -9,18 +9,8 @@ from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.events import rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Record
-from holdfast.proto.messages import (
-    Announce,
-    Fingerprint,
-    Form,
-    Hello,
-    Holds,
-    Join,
-    RankExited,
-    RestartPolicy,
-    Restored,
-    StopJob,
-)
+from holdfast.proto.messages.agent import Announce, RankExited, StopJob
+from holdfast.proto.messages.rank import Fingerprint, Form, Hello, Holds, Join, RestartPolicy, Restored
 from holdfast.runtime.device.backend import CpuDevice
 from holdfast.runtime.protect.snapshot.fingerprints import Fingerprinter
 from holdfast.runtime.state.digest import sample

@@ -16,7 +16,8 @@ from holdfast.launcher.coordinator.state.exactness import Exactness
 from holdfast.launcher.options import Recovering
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.messages import Announce, Fetched, Form, Hello, Join, RankExited, Restored, Source
+from holdfast.proto.messages.agent import Announce, RankExited
+from holdfast.proto.messages.rank import Fetched, Form, Hello, Join, Restored, Source
 from holdfast.proto.recovery.resume_step import Resume
 
 STAGES = {0: 0, 1: 1, 2: 2}

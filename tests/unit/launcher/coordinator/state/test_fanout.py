@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from holdfast.launcher.coordinator.state.fanout import AddressBook, links, rank_messages, spans
-from holdfast.proto.messages import Addresses, Form, Join, Participant, RankOrder, Source
+from holdfast.proto.messages.rank import Addresses, Form, Join, Participant, RankOrder, Source
 from holdfast.proto.net.codec import body_of
 
 

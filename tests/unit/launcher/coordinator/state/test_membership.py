@@ -10,7 +10,8 @@ from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Action, Record
 from holdfast.launcher.coordinator.state.membership import State
 from holdfast.launcher.event_log import last_generation
-from holdfast.proto.messages import Announce, Fence, Fetched, Form, Hello, Join, RankExited, Restored, StopJob
+from holdfast.proto.messages.agent import Announce, RankExited, StopJob
+from holdfast.proto.messages.rank import Fence, Fetched, Form, Hello, Join, Restored
 
 HELD = {0: frozenset({4, 5}), 1: frozenset({4, 5})}
 

@@ -18,7 +18,7 @@ from holdfast.launcher.coordinator.state.quorum import (
     may_elect,
 )
 from holdfast.launcher.messages import FIRST, ClusterState, Host
-from holdfast.proto.messages import Term
+from holdfast.proto.messages.agent import Term
 
 THREE = {0: 0, 1: 1, 2: 2}
 

@@ -21,7 +21,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.messages import Keep
+from holdfast.proto.messages.rank import Keep
 from holdfast.proto.recovery.durability import Holdings
 from holdfast.runtime.device.backend import CpuDevice
 from holdfast.runtime.protect.snapshot.retention import ScriptRetention

@@ -17,7 +17,7 @@ from torch import nn
 
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages import Form, Participant, Source
+from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.proto.planning.planner import grid_plan, share
 from holdfast.runtime.comm.tags import MOVES

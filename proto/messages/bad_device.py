@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from .errors import DeviceFault
-from .ids import NO_STEP
+from ..errors import DeviceFault
+from ..ids import NO_STEP
 
 PLACE: Final = "place:"
 """The prefix of `BadDevice.device` if it names no GPU."""
