@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import functools
 import os
-import sys
 
 from holdfast.proto import env
 from holdfast.proto.compat.library import Library
 from holdfast.proto.compat.torch_table import TORCH
+from holdfast.proto.log import terminal
 
 
 def require(library: Library, feature: str) -> None:
@@ -27,4 +27,4 @@ def require(library: Library, feature: str) -> None:
 
 @functools.cache
 def _warn_once(warning: str) -> None:
-    print(f"holdfast: warning: {warning}", file=sys.stderr)
+    terminal.warning(f"warning: {warning}")

@@ -23,6 +23,8 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Final, NoReturn
 
+from holdfast.proto.log import terminal
+
 _STOPPING: Final = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
 """Signals that users and schedulers send to stop a job or to warn that its time limit is near."""
 
@@ -72,7 +74,7 @@ def begin(arguments: argparse.Namespace, name: str) -> str:
 
 def fail(code: int, message: str) -> NoReturn:
     """Print a one-line error to stderr and exit with `code`."""
-    print(f"holdfast: error: {message}", file=sys.stderr)
+    terminal.error(f"error: {message}")
     raise SystemExit(code)
 
 

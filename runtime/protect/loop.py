@@ -12,7 +12,6 @@ lets them stay. Scripts use the facade in api.py; the framework integrations use
 from __future__ import annotations
 
 import math
-import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
@@ -26,6 +25,7 @@ from holdfast.proto.compat import features
 from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Phase
+from holdfast.proto.log import terminal
 from holdfast.proto.messages.rank import Keep
 
 from .. import startup
@@ -402,4 +402,4 @@ class ProtectedLoop:
     def notify(self, text: str) -> None:
         """Print a message for the user, on rank 0 only."""
         if not self._session.identity.rank:
-            print(f"holdfast: {text}", file=sys.stderr)
+            terminal.warning(text)

@@ -80,8 +80,8 @@ class AgentLink:
         self.page.set(Word.STACK_SIGNAL, offer_stack(fds[0]))
         line, _, self._buffer = self._buffer.partition(b"\n")
         self.coordinator: str = json.loads(line)["welcome"]["coordinator"]
-        if identity.together:
-            self.send({"together": True})
+        if identity.own_loop:
+            self.send({"own_loop": True})
 
     def send(self, message: dict[str, object]) -> None:
         """Send a message to the agent. Exits the process if the agent is gone."""
@@ -120,7 +120,7 @@ class Member:
         self._lock = threading.Condition()
         self._address = link.coordinator
         who = (identity.rank, identity.incarnation, os.getpid(), identity.host, identity.world_size)
-        policy = RestartPolicy.RESTART_ALL if identity.together else RestartPolicy.REPLACE_ONE
+        policy = RestartPolicy.RESTART_ALL if identity.own_loop else RestartPolicy.REPLACE_ONE
         self._protocol = RankProtocol(Hello(*who, policy=policy))
         self._outbox = Outbox()
         self._group: Group | None = None
@@ -193,7 +193,7 @@ class Member:
     def send(self, message: RankMessage) -> None:
         """Send a message to the coordinator (any thread). Never blocks."""
         with self._lock:
-            self._protocol.say(message)
+            self._protocol.send(message)
             self._outbox.put(message)
 
     def _wait(self, ready: Callable[[], Any], what: str) -> Any:

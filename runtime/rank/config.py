@@ -44,7 +44,7 @@ class Identity:
     """Number of ranks that the job may grow to. 0 if it cannot grow."""
     elastic: bool = False
     """Whether the job's layers may be repartitioned."""
-    together: bool = False
+    own_loop: bool = False
     """Whether all ranks restart when one is lost, as for a script with its own loop."""
 
     @property

@@ -18,6 +18,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from holdfast.proto.errors import DeviceFault, is_device_error, with_causes
+from holdfast.proto.log import terminal
 from holdfast.proto.lost_peer import news_patience_s
 from holdfast.proto.messages.bad_device import error_kind
 
@@ -91,9 +92,7 @@ def _may_be_communication(error: BaseException) -> bool:
 
 def excuse_setup(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     """The hook of a replacement until it has joined. If the script is at fault, the restart shows the traceback."""
-    print(
-        f"holdfast: the setup cannot run alone, so all ranks restart: {describe_error(error)['what']}", file=sys.stderr
-    )
+    terminal.warning(f"the setup cannot run alone, so all ranks restart: {describe_error(error)['what']}")
 
 
 def install(

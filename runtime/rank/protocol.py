@@ -61,7 +61,7 @@ class RankProtocol:
         if self.target > self.current:
             raise Fenced(self.target, self.reason)
 
-    def say(self, message: RankMessage) -> None:
+    def send(self, message: RankMessage) -> None:
         """Record an outgoing message, in case it has to be resent."""
         match message:
             case Join(live_step=step, inexact_since=since):

@@ -29,6 +29,7 @@ from holdfast.proto.errors import ConfigError, Fenced, JobFailed, PeerLost, Snap
 from holdfast.proto.faults import ScriptedFault, parse_faults
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
+from holdfast.proto.log import apply_level
 from holdfast.proto.messages.bad_steps import StepRedone
 from holdfast.proto.messages.rank import (
     Committed,
@@ -91,15 +92,15 @@ class StatefulRank(Protocol):
         """Restore the generation's resume state and train over `group`, which is None if the rank is alone."""
 
 
-def identity_from_environment(*, together: bool = False) -> Identity:
-    """Read the identity from the environment. Raises ConfigError for several ranks without agent or `together`."""
+def identity_from_environment(*, own_loop: bool = False) -> Identity:
+    """Read the identity from the environment. Raises ConfigError for several ranks without agent or `own_loop`."""
     ownership.drop_inherited_identity()
     get = os.environ.get
     world_size = int(get("WORLD_SIZE", "1"))
     agent = get(env.AGENT, "")
     if get(env.REPLAY):
         raise ConfigError("this script uses protect(): only a job that uses holdfast.Trainer can be replayed")
-    if world_size > 1 and not agent and not together:
+    if world_size > 1 and not agent and not own_loop:
         raise ConfigError(
             f"{world_size} ranks without a Holdfast agent: start the script with `holdfast run` instead of torchrun"
         )
@@ -130,7 +131,7 @@ def identity_from_environment(*, together: bool = False) -> Identity:
         signals=tuple(get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM").split(",")),
         max_ranks=int(get(env.MAX_RANKS, "0")),
         elastic=env.MIN_RANKS in os.environ,
-        together=together,
+        own_loop=own_loop,
     )
 
 
@@ -159,7 +160,7 @@ class Seat:
         self.stopping.outlive(identity.signals)
         self.stopping.excuse_workers(identity.signals)
         self.lease.own_end = self.stopping.own_end
-        excepthook.install(link.send, self._is_consequence if identity.together else lambda error: False)
+        excepthook.install(link.send, self._is_consequence if identity.own_loop else lambda error: False)
         self.on_uncaught: Callable[[BaseException], None] = lambda error: None
         self.made = 0
         """Number of trainers created so far."""
@@ -214,9 +215,10 @@ class Session:
         self._endpoint = Endpoint(identity.address, identity.rank, identity.token)
 
     @staticmethod
-    def from_environment(*, together: bool = False) -> Session:
-        """Connect to the agent, if there is one. See Identity for `together`. Raises ConfigError."""
-        identity = identity_from_environment(together=together)
+    def from_environment(*, own_loop: bool = False) -> Session:
+        """Connect to the agent, if there is one. See Identity for `own_loop`. Raises ConfigError."""
+        apply_level()
+        identity = identity_from_environment(own_loop=own_loop)
         try:
             faults = parse_faults(identity.faults)
         except ValueError as error:
@@ -230,7 +232,7 @@ class Session:
         # A process is not a replacement for a trainer that no rank has run yet, even if it was for an earlier one.
         own = identity if seat.late else replace(identity, incarnation=0)
         session = Session(own, seat.member, seat.lease, seat.injector, seat)
-        if together != seat.member.identity.together:
+        if own_loop != seat.member.identity.own_loop:
             session.refuse(ConfigError(MIXED))
         return session
 
@@ -360,7 +362,7 @@ class Session:
             line = f"{', '.join(found)} changes in every step, but a failure would reset it: {advice}"
             if self.identity.incarnation and step > UPDATES:  # The lost process had not found it yet.
                 self.inexact(step - UPDATES, line)
-            elif not (self.identity.together and self.identity.rank):
+            elif not (self.identity.own_loop and self.identity.rank):
                 log.warning("%s", line)
         if outside.names:
             self.lease.page.set(Word.UNPROTECTED, 1)
@@ -400,7 +402,7 @@ class Session:
     @staticmethod
     def pass_over() -> None:
         """Use up a trainer's number, for a training that had nothing left to do."""
-        if os.environ.get(env.AGENT) and (session := Session.from_environment(together=True)).managed:
+        if os.environ.get(env.AGENT) and (session := Session.from_environment(own_loop=True)).managed:
             setup.resumed()
             session.over = True
             session.notify_agent(passed_over=session.trainer, done=True)
@@ -492,7 +494,7 @@ class Session:
 
     def _open(self, member: Member, generation: int) -> Group | None:
         """Create the next group, or return None for ranks that use their own process group."""
-        if self.identity.together:
+        if self.identity.own_loop:
             return None
         if self.identity.places > 1:
             self._endpoint.listen()

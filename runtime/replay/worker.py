@@ -28,6 +28,7 @@ from holdfast.proto import env
 from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import JobFailed
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
+from holdfast.proto.log import terminal
 from holdfast.proto.messages.rank import Form, Participant, Restored, Source
 from holdfast.proto.planning.planner import choose_grid
 from holdfast.proto.replay import ReplayRequest, TrainerRecord
@@ -169,7 +170,7 @@ class ReplayWorker(Worker):
         """Finish an earlier trainer. The script must not continue after the loop of the requested one."""
         if self._is_target:
             step = self._replay.request.step
-            print(f"holdfast: error: the script's loop ends at step {self.until}, before step {step}", file=sys.stderr)
+            terminal.error(f"error: the script's loop ends at step {self.until}, before step {step}")
             self._exit(exits.USAGE)
         return super().finish()
 

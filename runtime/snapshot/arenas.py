@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import sys
 
 from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
 from holdfast.ckpt.memory.client import ManagerClient
@@ -15,6 +14,7 @@ from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
+from holdfast.proto.log import terminal
 from holdfast.proto.messages.rank import HeldParity
 
 from ..device.backend import Device, numa_node
@@ -120,7 +120,7 @@ class Arenas:
         if not self.enabled:
             return
         identity = self._session.identity
-        self._deferred = not identity.incarnation and (bool(identity.agent) or identity.together)
+        self._deferred = not identity.incarnation and (bool(identity.agent) or identity.own_loop)
         if not self._deferred:
             self._allocate()
             return
@@ -134,7 +134,7 @@ class Arenas:
             if self._deferred:
                 self._session.lease.renew(Phase.WAITING)  # the manager's deadlines bound it
                 if line := client.admit(parity=parity, report=True):
-                    print(f"holdfast: {line}", file=sys.stderr, flush=True)
+                    terminal.info(line)
             # A smaller buffer from another plan holds the state to resume from. It grows when it is overwritten.
             smaller = {b.index for b in client.list() if b.slot == self._slot and b.whole and b.nbytes < nbytes}
             for buffer in sorted(self.table.main.keys() - self._buffers.keys() - smaller):

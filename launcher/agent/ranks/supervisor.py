@@ -262,7 +262,7 @@ class Supervisor:
             self.on_checkpoints(*message["checkpoints"])
         if "rejoining" in message:
             self._replacer.on_rejoining(slot, bool(message["rejoining"]))
-        if "together" in message:
+        if "own_loop" in message:
             self._replacer.policy = RestartPolicy.RESTART_ALL
         if "imports" in message:
             self.spawner.learn(local_rank, message["imports"], message["environment"], len(self.watcher.slots))

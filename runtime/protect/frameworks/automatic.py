@@ -24,6 +24,7 @@ from holdfast.proto import env
 from holdfast.proto.children import sitecustomize as children
 from holdfast.proto.compat.library import Library
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.log import terminal
 from holdfast.proto.lost_peer import news_patience_s
 from holdfast.proto.repeat.import_hooks import after_import
 
@@ -134,7 +135,7 @@ class AutomaticProtection:
     def _warn(self, text: str) -> None:
         self._warned = True
         if os.environ.get("RANK", "0") == "0" and os.getpid() == self._pid:
-            print(f"holdfast: --protect: {text}. {WAY_OUT}", file=sys.stderr)
+            terminal.warning(f"--protect: {text}. {WAY_OUT}")
 
 
 def _spawns(trainer: Any) -> bool:
@@ -149,7 +150,7 @@ def _is_protected() -> bool:
 
 def refuse(reason: str) -> NoReturn:
     """Refuse a script that has no protected loop yet. See Session.refuse()."""
-    (Session.latest or Session.from_environment(together=True)).refuse(ConfigError(reason))
+    (Session.latest or Session.from_environment(own_loop=True)).refuse(ConfigError(reason))
 
 
 def refuse_unless_supported(feature: str, *libraries: Library) -> None:

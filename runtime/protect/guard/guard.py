@@ -27,6 +27,7 @@ import torch
 
 from holdfast.proto.errors import ConfigError, JobFailed
 from holdfast.proto.lease import Phase
+from holdfast.proto.log import terminal
 from holdfast.proto.messages.rank import Form, NonFinite
 
 from ...rank.session import Session
@@ -233,7 +234,7 @@ class Guard:
         try:
             self.ends()
         except JobFailed as error:
-            print(f"holdfast: error: {error}", file=sys.stderr)
+            terminal.error(f"error: {error}")
             fail_at_exit()
         except (ConfigError, SystemExit):
             return  # The script has taken its model apart after training, or the agent fails the job.

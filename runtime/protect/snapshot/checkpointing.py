@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import ctypes
 import os
-import sys
 import threading
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -29,6 +28,7 @@ from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.proto import env, exit_codes
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.linux import ProcessHandle, memory_file
+from holdfast.proto.log import terminal
 
 from ...rank.config import Identity
 
@@ -126,7 +126,7 @@ class SharedSaver:
             return
         if not self._process.exited(END_S + allowance_s(host_bytes)) or self._mapped.failed:
             fail_at_exit()
-            print("holdfast: error: the last checkpoint was not written", file=sys.stderr)
+            terminal.error("error: the last checkpoint was not written")
 
     def _let_go(self) -> None:
         while self._holding:

@@ -22,7 +22,6 @@ import secrets
 import select
 import signal
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
@@ -43,6 +42,7 @@ from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
 from holdfast.proto.linux import ProcessHandle
+from holdfast.proto.log import terminal
 from holdfast.proto.messages.rank import Holds, Keep
 from holdfast.proto.recovery.durability import Durability, decide_keep, reserved
 
@@ -310,4 +310,4 @@ def _held_bytes(name: str) -> int:
 
 
 def _notify(line: str) -> None:
-    print(f"holdfast: {line}", file=sys.stderr, flush=True)
+    terminal.warning(line)

@@ -51,7 +51,7 @@ class Turn:
         self._release: Callable[[], None] | None = None
         if (before := self._before) is not None and before.session.managed and before.session.over:
             before._end()
-        self.session: Session = Session.from_environment(together=True)
+        self.session: Session = Session.from_environment(own_loop=True)
 
     def begin(self, objects: Iterable[Any], release: Callable[[], None]) -> None:
         """Become the current loop. The next one calls `release`. Raises ConfigError."""

@@ -46,4 +46,4 @@ def register(objects: Mapping[str, Any], identity: Identity, near: Collection[in
 
 def register_in_advance(objects: Mapping[str, Any]) -> Registration | None:
     """Register `objects` in a warm standby. Returns None for a DeepSpeed engine, whose groups must be connected."""
-    return register(objects, identity_from_environment(together=True)) if engine_among(objects) is None else None
+    return register(objects, identity_from_environment(own_loop=True)) if engine_among(objects) is None else None

@@ -102,7 +102,7 @@ class Process(Client):
         self.connect_after(250 * MS)
 
     def say(self, message: Any) -> None:
-        self.protocol.say(message)
+        self.protocol.send(message)
         self.send(message)
 
     def on_order(self, order: Any) -> None:

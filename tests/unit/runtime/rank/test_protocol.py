@@ -44,7 +44,7 @@ def rank() -> RankProtocol:
     """A rank that was fenced into generation 3 and is joining it."""
     rank = RankProtocol(Hello(1, 0, 7, 0, 2))
     rank.on_order(fence(3))
-    rank.say(join(3))
+    rank.send(join(3))
     return rank
 
 
@@ -94,7 +94,7 @@ def test_a_join_is_sent_once_on_every_stream_until_it_is_answered(rank: RankProt
 
 
 def test_a_coordinator_that_missed_the_join_receives_the_ranks_address(rank: RankProtocol) -> None:
-    rank.say(replace(join(3), address=b"here"))
+    rank.send(replace(join(3), address=b"here"))
     rank.on_order(form(3, step=5))
     assert rank.opened(())[1:] == [Address(3, b"here")]
     rank.on_order(fence(4))
@@ -103,9 +103,9 @@ def test_a_coordinator_that_missed_the_join_receives_the_ranks_address(rank: Ran
 
 def test_messages_of_an_ended_generation_are_not_resent_except_the_goodbye(rank: RankProtocol) -> None:
     rank.on_order(form(3, step=5))
-    rank.say(WhereAre(3, (0,)))
-    rank.say(Suspect(3, "reset"))
-    rank.say(Goodbye(3, 9))
+    rank.send(WhereAre(3, (0,)))
+    rank.send(Suspect(3, "reset"))
+    rank.send(Goodbye(3, 9))
     assert begun(rank) == [WhereAre, Suspect, Goodbye]
     rank.on_order(fence(4))
     assert begun(rank) == [Goodbye]
@@ -114,7 +114,7 @@ def test_messages_of_an_ended_generation_are_not_resent_except_the_goodbye(rank:
 def test_unsent_progress_reports_are_sent_on_the_next_stream_only(rank: RankProtocol) -> None:
     committed = Committed(3, 6, 1.0, first=True)
     rank.on_order(form(3, step=5))
-    rank.say(committed)
+    rank.send(committed)
     assert begun(rank, committed) == [Committed]
     assert begun(rank) == []
 
@@ -123,6 +123,6 @@ def test_a_goodbye_for_one_trainer_is_not_resent_after_joining_the_next(rank: Ra
     """It would count as a goodbye for the next trainer."""
     goodbye = Goodbye(3, 9)
     rank.on_order(form(3, step=5))
-    rank.say(goodbye)
-    rank.say(join(3, trainer=2))
+    rank.send(goodbye)
+    rank.send(join(3, trainer=2))
     assert begun(rank, goodbye) == [Join]

@@ -272,7 +272,7 @@ def test_without_memory_for_a_spare_the_snapshot_is_skipped(host: Host, monkeypa
 
 def test_the_need_of_the_host_is_printed_once(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     assert host.writer is not None
-    ranks = [Rank(host, torch.zeros(ELEMENTS), rank, together=True, world_size=2, ranks=2) for rank in (0, 1)]
+    ranks = [Rank(host, torch.zeros(ELEMENTS), rank, own_loop=True, world_size=2, ranks=2) for rank in (0, 1)]
     host.writer.expect(PARITY_SLOT, 5_000_000)
     for rank in ranks:
         rank.retention.resumed(0, [Holdings()])
@@ -283,7 +283,7 @@ def test_the_need_of_the_host_is_printed_once(host: Host, capsys: pytest.Capture
 
 def test_a_host_that_is_too_small_is_refused_before_anything_is_allocated(host: Host) -> None:
     assert host.writer is not None
-    rank = Rank(host, torch.zeros(ELEMENTS), together=True)
+    rank = Rank(host, torch.zeros(ELEMENTS), own_loop=True)
     host.writer.expect(1, 1 << 45)
     with pytest.raises(ConfigError, match=r"not enough memory: protection needs 70368.75 GB .* --snapshots off"):
         rank.retention.resumed(0, [Holdings()])
