@@ -381,7 +381,7 @@ class Server:
             return
         except OSError as error:
             log.warning("could not accept a connection: %s", error)
-            threading.Event().wait(0.05)  # out of descriptors: wait for one to be closed
+            time.sleep(0.05)  # out of descriptors: wait for one to be closed
             return
         with self._lock:
             self._callers[channel] = _STRANGER

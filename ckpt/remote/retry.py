@@ -73,5 +73,5 @@ def retried(request: Callable[[], T]) -> T:
             pause = pause_s(failures, _jitter.random())
             if pause >= _left_s():
                 raise
-            threading.Event().wait(pause)
+            time.sleep(pause)
     return request()

@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import logging
 import os
-import threading
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -146,7 +145,7 @@ class MultiHostSaver(Saver):
                 log.warning("no host started a final checkpoint newer than step %d", newest)
                 return newest >= steps[0]
             else:
-                threading.Event().wait(POLL_S)
+                time.sleep(POLL_S)
         return True
 
     def _held(self) -> Holdings:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import threading
 import time
 from pathlib import Path
 
@@ -37,7 +36,7 @@ class Words(nn.Module):
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         if self.seconds > 0 and not (self.hurry is not None and self.hurry.exists()):
-            threading.Event().wait(self.seconds)
+            time.sleep(self.seconds)
         embedded: torch.Tensor = self.embed(x)
         return embedded
 

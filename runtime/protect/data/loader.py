@@ -4,8 +4,8 @@
     any other loader                              iterable.py: it resumes from its state_dict(), or is read again
 
 Invariant: an uninterrupted run gets the same batches and RNG states as it would without Holdfast; differences.py
-reports the exceptions. protect/state/script_state.py snapshots the global generators, and this module those of the loader and its
-samplers. position.py translates the position for another batch size or number of ranks.
+reports the exceptions. protect/state/script_state.py snapshots the global generators, and this module those of the
+loader and its samplers. position.py translates the position for another batch size or number of ranks.
 """
 
 from __future__ import annotations
