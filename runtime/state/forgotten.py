@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections import deque
 from collections.abc import Hashable, Iterable, Iterator
-from types import FunctionType, MethodType, ModuleType
+from types import FunctionType, MethodType, ModuleType, NoneType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -20,12 +19,13 @@ from torch import nn
 
 from .digest import sample
 from .dtensor import local_of
-from .inspection import attributes_of, few_items, is_of, locals_of, script_frames
+from .inspection import attributes_of, few_items, locals_of, script_frames
 
 UPDATES: Final = 3
 DEPTH: Final = 3
 SAMPLE: Final = 256
 """The number of elements of each tensor that its checksum covers."""
+_NOT_SEARCHED: Final = (NoneType, int, str, float, type, ModuleType, FunctionType, MethodType)
 
 
 class ForgottenModules:
@@ -57,7 +57,7 @@ class ForgottenModules:
     def _watch(self, protected: set[int]) -> None:
         known = set(protected)
         variables = [one for frame in script_frames() for one in (*locals_of(frame).items(), *frame.f_globals.items())]
-        for name, module in _held_by(variables):
+        for name, module in _held_by(one for one in variables if not str(one[0]).endswith("__")):
             if isinstance(module, nn.Module) and id(module) not in known and isinstance(module, Hashable):
                 self._watched[module] = (f"the module {name} ({type(module).__name__})", None)
                 known.update(map(id, module.modules()))
@@ -65,17 +65,20 @@ class ForgottenModules:
 
 def _held_by(variables: Iterable[tuple[str, Any]]) -> Iterator[tuple[str, nn.Module | torch.Tensor]]:
     """The modules and tensors in these values, their attributes and their items, nearest first."""
-    pending, seen = deque((name, value, DEPTH) for name, value in variables), set()
-    while pending:
-        name, value, depth = pending.popleft()
-        if id(value) in seen or is_of(value, (type, ModuleType, FunctionType, MethodType)):
-            continue
-        seen.add(id(value))
-        if is_of(value, (nn.Module, torch.Tensor)):
-            yield name, value
-        elif depth:
-            pending += [(name, item, depth - 1) for _, item in few_items(value)]
-            pending += [(f"{name}.{key}", item, depth - 1) for key, item in attributes_of(value).items()]
+    seen = set()
+    for depth in range(DEPTH + 1):
+        parts: list[tuple[str, Any]] = []
+        for name, value in variables:
+            kind = type(value)  # isinstance() may run the script's code.
+            if issubclass(kind, _NOT_SEARCHED) or id(value) in seen:
+                continue
+            seen.add(id(value))
+            if issubclass(kind, (nn.Module, torch.Tensor)):
+                yield name, value
+            elif depth < DEPTH:
+                parts += [(name, item) for _, item in few_items(value)]
+                parts += [(f"{name}.{key}", item) for key, item in attributes_of(value).items()]
+        variables = parts
 
 
 def _tensors(modules: Iterable[nn.Module], without: set[int]) -> Iterator[torch.Tensor]:

@@ -26,7 +26,7 @@ def is_of(value: Any, kinds: Any) -> bool:
 
 def all_items(value: Any, longest: int = sys.maxsize, kinds: tuple[Any, ...] = CONTAINERS) -> Items:
     """The (key or index, item) pairs of a container. Empty if it is longer than `longest`, or of none of `kinds`."""
-    for kind in kinds:
+    for kind in kinds if issubclass(type(value), kinds) else ():
         if is_of(value, kind) and kind.__len__(value) <= longest:
             return dict.items(value) if kind is dict else enumerate(kind.__iter__(value))
     return ()

@@ -227,22 +227,23 @@ def _placed(tensor: torch.Tensor, current: Any, parameter: nn.Parameter, device:
 
 
 def _examples(optimizer: torch.optim.Optimizer, part: torch.Tensor) -> dict[str, Any]:
-    """The result of _tried(), which runs once for each optimizer and kind of parameter."""
-    known, kind = _EXAMPLES.setdefault(optimizer, {}), (part.shape, part.dtype, part.device)
-    if kind not in known:
-        known[kind] = _tried(type(optimizer), optimizer.defaults, part)
-    return known[kind]
+    """Examples, without memory of their own, of what the optimizer keeps for a parameter like `part`.
 
-
-def _tried(kind: type[torch.optim.Optimizer], defaults: Mapping[str, Any], part: torch.Tensor) -> dict[str, Any]:
-    """Examples, without memory of their own, of what an optimizer of this kind keeps for a parameter like `part`.
-
-    The trial runs on a miniature whose dims have distinct sizes, so each size in the result names the dim it came from.
-    It does not call the user's global step hooks.
+    The trial runs once for each miniature. Its dims have distinct sizes, so each size in the result names its dim.
     """
-    small = [size if size < 2 else 2 + dim for dim, size in enumerate(part.shape)]
+    small = tuple(size if size < 2 else 2 + dim for dim, size in enumerate(part.shape))
     sizes = dict(zip(small, part.shape, strict=True))
-    copy = nn.Parameter(torch.zeros(small, dtype=part.dtype, device=part.device))
+    known = _EXAMPLES.setdefault(optimizer, {})
+    kind = small, part.dtype, part.device
+    if kind not in known:
+        miniature = torch.zeros(small, dtype=part.dtype, device=part.device)
+        known[kind] = _tried(type(optimizer), optimizer.defaults, miniature)
+    return {name: one.expand([sizes.get(size, size) for size in shape]) for name, (one, shape) in known[kind].items()}
+
+
+def _tried(kind: type[torch.optim.Optimizer], defaults: Mapping[str, Any], miniature: torch.Tensor) -> dict[str, Any]:
+    """One element and the shape of each state tensor after a step. It does not call the user's global step hooks."""
+    copy = nn.Parameter(miniature)
     copy.grad = torch.zeros_like(copy)
     try:
         taken = inspect.signature(kind).parameters
@@ -252,7 +253,7 @@ def _tried(kind: type[torch.optim.Optimizer], defaults: Mapping[str, Any], part:
     except (RuntimeError, ValueError, TypeError, AttributeError):
         return {}
     return {
-        str(name): value.new_empty(()).expand([sizes.get(size, size) for size in value.shape])
+        str(name): (value.new_empty(()), value.shape)
         for name, value in optimizer.state[copy].items()
         if isinstance(value, torch.Tensor)
     }
