@@ -31,7 +31,7 @@ WARM_UP = 2
 
 
 def plans(stages: int, microbatches: int) -> dict[str, tuple[Any, Any]]:
-    """Return each variant's plan and the layer (`unit`) costs for its schedule, with one block per stage."""
+    """Return each variant's plan and the layer costs for its schedule, with one block per stage."""
     from holdfast.proto.planning.planner import grid_plan
     from holdfast.runtime.pipeline.swapped_plan import swap_costs, swap_split, swapped_plan
 

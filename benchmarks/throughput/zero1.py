@@ -1,6 +1,6 @@
 """Compare the time and optimizer state size of a ZeRO-1 optimizer step with an unsharded one (`whole`).
 
-Every rank holds all layers (`units`). The variants take turns in the same processes, each after a barrier. A round is
+Every rank holds all layers. The variants take turns in the same processes, each after a barrier. A round is
 one AdamW step on fixed gradients; with ZeRO-1 it includes gathering the weights. The forward pass, backward pass and
 gradient exchange are the same for both, and are not measured.
 """

@@ -1,4 +1,4 @@
-"""The parity service (`protector`): stores parity of each host's snapshots on other hosts and rebuilds lost ones.
+"""The parity service: stores parity of each host's snapshots on other hosts and rebuilds lost ones.
 
     rank ─▶ snapshot manager ◀─ protector ◀── TCP ──▶ protectors of the other hosts
                                     ▲ control (Unix socket): topology, reserve, rebuild, keep, page, status

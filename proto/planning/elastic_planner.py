@@ -7,7 +7,7 @@
     PP=2 x DP=2, 16 layers:  0 1 | 2 3     rank 1 is lost:   reroute       0 | 2 3      0.53 of the throughput
                              8   | 8                         repartition   5 | 11       0.77
 
-A *cut* divides the layers (`units` in the code) into stages. A step takes the time of one microbatch through all
+A *cut* divides the layers into stages. A step takes the time of one microbatch through all
 stages, plus the remaining microbatches of the busiest rank:
 
     seconds = sum of all layers + max over ranks of (microbatches - 1) x its layers          (1F1B; ranks of speed 1)

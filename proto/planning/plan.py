@@ -1,6 +1,6 @@
 """The plan: which rank hosts which layers, and which path each microbatch takes. No I/O.
 
-    layers       0 1 2 3 4 5 6 7          in identifiers, a `unit` is one layer of the user's ordered list
+    layers       0 1 2 3 4 5 6 7          the elements of the user's ordered list
     rank 0..3   [0 1|2 3|4 5|6 7]         replica 0: path of microbatches 0..M/2-1
     rank 4..7   [0 1|2 3|4 5|6 7]         replica 1: path of microbatches M/2..M-1
 
@@ -15,7 +15,7 @@ A plan is the same on every rank and is compared by hash. It is the only descrip
 interleaving, swapped orders, rerouting and uneven replicas are all just paths. These invariants are checked at
 construction:
 
-* Every path visits each of the layers 0..units-1 once, in the order in which that path trains the model.
+* Every path visits each of the layers 0..layers-1 once, in the order in which that path trains the model.
 * Every microbatch 0..M-1 has exactly one path.
 * Every rank in a path or shadow is in 0..world_size-1.
 * No rank shadows a layer that it works on, or one that no rank works on.
@@ -37,7 +37,7 @@ NO_STATE: Final = ""
 
 @dataclass(frozen=True, slots=True)
 class Hop:
-    """One visit of a microbatch at a rank: it runs units[0], units[1], ... there, in this order."""
+    """One visit of a microbatch at a rank: it runs layers[0], layers[1], ... there, in this order."""
 
     rank: int
     layers: tuple[int, ...]
@@ -52,7 +52,7 @@ class Path:
 
 @dataclass(frozen=True, slots=True, order=True)
 class Shadow:
-    """`rank` holds a copy of layer `unit` without running it."""
+    """`rank` holds a copy of `layer` without running it."""
 
     layer: int
     rank: int
@@ -72,7 +72,7 @@ class Plan:
         for microbatch, path in enumerate(self.paths):
             visited = sorted(layer for hop in path.hops for layer in hop.layers)
             if visited != list(range(self.layers)):
-                raise ValueError(f"path of microbatch {microbatch} visits units {visited}, not 0..{self.layers - 1}")
+                raise ValueError(f"path of microbatch {microbatch} visits layers {visited}, not 0..{self.layers - 1}")
             for hop in path.hops:
                 if not 0 <= hop.rank < self.world_size:
                     raise ValueError(f"path of microbatch {microbatch} names rank {hop.rank} of {self.world_size}")
@@ -98,15 +98,15 @@ class Plan:
         return tuple(sorted(shadowed.union(self.worked(rank)))) if shadowed else self.worked(rank)
 
     def workers(self, layer: int) -> tuple[int, ...]:
-        """The ranks that compute and exchange the gradients of `unit`, in ascending order."""
+        """The ranks that compute and exchange the gradients of `layer`, in ascending order."""
         return tuple(sorted({hop.rank for path in self.paths for hop in path.hops if layer in hop.layers}))
 
     def holders(self, layer: int) -> tuple[int, ...]:
-        """The ranks with identical copies of the state of `unit`, in ascending order: its workers and its shadows."""
+        """The ranks with identical copies of the state of `layer`, in ascending order: its workers and its shadows."""
         return tuple(sorted({*self.workers(layer), *(shadow.rank for shadow in self.shadows if shadow.layer == layer)}))
 
     def microbatches_at(self, rank: int, layer: int) -> tuple[int, ...]:
-        """Microbatches whose gradient of `unit` is computed at `rank`, ascending."""
+        """Microbatches whose gradient of `layer` is computed at `rank`, ascending."""
         return tuple(
             m for m, path in enumerate(self.paths) if any(hop.rank == rank and layer in hop.layers for hop in path.hops)
         )

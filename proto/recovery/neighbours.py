@@ -9,7 +9,7 @@
     plan_rebuild(layout, rank, live, norms) ──▶ Copy | Average per layer, carried out by the runtime
 
 The method is from "All is Not Lost: LLM Recovery without Checkpoints" (Blagoev et al., 2025). The weight w is the norm
-of a stage's last gradient, so the less converged neighbour contributes more. A layer (`unit` in the code) that any live
+of a stage's last gradient, so the less converged neighbour contributes more. A layer that any live
 rank hosts is copied from there with its optimizer state, which is exact. Everything else is an approximation.
 Invariants:
 
@@ -87,7 +87,7 @@ class NeighbourOptions:
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """`unit` is copied from `from_unit` on `from_rank`. If `exact`, it is the same layer, with its optimizer state."""
+    """`layer` is copied from `from_layer` on `from_rank`. If `exact`, it is the same layer, with its optimizer state."""
 
     layer: int
     from_layer: int
@@ -97,7 +97,7 @@ class Copy:
 
 @dataclass(frozen=True, slots=True)
 class Addend:
-    """One term of an average: layer `unit` on `rank`, times `weight`."""
+    """One term of an average: `layer` on `rank`, times `weight`."""
 
     layer: int
     rank: int
@@ -106,7 +106,7 @@ class Addend:
 
 @dataclass(frozen=True, slots=True)
 class Average:
-    """`unit` becomes the sum of its terms, divided by the sum of their weights."""
+    """`layer` becomes the sum of its terms, divided by the sum of their weights."""
 
     layer: int
     terms: tuple[Addend, ...]

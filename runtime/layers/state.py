@@ -1,4 +1,4 @@
-"""A rank's training state: its layers (`units`), parameters, optimizer and scheduler, as named tensors.
+"""A rank's training state: its layers, parameters, optimizer and scheduler, as named tensors.
 
 A layer function runs with the RNG seeded from (seed, layer index), so a rank can build only its own layers and get the
 same weights as in any other layout. Optimizer state is read and written per parameter, so it can move with its layer.
@@ -37,7 +37,7 @@ SAME = "holdfast_same"
 
 
 def build_layer(layer: LayerSpec, index: int, seed: int, device: torch.device, *, filled: bool = True) -> nn.Module:
-    """Return a layer's module on `device`. A layer function runs with the RNG seeded from (seed, unit).
+    """Return a layer's module on `device`. A layer function runs with the RNG seeded from (seed, index).
 
     If `filled` is false, the parameters may be uninitialised.
     """

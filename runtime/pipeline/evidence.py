@@ -97,7 +97,7 @@ class Evidence:
                 tensor.register_hook(partial(self._measure, (Measured.OUTPUT_GRADIENT, microbatch, layer)))
 
     def loss(self, microbatch: int, layer: int, value: torch.Tensor) -> None:
-        """Observe a microbatch's loss, which follows layer `unit`."""
+        """Observe a microbatch's loss, which follows `layer`."""
         self._inject("forward", microbatch, [(layer, value)])
         self._measure((Measured.LOSS, microbatch, layer), value)
 

@@ -5,7 +5,7 @@
 All state of a step is local to `run`, so an error (usually the end of a generation) discards it without any cleanup.
 Each microbatch's gradients go to a GradientReducer, unscaled. schedule.py decides the order of the actions.
 
-A `unit` is a layer, and a `hop` is a run of consecutive layers that a microbatch visits on one rank.
+A `hop` is a run of consecutive layers that a microbatch visits on one rank.
 """
 
 from __future__ import annotations

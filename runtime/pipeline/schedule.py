@@ -92,7 +92,7 @@ def make_schedule(
 ) -> Schedule:
     """Order all actions of a step.
 
-    A hop costs `forward_cost` or `backward_cost`, multiplied by the sum of its layers' `unit_costs` if those are
+    A hop costs `forward_cost` or `backward_cost`, multiplied by the sum of its layers' `layer_costs` if those are
     passed. `in_flight` limits the forwards in flight by rank. Limited ranks, and the ranks that share microbatches with
     them, use the greedy planner. A limit that would deadlock is exceeded, so check peak_in_flight.
     """
@@ -141,7 +141,7 @@ class _Work:
     def of(plan: Plan, forward: float, backward: float, layers: Sequence[float] | None) -> _Work:
         """Number the visits, and convert costs to ticks."""
         if layers is not None and len(layers) != plan.layers:
-            raise ConfigError(f"{len(layers)} unit costs for {plan.layers} units: one each is needed")
+            raise ConfigError(f"{len(layers)} layer costs for {plan.layers} layers: one each is needed")
         visits = [(m, h, hop) for m, path in enumerate(plan.paths) for h, hop in enumerate(path.hops)]
         weights = [1.0 if layers is None else sum(layers[layer] for layer in hop.layers) for _, _, hop in visits]
         costs = [weight * cost for weight in weights for cost in (forward, backward)]

@@ -29,7 +29,7 @@ Gradients = dict[tuple[int, str], torch.Tensor | None]
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """A transfer of layer `unit` from the rank that computes it (`source`) to a rank with a copy (`target`)."""
+    """A transfer of `layer` from the rank that computes it (`source`) to a rank with a copy (`target`)."""
 
     layer: int
     source: int
@@ -101,7 +101,7 @@ def cross(
     received: dict[int, list[torch.Tensor]] = {}
     for index, link in enumerate(links):
         at, own = index * _TENSORS_MAX, tensors.get(link.layer, ())
-        assert len(own) < _TENSORS_MAX, f"unit {link.layer} has {len(own)} tensors"
+        assert len(own) < _TENSORS_MAX, f"layer {link.layer} has {len(own)} tensors"
         if group.rank == link.source:
             sent = [tensor.detach().contiguous() for tensor in own]
             works += [

@@ -3,7 +3,7 @@
     entries(), metadata() ──▶ snapshot/writer.py: this host's memory     recovery/peer.py: a replica's memory
                           ◀── recovery/memory.py, disk.py, peer.py: load(step, tensors, metadata)
 
-    name   "3.attn.wq.weight"     the layer's number (a `unit` in the code), then the parameter's path in it
+    name   "3.attn.wq.weight"     the layer's number, then the parameter's path in it
     state  "weight", "buffer", or the optimizer's own key ("exp_avg", "step", ...)
     range  elements of the tensor in row-major order: all, or this owner's shard (ZeRO-1)
 

@@ -1,8 +1,8 @@
-"""Several hosts on one machine, each with a real snapshot manager and parity service (`protector`).
+"""Several hosts on one machine, each with a real snapshot manager and parity service.
 
 The calling process acts as the ranks: it writes snapshots and waits for their parity. A snapshot's bytes are derived
-from the seed, slot and step, so a rebuilt snapshot can be checked without storing the original. `half` is the index of
-a snapshot buffer.
+from the seed, slot and step, so a rebuilt snapshot can be checked without storing the original. `buffer` is the index
+of a snapshot buffer.
 """
 
 from __future__ import annotations

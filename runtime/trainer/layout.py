@@ -11,7 +11,6 @@ must then identify the blocks among all layers before it can communicate, so it 
 shapes, without initialising weights. (The meta device would also work, but an arange on it imports torch's compiler:
 820 modules, and seconds in every replacement.) Ranks compare a digest of the plan when they join.
 
-A `unit` in the code is a layer.
 """
 
 from __future__ import annotations

@@ -516,7 +516,7 @@ def test_a_plan_without_work_has_an_empty_schedule() -> None:
     [
         ({"in_flight": {0: 0}}, "in_flight needs ranks of the plan and at least 1 [rank=0 limit=0]"),
         ({"in_flight": {9: 2}}, "in_flight needs ranks of the plan and at least 1 [rank=9 limit=2]"),
-        ({"layer_costs": [1.0]}, "1 unit costs for 2 units: one each is needed"),
+        ({"layer_costs": [1.0]}, "1 layer costs for 2 layers: one each is needed"),
         ({"forward_cost": -1.0}, "a cost must be a finite number, at least 0"),
     ],
 )

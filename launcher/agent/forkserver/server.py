@@ -1,4 +1,4 @@
-"""The fork server (zygote), which imports torch once and forks standbys. Run it with `python -m` and a descriptor.
+"""The fork server, which imports torch once and forks standbys. Run it with `python -m` and a descriptor.
 
     agent ──"fork" + socket──▶ server ──fork──▶ (intermediate, exits) ──fork──▶ standby, now the agent's child
     agent ◀──────{"ready": pid}──────────────────────────────────────────────── standby

@@ -3,7 +3,7 @@
     process            purpose                                         at the end of the job
     coordinator        the job's membership; one is the leader         exits when its stdin closes
     snapshot manager   holds snapshots, which outlive the ranks        exits on a goodbye request
-    protector          parity of other hosts' snapshots                is killed, since it owns nothing
+    parity service     parity of other hosts' snapshots                is killed, since it owns nothing
     saver              writes checkpoints                              writes the last one when its stdin closes
 
 The snapshot manager deliberately outlives the agent by its TTL. If the agent was killed, the manager kills the

@@ -6,7 +6,7 @@
 
 Each snapshot records the partition under which it was made. The job resumes from the newest step that is complete under
 one partition. A rank then loads its layers from all ranks that snapshotted any of them, or keeps its live state if its
-layers are unchanged. In identifiers, a `unit` is a layer. Invariants:
+layers are unchanged. Invariants:
 
 * A live state is used only by a rank whose layers do not change.
 * Snapshots made under different partitions are never combined.

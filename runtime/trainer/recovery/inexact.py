@@ -54,7 +54,7 @@ class Boosts:
             self._layer_of.pop(id(parameter), None)
 
     def factor(self, layer: int) -> float:
-        """Return the learning-rate multiplier of layer `unit` in the next step."""
+        """Return the learning-rate multiplier of `layer` in the next step."""
         since = self.since.get(layer)
         return 1.0 if since is None else self._options.factor(self._committed() - since)
 

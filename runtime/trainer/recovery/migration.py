@@ -58,7 +58,7 @@ _INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int6
 def givers(
     before: Plan, after: Plan, rank: int, layer: int, live: Collection[int], *, alike: bool, zero: bool
 ) -> list[int]:
-    """Return the ranks of plan `before` that provide layer `unit` to `rank`, in order of preference.
+    """Return the ranks of plan `before` that provide `layer` to `rank`, in order of preference.
 
     Args:
         live: Ranks that have the state in their process memory.

@@ -7,7 +7,7 @@
 5. Load: a lost rank combines these, or merges the progress into its older snapshot.
 6. Share: it takes tied weights from their best copy. candidates.py later chooses the weights of a rebuilt stage.
 
-Phases 1, 3, 4 and 6 run only if the Form names a recovery source (`rung`) that needs them. Senders and receivers follow
+Phases 1, 3, 4 and 6 run only if the Form names a recovery source that needs them. Senders and receivers follow
 from the Form and the plan, so ranks agree without negotiation. Transfers follow one global order, so they cannot
 deadlock. proto/recovery/fallback.py chooses the sources, and proto/recovery/neighbours.py the rebuild recipes.
 
@@ -306,7 +306,7 @@ def _load_combined(
 
 
 def combine(recipe: Recipe, fetch: Callable[[int, int], Mapping[str, Any]]) -> dict[str, Any]:
-    """Compute the tensors of `recipe.unit`. `fetch(unit, rank)` returns a live rank's tensors of a layer, by name."""
+    """Compute the tensors of `recipe.layer`. `fetch(layer, rank)` returns a live rank's tensors of a layer, by name."""
     if isinstance(recipe, Copy):
         return dict(fetch(recipe.from_layer, recipe.from_rank))
     fetched = [fetch(term.layer, term.rank) for term in recipe.terms]
