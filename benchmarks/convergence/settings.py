@@ -3,8 +3,8 @@
     rank      0        1      2      3      4      5
     layers  [E, B1]  [B2]   [B3]   [B4]   [B5]  [B6, H]
 
-Each stage is one rank. CheckFree rebuilds a stage's *block*, but not the embedding or the head. The code calls a layer
-a `unit`. The corpus is the top-level *.py files of the standard library, clamped to bytes 0..127, with the last 200 kB
+Each stage is one rank. CheckFree rebuilds a stage's *block*, but not the embedding or the head.
+The corpus is the top-level *.py files of the standard library, clamped to bytes 0..127, with the last 200 kB
 held out. It depends on the Python version, so its SHA-256 is recorded with every result.
 """
 

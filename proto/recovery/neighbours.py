@@ -87,7 +87,7 @@ class NeighbourOptions:
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """`layer` is copied from `from_layer` on `from_rank`. If `exact`, it is the same layer, with its optimizer state."""
+    """`layer` is copied from `from_layer` on `from_rank`. If `exact`, it is the same one, with its optimizer state."""
 
     layer: int
     from_layer: int

@@ -10,7 +10,6 @@ Stages are swapped if the script passes `swap`, or under `--recovery neighbours+
 must then identify the blocks among all layers before it can communicate, so it calls every layer function once for its
 shapes, without initialising weights. (The meta device would also work, but an arange on it imports torch's compiler:
 820 modules, and seconds in every replacement.) Ranks compare a digest of the plan when they join.
-
 """
 
 from __future__ import annotations
