@@ -35,8 +35,7 @@ def _merged(base: Any, states: Mapping[int, Any], pairs: Sequence[tuple[int, int
             merged[key] = [inner[slot][index] for slot, index in pairs] if each else _merged(value, inner, pairs)
         return merged
     if isinstance(base, list):
-        parts = [_merged(v, {slot: state[i] for slot, state in states.items()}, pairs) for i, v in enumerate(base)]
-        return parts
+        return [_merged(v, {slot: state[i] for slot, state in states.items()}, pairs) for i, v in enumerate(base)]
     return base
 
 

@@ -15,9 +15,8 @@ from typing import Final
 from ..universal.errors import UsageError
 from ..universal.tools.adopt import adopt, covered_files, default_home
 from .arguments import Parser, local_only
-from .console import Console, human
+from .console import Console, human, unchecked_json, unchecked_lines
 from .source import open_path, resolve
-from .unchecked import as_json, as_lines
 
 EXAMPLES: Final = """\
   holdfast ckpt adopt checkpoints/global_step100
@@ -55,9 +54,9 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         "digests": arguments.digest,
         "dry_run": arguments.dry_run,
         "files": covered_files(checkpoint),
-        "unchecked": as_json(checkpoint.skipped),
+        "unchecked": unchecked_json(checkpoint.skipped),
     }
-    uncovered = as_lines(checkpoint.skipped, "not covered")
+    uncovered = unchecked_lines(checkpoint.skipped, "not covered")
     what = f"{checkpoint.format}, {len(checkpoint.states)} tensors in {pieces} pieces"
     how = f"{human(total)} digested" if arguments.digest else "no digests: --digest adds them"
     if arguments.dry_run:

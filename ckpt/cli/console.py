@@ -21,6 +21,7 @@ from holdfast.proto.inputs.terminal import printable
 
 REDRAW_S: Final = 0.2
 WIDTH: Final = 24
+NAMES_MAX: Final = 40
 
 
 class Console:
@@ -118,3 +119,17 @@ def plain(value: Any) -> Any:
     if isinstance(value, (list, tuple)):
         return [plain(item) for item in value]
     return value if value is None or isinstance(value, (bool, int, float, str)) else str(value)
+
+
+def unchecked_json(unchecked: Mapping[str, str]) -> list[dict[str, str]]:
+    return [{"file": file, "reason": reason} for file, reason in sorted(unchecked.items())]
+
+
+def unchecked_lines(unchecked: Mapping[str, str], label: str = "not checked") -> list[str]:
+    """Format the files that a verb did not cover, given as file -> reason, with one line per reason."""
+    lines = []
+    for reason in sorted(set(unchecked.values())):
+        names = sorted(file for file, its in unchecked.items() if its == reason)
+        more = f" and {len(names) - NAMES_MAX} more; --json lists all" if len(names) > NAMES_MAX else ""
+        lines.append(f"{label} ({reason}): {', '.join(names[:NAMES_MAX])}{more}")
+    return lines

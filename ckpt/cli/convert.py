@@ -11,7 +11,7 @@ the optimizer, so that does not count as a loss.
 from __future__ import annotations
 
 import argparse
-from typing import Any, Final
+from typing import Final
 
 from ..formats.configs import adapter_config, is_peft_model
 from ..universal.disk import place_of
@@ -84,19 +84,17 @@ def add(parser: Parser) -> None:
 
 def run(arguments: argparse.Namespace, console: Console) -> int:
     export = console.verb == "export"
-    spec, more = ("hf", _more(arguments)) if export else (arguments.to, {})
+    spec = "hf" if export else arguments.to
+    given = (
+        {"dtype": arguments.dtype, "file_bytes": arguments.shard_size, "masters": arguments.masters} if export else {}
+    )
+    more = {name: value for name, value in given.items() if value}
     with open_reader(arguments, arguments.source, layer_numbers=spec == transfer.HOLDFAST) as reader:
         if export and adapter_config(reader.checkpoint) is not None and is_peft_model(reader.checkpoint):
             spec = "peft"
         wanted = Wanted(memory_extra=_memory(reader), weights_only=export)
         job = transfer.Transfer(target=place_of(arguments.target), spec=spec, more=more, wanted=wanted)
         return transfer.run(reader, job, arguments, console)
-
-
-def _more(arguments: argparse.Namespace) -> dict[str, Any]:
-    """Return the options that `export` passes to the Hugging Face writer."""
-    options = {"dtype": arguments.dtype, "file_bytes": arguments.shard_size, "masters": arguments.masters}
-    return {name: value for name, value in options.items() if value}
 
 
 def _memory(reader: Reader) -> int:

@@ -24,10 +24,9 @@ from ..universal.model_names import has_layer_numbers
 from ..universal.read import Reader
 from ..universal.tools.diff import TensorDiff, compare, details, file_differences, same_file
 from .arguments import Parser, add_layout
-from .console import Console, table
+from .console import Console, table, unchecked_json, unchecked_lines
 from .second_copies import second_copies
 from .source import open_reader
-from .unchecked import as_json, as_lines
 
 EXAMPLES: Final = """\
   holdfast ckpt diff run/step-00000100 run/step-00000200
@@ -95,11 +94,11 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         "counts": dict(Counter(d.kind for d in found)),
         "tensors": [asdict(d) for d in (found if arguments.all else unequal)],
         "other": other,
-        "unchecked": as_json(unchecked),
+        "unchecked": unchecked_json(unchecked),
     }
     *lines, verdict = _lines(found, found if arguments.all else unequal, other, same=same)
     caveat = f"; not compared: {some(sorted(lone))}" if same and lone else ""
-    console.result(value, [*lines, *as_lines(unchecked), verdict + caveat])
+    console.result(value, [*lines, *unchecked_lines(unchecked), verdict + caveat])
     return 0 if same else 1
 
 

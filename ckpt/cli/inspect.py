@@ -13,7 +13,7 @@ from typing import Any, Final
 from ..universal.accounting import framework_of, notes_of
 from ..universal.inventory import fates
 from ..universal.manifest import facts_of
-from ..universal.model import Checkpoint, TensorState
+from ..universal.model import Checkpoint
 from ..universal.tools.verify import digested
 from .arguments import Parser, add_layout
 from .console import Console, human, table
@@ -83,23 +83,21 @@ def describe(checkpoint: Checkpoint, *, tensors: bool) -> dict[str, Any]:
         "progress": _progress(checkpoint),
     }
     if tensors:
-        value["tensors"] = [_tensor(tensor) for tensor in checkpoint.states.values()]
+        value["tensors"] = [
+            {**facts_of(t), "bytes": t.nbytes, "pieces": len(t.slabs)} for t in checkpoint.states.values()
+        ]
     return value
 
 
 def _progress(checkpoint: Checkpoint) -> dict[str, Any]:
     """The step and the metrics that a framework recorded."""
-    topic = checkpoint.metadata.get("trainer") if framework_of(checkpoint) else None
-    return {key: item for key, item in topic.items() if key != "last_logged"} if isinstance(topic, dict) else {}
-
-
-def _tensor(tensor: TensorState) -> dict[str, Any]:
-    return {**facts_of(tensor), "bytes": tensor.nbytes, "pieces": len(tensor.slabs)}
+    topic = checkpoint.topic("trainer") if framework_of(checkpoint) else {}
+    return {key: item for key, item in topic.items() if key != "last_logged"}
 
 
 def lines(checkpoint: Checkpoint, value: dict[str, Any], *, tensors: bool) -> list[str]:
     """Format the result of `describe` as text."""
-    source = value["source"] if isinstance(value["source"], dict) else {}
+    source = checkpoint.topic("source")
     mesh = " ".join(f"{axis}={n}" for axis, n in sorted((source.get("mesh") or {}).items()))
     made = " ".join(str(part) for part in (source.get("framework"), source.get("version")) if part)
     out = [

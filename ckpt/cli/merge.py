@@ -30,7 +30,6 @@ from . import transfer
 from .arguments import Parser, add_layout, add_writing, floats
 from .console import Console
 from .source import open_reader
-from .targets import note_own_format, target_spec
 
 EXAMPLES: Final = """\
   holdfast ckpt merge run/step-00000100 run/step-00000200 run/step-00000300 --out soup
@@ -106,19 +105,16 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         readers = [stack.enter_context(open_reader(arguments, path)) for path in arguments.sources]
         if same_identity(readers):
             console.note("the same checkpoint is given twice, so it counts twice")
-        weights = weigh(arguments, [reader.checkpoint for reader in readers])
+        every = [reader.checkpoint for reader in readers]
+        weights = weigh(arguments, every)
         about = {
             "weights": arguments.weights,
             "sources": sorted(
-                (
-                    {"id": r.checkpoint.id, "step": step_of(r.checkpoint), "weight": w}
-                    for r, w in zip(readers, weights, strict=True)
-                ),
+                ({"id": one.id, "step": step_of(one), "weight": w} for one, w in zip(every, weights, strict=True)),
                 key=lambda source: (source["step"] or 0.0, str(source["id"]), source["weight"]),
             ),
         }
-        every = [reader.checkpoint for reader in readers]
-        spec = target_spec(arguments.to, every[base_of(every, weights)])
+        spec = transfer.target_spec(arguments.to, every[base_of(every, weights)])
         masters, dtype = _precision(spec, every)
         merged = stack.enter_context(
             Merged(
@@ -134,7 +130,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         _refuse_idle_options(merged.checkpoint, spec, arguments)
         for note in _notes(merged, weights, arguments):
             console.note(note)
-        note_own_format(merged.checkpoint, spec, console)
+        transfer.note_own_format(merged.checkpoint, spec, console)
         parents = tuple(r.checkpoint.id for r in readers if r.checkpoint.id)
         wanted = Wanted(memory_extra=arguments.jobs * 6 * MERGE_BYTES, weights_only=arguments.moments == "drop")
         read = sum(_read_bytes(merged, reader) for reader in readers)

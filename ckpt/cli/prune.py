@@ -29,7 +29,6 @@ from .arguments import Parser, add_layout, add_writing
 from .console import Console, human
 from .run_listing import SavedCheckpoint, list_run
 from .source import open_reader
-from .targets import note_own_format, target_spec
 
 EXAMPLES: Final = """\
   holdfast ckpt prune run/step-00000100 small
@@ -92,8 +91,8 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
             )
         if absent:
             console.note(f"there is nothing to drop for {', '.join(absent)}")
-        spec = target_spec(arguments.to, source)
-        note_own_format(source, spec, console)
+        spec = transfer.target_spec(arguments.to, source)
+        transfer.note_own_format(source, spec, console)
         with View(pruned(source, drops), [reader]) as view:
             wanted = Wanted(weights_only=spec == transfer.HOLDFAST)
             job = transfer.Transfer(target=place_of(arguments.target), spec=spec, wanted=wanted)

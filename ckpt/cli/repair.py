@@ -21,7 +21,7 @@ from ..dtypes import ITEM_BYTES
 from ..remote.location import Place
 from ..universal.chunks import digest
 from ..universal.disk import Disk, explained
-from ..universal.errors import CheckpointError, ObjectStoreError, UsageError
+from ..universal.errors import CheckpointError, UsageError, ignoring_faults
 from ..universal.files import open_files
 from ..universal.geometry import boxes_of_flat
 from ..universal.manifest import COMMIT, MANIFEST
@@ -30,7 +30,7 @@ from ..universal.objects import read_range
 from ..universal.open import load
 from ..universal.read import Reader
 from ..universal.tools.scan import gaps
-from ..universal.tools.verify import FileFault, verify
+from ..universal.tools.verify import verify
 from .arguments import Parser, local_only
 from .console import Console
 from .source import open_path, resolve
@@ -95,7 +95,10 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         "dry_run": arguments.dry_run,
         "ok": not left and not lost,
     }
-    console.result(value, _lines(path, damages, rebuilt, made, lost, left, dry_run=arguments.dry_run))
+    word = "could be rebuilt" if arguments.dry_run else "rebuilt"
+    state = "" if arguments.dry_run else "; now intact" if not left else f"; {len(left)} faults left"
+    lines = [*(f"{name}: restored from a copy" for name in made), *map(_describe_lost, lost), *map(describe, left)]
+    console.result(value, [*lines, f"{path}: {len(damages)} damaged chunks, {rebuilt} {word}{state}"])
     return code_of(left) or (1 if lost else 0)
 
 
@@ -104,25 +107,10 @@ def _local(place: Place) -> Path:
     return place
 
 
-def _lines(
-    path: Path,
-    damages: list[DigestedChunk],
-    rebuilt: int,
-    made: list[str],
-    lost: list[DigestedChunk],
-    left: list[FileFault],
-    *,
-    dry_run: bool,
-) -> list[str]:
-    word = "could be rebuilt" if dry_run else "rebuilt"
-    lines = [f"{name}: restored from a copy" for name in made]
-    for damage in lost:
-        low, high = damage.in_file
-        where = f"{damage.tensor.name}:{damage.tensor.state}, {damage.slab.span.file} bytes {low}-{high}"
-        lines.append(f"lost: {where}: no copy has these bytes; next: pass another copy with --from")
-    lines += [describe(finding) for finding in left]
-    state = "" if dry_run else "; now intact" if not left else f"; {len(left)} faults left"
-    return [*lines, f"{path}: {len(damages)} damaged chunks, {rebuilt} {word}{state}"]
+def _describe_lost(damage: DigestedChunk) -> str:
+    low, high = damage.in_file
+    where = f"{damage.tensor.name}:{damage.tensor.state}, {damage.slab.span.file} bytes {low}-{high}"
+    return f"lost: {where}: no copy has these bytes; next: pass another copy with --from"
 
 
 # ---- chunks -------------------------------------------------------------------------------------------------
@@ -153,18 +141,15 @@ def _from_tensor(damage: DigestedChunk, reader: Reader, state: str, dtype: str) 
     slab, tensor = damage.slab, damage.tensor
     if slab.codec != "raw" or slab.strides is not None:
         return None
-    try:
+    with ignoring_faults():  # the copy may be damaged here too, or its dtype cannot be converted
         other = reader.checkpoint.tensor(tensor.name, state)
         if other.shape != tensor.shape or (not dtype and other.dtype != tensor.dtype):
             return None
         item = ITEM_BYTES[tensor.dtype]
         wanted = regions(slab, damage.low // item, damage.high // item)
         data = b"".join(reader.read(*other.key, part, dtype=dtype) for part in wanted)
-    except ObjectStoreError:
-        raise
-    except CheckpointError:  # the copy is damaged here too, or its dtype cannot be converted
-        return None
-    return data if digest(data) == damage.digest else None
+        return data if digest(data) == damage.digest else None
+    return None
 
 
 def regions(slab: Slab, low: int, high: int) -> Iterator[Region]:
@@ -211,7 +196,6 @@ def _same_save(path: Path, other: Place) -> bool:
 def _restore_headers(checkpoint: Checkpoint, copies: list[Reader]) -> list[str]:
     """Restore the bytes outside all slabs (headers and metadata) from a copy that matches the recorded digest."""
     made = []
-    own = checkpoint.home is not None
     listed = [(checkpoint.root, name, facts) for name, facts in checkpoint.files.items()]
     listed += [(checkpoint.home or checkpoint.root, name, facts) for name, facts in checkpoint.own_files.items()]
     slabs = checkpoint.by_file()
@@ -223,7 +207,7 @@ def _restore_headers(checkpoint: Checkpoint, copies: list[Reader]) -> list[str]:
         if _sized(_local(base) / name, facts.nbytes) and digest(_read_ranges(base / name, ranges)) == facts.rest:
             continue
         for reader in copies:
-            copy_root = reader.checkpoint.root if not own or base == checkpoint.root else reader.checkpoint.home
+            copy_root = reader.checkpoint.root if base == checkpoint.root else reader.checkpoint.home
             data = _read_ranges(copy_root / name, ranges) if copy_root is not None else b""
             if data and digest(data) == facts.rest:
                 _write_ranges(_local(base) / name, ranges, data, facts.nbytes)
@@ -244,13 +228,9 @@ def _sized(path: Path, nbytes: int) -> bool:
 
 def _read_ranges(path: Place, ranges: list[tuple[int, int]]) -> bytes:
     """Read byte ranges of a file. The result is short if the file is, and empty if the file cannot be read."""
-    try:
-        with explained(path, "reading a copy", part=path.name):
-            return b"".join(read_range(path, low, high) for low, high in ranges)
-    except ObjectStoreError:
-        raise
-    except CheckpointError:
-        return b""
+    with ignoring_faults(), explained(path, "reading a copy", part=path.name):
+        return b"".join(read_range(path, low, high) for low, high in ranges)
+    return b""
 
 
 def _write_ranges(path: Path, ranges: list[tuple[int, int]], data: bytes, nbytes: int = -1) -> None:

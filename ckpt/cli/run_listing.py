@@ -18,13 +18,12 @@ from ..formats.configs import read_json
 from ..formats.frameworks.folders import TRAINER_STATE
 from ..formats.registry import detect
 from ..remote.location import Location, Place
-from ..universal.accounting import framework_of
+from ..universal.accounting import damaged_files, framework_of
 from ..universal.disk import explained
 from ..universal.errors import CheckpointError, ObjectStoreError, UsageError
 from ..universal.file_kinds import kinds_of
 from ..universal.model import Checkpoint
 from ..universal.retention import POINTER, committed, read_latest
-from ..universal.tools.damage import damaged_files
 from ..universal.tools.metrics import step_of
 from .source import open_path
 
@@ -146,8 +145,7 @@ def _parts(checkpoint: Checkpoint) -> set[str]:
 
 def _best_names(newest: Checkpoint) -> Iterator[str]:
     """The checkpoints that the framework will load as the best ones when this run resumes or ends."""
-    client = newest.metadata.get("client")
-    callbacks = client.get("callbacks") if isinstance(client, dict) else None
+    callbacks = newest.topic("client").get("callbacks")
     states: list[Any] = list(callbacks.values()) if isinstance(callbacks, dict) else []
     if newest.foreign and TRAINER_STATE in newest.opaque:
         states.append(read_json(newest.root, TRAINER_STATE))

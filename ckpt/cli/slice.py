@@ -27,6 +27,7 @@ from ..universal.disk import explained, place_of
 from ..universal.errors import UsageError
 from ..universal.geometry import lengths_of, share, volume
 from ..universal.jsonio import parse_saved
+from ..universal.layout import WEIGHT_STATES
 from ..universal.model import Box, Checkpoint, TensorState
 from ..universal.read import Reader
 from ..universal.safetensors_header import build_header
@@ -42,7 +43,6 @@ EXAMPLES: Final = """\
   holdfast ckpt slice run --rank 3 --world 8 --out - | ssh node3 'cat > rank3.safetensors'
   holdfast ckpt slice run --rank 1 --world 4 --dim 1 --states all --out part.safetensors
   holdfast ckpt slice run --rank 0 --world 2 --out shards/shard-00001-model-00001-of-00001.safetensors"""
-VALUES: Final = ("weight", "buffer")
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +119,7 @@ def shards_of(checkpoint: Checkpoint, wanted: str, rank: int, world: int, dim: i
         kind = "optimizer" if is_optimizer(tensor) or tensor.state == "fp32" else "values"
         if is_private(tensor) or not {tensor.state, kind, "all"} & set(states):
             continue
-        name = tensor.name if tensor.state in VALUES else f"{tensor.name}::{tensor.state}"
+        name = tensor.name if tensor.state in WEIGHT_STATES else f"{tensor.name}::{tensor.state}"
         found.append(Shard(tensor, name, share(tensor.shape, dim, rank, world)))
     if not found:
         raise UsageError("the checkpoint has no tensors with the requested states", states=wanted)
@@ -132,8 +132,7 @@ def stream(reader: Reader, shards: list[Shard]) -> Iterator[bytes | memoryview]:
     places = {shard.name: {"saved_offsets": [low for low, _ in shard.box]} for shard in shards}
     metadata = dict(reader.checkpoint.metadata)
     if GENERATION_CONFIG in reader.checkpoint.opaque:
-        text = b"".join(reader.opaque_blocks(GENERATION_CONFIG))
-        metadata["generation_config"] = parse_saved(text, GENERATION_CONFIG)
+        metadata["generation_config"] = parse_saved(reader.opaque(GENERATION_CONFIG), GENERATION_CONFIG)
     ties = {alias: owner for alias, owner in reader.checkpoint.aliases.items() if owner in places}
     yield build_header(
         rows,
@@ -152,8 +151,5 @@ def stream(reader: Reader, shards: list[Shard]) -> Iterator[bytes | memoryview]:
 def write(target: Path, pieces: Iterator[bytes | memoryview]) -> None:
     """Write a file atomically and durably."""
     folder = Folder(target, single="slice")
-    with folder, explained(target, "writing a slice"), folder.disk.writing(folder.path / "slice") as fd:
-        at = 0
-        for piece in pieces:
-            folder.disk.pwrite(fd, memoryview(piece), at)
-            at += memoryview(piece).nbytes
+    with folder, explained(target, "writing a slice"):
+        folder.disk.write_blocks(folder.path / "slice", pieces)

@@ -170,10 +170,9 @@ def mapped(reader: Reader, layouts: list[str], given: dict[str, int], cache: int
     from ..universal.mapping import Mapped, load_layout
 
     steps = [load_layout(text.removesuffix(":reverse")) for text in layouts]
-    unknown = sorted(given.keys() - {name for layout in steps for name in layout.variables})
-    if unknown:
-        known = sorted({name for layout in steps for name in layout.variables})
-        raise UsageError("--set names a variable that no mapping has", variable=unknown[0], known=known)
+    known = {name for layout in steps for name in layout.variables}
+    if unknown := given.keys() - known:
+        raise UsageError("--set names a variable that no mapping has", variable=min(unknown), known=sorted(known))
     for text, layout in zip(layouts, steps, strict=True):
         values = {name: value for name, value in given.items() if name in layout.variables}
         reader = Mapped(reader, layout, values, reverse=text.endswith(":reverse"), cache=cache)

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from ..dtypes import ITEM_BYTES
-from ..formats.registry import kind_for, parse_target, write_as
+from ..formats.registry import kind_for, native_target, parse_target, write_as
 from ..remote.location import Location, Place
 from ..universal.accounting import (
     TARGETS,
@@ -50,6 +50,7 @@ from .source import parameter_names
 from .url_target import scratch_of, stream_holdfast, writing
 
 HOLDFAST = "holdfast"
+_PLAIN = {"safetensors": "hf", "transformers": "hf", "torch": "torch"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,8 +135,7 @@ def _write(
 
 
 def _refuse_damaged(checkpoint: Checkpoint) -> None:
-    source = checkpoint.metadata.get("source")
-    damaged = source.get("damaged") if isinstance(source, dict) else None
+    damaged = checkpoint.topic("source").get("damaged")
     for file in damaged if isinstance(damaged, dict) else ():
         raise CorruptError(
             "a file of the training state is damaged", file=file, next="restore it, or pass --allow-lossy to omit it"
@@ -187,9 +187,6 @@ def _writer_options(kind: str, job: Transfer, arguments: argparse.Namespace) -> 
         if job.spec != HOLDFAST:
             raise UsageError("--to holdfast takes no options", to=job.spec)
         return {}
-    for name in ("resume", "archive", "tile"):
-        if getattr(arguments, name):
-            raise UsageError(f"--{name} applies only to Holdfast's format; remove it", target=kind)
     return {**parse_target(job.spec).options, **job.more}
 
 
@@ -258,3 +255,26 @@ def _copy_all(reader: Reader, writer: Writer, tensors: Iterable[TensorState], jo
 
     with ThreadPoolExecutor(jobs, thread_name_prefix="checkpoint-convert") as pool:
         list(pool.map(copy, tensors))
+
+
+# ---- --to source --------------------------------------------------------------------------------------------
+
+
+def target_spec(to: str, source: Checkpoint) -> str:
+    """`to`, with "source" replaced by the format of `source`."""
+    if to != "source":
+        return to
+    if framework_of(source) or not source.foreign:
+        return native_target(source)
+    if source.format not in _PLAIN:
+        raise UsageError(
+            f"--to source does not support the format {source.format}",
+            next="pass the target format and its ranks to --to",
+        )
+    return _PLAIN[source.format]
+
+
+def note_own_format(result: Checkpoint, spec: str, console: Console) -> None:
+    """Warn that a framework's checkpoint is about to become one that the framework cannot load."""
+    if spec == HOLDFAST and (framework := framework_of(result)):
+        console.note(f"the result is in Holdfast's format; add --to source for one that {framework} loads")

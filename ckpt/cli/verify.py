@@ -29,9 +29,8 @@ from ..universal.open import open_checkpoint
 from ..universal.tools.verify import FileFault, digested, stored_bytes, unchecked_files
 from ..universal.tools.verify import verify as verify_checkpoint
 from .arguments import Parser, share
-from .console import Console, human
+from .console import Console, human, unchecked_json, unchecked_lines
 from .source import open_reader, resolve
-from .unchecked import as_json, as_lines
 
 EXAMPLES: Final = """\
   holdfast ckpt verify run/step-00000100
@@ -81,11 +80,11 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         "proven": proven and covered and mode == "full" and not found,
         "bytes": read,
         "findings": [_as_json(finding) for finding in found],
-        "unchecked": as_json(unchecked),
+        "unchecked": unchecked_json(unchecked),
     }
     *lines, verdict = _lines(path, mode, found, read, proven=proven)
     caveat = "" if covered or found else "; some files were not checked"
-    console.result(value, [*lines, *as_lines(unchecked), verdict + caveat])
+    console.result(value, [*lines, *unchecked_lines(unchecked), verdict + caveat])
     return code_of(found)
 
 

@@ -11,6 +11,7 @@ from ..universal.disk import explained
 from ..universal.errors import CorruptError
 from ..universal.jsonio import parse_saved
 from ..universal.model import Checkpoint
+from ..universal.tools.adapters import is_peft_config
 
 MODEL_CONFIG: Final = "config.json"
 ADAPTER_CONFIG: Final = "adapter_config.json"
@@ -33,17 +34,13 @@ def adapter_config(checkpoint: Checkpoint) -> dict[str, Any] | None:
     """The PEFT config. A Holdfast job stores it as its model's config."""
     found = checkpoint.metadata.get("adapter_config")
     configs = (checkpoint.metadata.get(topic) for topic in CONFIGS)
-    return found if isinstance(found, dict) else next((config for config in configs if _is_peft(config)), None)
+    return found if isinstance(found, dict) else next((config for config in configs if is_peft_config(config)), None)
 
 
 def model_config(checkpoint: Checkpoint) -> Any:
     """The value of config.json, or None."""
     found = checkpoint.metadata.get("model_config")
-    return None if _is_peft(found) else found
-
-
-def _is_peft(config: Any) -> bool:
-    return isinstance(config, dict) and "peft_type" in config
+    return None if is_peft_config(found) else found
 
 
 def adapter_name(checkpoint: Checkpoint) -> str:

@@ -351,7 +351,7 @@ def _write_submodel(
 def _config_for(config: Any, tensors: list[TensorState], asked: str) -> Any:
     """Return the model's config, with its dtype updated if all written weights have the same one."""
     dtypes = {tensor.dtype for tensor in tensors if tensor.dtype in FLOATS and tensor.role != "buffer"}
-    quantized = isinstance(config, dict) and "quantization_config" in config
+    quantized = "quantization_config" in _as_dict(config)
     if len(dtypes) != 1 or (quantized and not asked) or "_diffusers_version" in _as_dict(config):
         return config
     return with_dtype(config, dtypes.pop(), add=bool(asked))

@@ -59,17 +59,13 @@ def box_stream(reader: Reader, tensor: TensorState, box: Box) -> Iterator[memory
     """Yield a box of a tensor in row-major order, in blocks of at most PIECE_BYTES (or one row)."""
     item = ITEM_BYTES[tensor.dtype]
     for part in pieces_of(box, PIECE_BYTES // item):
-        piece = memoryview(bytearray(volume(part) * item))
-        reader.read(tensor.name, tensor.state, part, piece, dtype=tensor.dtype)
-        yield piece
+        yield reader.read(*tensor.key, part, bytearray(volume(part) * item), dtype=tensor.dtype)
 
 
 def zeros(nbytes: int) -> Iterator[bytes]:
     """Yield `nbytes` of zero padding."""
-    while nbytes > 0:
-        piece = min(nbytes, PIECE_BYTES)
-        yield bytes(piece)
-        nbytes -= piece
+    for start in range(0, nbytes, PIECE_BYTES):
+        yield bytes(min(nbytes - start, PIECE_BYTES))
 
 
 def parameters(checkpoint: Checkpoint) -> list[str]:

@@ -39,8 +39,7 @@ from ..remote.location import Place
 from ..selection import tiles_of
 from ..universal.disk import Disk
 from ..universal.errors import CheckpointError, ObjectStoreError
-from ..universal.write.boxes import gathered
-from ..universal.write.save import Part
+from ..universal.write.save import Part, gathered
 from ..universal.write.writer import Details
 from .attempt import POLL_S, SILENT_S, Attempt, attempt_name, begun
 from .compose import compose

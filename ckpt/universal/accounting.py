@@ -198,8 +198,7 @@ def is_unnamed(name: str) -> bool:
 
 def framework_of(checkpoint: Checkpoint) -> str:
     """The framework that saved it: "trainer", "accelerate", "lightning", "peft", or "" for any other."""
-    topic = checkpoint.metadata.get(FRAMEWORK)
-    return str(topic.get("name", "")) if isinstance(topic, dict) else ""
+    return str(checkpoint.topic(FRAMEWORK).get("name", ""))
 
 
 def framework_parts(checkpoint: Checkpoint, part: str) -> list[dict[str, Any]]:
@@ -234,16 +233,13 @@ def _stored_values(checkpoint: Checkpoint, keeps: Keeps) -> dict[str, Any]:
 
 def values_of(checkpoint: Checkpoint) -> dict[str, Any]:
     """Return the job's values by key: those that it passed to its framework, and Holdfast's metadata topics."""
-    client = checkpoint.metadata.get("client")
-    own = client if isinstance(client, dict) else {}
-    found = {**own, **topics_of(checkpoint), "scheduler": checkpoint.metadata.get("scheduler")}
+    found = {**checkpoint.topic("client"), **topics_of(checkpoint), "scheduler": checkpoint.metadata.get("scheduler")}
     return {key: value for key, value in found.items() if value not in (None, {}, [])}
 
 
 def texts_of(checkpoint: Checkpoint) -> dict[str, str]:
     """Return the job's values that can be stored in a safetensors header: its printable strings."""
-    client = checkpoint.metadata.get("client")
-    own = client if isinstance(client, dict) else {}
+    own = checkpoint.topic("client")
     return {key: value for key, value in own.items() if isinstance(value, str) and (key + value).isprintable()}
 
 
@@ -253,19 +249,19 @@ def topics_of(checkpoint: Checkpoint) -> dict[str, Any]:
     return {key: value for key, value in checkpoint.metadata.items() if key not in known}
 
 
-def tensors_in(value: Any, path: str = "") -> Iterator[tuple[str, str]]:
+def tensors_in(value: Any) -> Iterator[tuple[str, str]]:
     """Yield (path, name) for each tensor that a value refers to."""
-    for at, item in _parts(value, path):
+    for at, item in _parts(value):
         if item.keys() == {"$tensor"} and isinstance(item["$tensor"], str):
             yield at, item["$tensor"]
 
 
-def objects_in(value: Any, path: str = "", *, deep: bool = False) -> Iterator[tuple[str, str]]:
+def objects_in(value: Any, *, deep: bool = False) -> Iterator[tuple[str, str]]:
     """Yield (path, class) for each object in a value that is not plain data.
 
     With `deep`, objects inside other objects are included, and those that is_data_object() accepts are not.
     """
-    for at, item in _parts(value, path, deep=deep):
+    for at, item in _parts(value, deep=deep):
         name = item.get("$object", item.get("$global"))
         if isinstance(name, str) and name not in PLAIN_OBJECTS and not (deep and is_data_object(item)):
             yield at, name
@@ -293,9 +289,9 @@ UNREAD: Final = "unread"
 """Key in the topic `source` that lists what the reader could not represent. It is removed before writing."""
 
 
-def _parts(value: Any, path: str, *, deep: bool = True) -> Iterator[tuple[str, dict[str, Any]]]:
+def _parts(value: Any, *, deep: bool = True) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield every dictionary in a value with its path. With `deep`, include those inside objects."""
-    waiting = [(path, value)] if isinstance(value, (dict, list)) else []
+    waiting = [("", value)] if isinstance(value, (dict, list)) else []
     while waiting:
         at, item = waiting.pop()
         if isinstance(item, dict):
@@ -310,9 +306,14 @@ def _parts(value: Any, path: str, *, deep: bool = True) -> Iterator[tuple[str, d
 
 def notes_of(checkpoint: Checkpoint) -> list[str]:
     """Return the reader's notes for the user: what it guessed about the source or did not read."""
-    source = checkpoint.metadata.get("source")
-    notes = source.get("notes") if isinstance(source, dict) else None
+    notes = checkpoint.topic("source").get("notes")
     return [str(note) for note in notes] if isinstance(notes, list) else []
+
+
+def damaged_files(checkpoint: Checkpoint) -> dict[str, str]:
+    """Map each non-weight file that the reader of a framework's folder found damaged to a description of the damage."""
+    damaged = checkpoint.topic("source").get("damaged") if checkpoint.foreign else None
+    return {str(file): str(reason) for file, reason in damaged.items()} if isinstance(damaged, dict) else {}
 
 
 # ---- losses ---------------------------------------------------------------------------------------------------
@@ -465,8 +466,7 @@ def _objects(checkpoint: Checkpoint, keeps: Keeps) -> Iterator[str]:
 
 def strange(checkpoint: Checkpoint) -> list[str]:
     """List what no target can store: data that the reader skipped, and tensors that are copied but not understood."""
-    source = checkpoint.metadata.get("source")
-    unread = source.get(UNREAD) if isinstance(source, dict) else None
+    unread = checkpoint.topic("source").get(UNREAD)
     lines = [f"not read: {line}" for line in unread] if isinstance(unread, list) else []
     odd = [place for place, name in objects_in(checkpoint.metadata.get("client")) if name.startswith(TENSORS)]
     if odd:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 from .model import Checkpoint
 
@@ -45,7 +45,7 @@ _WITH_HEAD: Final = r"\w+(ForCausalLM|LMHeadModel|ForConditionalGeneration|ForMa
 
 def architecture_of(checkpoint: Checkpoint) -> str:
     """The model's class according to its config.json, or ""."""
-    names = _config(checkpoint).get("architectures")
+    names = checkpoint.topic("model_config").get("architectures")
     return str(names[0]) if isinstance(names, list) and names else ""
 
 
@@ -65,7 +65,7 @@ def with_declared_ties(checkpoint: Checkpoint) -> Checkpoint:
 
 def lacks_tied_head(checkpoint: Checkpoint) -> bool:
     """Whether the config declares a tied output layer that is neither stored nor known by name."""
-    config = _config(checkpoint)
+    config = checkpoint.topic("model_config")
     text = config.get("text_config")
     size = (text if isinstance(text, dict) else config).get("vocab_size")
     if checkpoint.aliases or not (_is_tied(checkpoint) and re.fullmatch(_WITH_HEAD, architecture_of(checkpoint))):
@@ -73,11 +73,6 @@ def lacks_tied_head(checkpoint: Checkpoint) -> bool:
     return len({t.name for t in checkpoint.states.values() if t.state == "weight" and t.shape[:-1] == (size,)}) == 1
 
 
-def _config(checkpoint: Checkpoint) -> dict[str, Any]:
-    config = checkpoint.metadata.get("model_config")
-    return config if isinstance(config, dict) else {}
-
-
 def _is_tied(checkpoint: Checkpoint) -> bool:
     """transformers 4 omits the key if it is true."""
-    return bool(_config(checkpoint).get("tie_word_embeddings", True))
+    return bool(checkpoint.topic("model_config").get("tie_word_embeddings", True))

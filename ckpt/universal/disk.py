@@ -181,7 +181,7 @@ class Disk:
         """Write a complete file. With `sync`, it is durable on return."""
         self.write_blocks(path, (data,), sync=sync)
 
-    def write_blocks(self, path: Path, blocks: Iterable[bytes], *, sync: bool = True) -> int:
+    def write_blocks(self, path: Path, blocks: Iterable[bytes | memoryview], *, sync: bool = True) -> int:
         """Write a file block by block and return its size. With `sync`, it is durable on return."""
         size = 0
         with self.writing(path, sync=sync) as fd:

@@ -65,8 +65,7 @@ class LocalCopy:
             for start in range(0, nbytes, REQUEST_BYTES_MAX)
         ]
         with threads(REQUESTS_IN_FLIGHT, "checkpoint-download") as pool:
-            for _ in pool.map(lambda span: self._copy(*span), ranges):
-                pass
+            list(pool.map(lambda span: self._copy(*span), ranges))
         self.complete.update({self.url / name: self.folder / name for name in sizes})
 
     def download_headers(self, names: Iterable[str]) -> None:

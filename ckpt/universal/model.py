@@ -17,7 +17,7 @@ locally and geometry.validate() checks the rest. Neither opens a file. Invariant
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -121,14 +121,10 @@ class Slab:
             possible = possible and 0 <= start <= stop
         if not possible:
             raise CorruptError("a slab has an invalid range", file=self.span.file, range=ranges)
-        self._check_strides()
+        strides = self.strides
+        if strides is not None and (self.box is None or len(strides) != len(self.box) or any(n < 0 for n in strides)):
+            raise CorruptError("a slab's strides do not match its box", file=self.span.file, strides=strides)
         self._check_chunks()
-
-    def _check_strides(self) -> None:
-        if self.strides is None:
-            return
-        if self.box is None or len(self.strides) != len(self.box) or any(step < 0 for step in self.strides):
-            raise CorruptError("a slab's strides do not match its box", file=self.span.file, strides=self.strides)
 
     def _check_chunks(self) -> None:
         expected = self._chunked_bytes
@@ -141,7 +137,8 @@ class Slab:
         if self.codec == "zstd-planes":
             if len(self.stored) != self.chunks or not self.chunk_bytes or self.strides is not None:
                 raise CorruptError("the list of compressed chunks is incomplete", file=self.span.file)
-            if any(not 0 < n <= size for n, size in zip(self.stored, self._sizes(), strict=True)):
+            sizes = [min(self.chunk_bytes, expected - start) for start in range(0, expected, self.chunk_bytes)]
+            if any(not 0 < n <= size for n, size in zip(self.stored, sizes, strict=True)):
                 raise CorruptError("a compressed chunk has an invalid size", file=self.span.file)
             expected = sum(self.stored)
         elif self.stored:
@@ -155,12 +152,6 @@ class Slab:
             )
         if self.digests and len(self.digests) != self.chunks:
             raise CorruptError("a slab's digests do not cover its span", file=self.span.file, digests=len(self.digests))
-
-    def _sizes(self) -> Iterator[int]:
-        full_chunks, rest = divmod(self.nbytes, self.chunk_bytes)
-        yield from [self.chunk_bytes] * full_chunks
-        if rest:
-            yield rest
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -311,6 +302,11 @@ class Checkpoint:
         if found is None:
             raise IncompleteError("no such tensor", name=name, state=state, format=self.format)
         return found
+
+    def topic(self, name: str) -> dict[str, Any]:
+        """Return a metadata topic, or {} if it is absent or is not a dictionary."""
+        found = self.metadata.get(name)
+        return found if isinstance(found, dict) else {}
 
     @property
     def nbytes(self) -> int:

@@ -369,8 +369,6 @@ def _stored_range(slab: Slab, low: int, high: int) -> Range:
 
 def _parts(region: Region | None, tensor: TensorState, size: int) -> Iterator[Region]:
     step = BLOCK_BYTES // ITEM_BYTES[tensor.dtype]
-    if not size:
-        return
     if region is None or region == () or is_flat(region):
         start = region[0] if region else 0
         for low in range(start, start + size, step):

@@ -14,6 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -75,8 +76,7 @@ def read_subfolders(path: Path, names: Iterable[str]) -> DcpMetadata:
     return whole
 
 
-def _corrupt(what: str, **fields: object) -> CorruptError:
-    return CorruptError(what, file=METADATA, **fields)
+_corrupt: Final = partial(CorruptError, file=METADATA)
 
 
 def _plan(value: Any) -> DcpMetadata:

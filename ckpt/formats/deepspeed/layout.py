@@ -129,10 +129,6 @@ class TargetWorld:
             raise UsageError("cannot identify the pipeline's tied layers: the source has no layer files")
         return cls(dp, max(len(stages), 1), ep, checkpoint.groups, sizes, sub_group, stages, layers, experts)
 
-    @property
-    def num_experts(self) -> list[int]:
-        return [len(found) for found in self.experts.values()]
-
     def is_experts(self, group: ParamGroup) -> bool:
         return any(LOCAL.fullmatch(name) for name in group.params)
 
@@ -172,22 +168,19 @@ class TargetWorld:
             hyper["name"] = f"ep_size_{self.ep}"
         return hyper
 
-    def all_sub_groups(self) -> list[tuple[int, list[str]]]:
-        """(group, names) of each sub-group, in DeepSpeed's order."""
-        return [(i, part) for i, group in enumerate(self.groups) for part in self.sub_groups(group)]
-
-    def sub_groups(self, group: ParamGroup) -> list[list[str]]:
-        """Split a ZeRO-3 group each time a rank's share reaches sub_group_size elements, as DeepSpeed does."""
-        found: list[list[str]] = []
-        now: list[str] = []
-        reached = 0
-        for name in group.params:
-            now.append(name)
-            reached += -(-self.sizes[name] // self.dp)
-            if reached >= self.sub_group:
-                found.append(now)
-                now, reached = [], 0
-        return [*found, now] if now else found
+    def sub_groups(self) -> Iterator[tuple[int, list[str]]]:
+        """Yield (group, names) each time a rank's share of a ZeRO-3 group reaches sub_group_size, as DeepSpeed does."""
+        for index, group in enumerate(self.groups):
+            now: list[str] = []
+            reached = 0
+            for name in group.params:
+                now.append(name)
+                reached += -(-self.sizes[name] // self.dp)
+                if reached >= self.sub_group:
+                    yield index, now
+                    now, reached = [], 0
+            if now:
+                yield index, now
 
 
 def _source_ep(checkpoint: Checkpoint) -> int:

@@ -41,10 +41,8 @@ class Sharded(Builder):
     @classmethod
     def of(cls, builder: Builder, rank: int, splits: Mapping[str, Split], given: frozenset[str]) -> Sharded:
         """Create a rank's builder that shares its contents with `builder`."""
-        made = cls(rank=rank, splits=splits, given=given)
-        for shared in fields(Builder):
-            setattr(made, shared.name, getattr(builder, shared.name))
-        return made
+        shared = {one.name: getattr(builder, one.name) for one in fields(Builder)}
+        return cls(**shared, rank=rank, splits=splits, given=given)
 
     def add(self, name: str, state: str, dtype: str, shape: Shape, slab: Slab | None, *, role: Role = "param") -> None:
         """Like Builder.add. A tensor without a split, such as a buffer, should be the same on every rank."""
@@ -53,7 +51,8 @@ class Sharded(Builder):
             again = self.rank > 0 or name in self.given
             Builder.add(self, name, state, dtype, shape, None if again else slab, role=role)
             if again and slab is not None and slab.elements:
-                self.repeated.setdefault((name, state), []).extend(boxed(slab, shape))
+                unsharded = PlacedBox(full_box(shape), full_box(shape))
+                self.repeated.setdefault((name, state), []).extend(_moved(slab, shape, unsharded))
             return
         if shape != split.locals[self.rank]:
             raise CorruptError(
@@ -70,11 +69,6 @@ class Sharded(Builder):
                 Builder.add(self, name, state, dtype, split.shape, moved, role=role)
         for piece in repeats:
             self.repeated.setdefault((name, state), []).extend(_moved(slab, shape, piece))
-
-
-def boxed(slab: Slab, shape: Shape) -> Iterable[Slab]:
-    """Return a slab of an unsharded tensor as box-shaped slabs."""
-    return _moved(slab, shape, PlacedBox(full_box(shape), full_box(shape)))
 
 
 def _moved(slab: Slab, shape: Shape, piece: PlacedBox) -> Iterable[Slab]:
@@ -136,7 +130,10 @@ def _shapes(model: Mapping[str, Any]) -> Iterable[tuple[str, Shape]]:
 
 def divided(checkpoint: Checkpoint, tp: int) -> dict[str, Split]:
     """Plan how to split every parameter over `tp` ranks, following the rules that the source job saved."""
-    rules = Rules(info_of(checkpoint))
+    info = (checkpoint.metadata.get("client") or {}).get(INFO)
+    if not isinstance(info, Mapping) or not info:
+        raise MappingError(f"the source does not record how to split parameters over tensor-parallel ranks: no {INFO}")
+    rules = Rules(from_json(info))
     kept = (checkpoint.metadata.get("source") or {}).get("kept") or {}
     found: dict[str, Split] = {}
     for tensor in checkpoint.states.values():
@@ -148,15 +145,6 @@ def divided(checkpoint: Checkpoint, tp: int) -> dict[str, Split]:
                 )
             found[tensor.name] = rules.divide(tensor.name, tensor.shape, tp)
     rules.check_used()
-    return found
-
-
-def info_of(checkpoint: Checkpoint) -> Mapping[str, Any]:
-    """Return the source's splitting rules. Raises MappingError if it has none."""
-    info = (checkpoint.metadata.get("client") or {}).get(INFO)
-    if not isinstance(info, Mapping) or not info:
-        raise MappingError(f"the source does not record how to split parameters over tensor-parallel ranks: no {INFO}")
-    found: dict[str, Any] = from_json(info)
     return found
 
 

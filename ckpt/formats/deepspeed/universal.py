@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ...universal.errors import CorruptError, IncompleteError, MappingError
-from ...universal.model import Checkpoint, Slab, Span, safe_path
+from ...universal.model import Checkpoint, safe_path
 from ..builder import Builder
 from ..torch_files.read import Stored, number, plain, read_torch
 from .files import classify, folder_of, listed
@@ -127,7 +127,7 @@ def _parameter(builder: Builder, root: Path, name: str, shape: tuple[int, ...], 
             raise MappingError(
                 "a state's shape differs from its parameter's", file=path, shape=shape, found=tensor.shape
             )
-        slab = Slab(Span(path, tensor.offset, tensor.nbytes), tensor.dtype, flat=(0, tensor.elements))
+        slab = tensor.flat_slab(0, tensor.elements, 0)
         builder.add(name, state, tensor.dtype, shape, slab, role="param" if state == "fp32" else "optim")
     if step is not None:
         builder.step(name, step)

@@ -71,10 +71,6 @@ class DeepSpeedTarget:
     def checkpoint(self) -> Checkpoint:
         return self.reader.checkpoint
 
-    @property
-    def prefix(self) -> str:
-        return "bf16_" if self.dtype == "BF16" else ""
-
     def tensor(self, name: str, state: str, *, dtype: str = "") -> Tensor:
         return tensor_of(self.reader, self.checkpoint.tensor(name, state), dtype)
 
@@ -119,9 +115,12 @@ def write(
                 raise UsageError("cannot write experts with tensor parallelism: remove the tp option", tp=tp)
             job = DeepSpeedTarget(part, folder.folder(tag), folder.disk, stage, layout, dtype, asked, tp, rank)
             if stage == 3:
-                write_zero3(job)
+                if layout.pp > 1 or layout.layers:
+                    raise UsageError("DeepSpeed does not support a pipeline under ZeRO-3: choose zero1")
+                write_models3(job)
             else:
-                write_zero12(job)
+                write_models12(job)
+            _write_optimizers(job)
         folder.text("latest", tag)
         copy_files(reader, folder)
 
@@ -183,7 +182,7 @@ def common_of(job: DeepSpeedTarget) -> dict[str, Any]:
         "checkpoint_parallel_dimensions": {"pp_degree": job.layout.pp, "tp_degree": job.tp},
         "ds_config": config_of(job),
         "ds_version": WRITTEN_AS,
-        **({"num_experts": job.layout.num_experts} if job.layout.num_experts else {}),
+        **({"num_experts": [len(found) for found in job.layout.experts.values()]} if job.layout.experts else {}),
         **client_of(job),
     }
 
@@ -256,14 +255,6 @@ def write_models12(job: DeepSpeedTarget) -> None:
             write_torch(job.folder / file, {name: weight_of(job, name) for name in names_}, disk=job.disk)
 
 
-def write_zero12(job: DeepSpeedTarget) -> None:
-    write_models12(job)
-    for stage in range(job.layout.pp):
-        for rank in range(job.layout.dp):
-            name = f"{job.prefix}zero_pp_rank_{rank}_mp_rank_{job.mp(stage):02d}_optim_states.pt"
-            write_torch(job.folder / name, _optim12(job, stage, rank), disk=job.disk)
-
-
 def shape_of(job: DeepSpeedTarget, name: str) -> tuple[int, ...]:
     return job.checkpoint.tensor(job.layout.model_name(name), MASTER).shape
 
@@ -296,6 +287,16 @@ def clip_of(job: DeepSpeedTarget) -> dict[str, Any]:
     return {} if saved is None else {"clip_grad": saved}
 
 
+def _write_optimizers(job: DeepSpeedTarget) -> None:
+    prefix = "bf16_" if job.dtype == "BF16" else ""
+    for stage in range(job.layout.pp):
+        for rank in range(job.layout.dp):
+            inner = _optim3(job, rank) if job.stage == 3 else _optim12(job, stage, rank)
+            value = {"optimizer_state_dict": inner, "ds_config": config_of(job), "ds_version": WRITTEN_AS}
+            name = f"{prefix}zero_pp_rank_{rank}_mp_rank_{job.mp(stage):02d}_optim_states.pt"
+            write_torch(job.folder / name, value, disk=job.disk)
+
+
 def _optim12(job: DeepSpeedTarget, stage: int, rank: int) -> dict[str, Any]:
     layout = job.layout
     fp32, state, groups, paddings, counts, mappings, aligned = [], {}, [], [], [], [], []
@@ -315,7 +316,7 @@ def _optim12(job: DeepSpeedTarget, stage: int, rank: int) -> dict[str, Any]:
         mappings.append(
             Ordered({n: Construct(FRAGMENT, (), {"numel": c, "start": at}, new=True) for n, c, at in flat.fragments})
         )
-    inner = {
+    return {
         **head_of(job),
         **clip_of(job),
         "base_optimizer_state": {"state": state, "param_groups": groups},
@@ -327,7 +328,6 @@ def _optim12(job: DeepSpeedTarget, stage: int, rank: int) -> dict[str, Any]:
         "ds_version": WRITTEN_AS,
         "param_slice_mappings": mappings,
     }
-    return {"optimizer_state_dict": inner, "ds_config": config_of(job), "ds_version": WRITTEN_AS}
 
 
 def write_models3(job: DeepSpeedTarget) -> None:
@@ -340,7 +340,7 @@ def write_models3(job: DeepSpeedTarget) -> None:
         module[name] = weight_of(job, name) if buffer else Tensor(job.dtype, (0,), tuple)
     for alias, owner in checkpoint.aliases.items():
         module[alias] = module[owner]
-    shapes = [Ordered({n: size(shape_of(job, n)) for n in part}) for _, part in layout.all_sub_groups()]
+    shapes = [Ordered({n: size(shape_of(job, n)) for n in part}) for _, part in layout.sub_groups()]
     for rank in range(layout.dp):
         slices = Ordered()
         for name in common["frozen_param_shapes"]:
@@ -352,18 +352,9 @@ def write_models3(job: DeepSpeedTarget) -> None:
         write_torch(job.folder / name, model, disk=job.disk)
 
 
-def write_zero3(job: DeepSpeedTarget) -> None:
-    if job.layout.pp > 1 or job.layout.layers:
-        raise UsageError("DeepSpeed does not support a pipeline under ZeRO-3: choose zero1")
-    write_models3(job)
-    for rank in range(job.layout.dp):
-        name = f"{job.prefix}zero_pp_rank_{rank}_mp_rank_{job.mp(0):02d}_optim_states.pt"
-        write_torch(job.folder / name, _optim3(job, rank), disk=job.disk)
-
-
 def _optim3(job: DeepSpeedTarget, rank: int) -> dict[str, Any]:
     layout, checkpoint = job.layout, job.checkpoint
-    subs = layout.all_sub_groups()
+    subs = list(layout.sub_groups())
     flats, state = [], {}
     for number, (_, names) in enumerate(subs):
         shard = shard_group([layout.sizes[name] for name in names], layout.dp, rank)
@@ -375,11 +366,10 @@ def _optim3(job: DeepSpeedTarget, rank: int) -> dict[str, Any]:
         {**hyper_of(checkpoint.groups[i].hyper), "params": [k for k, (owner, _) in enumerate(subs) if owner == i]}
         for i in range(len(layout.groups))
     ]
-    inner = {
+    return {
         "zero_stage": Construct(STAGE, (3,)),
         **head_of(job),
         "partition_count": layout.dp,
         "optimizer_state_dict": {"state": state, "param_groups": groups},
         "fp32_flat_groups": flats,
     }
-    return {"optimizer_state_dict": inner, "ds_config": config_of(job), "ds_version": WRITTEN_AS}

@@ -47,9 +47,6 @@ class ZeroPartition:
     odd: tuple[str, ...] = ()
     """States of another shape, which cannot be assigned to parameters."""
 
-    def tensors(self) -> list[tuple[str, Stored]]:
-        return [(FP32, self.fp32), *self.states.items()]
-
 
 def partition(root: Path, file: str, fp32: Any, state: Mapping[str, Any], step: Any) -> ZeroPartition:
     """Sort a flat tensor's optimizer state into matching tensors, the step, and unrecognized entries."""
@@ -126,7 +123,7 @@ def add(
     builder: Builder, part: ZeroPartition, name: str, shape: tuple[int, ...], start: int, count: int, at: int
 ) -> None:
     """Add elements [start, start + count) of a parameter, stored at `at` in the partition, for every state."""
-    for state, tensor in part.tensors():
+    for state, tensor in [(FP32, part.fp32), *part.states.items()]:
         slab = tensor.flat_slab(start, start + count, at)
         builder.add(name, state, tensor.dtype, shape, slab, role="param" if state == FP32 else "optim")
     if part.step is not None:

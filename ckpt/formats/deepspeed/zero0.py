@@ -38,14 +38,11 @@ def zero0(builder: Builder, root: Path, model: Mapping[str, Any], file: str, odd
     if not isinstance(model.get("module"), dict):
         raise CorruptError("the model_states file has no module", file=file)
     add_module(builder, model, file)
-    optimizer = model.get("optimizer")
-    masters = _masters(optimizer)
-    if not masters or not isinstance(optimizer, dict):
-        return "absent"
-    names = _names(root, model, masters)
+    masters = _masters(model.get("optimizer"))
+    names = _names(root, model, masters) if masters else None
     if names is None:
         return "absent"
-    inner = optimizer["optimizer_state_dict"]
+    inner = model["optimizer"]["optimizer_state_dict"]
     for (_, index, master), name in zip(masters, names, strict=True):
         builder.add_tensor(name, "fp32", master)
         for state, tensor in inner["state"].get(index, {}).items():

@@ -75,10 +75,10 @@ class AdapterView(View):
         self._sources: dict[tuple[str, str], str] = {}
         states, base = {}, set()
         for name, tensor in named:
-            if {name, tensor.name} & changed or _is_saved(name, adapter, config) or is_optimizer(tensor):
-                own = name if is_private(tensor) else prefix + _saved_name(name, adapter)
-            elif is_private(tensor):
+            if is_private(tensor):
                 own = name
+            elif {name, tensor.name} & changed or _is_saved(name, adapter, config) or is_optimizer(tensor):
+                own = prefix + _saved_name(name, adapter)
             else:
                 base.add(tensor.name)
                 continue

@@ -71,17 +71,14 @@ def _format(folder: Path, names: Collection[str]) -> str:
         return "trainer" if first else ""
     if any(re.fullmatch(_ACCELERATE, name) for name in names):
         # Save hooks, such as those of diffusers, put the models into subfolders.
-        hooked = "optimizer.bin" in names and any(kind == "tensors" for kind in _subfolder_kinds(folder))
+        inner = (str(path.relative_to(folder)) for path in folder.glob("*/*"))
+        hooked = "optimizer.bin" in names and "tensors" in kinds_of(inner).values()
         return "accelerate" if first or hooked else ""
     if first.startswith("adapter_"):
         return "peft"
     if first in _DIFFUSERS or (_PIPELINE in names and not first and _submodels(folder)):
         return "diffusers"
     return "transformers" if first.startswith("pytorch_") and not safetensors.detect(folder) else ""
-
-
-def _subfolder_kinds(folder: Path) -> Collection[str]:
-    return kinds_of(str(path.relative_to(folder)) for path in folder.glob("*/*")).values()
 
 
 def _submodels(folder: Path) -> dict[str, str]:

@@ -118,8 +118,7 @@ def _ordered(checkpoint: Checkpoint, kind: str, order: Sequence[str], found: Add
         return tuple(
             replace(one, params=tuple(sorted(one.params, key=position.__getitem__))) for one in checkpoint.groups
         )
-    config = checkpoint.metadata.get("model_config")
-    compare = by_name(str(config.get("model_type", "")) if isinstance(config, dict) else "")
+    compare = by_name(str(checkpoint.topic("model_config").get("model_type", "")))
     groups = tuple(replace(one, params=tuple(sorted(one.params, key=cmp_to_key(compare)))) for one in checkpoint.groups)
     if all(compare(one, other) < 0 for group in groups for one, other in pairwise(group.params)):
         return groups

@@ -23,16 +23,7 @@ from ...universal.model import Checkpoint, Kept, ParamGroup
 from ...universal.read import Reader
 from ..builder import Builder, small_of
 from ..torch_files.objects import from_json
-from ..torch_files.optimizer import (
-    GUESSED,
-    MatchedOptimizer,
-    Shape,
-    assign_states,
-    is_trainable,
-    owners_of,
-    state_shape,
-    unwrapped,
-)
+from ..torch_files.optimizer import GUESSED, Shape, assign_states, is_trainable, owners_of, state_shape, unwrapped
 from ..torch_files.read import plain
 from ..torch_files.state_dict import join, optimizer_of
 from .parameter_order import Compare, infer_owners
@@ -91,10 +82,9 @@ class OptimizerCollector:
             entry["groups"] = list(range(len(self.builder.hyper), len(self.builder.hyper) + len(parts)))
             for index, (hyper, names) in zip(entry["groups"], parts, strict=True):
                 self.builder.group(index, hyper, names)
-        found = MatchedOptimizer()
-        assign_states(self.builder, self.root, states, named, found)
+        unassigned = assign_states(self.builder, self.root, states, named)
         position = {name: index for index, name in named.items()}
-        odd = {position[name]: state for name, state in found.rest.get("state", {}).items()}
+        odd = {position[name]: state for name, state in unassigned.items()}
         odd |= {index: state for index, state in value["state"].items() if index not in states}
         rest = {word: item for word, item in value.items() if word not in ("state", "param_groups")}
         if odd or rest:

@@ -64,13 +64,12 @@ def match_optimizer(builder: Builder, root: Path, value: Any, listed: Any = None
     if match is None:
         return None
     named, guessed = match
-    found = MatchedOptimizer(guessed)
-    assign_states(builder, root, states, named, found)
+    odd = assign_states(builder, root, states, named)
     for at, group in enumerate(groups):
         hyper = {key: item for key, item in group.items() if key != "param_names"}
         builder.group(at, hyper, [named[index] for index in group["params"]])
-    found.rest.update({key: item for key, item in value.items() if key not in ("state", "param_groups")})
-    return found
+    rest = {key: item for key, item in value.items() if key not in ("state", "param_groups")}
+    return MatchedOptimizer(guessed, {"state": odd, **rest} if odd else rest)
 
 
 def owners_of(
@@ -101,10 +100,9 @@ def owners_of(
     return (named, guessed) if all(_fits(item, shape, sure=written is not None) for item, shape in pairs) else None
 
 
-def assign_states(
-    builder: Builder, root: Path, states: Mapping[Any, Any], named: Mapping[Any, str], found: MatchedOptimizer
-) -> None:
-    """Add each numbered state's tensors and step to its parameter in `named`. Other entries go to `found.rest`."""
+def assign_states(builder: Builder, root: Path, states: Mapping[Any, Any], named: Mapping[Any, str]) -> dict[Any, Any]:
+    """Add each numbered state's tensors and step to its parameter in `named`. Return the other entries."""
+    rest = {}
     for index, state in states.items():
         name = named.get(index)
         odd = {}
@@ -117,7 +115,8 @@ def assign_states(
             else:
                 odd[key] = item
         if odd:
-            found.rest.setdefault("state", {})[index if name is None else name] = odd
+            rest[index if name is None else name] = odd
+    return rest
 
 
 def _written(groups: Sequence[Mapping[str, Any]], listed: Any) -> list[str] | None:

@@ -41,11 +41,6 @@ def detect(path: Path) -> bool:
     return path.is_file() and (path.suffix in (".pt", ".pth", ".bin", ".ckpt") or is_torch(path))
 
 
-def open(path: Path) -> Checkpoint:
-    """Open the file: parameters by name, and optimizer states by parameter where they fit."""
-    return checkpoint_of(path, read_file(path.parent, path.name))
-
-
 def read_file(root: Path, name: str) -> Any:
     """Return the value in a torch.save file below `root`."""
     if is_old(root / name):
@@ -67,10 +62,8 @@ def checkpoint_of(path: Path, value: Any) -> Checkpoint:
     keys = {"model": next((key for key in MODELS if _has_tensors(value.get(key))), "")}
     rest, nesting = dict(value), _nesting(value[keys["model"]] if keys["model"] else value)
     if keys["model"]:
-        left = add_model(builder, value[keys["model"]])
-        rest = {key: item for key, item in rest.items() if key != keys["model"]} | (
-            {keys["model"]: left} if left else {}
-        )
+        if left := add_model(builder, rest.pop(keys["model"])):
+            rest[keys["model"]] = left
     else:
         apart = {key: item for key, item in value.items() if key in SCHEDULERS or is_optimizer_state(item)}
         rest = add_model(builder, {key: item for key, item in value.items() if key not in apart}) | apart
@@ -198,13 +191,10 @@ def optimizer_of(reader: Reader, groups: Sequence[ParamGroup] | None = None) -> 
     numbers = {name: i for i, name in enumerate(name for group in groups for name in group.params)}
     state: dict[int, Any] = {}
     for name, i in numbers.items():
-        if name not in states and name not in checkpoint.steps:
-            continue
-        entry: dict[str, Any] = {}
-        if name in checkpoint.steps:
-            entry["step"] = scalar(checkpoint.steps[name])
+        entry = {"step": scalar(checkpoint.steps[name])} if name in checkpoint.steps else {}
         entry.update({tensor.state: tensor_of(reader, tensor) for tensor in states.get(name, [])})
-        state[i] = entry
+        if entry:
+            state[i] = entry
     listed = [{**hyper_of(group.hyper), "params": [numbers[n] for n in group.params]} for group in groups]
     return {"state": state, "param_groups": listed}
 
@@ -224,8 +214,7 @@ def write(reader: Reader, target: Path, *, masters: bool = False, disk: Disk | N
     if not checkpoint.states:
         raise UsageError("the checkpoint has no tensors", format=checkpoint.format)
     keys = _keys(checkpoint)
-    source = checkpoint.metadata.get("source")
-    source = source if isinstance(source, dict) else {}
+    source = checkpoint.topic("source")
     model = _nested(model_of(reader, masters=masters), source.get("nesting"))
     bare = source.get("framework") == "torch" and "model" not in source.get("keys", MODELS)
     value: dict[str, Any] = model if bare else {keys["model"]: model}
@@ -264,7 +253,6 @@ def join(base: dict[Any, Any], more: Mapping[Any, Any]) -> dict[Any, Any]:
 def _keys(checkpoint: Checkpoint) -> dict[str, str]:
     """Return the keys for the model, optimizer and scheduler, preferring those that the source used."""
     found = {"model": MODELS[0], "optimizer": OPTIMIZERS[0], "scheduler": SCHEDULERS[0]}
-    source = checkpoint.metadata.get("source")
-    named = source.get("keys") if isinstance(source, dict) else None
+    named = checkpoint.topic("source").get("keys")
     own = {**found, **{word: key for word, key in (named if isinstance(named, dict) else {}).items() if word in found}}
     return own if len({str(key) for key in own.values()}) == len(own) else found

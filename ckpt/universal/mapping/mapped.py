@@ -242,15 +242,12 @@ class _Resolver:
         label = f"{rule.label}: {tensors[0].name}"
         context = Context(self._values, state, label, len(targets), rule.lossy)
         parts = [self._leaf(tensor) for tensor in tensors]
-        if rule.op.kind not in (*JOIN, *SPLIT):
-            (name,), (tensor,), (part,) = targets, tensors, parts
-            done = part if self._other_shape(tensor) else apply(rule.op, [part], context)[0]
-            self._emit(name, tensor, done, rule.label)
-            return
-        if any(self._other_shape(tensor) for tensor in tensors):
-            made = self._join_or_split_scalars(rule, tensors, parts, len(targets), context)
-        else:
+        if not any(self._other_shape(tensor) for tensor in tensors):
             made = apply(rule.op, parts, context)
+        elif rule.op.kind in (*JOIN, *SPLIT):
+            made = self._join_or_split_scalars(rule, parts, context)
+        else:
+            made = parts
         for name, part in zip(targets, made, strict=True):
             self._emit(name, tensors[0], part, rule.label)
 
@@ -260,14 +257,12 @@ class _Resolver:
         value = states.get("weight") or states.get("buffer") or states.get("fp32")
         return value is not None and value.shape != tensor.shape
 
-    def _join_or_split_scalars(
-        self, rule: Rule, tensors: list[TensorState], parts: list[MappedTensor], count: int, context: Context
-    ) -> list[MappedTensor]:
-        if any(tensor.shape != () for tensor in tensors):
-            shape = tensors[0].shape
+    def _join_or_split_scalars(self, rule: Rule, parts: list[MappedTensor], context: Context) -> list[MappedTensor]:
+        if any(part.node.shape != () for part in parts):
+            shape = parts[0].node.shape
             raise context.fail("cannot join or split a state whose shape differs from its parameter's", shape=shape)
         if rule.op.kind in SPLIT:
-            return [parts[0]] * count
+            return [parts[0]] * context.targets
         dtype = parts[0].dtype
         return [MappedTensor(Same([part.node for part in parts], context.label, dtype, "equal", 0.0), dtype)]
 

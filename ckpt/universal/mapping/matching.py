@@ -8,17 +8,16 @@ every set is complete.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ..accounting import is_unnamed
+from ..accounting import is_private, is_unnamed
 from ..errors import MappingError
 from ..model import Checkpoint
 from .expression import evaluate
 from .language import MappingFile, Rule
 from .operations import JOIN, SPLIT, Op
-from .pattern import Pattern
 
 SHOWN_MAX: Final = 5
 
@@ -41,22 +40,15 @@ def variables(layout: MappingFile, checkpoint: Checkpoint, given: Mapping[str, i
             known = sorted(layout.variables)
             raise MappingError("the mapping has no such variable", variable=name, known=known)
     values = dict(given)
-    config = checkpoint.metadata.get("model_config")
     waiting: dict[str, str] = {}
     for name, value in layout.variables.items():
-        if name in values:
+        if name in values or value == "":
             continue
-        if isinstance(value, str):
-            if value:
-                waiting[name] = value
-        elif isinstance(value, dict):
-            found = _looked_up(value, config if isinstance(config, Mapping) else {}, checkpoint)
-            if isinstance(found, str):
-                waiting[name] = found
-            elif found is not None:
-                values[name] = found
-        else:
-            values[name] = int(value)
+        found = _looked_up(value, checkpoint) if isinstance(value, dict) else value
+        if isinstance(found, str):
+            waiting[name] = found
+        elif found is not None:
+            values[name] = int(found)
     for _ in range(len(waiting)):  # each round resolves at least one variable, or none can be resolved
         for name, text in list(waiting.items()):
             try:
@@ -69,8 +61,9 @@ def variables(layout: MappingFile, checkpoint: Checkpoint, given: Mapping[str, i
     return values
 
 
-def _looked_up(value: Mapping[str, Any], config: Mapping[str, Any], checkpoint: Checkpoint) -> int | str | None:
+def _looked_up(value: Mapping[str, Any], checkpoint: Checkpoint) -> int | str | None:
     """Look a variable up in the model's config, then in a tensor's shape, and fall back to its default."""
+    config = checkpoint.topic("model_config")
     key = value.get("config")
     if isinstance(key, str) and isinstance(config.get(key), int):
         return int(config[key])
@@ -85,7 +78,7 @@ def _looked_up(value: Mapping[str, Any], config: Mapping[str, Any], checkpoint: 
 
 def mapped_names(checkpoint: Checkpoint) -> list[str]:
     """Return the names that a mapping applies to: parameters and buffers, including tied ones."""
-    own = [name for (name, state), t in checkpoint.states.items() if t.role != "opaque" and state != "rng"]
+    own = [name for (name, _), tensor in checkpoint.states.items() if not is_private(tensor)]
     return [name for name in dict.fromkeys([*own, *checkpoint.aliases]) if not is_unnamed(name)]
 
 
@@ -147,14 +140,9 @@ def _complete(rule: Rule, bindings: dict[str, str], members: Mapping[tuple[str, 
                 has = next(iter(members.values()))
                 raise MappingError("a part is missing", rule=rule.label, missing=wanted, has=has)
     if joins or rule.op.kind in (*SPLIT, "drop", "tie"):
-        return [Set(rule, bindings, tuple(names), _targets(rule.targets, rule, bindings))]
+        # A split with `over` has a number of outputs that depends on the tensor.
+        targets = () if rule.over and rule.op.kind in SPLIT else rule.targets
+        return [Set(rule, bindings, tuple(names), tuple(pattern.substitute(bindings) for pattern in targets))]
     return [
-        Set(rule, bindings, (name,), _targets([rule.targets[side]], rule, bindings))
-        for (_, side), name in members.items()
+        Set(rule, bindings, (name,), (rule.targets[side].substitute(bindings),)) for (_, side), name in members.items()
     ]
-
-
-def _targets(patterns: Sequence[Pattern], rule: Rule, bindings: Mapping[str, str]) -> tuple[str, ...]:
-    if rule.over and rule.op.kind in SPLIT:
-        return ()  # the number of outputs depends on the tensor
-    return tuple(pattern.substitute(bindings) for pattern in patterns)

@@ -297,11 +297,7 @@ def _values(array: Array, source: str, target: str) -> Array:
 
 
 def _bits(array: Array, source: str, target: str) -> Array:
-    item = ITEM_BYTES[target]
-    if not array.size:
-        return np.empty(0, f"u{item}")
-    data = convert(np.ascontiguousarray(array).data.cast("B"), source, target)
-    return np.frombuffer(np.ascontiguousarray(data).data.cast("B"), f"u{item}")
+    return _values(array, source, target).view(f"u{ITEM_BYTES[target]}")
 
 
 def _with(box: Box, axis: int, value: tuple[int, int]) -> Box:

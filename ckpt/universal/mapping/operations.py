@@ -272,9 +272,7 @@ def _removed(node: Node, axis: int, context: Context) -> Node:
 def _each(op: Op, part: MappedTensor, context: Context) -> MappedTensor:
     node = part.node
     match op.kind:
-        case "rename":
-            return part
-        case "require":
+        case "rename" | "require":
             if "shape" in op.args:
                 expected = tuple(evaluate(size, context.values) for size in op.args["shape"])
                 if expected != node.shape:

@@ -62,15 +62,15 @@ def adapter_conflicts(every: Sequence[Checkpoint]) -> list[str]:
 
 def canonical_config(value: Any) -> Any:
     """An adapter's configuration with its sets sorted; any other value unchanged."""
-    if not _is_config(value):
+    if not is_peft_config(value):
         return value
     return value | {key: sorted(map(str, value[key])) for key in _SETS if isinstance(value.get(key), list)}
 
 
-def _is_config(value: Any) -> bool:
+def is_peft_config(value: Any) -> bool:
     return isinstance(value, dict) and "peft_type" in value
 
 
 def _config(checkpoint: Checkpoint) -> dict[str, Any]:
     found = (checkpoint.metadata.get(topic) for topic in reversed(CONFIGS))
-    return next((canonical_config(config) for config in found if _is_config(config)), {})
+    return next((canonical_config(config) for config in found if is_peft_config(config)), {})

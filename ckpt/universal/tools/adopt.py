@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 
 from ...remote.location import Place
 from ...util.threads import threads
+from ..accounting import damaged_files
 from ..chunks import chunk_bytes_for, digest
 from ..disk import explained, local_path, refuse_existing
 from ..errors import CorruptError
@@ -31,7 +32,6 @@ from ..jsonio import canonical
 from ..manifest import COMMIT, MANIFEST, commit_bytes, encode
 from ..model import Checkpoint, FileFacts, Slab
 from ..write.output import Folder
-from .damage import damaged_files
 
 if TYPE_CHECKING:
     from .scan import Progress

@@ -97,11 +97,8 @@ def states_of(checkpoint: Checkpoint, skip: Collection[str]) -> Tensors:
     """Return the tensors under the names that a model would request, including the aliases that are not in `skip`."""
     found = dict(checkpoint.states)
     for alias, owner in checkpoint.aliases.items():
-        if alias in skip:
-            continue
-        for (name, state), tensor in checkpoint.states.items():
-            if name == owner:
-                found[alias, state] = tensor
+        if alias not in skip:
+            found |= {(alias, state): tensor for (name, state), tensor in checkpoint.states.items() if name == owner}
     return found
 
 
@@ -207,10 +204,7 @@ def ulps(one: Array, other: Array) -> int:
         signed: Array = np.where(bits >> bits.dtype.type(width - 1), -magnitude, magnitude)
         return signed
 
-    x, y = order(one), order(other)
-    if width < 64:
-        return int(np.abs(x - y).max(initial=0))
-    return _apart(x, y)
+    return _apart(order(one), order(other))
 
 
 def _apart(x: Array, y: Array) -> int:

@@ -87,8 +87,7 @@ def _refuse_other_structure(every: Sequence[Checkpoint], *, moments: bool) -> No
 def _source(base: Checkpoint, every: Sequence[Checkpoint], *, optimizer: bool) -> dict[str, Any]:
     """Return the base's `source` topic, extended with everything that was not read from any of the sources."""
     found = {key: value for key, value in base.metadata["source"].items() if key not in ("notes", "damaged", UNREAD)}
-    described = [one.metadata["source"] for one in every if isinstance(one.metadata.get("source"), dict)]
-    if unread := sorted({str(line) for source in described for line in source.get(UNREAD, ())}):
+    if unread := sorted({str(line) for one in every for line in one.topic("source").get(UNREAD, ())}):
         found[UNREAD] = unread
     if notes := [note for note in notes_of(base) if optimizer or "optimizer" not in note]:
         found["notes"] = notes
@@ -128,8 +127,7 @@ def differing_settings(every: Sequence[Checkpoint]) -> list[str]:
     """The keys of config.json, or of Lightning's hyperparameters, that are not the same in all sources."""
     tables: list[Mapping[str, Any]] = []
     for one in every:
-        client = one.metadata.get("client")
-        own = client.get("hyper_parameters") if isinstance(client, dict) else None
+        own = one.topic("client").get("hyper_parameters")
         tables += [table for table in (one.metadata.get("model_config"), own) if isinstance(table, dict)][:1]
     keys = {key for table in tables for key in table} - {"transformers_version", "_name_or_path"}
     return sorted(key for key in keys if any(table.get(key) != tables[0].get(key) for table in tables))

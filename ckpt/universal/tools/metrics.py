@@ -20,9 +20,7 @@ def metric_of(checkpoint: Checkpoint, key: str) -> float | None:
 
 def _scores(checkpoint: Checkpoint) -> dict[str, Any]:
     """The topic "trainer", with the metrics of a Holdfast job under their own names."""
-    trainer = checkpoint.metadata.get("trainer")
-    if not isinstance(trainer, Mapping):
-        return {}
+    trainer = checkpoint.topic("trainer")
     logged = trainer.get("metrics")
     named = {str(trainer.get("metric_is")): trainer.get("metric"), **(logged if isinstance(logged, Mapping) else {})}
     return {**trainer, **{name: value for name, value in named.items() if value is not None}}

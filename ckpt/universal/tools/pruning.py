@@ -6,12 +6,11 @@ from collections.abc import Collection
 from dataclasses import replace
 from typing import Any, Final
 
-from ..accounting import tensors_in
+from ..accounting import damaged_files, tensors_in
 from ..file_kinds import kinds_of
 from ..inventory import without
 from ..model import Checkpoint, TensorState
 from ..view import is_optimizer
-from .damage import damaged_files
 
 DROPS: Final = ("optimizer", "masters", "rng", "scheduler", "training")
 

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 from ...remote.location import Location, Place
 from ...util.threads import threads
+from ..accounting import damaged_files
 from ..disk import place_of
 from ..duplicate_check import differing
 from ..errors import CheckpointError, CorruptError, ObjectStoreError
@@ -32,7 +33,6 @@ from ..open import check_file, load
 from ..read import Reader
 from ..safetensors_header import read_header
 from ..write.journal import FILE_NAME as JOURNAL
-from .damage import damaged_files
 from .scan import Progress, counting, gaps, rest_digest, scan
 
 if TYPE_CHECKING:
@@ -172,10 +172,7 @@ class _Pass:
 
     def _folder(self, root: Place, listed: Mapping[str, FileFacts], pool: ThreadPoolExecutor) -> None:
         payload = root == self._checkpoint.root
-        names = dict(listed)
-        if payload:
-            for path in self._slabs:
-                names.setdefault(path, FileFacts(-1))
+        names = {**dict.fromkeys(self._slabs, FileFacts(-1)), **listed} if payload else listed
         with contextlib.closing(open_files(root, links=self._checkpoint.foreign)) as files:
             for path, facts in sorted(names.items()):
                 try:

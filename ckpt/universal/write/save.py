@@ -23,9 +23,9 @@ from ...selection import Selection, tiles_of
 from ..chunks import Buffer
 from ..disk import Disk
 from ..errors import CorruptError, IncompleteError, UsageError
-from ..geometry import flat_of, flat_tiles, full_box, pieces_of
+from ..geometry import Tile, copies, flat_of, flat_tiles, full_box, pieces_of, volume
 from ..model import Checkpoint, Role, TensorState
-from .boxes import gathered
+from ..strided import copy
 from .writer import Details, WriteOptions, Writer
 
 GATHERED_BYTES: Final = 16 << 20
@@ -55,6 +55,8 @@ class Part:
 
 Chosen = list[tuple[Part, int, int]]
 """(part, start, stop) for each range of elements and the part that supplies it."""
+Source = tuple[Sequence[Tile], Callable[[], Buffer]]
+"""The tiles of a dense buffer, and a function that returns the buffer."""
 
 
 def save_universal(
@@ -125,7 +127,7 @@ def _put_all(writer: Writer, chosen: Iterable[Chosen]) -> None:
     def put(ranges: Chosen) -> None:
         for part, start, stop in ranges:
             if any(low < stop and start < high for low, high in writer.missing(part.name, part.state)):
-                _put(writer, part, start, stop)
+                writer.put(part.name, part.state, bytes_of(part, start, stop), (start, stop))
 
     with ThreadPoolExecutor(writer.options.jobs, thread_name_prefix="checkpoint-save") as pool:
         list(pool.map(put, chosen))
@@ -151,11 +153,6 @@ def _disjoint(plan: TensorState, parts: list[Part]) -> Chosen:
     return found
 
 
-def _put(writer: Writer, part: Part, start: int, stop: int) -> None:
-    if data := bytes_of(part, start, stop):
-        writer.put(part.name, part.state, data, (start, stop))
-
-
 def bytes_of(part: Part, start: int, stop: int) -> memoryview:
     """Return the bytes of elements [start, stop) of the part's tensor."""
     data = memoryview(part.data() if callable(part.data) else part.data)
@@ -163,3 +160,12 @@ def bytes_of(part: Part, start: int, stop: int) -> memoryview:
     if data.nbytes != (part.stop - part.start) * item:
         raise UsageError("a part's size does not match its range", name=part.name, state=part.state, bytes=data.nbytes)
     return data.cast("B")[(start - part.start) * item : (stop - part.start) * item] if data.nbytes else memoryview(b"")
+
+
+def gathered(sources: Sequence[Source], targets: Sequence[Tile], item: int) -> memoryview:
+    """Return a dense buffer with the tiles `targets`, filled from `sources`. `item` is the size of an element."""
+    made = memoryview(bytearray(item * sum(volume(tile.box) for tile in targets)))
+    for tiles, data in sources:
+        for one in copies(tiles, targets):
+            copy(data(), one.source, made, one.target, one.dims, item)
+    return made
