@@ -76,9 +76,7 @@ def load(
     """
     import torch
 
-    if world < 1 or not 0 <= rank < world or min([dim] if isinstance(dim, int) else dim.values(), default=0) < 0:
-        message = "rank must be from 0 to world - 1, and dim must not be negative"
-        raise UsageError(message, rank=rank, world=world, dim=dim)
+    _check_shard(rank, world, dim)
     states = ("fp32", "buffer", "weight") if state == "weight" else (state,)
     selected = None if into is None and names is None else frozenset(into if into is not None else names or ())
 
@@ -96,6 +94,12 @@ def load(
         warnings.warn(f"{path}: {note}", stacklevel=2)
     with Reader(checkpoint, verify=verify, jobs=jobs) as reader, torch.no_grad():
         return _filled(reader, {name: (one, shard_box(name, one.shape)) for name, one in tensors.items()}, into)
+
+
+def _check_shard(rank: int, world: int, dim: int | Mapping[str, int]) -> None:
+    if world < 1 or not 0 <= rank < world or min([dim] if isinstance(dim, int) else dim.values(), default=0) < 0:
+        message = "rank must be from 0 to world - 1, and dim must not be negative"
+        raise UsageError(message, rank=rank, world=world, dim=dim)
 
 
 def _select(

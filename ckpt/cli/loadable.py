@@ -20,6 +20,7 @@ from .console import Console
 
 _TIED_BY_LOADER: Final = ("holdfast", "hf", "peft", "trainer")
 _GENERATES: Final = r"\w+(ForCausalLM|LMHeadModel|ForConditionalGeneration)"
+_WRAPPED_BY_PEFT: Final = r"\.(base_layer|original_module)\."
 _NO_CONFIG: Final = "the checkpoint does not record adapter_config.json (rank, alpha, target modules)"
 _ADVICE: Final = "load the weights of `--to torch` into the model with load_state_dict(), then call save_pretrained()"
 
@@ -28,7 +29,7 @@ def as_folder(reader: Reader, kind: str, options: Mapping[str, Any], console: Co
     """Return what to write as "hf" or "peft": for the latter, only the adapter. Raises UsageError."""
     checkpoint = reader.checkpoint
     config, peft_model = adapter_config(checkpoint), is_peft_model(checkpoint)
-    adapted = peft_model or any(_is_adapted(name) for name, _ in checkpoint.states)
+    adapted = peft_model or any(re.search(_WRAPPED_BY_PEFT, name) for name, _ in checkpoint.states)
     if (kind == "peft" or is_adapter(checkpoint)) and "file_bytes" in options:
         raise UsageError("a shard size has no effect: PEFT loads an adapter from one file", next="remove the option")
     if is_adapter(checkpoint):
@@ -65,11 +66,6 @@ def unnamed_ties(checkpoint: Checkpoint, kind: str) -> Iterator[str]:
             f"the output layer is left out: config.json ties it to the embedding, but its name in "
             f"{architecture_of(checkpoint)} is not known (load the result non-strictly, and call tie_weights())"
         )
-
-
-def _is_adapted(name: str) -> bool:
-    """Whether PEFT has wrapped the tensor's module."""
-    return re.search(r"\.(base_layer|original_module)\.", name) is not None
 
 
 def _lacks_generation_config(checkpoint: Checkpoint) -> bool:

@@ -193,12 +193,10 @@ def _notes(merged: Merged, weights: Sequence[float], arguments: argparse.Namespa
 def _read_bytes(merged: Merged, reader: Reader) -> int:
     have = reader.checkpoint
     masters = {name for name, state in have.states if state == "fp32"}
-    total = 0
-    for name, state in merged.checkpoint.states:
-        source = "fp32" if state == "weight" and name in masters else state
-        found = have.states.get((name, source))
-        total += found.nbytes if found is not None else 0
-    return total
+    keys = [
+        (name, "fp32" if state == "weight" and name in masters else state) for name, state in merged.checkpoint.states
+    ]
+    return sum(have.states[key].nbytes for key in keys if key in have.states)
 
 
 def weigh(arguments: argparse.Namespace, checkpoints: Sequence[Checkpoint]) -> list[float]:

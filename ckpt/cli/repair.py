@@ -74,15 +74,14 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         with closing(open_files(checkpoint.root, links=checkpoint.home is not None)) as files:
             damages = [chunk for chunk in chunks_of(checkpoint) if chunk.fault(files)]
         damaged = stack.enter_context(Reader(checkpoint))
-        rebuilt, lost = 0, []
+        lost = []
         for damage in damages:
             data = candidate(damage, damaged, copies)
             if data is None:
                 lost.append(damage)
-                continue
-            if not arguments.dry_run:
+            elif not arguments.dry_run:
                 _write_ranges(_local(checkpoint.root) / damage.slab.span.file, [damage.in_file], data)
-            rebuilt += 1
+        rebuilt = len(damages) - len(lost)
         if not arguments.dry_run:
             made += _restore_headers(checkpoint, copies)
     left = [] if arguments.dry_run else verify(path, "full", jobs=arguments.jobs)

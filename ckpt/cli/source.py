@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import argparse
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import parse_path
@@ -22,12 +22,10 @@ from ..universal.inventory import with_files, with_neighbours
 from ..universal.model import Checkpoint
 from ..universal.model_names import MODEL_NAMES, has_layer_numbers, under_model_names
 from ..universal.open import is_ours, named_by_latest, open_checkpoint
+from ..universal.read import Reader
 from ..universal.retention import ITERATION, POINTER, committed, read_latest
 from ..universal.tools.adopt import default_home
 from .arguments import variables
-
-if TYPE_CHECKING:
-    from ..universal.read import Reader
 
 CACHE_BYTES: Final = 256 << 20
 CACHE_BYTES_MIN: Final = 16 << 20
@@ -128,8 +126,6 @@ def open_reader(arguments: argparse.Namespace, path: str, *, layer_numbers: bool
     This is where every command gets the model's own tensor names, its ties and the names of its trained tensors. With
     `layer_numbers`, a checkpoint of `Trainer(model=...)` keeps the names that a Trainer needs to resume from it.
     """
-    from ..universal.read import Reader
-
     verify = not getattr(arguments, "no_verify", False)
     checkpoint = _with_every_file(open_path(path), place_of(path))
     if (names := parameter_names(arguments)) and MODEL_NAMES not in checkpoint.metadata:  # see from_job.for_target()

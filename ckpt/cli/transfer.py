@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from ..dtypes import ITEM_BYTES
-from ..formats.registry import kind_for, native_target, parse_target, write_as
+from ..formats.registry import TARGETS as WRITERS
+from ..formats.registry import kind_for, parse_target, write_as
 from ..remote.location import Location, Place
 from ..universal.accounting import (
     TARGETS,
@@ -96,8 +97,10 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
         return 0
     for note in (*notes_of(reader.checkpoint), *_resume_notes(reader.checkpoint, layout)):
         console.note(note)
-    if not arguments.allow_lossy:
-        _refuse_damaged(reader.checkpoint)
+    damaged = reader.checkpoint.topic("source").get("damaged")
+    if damaged and isinstance(damaged, dict) and not arguments.allow_lossy:
+        advice = "restore it, or pass --allow-lossy to omit it"
+        raise CorruptError("a file of the training state is damaged", file=next(iter(damaged)), next=advice)
     check(found, job.target, allow_lossy=arguments.allow_lossy, max_memory=arguments.max_memory)
     with contextlib.ExitStack() as stack:
         local = None if streamed else stack.enter_context(writing(job.target, console, jobs))
@@ -132,14 +135,6 @@ def _write(
         return {"bytes_written": write_holdfast(reader, path, details, arguments, jobs, disk)}
     assert isinstance(job.target, Location)
     return {"bytes_written": stream_holdfast(reader, job.target, details, archive=arguments.archive)}
-
-
-def _refuse_damaged(checkpoint: Checkpoint) -> None:
-    damaged = checkpoint.topic("source").get("damaged")
-    for file in damaged if isinstance(damaged, dict) else ():
-        raise CorruptError(
-            "a file of the training state is damaged", file=file, next="restore it, or pass --allow-lossy to omit it"
-        )
 
 
 def _with_files(found: Estimate, reader: Reader, wanted: Wanted, repeated: set[str]) -> Estimate:
@@ -265,7 +260,7 @@ def target_spec(to: str, source: Checkpoint) -> str:
     if to != "source":
         return to
     if framework_of(source) or not source.foreign:
-        return native_target(source)
+        return framework_of(source) if framework_of(source) in WRITERS else HOLDFAST
     if source.format not in _PLAIN:
         raise UsageError(
             f"--to source does not support the format {source.format}",

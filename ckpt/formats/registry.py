@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ..remote.location import Location, Place
 from ..universal.accounting import framework_of, keeps_of, unevenness
@@ -28,11 +28,9 @@ from ..universal.folder_moves import is_unfinished
 from ..universal.inventory import with_files, with_neighbours
 from ..universal.model import BoxFilter, Checkpoint
 from ..universal.open import is_ours, named_by_latest, open_checkpoint
+from ..universal.read import Reader
 from ..universal.retention import POINTER, read_latest
 from ..util.gc_pause import uncollected
-
-if TYPE_CHECKING:
-    from ..universal.read import Reader
 
 Detect = Callable[[Path], bool]
 Open = Callable[..., Checkpoint]
@@ -185,12 +183,6 @@ TARGETS: Final[Mapping[str, Kind]] = {
         for name in ("trainer", "accelerate")
     },
 }
-
-
-def native_target(checkpoint: Checkpoint) -> str:
-    """Return the target that the checkpoint's own framework loads, or "holdfast" if no target matches it."""
-    name = framework_of(checkpoint)
-    return name if name in TARGETS else "holdfast"
 
 
 def kind_for(kind: str, checkpoint: Checkpoint) -> str:

@@ -30,8 +30,6 @@ _Result = TypeVar("_Result")
 
 def digest_of(data: memoryview | bytes, *more: memoryview | bytes) -> bytes:
     """Return the xxh3-128 of the concatenated arguments."""
-    if not more:
-        return xxhash.xxh3_128_digest(data)
     state = xxhash.xxh3_128(data)
     for part in more:
         state.update(part)

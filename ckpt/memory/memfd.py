@@ -43,7 +43,8 @@ class Room:
 
 def room(root: str = "/") -> Room:
     """Return the tightest of the host's available memory and the limits of this process's cgroups."""
-    found = [Room(available, "host") for available in _host_available(root)]
+    kib = _fields(os.path.join(root, "proc/meminfo")).get("MemAvailable:")
+    found = [] if kib is None else [Room(kib * 1024, "host")]
     for path in _cgroups(root):
         for limit_name, used_name in (
             ("memory.max", "memory.current"),
@@ -170,8 +171,7 @@ class MappedBuffer:
 
     def same_memory(self, fd: int) -> bool:
         """Whether `fd` refers to the same memory."""
-        own, other = os.fstat(self._fd), os.fstat(fd)
-        return (own.st_dev, own.st_ino) == (other.st_dev, other.st_ino)
+        return os.path.sameopenfile(self._fd, fd)
 
     def close(self) -> None:
         """Close the descriptor and the mapping. Outstanding views keep the mapping alive until they are released."""
@@ -193,11 +193,6 @@ class MappedBuffer:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-
-def _host_available(root: str) -> list[int]:
-    kib = _fields(os.path.join(root, "proc/meminfo")).get("MemAvailable:")
-    return [] if kib is None else [kib * 1024]
 
 
 def _cgroups(root: str) -> list[str]:

@@ -147,8 +147,7 @@ def _float_text(value: float) -> str:
 
 def _float_value(text: str) -> float:
     if text.startswith("nan:"):
-        (value,) = struct.unpack(">d", bytes.fromhex(text[4:]))
-        return float(value)
+        return float(struct.unpack(">d", bytes.fromhex(text[4:]))[0])
     return float.fromhex(text)
 
 

@@ -348,7 +348,8 @@ class _StripeEncoder:
                 pusher.close()
 
     def _pusher(self, row: int) -> _Pusher:
-        return _Pusher(self._sources, self._stripe.parity[row], self._where(row))
+        where = {"placement": self._placement.number, "step": self._step, "stripe": self._stripe.number, "index": row}
+        return _Pusher(self._sources, self._stripe.parity[row], where)
 
     def _hand_out(self, row: int, offset: int, data: memoryview, pusher: _Pusher | None) -> None:
         if pusher is not None:
@@ -366,10 +367,6 @@ class _StripeEncoder:
 
     def _chunk(self, row: int) -> tuple[int, int, int, int]:
         return self._placement.number, self._step, self._stripe.number, row
-
-    def _where(self, row: int) -> dict[str, int]:
-        number, step, stripe, index = self._chunk(row)
-        return {"placement": number, "step": step, "stripe": stripe, "index": index}
 
 
 def _check_size(placement: Placement, slot: int, record: SealRecord) -> None:

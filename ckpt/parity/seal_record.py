@@ -13,7 +13,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, get_type_hints
 
 import xxhash
 
@@ -132,17 +132,7 @@ class SealRecord:
         return cls(**{name: value[name] for name in _INTEGERS + _HEXES}, chunks=chunks)
 
 
-_INTEGERS: Final = (
-    "slot",
-    "step",
-    "fill",
-    "incarnation",
-    "table_offset",
-    "table_bytes",
-    "data_bytes",
-    "image_end",
-    "placement",
-)
+_INTEGERS: Final = tuple(name for name, kind in get_type_hints(SealRecord).items() if kind is int)
 _HEXES: Final = ("plan", "data_digest", "table_digest")
 _HEX_BYTES: Final = (32, 16, 16)
 

@@ -53,14 +53,10 @@ class Store(Protocol):
         """Discard an unfinished multipart upload if it exists."""
 
 
-def part_bytes_for(nbytes: int) -> int:
-    """Return the smallest multiple of PART_BYTES that divides an object into at most PARTS_MAX parts."""
-    return PART_BYTES * max(1, -(-nbytes // (PART_BYTES * PARTS_MAX)))
-
-
 def regrouped(blocks: Iterable[bytes | bytearray | memoryview], nbytes: int) -> Iterator[bytes]:
     """Yield blocks of any size as the parts of an upload. Raises ValueError unless they have `nbytes` in total."""
-    size, total = part_bytes_for(nbytes), 0
+    size = PART_BYTES * max(1, -(-nbytes // (PART_BYTES * PARTS_MAX)))  # the smallest multiple within PARTS_MAX parts
+    total = 0
     part = bytearray()
     for block in blocks:
         rest = memoryview(block)

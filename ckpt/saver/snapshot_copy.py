@@ -54,11 +54,6 @@ class Taken:
         """Return the digest of one entry, which is used to compare two copies of a state."""
         return digest_of(self.view(entry))
 
-    def free(self) -> None:
-        """Release the memory. If a view still exists (in a traceback, for example), it is released with that view."""
-        with contextlib.suppress(BufferError):
-            self.memory.close()
-
 
 def take(client: ManagerClient, step: int, buffers: Iterable[BufferInfo], slots: Iterable[int]) -> list[Taken]:
     """Copy the shares of all `slots` after `step`.
@@ -96,9 +91,10 @@ def ranks_of(client: ManagerClient, held: BufferInfo) -> list[int]:
 
 
 def free(taken: Iterable[Taken]) -> None:
-    """Release the memory of all copies."""
+    """Release the memory of all copies. If a view still exists, as in a traceback, it is released with that view."""
     for one in taken:
-        one.free()
+        with contextlib.suppress(BufferError):
+            one.memory.close()
 
 
 def _take(client: ManagerClient, held: BufferInfo) -> Taken:

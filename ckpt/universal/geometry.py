@@ -221,13 +221,8 @@ class StridedCopy:
 
 def _copy(source: Tile, target: Tile, box: Box) -> StridedCopy:
 
-    counts = zip(box, source.strides, target.strides, strict=True)
-    walked = [
-        (stop - start, source_step, target_step)
-        for (start, stop), source_step, target_step in counts
-        if stop - start > 1
-    ]
-    walked.sort(key=lambda dim: -dim[1])
+    dims = zip(lengths_of(box), source.strides, target.strides, strict=True)
+    walked = sorted((dim for dim in dims if dim[0] > 1), key=lambda dim: -dim[1])
     merged: list[tuple[int, int, int]] = []
     for count, source_step, target_step in walked:
         if merged and merged[-1][1:] == (count * source_step, count * target_step):

@@ -8,6 +8,7 @@ tensors, so that a writer can restore them. Invariant: the restored tensors are 
 
 from __future__ import annotations
 
+import contextlib
 import math
 import struct
 from collections.abc import Callable, Mapping
@@ -93,15 +94,12 @@ def _short(value: Any, dtype: str) -> Any:
     if dtype not in ("F32", "F16") or not math.isfinite(value):
         return value
     form = "<" + FORMATS[dtype]
-    texts = (f"{value:.{digits}g}" for digits in range(1, 10))
-    return next((float(text) for text in texts if _packs(form, float(text)) == struct.pack(form, value)), value)
-
-
-def _packs(form: str, value: float) -> bytes:
-    try:
-        return struct.pack(form, value)
-    except OverflowError:  # rounding exceeded the largest value of the dtype
-        return b""
+    for digits in range(1, 10):
+        rounded = float(f"{value:.{digits}g}")
+        with contextlib.suppress(OverflowError):  # rounding exceeded the largest value of the dtype
+            if struct.pack(form, rounded) == struct.pack(form, value):
+                return rounded
+    return value
 
 
 def _bytes(value: Any, dtype: str) -> bytes:

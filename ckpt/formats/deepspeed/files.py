@@ -107,11 +107,8 @@ def check_grid(files: DeepSpeedFiles, *, dp: int, mp: int, stage: int) -> None:
     if dp * mp > RANKS_MAX:
         raise UsageError("the checkpoint claims an implausible number of ranks", dp=dp, mp=mp)
     ranks = [(d, m) for m in range(mp) for d in range(dp)]
-    wanted: list[tuple[str, set[tuple[int, int]], list[tuple[int, int]]]] = []
-    if stage == 3:
-        wanted.append(("model_states", set(files.model3), ranks))
-    else:
-        wanted.append(("model_states", {(0, m) for m in files.model}, [(0, m) for m in range(mp)]))
+    models = set(files.model3) if stage == 3 else {(0, m) for m in files.model}
+    wanted = [("model_states", models, ranks if stage == 3 else [(0, m) for m in range(mp)])]
     if stage:
         wanted.append(("optim_states", set(files.optim), ranks))
     for kind, have, all_ranks in wanted:

@@ -57,12 +57,10 @@ def shapes_of(model: Mapping[str, Any], file: str) -> list[dict[str, tuple[int, 
 
 
 def _checked(group: Mapping[Any, Any], file: str) -> dict[str, tuple[int, ...]]:
-    found = {}
     for name, shape in group.items():
         if not isinstance(shape, (tuple, list)) or not is_counts(tuple(shape)):
             raise CorruptError("a parameter has an invalid shape", file=file, name=name)
-        found[str(name)] = tuple(shape)
-    return found
+    return {str(name): tuple(shape) for name, shape in group.items()}
 
 
 def buffers_of(model: Mapping[str, Any], file: str) -> set[str]:

@@ -28,7 +28,7 @@ from ..torch_files.read import plain, read_torch
 from .experts import Experts
 from .files import DeepSpeedFiles, check_grid, classify, folder_of, listed
 from .modules import add_frozen_slices, add_layers, add_module, job_of, shapes_of, shared_of
-from .tp_split import INFO
+from .tp_split import INFO, Split
 from .zero import ZeroPartition, original_order, partition, recomputed, scattered, sliced
 
 NAMES: Final = frozenset(
@@ -57,8 +57,9 @@ class Opened:
     tp: int = 1
     builders: list[Builder] = field(default_factory=list)
     """One per model-parallel rank. All of them add to `builder`."""
-    splits: Any = None
-    """A tp.Splits if there are several tensor-parallel ranks."""
+    splits: dict[str, Split] = field(default_factory=dict)
+    kept: dict[str, str] = field(default_factory=dict)
+    """Parameters whose split cannot be reproduced for another tensor-parallel size -> the reason."""
     differing: set[str] = field(default_factory=set)
     """Keys of the job's own values that differ between ranks."""
     odd: set[str] = field(default_factory=set)
@@ -87,11 +88,11 @@ class Opened:
         if self.mp > 1:
             from .tp import Sharded, splits_of  # imported lazily, because this case is rare
 
-            self.splits = splits_of(self.main, self.models, self.tp) if self.tp > 1 else None
-            by_name = self.splits.by_name if self.splits is not None else {}
+            if self.tp > 1:
+                self.splits, self.kept = splits_of(self.main, self.models, self.tp)
             tied = [frozenset(names) for names in self.earlier()]
             self.builders = [
-                Sharded.of(self.builder, mp % self.tp, by_name, tied[mp // self.tp]) for mp in range(self.mp)
+                Sharded.of(self.builder, mp % self.tp, self.splits, tied[mp // self.tp]) for mp in range(self.mp)
             ]
 
     def earlier(self) -> Iterator[set[str]]:
@@ -109,8 +110,7 @@ class Opened:
 
     def full_shape(self, name: str, shape: tuple[int, ...]) -> tuple[int, ...]:
         """Return a parameter's complete shape, given the shape of the shard that the model file lists."""
-        split = self.splits.by_name.get(name) if self.splits is not None else None
-        return shape if split is None else tuple(split.shape)
+        return self.splits[name].shape if name in self.splits else shape
 
     @property
     def dp(self) -> int:
@@ -384,7 +384,7 @@ def finished(opened: Opened, found: OptimizerFacts, form: str = "") -> Checkpoin
             "stages": [list(flat) for flat in opened.stages] if main.get("module") is None else [],
             "num_experts": plain(main.get("num_experts")),
             **({UNREAD: unread} if unread else {}),
-            **({"kept": dict(opened.splits.kept)} if opened.splits is not None and opened.splits.kept else {}),
+            **({"kept": opened.kept} if opened.kept else {}),
         },
     }
     completeness: dict[str, Kept] = {

@@ -82,15 +82,8 @@ def _moved(slab: Slab, shape: Shape, piece: PlacedBox) -> Iterable[Slab]:
         yield Stored(slab.span.file, offset, slab.dtype, lengths_of(shared.local), tile.strides).slab(shared.full)
 
 
-@dataclass(frozen=True, slots=True)
-class Splits:
-    by_name: Mapping[str, Split]
-    kept: Mapping[str, str]
-    """Parameters whose split cannot be reproduced for another tensor-parallel size -> the reason."""
-
-
-def splits_of(main: Mapping[str, Any], models: Mapping[int, Mapping[str, Any]], tp: int) -> Splits:
-    """Determine how every parameter is split over `tp` ranks. `models` maps model-parallel rank to model_states."""
+def splits_of(main: Mapping[str, Any], models: Mapping[int, Any], tp: int) -> tuple[dict[str, Split], dict[str, str]]:
+    """Return each parameter's split over `tp` ranks, and Rules.kept. `models` has each model-parallel rank's states."""
     info = main.get(INFO)
     if not isinstance(info, Mapping) or not info:
         raise MappingError(
@@ -110,7 +103,7 @@ def splits_of(main: Mapping[str, Any], models: Mapping[int, Mapping[str, Any]], 
         raise IncompleteError("a parameter is missing from some tensor-parallel ranks", name=missing, tp=tp)
     splits = {name: rules.split(name, [found[rank] for rank in range(tp)]) for name, found in parts.items()}
     rules.check_used()
-    return Splits(splits, rules.kept)
+    return splits, rules.kept
 
 
 def _shapes(model: Mapping[str, Any]) -> Iterable[tuple[str, Shape]]:

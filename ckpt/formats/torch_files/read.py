@@ -18,7 +18,6 @@ import os
 import struct
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -197,11 +196,8 @@ class _Reader:
         if order is not None and archive.read(order, 16) != b"little":
             raise CorruptError("checkpoints from big-endian machines are not supported", file=file)
         self.storages: dict[str, Storage] = {}
-
-    @cached_property
-    def rebuilds(self) -> dict[tuple[str, str], Make]:
-        """torch's tensor rebuild functions -> their replacements."""
-        return {
+        # torch's tensor rebuild functions -> their replacements.
+        self.rebuilds: dict[tuple[str, str], Make] = {
             ("torch._utils", "_rebuild_tensor"): self._tensor,
             ("torch._utils", "_rebuild_tensor_v2"): self._tensor,
             ("torch._utils", "_rebuild_tensor_v3"): self._tensor_v3,

@@ -239,12 +239,10 @@ def join(base: dict[Any, Any], more: Mapping[Any, Any]) -> dict[Any, Any]:
     """Merge `more` into `base` recursively without overwriting. Return the entries that conflicted."""
     left = {}
     for key, item in more.items():
-        inner = item
         if key not in base:
             base[key] = item
             continue
-        if isinstance(base[key], dict) and isinstance(item, dict):
-            inner = join(base[key], item)
+        inner = join(base[key], item) if isinstance(base[key], dict) and isinstance(item, dict) else item
         if inner != {}:
             left[key] = inner
     return left

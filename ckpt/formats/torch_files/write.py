@@ -68,7 +68,13 @@ def write_torch(path: Path, value: Any, *, disk: Disk | None = None) -> int:
 def archive_into(disk: Disk, fd: int, path: Path, offset: int, value: Any) -> int:
     """Write an archive into an open file at `offset`, without syncing. Return its length."""
     target = _File(disk, path, fd, offset)
-    target.members(value)
+    data = dumps(value, convert=target.convert)
+    target.member("data.pkl", len(data), (data,))
+    target.member("byteorder", 6, (b"little",))
+    for key, tensor in target.tensors.values():
+        target.member(f"data/{key}", tensor.nbytes, tensor.fill())
+    target.member("version", 2, (b"3\n",))
+    target.directory()
     return target.at - offset
 
 
@@ -91,15 +97,6 @@ class _File:
         self.at = base
         self.written: list[_Written] = []
         self.tensors: dict[int, tuple[int, Tensor]] = {}
-
-    def members(self, value: Any) -> None:
-        data = dumps(value, convert=self.convert)
-        self.member("data.pkl", len(data), (data,))
-        self.member("byteorder", 6, (b"little",))
-        for key, tensor in self.tensors.values():
-            self.member(f"data/{key}", tensor.nbytes, tensor.fill())
-        self.member("version", 2, (b"3\n",))
-        self.directory()
 
     def convert(self, value: Any) -> Any:
         if not isinstance(value, Tensor):

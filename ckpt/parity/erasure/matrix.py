@@ -24,7 +24,7 @@ from typing import Final
 
 from holdfast.proto.errors import ConfigError, SnapshotIncomplete
 
-from .field import Matrix, combined, inverse, inverted, product, unit_row
+from .field import Matrix, combined, inverse, inverted, product, scaled, unit_row
 
 SHARDS_MAX: Final = 64
 """The field allows 256, but no placement comes close even to this limit."""
@@ -61,12 +61,8 @@ def _generator(k: int, m: int) -> Matrix:
     data = tuple(unit_row(at, k) for at in range(k))
     cauchy = [[inverse(x ^ y) for y in range(k)] for x in range(k, k + m)]
     columns = [inverse(entry) for entry in cauchy[0]]
-    parity = []
-    for entries in cauchy:
-        entries = [product(entry, scale) for entry, scale in zip(entries, columns, strict=True)]
-        scale = inverse(entries[0])
-        parity.append(bytes(product(entry, scale) for entry in entries))
-    return data + tuple(parity)
+    rows = [bytes(map(product, entries, columns)) for entries in cauchy]
+    return data + tuple(scaled(row, inverse(row[0])) for row in rows)
 
 
 @dataclass(frozen=True, slots=True)

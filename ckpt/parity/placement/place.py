@@ -220,7 +220,7 @@ def survivable(placement: Placement, lost: Collection[int]) -> dict[int, int]:
     """
     host_of = {slot.slot: slot.host for slot in placement.slots}
     gone = frozenset(lost)
-    return {stripe.number: _hosts_to_spare(_shards(stripe, host_of), placement.m, gone) for stripe in placement.stripes}
+    return {stripe.number: _hosts_to_spare(stripe, host_of, placement.m, gone) for stripe in placement.stripes}
 
 
 def decodable(
@@ -253,12 +253,8 @@ def decodable(
     return possible
 
 
-def _shards(stripe: Stripe, host_of: Mapping[int, int]) -> Counter[int]:
-    """Host -> shards of the stripe on it."""
-    return Counter([host_of[chunk.slot] for chunk in stripe.data] + list(stripe.parity))
-
-
-def _hosts_to_spare(shards: Counter[int], m: int, gone: Collection[int]) -> int:
+def _hosts_to_spare(stripe: Stripe, host_of: Mapping[int, int], m: int, gone: Collection[int]) -> int:
+    shards = Counter([host_of[chunk.slot] for chunk in stripe.data] + list(stripe.parity))
     spare = m - sum(count for host, count in shards.items() if host in gone)
     if spare < 0:
         return spare

@@ -80,13 +80,9 @@ def fill(
 
 def _deal(slots: Sequence[SlotInfo], ring: Sequence[int], chunk: int, stripes: int) -> list[Row]:
     seat = {host: i for i, host in enumerate(ring)}
-    rows = [Row([], []) for _ in range(stripes)]
-    cards = 0
-    for slot in sorted(slots, key=lambda slot: (seat[slot.host], slot.slot)):
-        for index in range(chunk_count(slot.nbytes, chunk)):
-            rows[cards % stripes].data.append((slot, index))
-            cards += 1
-    return rows
+    ordered = sorted(slots, key=lambda slot: (seat[slot.host], slot.slot))
+    chunks = [(slot, index) for slot in ordered for index in range(chunk_count(slot.nbytes, chunk))]
+    return [Row(chunks[first::stripes], []) for first in range(stripes)]
 
 
 def _give_parity(row: Row, number: int, m: int, seats: _Seats, load: Counter[int]) -> None:

@@ -51,6 +51,9 @@ def unaveraged(base: Checkpoint, every: Sequence[Checkpoint], *, moments: bool) 
         topic: rest.completeness.get(topic, "absent") if resumable else "absent" for topic in ("rng", "scheduler")
     }
     others = {name: one.opaque[name] for one in every for name in _of_kind(one, "companion")}
+    steps = {
+        name: max(other.steps.get(name, step) for other in every) for one in every for name, step in one.steps.items()
+    }
     return Checkpoint(
         root=base.root,
         format="merged",
@@ -58,7 +61,7 @@ def unaveraged(base: Checkpoint, every: Sequence[Checkpoint], *, moments: bool) 
             key: replace(t, slabs=()) for key, t in rest.states.items() if t.role == "opaque" and framework_of(base)
         },
         groups=base.groups if moments else (),
-        steps=_latest_steps(every) if moments else {},
+        steps=steps if moments else {},
         metadata=metadata,
         completeness={**completeness, "data": "absent", "optimizer": "remapped" if moments else "absent"},
         opaque={**others, **rest.opaque},
@@ -92,13 +95,6 @@ def _source(base: Checkpoint, every: Sequence[Checkpoint], *, optimizer: bool) -
     if notes := [note for note in notes_of(base) if optimizer or "optimizer" not in note]:
         found["notes"] = notes
     return found
-
-
-def _latest_steps(every: Sequence[Checkpoint]) -> dict[str, int | float]:
-    steps: dict[str, int | float] = {}
-    for name, step in (pair for one in every for pair in one.steps.items()):
-        steps[name] = max(steps.get(name, step), step)
-    return steps
 
 
 def _of_kind(checkpoint: Checkpoint, kind: str) -> list[str]:

@@ -78,6 +78,8 @@ def estimate(checkpoint: Checkpoint, target: Path, wanted: Wanted, *, jobs: int,
     written = sum(tensor.elements * ITEM_BYTES[_dtype(tensor, wanted)] for tensor in taken)
     read = sum(tensor.nbytes for tensor in taken) if bytes_read < 0 else bytes_read
     memory = FIXED_BYTES + len(checkpoint.states) * PER_TENSOR_BYTES + jobs * BLOCKS_PER_JOB * BLOCK_BYTES
+    inexact = [tensor.name for tensor in taken if not lossless(tensor.dtype, _dtype(tensor, wanted))]
+    rounded = [f"{len(inexact)} tensors are rounded to {wanted.dtype}, such as {inexact[0]}"] if inexact else []
     return Estimate(
         target=wanted.kind,
         bytes_read=read,
@@ -86,7 +88,7 @@ def estimate(checkpoint: Checkpoint, target: Path, wanted: Wanted, *, jobs: int,
         seconds=max(read / READ_BYTES_S, written / WRITE_BYTES_S),
         free_bytes=free_bytes(target.absolute()),
         tensors=len(taken),
-        losses=(*wanted.losses, *strange(checkpoint), *(() if wanted.weights_only else gone), *_rounded(taken, wanted)),
+        losses=(*wanted.losses, *strange(checkpoint), *(() if wanted.weights_only else gone), *rounded),
         unasked=(*(gone if wanted.weights_only else ()), *widened(checkpoint, keeps)),
         notes=(keeps.about,) if keeps.about else (),
     )
@@ -95,11 +97,6 @@ def estimate(checkpoint: Checkpoint, target: Path, wanted: Wanted, *, jobs: int,
 def _dtype(tensor: TensorState, wanted: Wanted) -> str:
     floats = tensor.dtype in FLOATS and tensor.state in ("weight", "fp32")
     return wanted.dtype if wanted.dtype and floats and tensor.role != "buffer" else tensor.dtype
-
-
-def _rounded(kept: list[TensorState], wanted: Wanted) -> list[str]:
-    found = [t for t in kept if _dtype(t, wanted) != t.dtype and not lossless(t.dtype, wanted.dtype)]
-    return [f"{len(found)} tensors are rounded to {wanted.dtype}, such as {found[0].name}"] if found else []
 
 
 def check(found: Estimate, target: Place, *, allow_lossy: bool, max_memory: int) -> None:

@@ -66,9 +66,8 @@ def compress_file(
     room = len(packed_header(file, (slab.nbytes for slab in slabs)))
     packed: Packed = []
     at = room
-    source = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    target = disk.open(fresh)
-    try:
+    with path.open("rb", buffering=0) as raw, disk.writing(fresh, sync=False) as target:
+        source = raw.fileno()
         os.ftruncate(target, 0)
         with ThreadPoolExecutor(jobs, thread_name_prefix="archive") as pool:
             for data in packed_chunks(slabs, (_compressed(pool, jobs, source, slab) for slab in slabs), room, packed):
@@ -80,9 +79,6 @@ def compress_file(
         disk.pwrite(target, memoryview(header), 0)
         disk.fsync(target)
         disk.rename(fresh, path)
-    finally:
-        os.close(source)
-        os.close(target)
     return header, packed
 
 
