@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from ..dtypes import ITEM_BYTES
+from ..formats.registry import TARGETS as WRITERS
 from ..formats.registry import kind_for, parse_target, write_as
 from ..remote.location import Location, Place
 from ..universal.accounting import (
@@ -50,6 +51,7 @@ from .source import parameter_names
 from .url_target import scratch_of, stream_holdfast, writing
 
 HOLDFAST = "holdfast"
+_PLAIN = {"safetensors": "hf", "transformers": "hf", "torch": "torch"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,8 +97,10 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
         return 0
     for note in (*notes_of(reader.checkpoint), *_resume_notes(reader.checkpoint, layout)):
         console.note(note)
-    if not arguments.allow_lossy:
-        _refuse_damaged(reader.checkpoint)
+    damaged = reader.checkpoint.topic("source").get("damaged")
+    if damaged and isinstance(damaged, dict) and not arguments.allow_lossy:
+        advice = "restore it, or pass --allow-lossy to omit it"
+        raise CorruptError("a file of the training state is damaged", file=next(iter(damaged)), next=advice)
     check(found, job.target, allow_lossy=arguments.allow_lossy, max_memory=arguments.max_memory)
     with contextlib.ExitStack() as stack:
         local = None if streamed else stack.enter_context(writing(job.target, console, jobs))
@@ -131,15 +135,6 @@ def _write(
         return {"bytes_written": write_holdfast(reader, path, details, arguments, jobs, disk)}
     assert isinstance(job.target, Location)
     return {"bytes_written": stream_holdfast(reader, job.target, details, archive=arguments.archive)}
-
-
-def _refuse_damaged(checkpoint: Checkpoint) -> None:
-    source = checkpoint.metadata.get("source")
-    damaged = source.get("damaged") if isinstance(source, dict) else None
-    for file in damaged if isinstance(damaged, dict) else ():
-        raise CorruptError(
-            "a file of the training state is damaged", file=file, next="restore it, or pass --allow-lossy to omit it"
-        )
 
 
 def _with_files(found: Estimate, reader: Reader, wanted: Wanted, repeated: set[str]) -> Estimate:
@@ -187,9 +182,6 @@ def _writer_options(kind: str, job: Transfer, arguments: argparse.Namespace) -> 
         if job.spec != HOLDFAST:
             raise UsageError("--to holdfast takes no options", to=job.spec)
         return {}
-    for name in ("resume", "archive", "tile"):
-        if getattr(arguments, name):
-            raise UsageError(f"--{name} applies only to Holdfast's format; remove it", target=kind)
     return {**parse_target(job.spec).options, **job.more}
 
 
@@ -258,3 +250,26 @@ def _copy_all(reader: Reader, writer: Writer, tensors: Iterable[TensorState], jo
 
     with ThreadPoolExecutor(jobs, thread_name_prefix="checkpoint-convert") as pool:
         list(pool.map(copy, tensors))
+
+
+# ---- --to source --------------------------------------------------------------------------------------------
+
+
+def target_spec(to: str, source: Checkpoint) -> str:
+    """`to`, with "source" replaced by the format of `source`."""
+    if to != "source":
+        return to
+    if framework_of(source) or not source.foreign:
+        return framework_of(source) if framework_of(source) in WRITERS else HOLDFAST
+    if source.format not in _PLAIN:
+        raise UsageError(
+            f"--to source does not support the format {source.format}",
+            next="pass the target format and its ranks to --to",
+        )
+    return _PLAIN[source.format]
+
+
+def note_own_format(result: Checkpoint, spec: str, console: Console) -> None:
+    """Warn that a framework's checkpoint is about to become one that the framework cannot load."""
+    if spec == HOLDFAST and (framework := framework_of(result)):
+        console.note(f"the result is in Holdfast's format; add --to source for one that {framework} loads")

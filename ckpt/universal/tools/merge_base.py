@@ -51,6 +51,9 @@ def unaveraged(base: Checkpoint, every: Sequence[Checkpoint], *, moments: bool) 
         topic: rest.completeness.get(topic, "absent") if resumable else "absent" for topic in ("rng", "scheduler")
     }
     others = {name: one.opaque[name] for one in every for name in _of_kind(one, "companion")}
+    steps = {
+        name: max(other.steps.get(name, step) for other in every) for one in every for name, step in one.steps.items()
+    }
     return Checkpoint(
         root=base.root,
         format="merged",
@@ -58,7 +61,7 @@ def unaveraged(base: Checkpoint, every: Sequence[Checkpoint], *, moments: bool) 
             key: replace(t, slabs=()) for key, t in rest.states.items() if t.role == "opaque" and framework_of(base)
         },
         groups=base.groups if moments else (),
-        steps=_latest_steps(every) if moments else {},
+        steps=steps if moments else {},
         metadata=metadata,
         completeness={**completeness, "data": "absent", "optimizer": "remapped" if moments else "absent"},
         opaque={**others, **rest.opaque},
@@ -87,19 +90,11 @@ def _refuse_other_structure(every: Sequence[Checkpoint], *, moments: bool) -> No
 def _source(base: Checkpoint, every: Sequence[Checkpoint], *, optimizer: bool) -> dict[str, Any]:
     """Return the base's `source` topic, extended with everything that was not read from any of the sources."""
     found = {key: value for key, value in base.metadata["source"].items() if key not in ("notes", "damaged", UNREAD)}
-    described = [one.metadata["source"] for one in every if isinstance(one.metadata.get("source"), dict)]
-    if unread := sorted({str(line) for source in described for line in source.get(UNREAD, ())}):
+    if unread := sorted({str(line) for one in every for line in one.topic("source").get(UNREAD, ())}):
         found[UNREAD] = unread
     if notes := [note for note in notes_of(base) if optimizer or "optimizer" not in note]:
         found["notes"] = notes
     return found
-
-
-def _latest_steps(every: Sequence[Checkpoint]) -> dict[str, int | float]:
-    steps: dict[str, int | float] = {}
-    for name, step in (pair for one in every for pair in one.steps.items()):
-        steps[name] = max(steps.get(name, step), step)
-    return steps
 
 
 def _of_kind(checkpoint: Checkpoint, kind: str) -> list[str]:
@@ -128,8 +123,7 @@ def differing_settings(every: Sequence[Checkpoint]) -> list[str]:
     """The keys of config.json, or of Lightning's hyperparameters, that are not the same in all sources."""
     tables: list[Mapping[str, Any]] = []
     for one in every:
-        client = one.metadata.get("client")
-        own = client.get("hyper_parameters") if isinstance(client, dict) else None
+        own = one.topic("client").get("hyper_parameters")
         tables += [table for table in (one.metadata.get("model_config"), own) if isinstance(table, dict)][:1]
     keys = {key for table in tables for key in table} - {"transformers_version", "_name_or_path"}
     return sorted(key for key in keys if any(table.get(key) != tables[0].get(key) for table in tables))
