@@ -111,7 +111,7 @@ def repartition(
     cuts = chain(search.cuts(shortest * worth), search.cuts(shortest))
     plans = [_staffed(stages, cut, line, costs, speeds) for cut in cuts]
     stayed = reroute(stages, members, speeds=speeds)
-    if stayed and _ranks(stayed) == set(line) and _has_room(stayed, costs, room):
+    if stayed and _had(stayed).keys() == set(line) and _has_room(stayed, costs, room):
         plans.append(stayed)
     # Evaluate the plans again: with unequal speeds or stages, the search's estimate may be off in either direction.
     steps = [step_seconds(plan, costs, speeds=speeds) for plan in plans]
@@ -149,10 +149,6 @@ def moved_bytes(before: Sequence[Stage], after: Sequence[Stage], costs: Costs) -
 
 def _moved(before: Sequence[Stage], after: Sequence[Stage], costs: Costs) -> int:
     return sum(moved_bytes(before, after, costs).values())
-
-
-def _ranks(stages: Sequence[Stage]) -> set[int]:
-    return {rank for stage in stages for rank in stage.ranks}
 
 
 def _has_room(stages: Sequence[Stage], costs: Costs, room: Mapping[int, int]) -> bool:

@@ -45,8 +45,7 @@ def partition(costs: Sequence[float], stages: int) -> tuple[tuple[int, int], ...
     if stages > layers:
         raise ConfigError(f"{stages} stages need at least {stages} layers, the model has {layers}")
     before = [0, *accumulate(to_ticks(costs))]
-    bound = _least_bottleneck(before, stages)
-    return _evenest(before, stages, bound)
+    return _evenest(before, stages, _least_bottleneck(before, stages))
 
 
 def _least_bottleneck(before: Sequence[int], stages: int) -> int:

@@ -162,24 +162,19 @@ def plan_rebuild(
     return planner.plan(layout.hosted(rank))
 
 
+@dataclass(eq=False)
 class _Planner:
     """The state of one call of `plan_rebuild`."""
 
-    def __init__(
-        self,
-        layout: LayerLayout,
-        live: frozenset[int],
-        norms: Mapping[int, float],
-        options: NeighbourOptions,
-        swapped: bool,
-    ) -> None:
-        self._live = live
-        self._layout = layout
-        self._segments = layout.segments
-        self._norms = norms
-        self._options = options
-        self._swapped = swapped and options.partners == "copy"
-        self._depth = {layer: depth for depth, layer in enumerate(layout.blocks)}
+    layout: LayerLayout
+    live: frozenset[int]
+    norms: Mapping[int, float]
+    options: NeighbourOptions
+    swapped: bool
+
+    def __post_init__(self) -> None:
+        self._segments = self.layout.segments
+        self._depth = {layer: depth for depth, layer in enumerate(self.layout.blocks)}
         self._there = [self._holder(segment[0]) is not None for segment in self._segments]
 
     def plan(self, layers: Sequence[int]) -> RebuildPlan:
@@ -195,7 +190,7 @@ class _Planner:
         return RebuildPlan(tuple(recipes[layer] for layer in sorted(recipes)), missing)
 
     def _holder(self, layer: int) -> int | None:
-        return min((rank for rank in self._layout.holders[layer] if rank in self._live), default=None)
+        return min((rank for rank in self.layout.holders[layer] if rank in self.live), default=None)
 
     def _source(self, layer: int) -> int:
         holder = self._holder(layer)
@@ -205,7 +200,7 @@ class _Planner:
     def _segment(self, index: int) -> list[Recipe]:
         """Rebuild a stage that no live rank hosts from the nearest live stages on either side."""
         mine = self._segments[index]
-        other = partner(index, len(self._segments)) if self._swapped else None
+        other = partner(index, len(self._segments)) if self.swapped and self.options.partners == "copy" else None
         if other is not None and self._there[other]:
             return self._copies(mine, self._segments[other])
         left = max((i for i in range(index) if self._there[i]), default=None)
@@ -243,12 +238,12 @@ class _Planner:
         found = [self._norm(index) for index in (left, right)]
         known = [norm for norm in found if norm is not None]
         default = sum(known) / len(known) if known else 1.0
-        first, second = (self._options.weight(default if norm is None else norm) for norm in found)
+        first, second = (self.options.weight(default if norm is None else norm) for norm in found)
         return first, second
 
     def _norm(self, index: int) -> float | None:
         """The gradient norm of a stage's blocks, or None if it is unknown."""
-        norms = [self._norms.get(layer) for layer in self._segments[index]]
+        norms = [self.norms.get(layer) for layer in self._segments[index]]
         if any(norm is None for norm in norms):
             return None
         return float(sum(norm**2 for norm in norms if norm is not None) ** 0.5)
