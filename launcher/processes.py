@@ -144,12 +144,11 @@ def kill_group(pid: int) -> None:
         os.killpg(pid, signal.SIGKILL)
 
 
-def kill_leaders(spared: Iterable[int]) -> None:
-    """SIGKILL and reap every child that leads a session, except `spared`. These are the ranks of an aborted start."""
-    keep = set(spared)
+def kill_leaders() -> None:
+    """SIGKILL and reap every child that leads a session. These are the ranks of an aborted start."""
     for pid in children():
         stat = read_stat(pid)
-        if stat is not None and stat.session == pid and pid not in keep:
+        if stat is not None and stat.session == pid:
             kill_group(pid)
             with contextlib.suppress(ChildProcessError):
                 os.waitpid(pid, 0)

@@ -2,7 +2,6 @@
 
 HostServices ─┬─ HostDaemons       coordinator, snapshot manager, checkpoint saver, parity service
               ├─ HostMemory        the HOLDFAST_MEMORY folder
-              ├─ RankEnvironment   the variables that ranks start with
               ├─ Loop (a thread)   supervisor, standbys, orders from the leader, liveness port
               └─ HostShutdown      stops all of the above in the right order
 """
@@ -18,6 +17,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from holdfast.ckpt.ipc.sockets import interface_of
+from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.agent import JobDone
@@ -28,6 +29,7 @@ from .. import job_registry
 from ..coordinator_client import ControlClient
 from ..event_log import claim
 from ..messages import Host
+from ..option_table import rank_variables
 from ..processes import become_subreaper
 from .control.client import CoordinatorSession, Hooks
 from .control.liveness_port import Ending, LivenessPort, farewell
@@ -40,7 +42,6 @@ from .host_spec import Site
 from .memory_dir.folder import MemoryFolder
 from .memory_dir.lifecycle import HostMemory
 from .preemption import Preemption, TimeLimit
-from .rank_environment import RankEnvironment
 from .ranks.devices import HostDevices
 from .ranks.supervisor import Supervisor
 from .rendezvous.bootstrap import Bootstrap
@@ -54,6 +55,7 @@ FENCE_FRACTION: Final = 0.8
 STUCK_S: Final = 60.0
 """The event loop runs at least once a second. After this long without an iteration, the agent counts as stuck."""
 STATUS_S: Final = 2.0
+GLOO: Final = "GLOO_SOCKET_IFNAME"
 
 
 class HostServices:
@@ -75,7 +77,7 @@ class HostServices:
         run.admission.warn()
         saving = run.saving.with_resume(bootstrap.resume) if bootstrap is not None else run.saving
         missing = max(0, site.max_hosts - site.hosts)
-        max_ranks = bootstrap.max_ranks if bootstrap is not None else site.world_size + missing * site.capacity
+        self._max_ranks = bootstrap.max_ranks if bootstrap is not None else site.world_size + missing * site.capacity
         self.name = socket.gethostname()
         label = f"{self.name}-{site.index}" if site.index > 0 else self.name  # hosts may share a machine
         label += f"-{secrets.token_hex(3)}" if site.index < 0 else ""
@@ -84,17 +86,9 @@ class HostServices:
         self.endings: set[Ending] = set()
         """How the script has ended on other hosts, according to their farewell messages."""
         daemons = HostDaemons(
-            job, token, site, run.options, saving, label=label, events=run.events, max_ranks=max_ranks
+            job, token, site, run.options, saving, label=label, events=run.events, max_ranks=self._max_ranks
         )
-        self._environment = RankEnvironment(
-            job=job,
-            token=token,
-            agent_socket=f"{job}-agent-{label}",
-            max_ranks=max_ranks,
-            run=run,
-            site=site,
-            daemons=daemons,
-        )
+        self._agent_socket = f"{job}-agent-{label}"
         self._parts = HostComponents(
             daemons,
             HostMemory(run),
@@ -147,13 +141,46 @@ class HostServices:
             self.site.world_size,
             resume=saving.encoded_resume(),
             checkpoints=saving.by_option,
-            max_ranks=self._environment.max_ranks,
+            max_ranks=self._max_ranks,
             tls_options=tls_options(),
         )
 
     def environment(self, incarnation: int) -> dict[str, str]:
         """The variables that every rank of this host gets in addition to torchrun's."""
-        return self._environment.variables(incarnation, self.supervisor.spawner.coordinator, self.memory)
+        options, site, daemons = self.run.options, self.site, self._parts.daemons
+        variables = {
+            env.JOB: self.job,
+            env.TOKEN: self.token,
+            env.AGENT: self._agent_socket,
+            env.COORDINATOR: self.supervisor.spawner.coordinator,
+            env.INCARNATION: str(incarnation),
+            env.FAULTS: options.faults,
+            env.RUN_DIR: str(self.run.folder or ""),
+            **options.recovering.environment(),
+            **rank_variables(options),
+            env.ADDRESS: site.address,
+            env.HOST: str(site.index),
+            env.HOST_LEASE: str(options.host_lease_s),
+        }
+        # By default Gloo resolves the host's own name, which may be 127.0.1.1 or, in a one-host job, a public address.
+        if (site.several or self.run.local) and GLOO not in os.environ and (interface := interface_of(site.address)):
+            variables[GLOO] = interface
+        if daemons.parity_service is not None:
+            variables[env.PARITY_SERVICE] = daemons.parity_service.name
+        variables[env.SNAPSHOT_MANAGER] = daemons.manager.name
+        variables[env.SAVER] = str(daemons.local.saver_page)
+        if daemons.saver is not None:
+            variables[env.CHECKPOINTS] = str(daemons.saving.folder)
+        if daemons.saving.resume is not None:
+            variables[env.RESUME] = daemons.saving.encoded_resume()
+        if self.memory is not None:
+            variables[env.MEMORY] = str(self.memory.path)
+        variables[env.SETUP_RECORDS] = str(daemons.local.directory)
+        if self.run.handover:
+            variables[env.HANDOVER] = self.run.handover
+        if self._max_ranks > site.world_size:
+            variables[env.MAX_RANKS] = str(self._max_ranks)
+        return variables
 
     def close_for_new_hosts(self) -> None:
         """Stop everything except HOLDFAST_MEMORY, because the rendezvous changed the hosts of an unprotected job."""
@@ -221,7 +248,7 @@ class HostServices:
         # A folder named after the job belongs to it, even while a network file system does not show its first line.
         if site.leads or not self.run.default_folder:
             claim(daemons.events, self.job, fresh=site.leads)
-        daemons.start_coordinator()
+        daemons.coordinator.child.start()
         parts.memory.open(self.job, site, daemons.saving)
         cleanup = [self.memory.root] if self.memory is not None else []
         with contextlib.suppress(ConfigError):  # _register() warns
@@ -265,20 +292,18 @@ class HostServices:
     def _connect(self, supervisor: Supervisor) -> None:
         """Register the callbacks between the supervisor and the daemons."""
         daemons = self._parts.daemons
-        supervisor.listen(self._environment.agent_socket, daemons.pids)
+        supervisor.listen(self._agent_socket, daemons.pids)
         supervisor.on_coordinator_moved(self._first_leader)
         if self.site.several:
             supervisor.several_hosts(self.run.options.host_lease_s * FENCE_FRACTION)
             supervisor.relay_by(daemons.coordinator.address)
         if daemons.parity_service is not None:
             supervisor.on_topology = daemons.parity_service.topology
-        supervisor.on_trainer = [daemons.follow]
+        supervisor.on_trainer = daemons.follow
         supervisor.on_checkpoints = partial(daemons.enable_checkpoints, self._parts.loop)
         supervisor.held = daemons.manager.held
-        supervisor.spawner.on_started, daemons.manager.ranks = (
-            daemons.manager.rank_started,
-            supervisor.pids,
-        )
+        supervisor.spawner.on_started = daemons.manager.rank_started
+        daemons.manager.ranks = supervisor.pids
         daemons.coordinator.on_moved = self._on_own_coordinator_restarted
 
     def _start_standbys(self, supervisor: Supervisor) -> None:

@@ -55,31 +55,17 @@ class HostDaemons:
         self._redundancy = options.redundancy
         self._label = label
         self.saving = saving
-        self._local = LocalJob(job, token, Path(tempfile.mkdtemp(prefix="holdfast-")))
-        SaverPage.create(self.saver_page)
-        self._page_file = self.saver_page.open("rb")  # held open for restore_directory()
-        self.events = events or self._local.directory / "events.jsonl"
+        self.local = LocalJob(job, token, Path(tempfile.mkdtemp(prefix="holdfast-")))
+        SaverPage.create(self.local.saver_page)
+        self._page_file = self.local.saver_page.open("rb")  # held open for restore_directory()
+        self.events = events or self.local.directory / "events.jsonl"
         argv = ["--options", options.encoded(), "--world-size", str(site.world_size), "--hosts", str(site.hosts)]
         argv += ["--events", str(self.events), *([] if site.leads else ["--standby"])]
         argv += ["--max-ranks", str(max_ranks)]
-        self.coordinator = Coordinator(self._local, (site.leads and options.bind) or join(site.address, 0), argv)
-        self.manager = SnapshotManager(self._local, f"{job}-smp-{label}")
+        self.coordinator = Coordinator(self.local, (site.leads and options.bind) or join(site.address, 0), argv)
+        self.manager = SnapshotManager(self.local, f"{job}-smp-{label}")
         self.parity_service: Protection | None = None
         self.saver: SaverProcess | None = None
-
-    @property
-    def directory(self) -> Path:
-        """The private temporary directory, which is removed with the job."""
-        return self._local.directory
-
-    @property
-    def saver_page(self) -> Path:
-        """The file that ranks and the checkpoint saver map as shared memory."""
-        return self._local.saver_page
-
-    def start_coordinator(self) -> None:
-        """Start the coordinator without waiting for it."""
-        self.coordinator.child.start()
 
     def start_others(self, cleanup: Sequence[Path], on_parity_refused: Callable[[str], None]) -> None:
         """Start the remaining daemons, and wait until all except the checkpoint saver are up.
@@ -94,8 +80,8 @@ class HostDaemons:
         self.manager.child.start()
         if self._site.several and self._redundancy != "none":
             self.parity_service = Protection(
-                self._local,
-                f"{self._local.job}-protect-{self._label}",
+                self.local,
+                f"{self.local.job}-protect-{self._label}",
                 manager_socket=self.manager.name,
                 bind=join(self._site.address, 0),
                 on_refused=on_parity_refused,
@@ -119,7 +105,7 @@ class HostDaemons:
 
     def make_saver(self, saving: Saving) -> SaverProcess:
         """Create a checkpoint saver with these settings, without starting it."""
-        site, local = self._site, self._local
+        site, local = self._site, self.local
         if site.leads and site.several and saving.folder is not None and saving.by_option:
             mark(saving.folder, local.job, local.token)
         host = self._label if site.several else ""
@@ -156,17 +142,17 @@ class HostDaemons:
         A process that starts later must map the same saver page as the others, so the page is linked, not recreated.
         """
         with contextlib.suppress(OSError):  # the process that needs the page reports the error
-            if not self._local.directory.exists():
-                self._local.directory.mkdir(0o700)
-            if not self.saver_page.exists():
-                self.saver_page.symlink_to(f"/proc/{os.getpid()}/fd/{self._page_file.fileno()}")
+            if not self.local.directory.exists():
+                self.local.directory.mkdir(0o700)
+            if not self.local.saver_page.exists():
+                self.local.saver_page.symlink_to(f"/proc/{os.getpid()}/fd/{self._page_file.fileno()}")
 
     def remove_directory(self) -> None:
         """Remove the temporary directory. Call it after the daemons have exited."""
         try:
             self._page_file.close()
         finally:
-            shutil.rmtree(self._local.directory, ignore_errors=True)
+            shutil.rmtree(self.local.directory, ignore_errors=True)
 
     def _services(self) -> list[Service]:
         services = (self.coordinator, self.manager, self.parity_service, self.saver)

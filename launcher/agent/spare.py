@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import threading
 import time
 from typing import Any, Final
 
@@ -103,7 +102,7 @@ def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) ->
         for standby in host.supervisor.spawner.first_standbys(1):
             standby.discard()
         host.supervisor.stand_by(_template(arguments, host, (entrypoint, *map(str, argv)), python, config))
-        woken, known, since = threading.Event(), False, time.monotonic()
+        known, since = False, time.monotonic()
         while not (view := host.supervisor.view()).good:
             if view.stop is not None:
                 raise view.stop
@@ -112,7 +111,7 @@ def serve(arguments: argparse.Namespace, run: LocalRun, bootstrap: Bootstrap) ->
                 job_log.info(f"job {host.job} is running: this host is ready to take ranks")
             if not known and time.monotonic() - since > WELCOME_S:  # there is no other known host to ask
                 raise TryAgain(f"the coordinator at {bootstrap.coordinator} disappeared while this host was joining")
-            woken.wait(POLL_S)
+            time.sleep(POLL_S)
         host.supervisor.freeze()
     except SignalException as error:
         host.shutdown.hand_over(error.sigval)

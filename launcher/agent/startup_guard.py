@@ -125,7 +125,7 @@ class StartupGuard:
         """Notify the other hosts that this one exits because its script has ended, unless another host already has."""
         if self._last is not None:
             host = self._last[0]
-            for other in host.session.hosts:
+            for other in host.session.cluster.hosts:
                 if other.index != host.index and not other.lost and ending not in host.endings:
                     refuses(other.liveness_port, CONNECT_S, farewell(host.token, ending))
 
@@ -136,7 +136,7 @@ class StartupGuard:
         host, deadlines = self._last
         began = time.monotonic()
         while not (lost := host.session.lost_host(deadlines)):
-            founders = {other.index: other for other in host.session.hosts if other.index < host.site.hosts}
+            founders = {other.index: other for other in host.session.cluster.hosts if other.index < host.site.hosts}
             # The coordinator probes all hosts, but cannot report the loss of its own host.
             if 0 in founders and refuses(founders[0].liveness_port, CONNECT_S):
                 return f"host 0 ({founders[0].name}) was lost (its agent is gone)"
@@ -176,7 +176,7 @@ class StartupGuard:
                 return None
             if host.supervisor.managed and not host.site.leads and host.session.is_lost(0):
                 disconnect_from(self._options.endpoint)  # a managed job continues without the rendezvous
-                self._watched = self._watched if not host.session.has_started else None
+                self._watched = None if host.session.cluster.members else self._watched
 
     def _overdue(self, host: HostServices, deadlines: StartupDeadlines) -> str:
         supervisor = host.supervisor

@@ -197,7 +197,8 @@ def _resumed_from(killed: Trace) -> tuple[int, ...]:
 def _lost_at(resume: TraceRecord, pairs: Pairs, reference: Trace, volatile: Collection[str]) -> Iterator[LostVariable]:
     """The variables that differ when one process resumes."""
     expected = next((one for one in reference if (one.position, one.rank) == (resume.position, resume.rank)), None)
-    following = next(_of_process(pairs, resume), None)
+    process = resume.rank, resume.incarnation
+    following = next((pair for pair in pairs if (pair[1].rank, pair[1].incarnation) == process), None)
     if expected is None or following is None:
         return
     for key, was in expected.variables.items():
@@ -228,11 +229,6 @@ def _is_missing_attribute(key: str, variable: Variable, variables: Mapping[str, 
     """Whether the object exists, but lacks this attribute."""
     owner = variables.get(key.rpartition(".")[0])
     return owner is not None and variable.kind in ("value", "generator", *RESULTS) and not key.endswith("]")
-
-
-def _of_process(pairs: Pairs, resume: TraceRecord) -> Iterator[tuple[TraceRecord, TraceRecord]]:
-    process = resume.rank, resume.incarnation
-    return (pair for pair in pairs if (pair[1].rank, pair[1].incarnation) == process)
 
 
 def _never_recovers(lost: LostVariable, pairs: Pairs) -> bool:

@@ -9,7 +9,7 @@ import argparse
 import os
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from .values import OneLineParser
@@ -74,13 +74,10 @@ def main(argv: Sequence[str]) -> int:
     # Files in the working directory must not shadow installed packages.
     environment = os.environ | {"PYTHONSAFEPATH": "1"}
     module = f"holdfast.benchmarks.{(BENCHMARKS | CAMPAIGNS)[arguments.name][0]}"
-    return _run([sys.executable, "-m", module, *arguments.arguments], environment)
-
-
-def _run(command: Sequence[str], environment: Mapping[str, str]) -> int:
-    """Run a command. Output that does not go to a terminal is relayed, so a closed pipe cannot crash the benchmark."""
+    command = [sys.executable, "-m", module, *arguments.arguments]
     if sys.stdout.isatty():
         return subprocess.run(command, env=environment, check=False).returncode
+    # Other output is relayed, so that a closed pipe cannot crash the benchmark.
     with subprocess.Popen(command, stdout=subprocess.PIPE, env={**environment, "PYTHONIOENCODING": "utf-8"}) as process:
         for line in process.stdout or ():
             print(line.decode(errors="replace"), end="", flush=True)

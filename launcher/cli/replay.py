@@ -140,7 +140,7 @@ def _command(recorded: RecordedCommand | None, given: Sequence[str], model: RunM
 def _check_script(command: RecordedCommand) -> list[str]:
     """Return a doubt if the script has changed. Raises ConfigError if it is missing from the current folder."""
     name = command.argv[0]
-    script = import_env.source_of_module(name) if command.is_module else Path(name)
+    script = import_env.source_of(name, is_module=command.is_module)
     if script is None or not script.exists():
         raise ConfigError(f"cannot find {name} from {command.cwd}: {SCRIPT_HINT}")
     if command.script_digest in ("", digest_of_script(script)):

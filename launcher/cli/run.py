@@ -47,7 +47,7 @@ from ..agent.forkserver.standby_pool import begin_early
 from ..agent.rendezvous.bootstrap import Bootstrap, await_name, own_address, place
 from ..agent.rendezvous.loopback import LOOPBACK, UNSHARED_STORE, bound_store, is_local_job
 from ..agent.run_context import LocalRun, RunFolder, ensure_temporary_folder
-from ..agent.services.checkpoint_options import Saving, check_history, plan_saving
+from ..agent.services.checkpoint_options import check_history, plan_saving
 from ..event_log import EventLog
 from ..option_table import OPTIONS
 from .arguments import job_options, parse_on_cluster, plan_admission, tls_variables, unused_run_options
@@ -200,11 +200,15 @@ def _check_torchrun(arguments: argparse.Namespace) -> tuple[int, int, int]:
 def _check_script(arguments: argparse.Namespace) -> None:
     script = arguments.training_script
     if arguments.module:
-        with _path_of_ranks():
-            try:
-                found = importlib.util.find_spec(script) is not None
-            except (ImportError, ValueError):
-                found = False
+        before = list(sys.path)
+        if not sys.flags.safe_path:
+            sys.path.insert(0, os.getcwd())  # as `python -m` will in the ranks
+        try:
+            found = importlib.util.find_spec(script) is not None
+        except (ImportError, ValueError):
+            found = False
+        finally:
+            sys.path[:] = before
         if not found:
             raise ConfigError(f"no module named {script}")
     elif not arguments.no_python and not os.path.exists(script):
@@ -229,18 +233,6 @@ def _settings(arguments: argparse.Namespace) -> Settings:
             "processes, which takes seconds; set the variable outside the script to avoid this"
         )
     return settings
-
-
-@contextlib.contextmanager
-def _path_of_ranks() -> Iterator[None]:
-    """Temporarily set sys.path as `python -m` will in the ranks."""
-    before = list(sys.path)
-    if not sys.flags.safe_path:
-        sys.path.insert(0, os.getcwd())
-    try:
-        yield
-    finally:
-        sys.path[:] = before
 
 
 def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = ()) -> None:
@@ -336,7 +328,8 @@ def _start(arguments: argparse.Namespace, run: LocalRun) -> None:
 
     from ..agent.memory_dir.lifecycle import save_to_disk
 
-    _check_history(run.saving)
+    if run.saving.folder is not None:  # only at a start: a running job already has its own checkpoints there
+        check_history(run.saving.folder, run.saving.start, asked=bool(run.saving.asked))
     torch_compat.default_to_free_port(arguments)
     try:
         record(torchrun.run)(arguments)
@@ -402,20 +395,12 @@ def _metrics(arguments: argparse.Namespace, run: LocalRun) -> contextlib.Abstrac
     )
 
 
-def _check_history(saving: Saving) -> None:
-    """Check the checkpoint folder of a job that is starting. A running job already has its own checkpoints there."""
-    if saving.folder is not None:
-        check_history(saving.folder, saving.start, asked=bool(saving.asked))
-
-
-@contextlib.contextmanager
-def _agent(run: LocalRun) -> Iterator[None]:
+def _agent(run: LocalRun) -> contextlib.AbstractContextManager[None]:
     """Replace torch's agent with Holdfast's."""
     from ..agent.torch_agent import HoldfastAgent
 
     torch_compat.hide_closing_signal_logs()
-    with torch_compat.use_agent(partial(HoldfastAgent, run=run)):
-        yield
+    return torch_compat.use_agent(partial(HoldfastAgent, run=run))
 
 
 def _without_hangup(names: str) -> str:

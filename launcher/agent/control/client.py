@@ -101,11 +101,6 @@ class CoordinatorSession:
         return self._protocol.me.index
 
     @property
-    def own_address(self) -> str:
-        """The address at which other hosts reach this one."""
-        return self._protocol.me.address
-
-    @property
     def liveness_ports(self) -> list[str]:
         """The liveness ports of this host and of all others that have not been declared lost."""
         return sorted(
@@ -122,11 +117,6 @@ class CoordinatorSession:
         """The newest heartbeat from a leader."""
         return self._protocol.last_beat
 
-    @property
-    def has_started(self) -> bool:
-        """Whether the job's first generation has formed."""
-        return bool(self._protocol.cluster.members)
-
     def is_lost(self, index: int) -> bool:
         """Whether the host with this number was declared lost."""
         return any(host.index == index and host.lost for host in self._protocol.cluster.hosts)
@@ -140,11 +130,6 @@ class CoordinatorSession:
         """Describe a host of the rendezvous that is known to be gone, or return an empty string."""
         with self._changed:
             return self._protocol.lost_host(time.monotonic_ns(), deadlines)
-
-    @property
-    def hosts(self) -> tuple[Host, ...]:
-        """All hosts that have connected to the coordinator, including this one and lost ones."""
-        return self._protocol.cluster.hosts
 
     @property
     def cluster(self) -> ClusterState:
@@ -207,10 +192,10 @@ class CoordinatorSession:
         """
         if not self._closed:
             return
-        deadline, pause = time.monotonic() + timeout_s, threading.Event()
+        deadline = time.monotonic() + timeout_s
         for port in set(self.liveness_ports) - {self._protocol.me.liveness_port}:
             while time.monotonic() < deadline and answers(port):
-                pause.wait(LEFT_POLL_S)
+                time.sleep(LEFT_POLL_S)
 
     def fenced(self, held: tuple[HeldBefore, ...] = ()) -> None:
         """Reconnect as a host without ranks that holds the snapshots `held`, after the local ranks were killed."""

@@ -51,22 +51,21 @@ def apply(settings: Sequence[Sequence[str]]) -> None:
 
 def settings_of_program(program: str, *, is_module: bool) -> Settings:
     """Analyse a script or module, and what it imports from its own folder before torch. Nothing is executed."""
-    if not is_module:
-        return settings_of(Path(program), Path(program).parent)
-    source = source_of_module(program)
-    if source is None:
+    if (source := source_of(program, is_module=is_module)) is None:
         return Settings()
-    return settings_of(source, _import_folder(program, source))
+    reader = _Reader(_import_folder(program, source) if is_module else source.parent)
+    reader.read(source)
+    return Settings(tuple(reader.given), reader.open)
 
 
 def protects_state(program: str, *, is_module: bool) -> bool:
     """Whether the source of a script or module mentions protect(), Trainer or one of the framework integrations."""
-    return _mentions(_PROTECTS, program, is_module)
+    return _mentions(_PROTECTS, source_of(program, is_module=is_module))
 
 
 def path_of_program(program: str, *, is_module: bool) -> str:
     """The real path of a script's or module's source."""
-    return os.path.realpath((source_of_module(program) if is_module else None) or program)
+    return os.path.realpath(source_of(program, is_module=is_module) or program)
 
 
 def opens_store(program: str, *, is_module: bool) -> bool:
@@ -74,11 +73,11 @@ def opens_store(program: str, *, is_module: bool) -> bool:
 
     The modules that it imports directly from its own folder count as well.
     """
-    source = source_of_module(program) if is_module else Path(program)
+    source = source_of(program, is_module=is_module)
     if source is None:
         return False
     files = [source, *_imported_files(source, _import_folder(program, source) if is_module else source.parent)]
-    return any(_mentions(_OPENS_STORE, str(file), False) for file in files)
+    return any(_mentions(_OPENS_STORE, file) for file in files)
 
 
 def _imported_files(source: Path, folder: Path) -> Iterator[Path]:
@@ -98,16 +97,17 @@ def _import_folder(module: str, source: Path) -> Path:
     return source.parents[module.count(".") + (source.name == "__main__.py")]
 
 
-def _mentions(pattern: re.Pattern[bytes], program: str, is_module: bool) -> bool:
-    source = source_of_module(program) if is_module else Path(program)
+def _mentions(pattern: re.Pattern[bytes], source: Path | None) -> bool:
     try:
         return source is not None and source.is_file() and pattern.search(source.read_bytes()) is not None
     except OSError:
         return False
 
 
-def source_of_module(name: str) -> Path | None:
-    """The file that `python -m name` runs."""
+def source_of(name: str, *, is_module: bool) -> Path | None:
+    """The file that `python name` or `python -m name` runs."""
+    if not is_module:
+        return Path(name)
     folders = [*([] if sys.flags.safe_path else [os.getcwd()]), *sys.path]
     origin: str | None = None
     for part in name.split("."):
@@ -116,13 +116,6 @@ def source_of_module(name: str) -> Path | None:
             return None
         origin, folders = spec.origin, list(spec.submodule_search_locations or ())
     return Path(folders[0], "__main__.py") if folders else Path(origin) if origin else None
-
-
-def settings_of(source: Path, folder: Path) -> Settings:
-    """Analyse a file, looking for its imports in `folder`."""
-    reader = _Reader(folder)
-    reader.read(source)
-    return Settings(tuple(reader.given), reader.open)
 
 
 class _Reader:
@@ -147,8 +140,9 @@ class _Reader:
             for change in plain:
                 self._take(change)
             for node in ast.walk(statement):
-                if not plain:
-                    self._doubt(_changes(node))
+                if not plain:  # a change inside a function or a condition may or may not be executed
+                    for _, name, _ in _changes(node):
+                        self._take(("set", name, None))
                 for level, name in _imports(node):
                     self._follow(name, path.parents[level - 1] if level else self._folder)
 
@@ -172,11 +166,6 @@ class _Reader:
             self.open = self.open or name
         else:
             self.given.append((how, name, value))
-
-    def _doubt(self, changes: Iterator[tuple[str, str, str | None]]) -> None:
-        """Mark changes inside a function or a condition as unknown, since they may or may not be executed."""
-        for _, name, _ in changes:
-            self._take(("set", name, None))
 
 
 def _imports(node: ast.AST) -> list[tuple[int, str]]:

@@ -95,14 +95,6 @@ def settle() -> None:
     gc.freeze()
 
 
-def _import_listed(descriptor: int, without: Collection[str]) -> dict[str, str]:
-    """Like import_recorded(), for the list in a file."""
-    recorded = Imported(*json.loads(os.pread(descriptor, 1 << 24, 0)))
-    wrong = import_recorded(recorded, without)
-    settle()
-    return wrong
-
-
 def _own_modules() -> list[str]:
     names: list[str] = []
     for package in OWN_PACKAGES:
@@ -302,7 +294,9 @@ def main() -> NoReturn:
         sys.path.remove(os.getcwd())
 
     def learn(descriptor: int) -> None:
-        if wrong := _import_listed(descriptor, arguments.without):
+        wrong = import_recorded(Imported(*json.loads(os.pread(descriptor, 1 << 24, 0))), arguments.without)
+        settle()
+        if wrong:
             for package, why in sorted(wrong.items()):
                 job_log.warning(f"standbys cannot preload {package}: {why}")
             os.set_inheritable(descriptor, True)

@@ -220,6 +220,7 @@ class Claim:
     given: Future[list[Standby]]
 
 
+@dataclass(eq=False)
 class StandbyPool:
     """The standbys of one host. Except for `claim` and `close`, its methods are called by the loop thread.
 
@@ -235,30 +236,20 @@ class StandbyPool:
         early: A fork server that is already running. It is used if it matches the other arguments.
     """
 
-    def __init__(
-        self,
-        loop: Loop,
-        *,
-        target: int,
-        preload: Sequence[str],
-        environment: Mapping[str, str],
-        on_ready: Callable[[int], None],
-        on_change: Callable[[], None],
-        settings: Sequence[Setting] = (),
-        argv: Sequence[str] = (),
-        early: ForkServer | None = None,
-    ) -> None:
-        self._loop = loop
-        self._target = target
-        self._preload = preload
-        self._settings, self._argv = settings, argv
-        self._environment = dict(environment)
-        self._on_ready = on_ready
-        self._on_change = on_change
-        self._early = early
-        if early is not None and not early.fits(environment, preload, settings):
-            early.close()
-            self._early = None
+    loop: Loop
+    target: int
+    preload: Sequence[str]
+    environment: Mapping[str, str]
+    on_ready: Callable[[int], None]
+    on_change: Callable[[], None]
+    settings: Sequence[Setting] = ()
+    argv: Sequence[str] = ()
+    early: ForkServer | None = None
+
+    def __post_init__(self) -> None:
+        if self.early is not None and not self.early.fits(self.environment, self.preload, self.settings):
+            self.early.close()
+            self.early = None
         self._fork_server: ForkServer | None = None
         self._control: socket.socket | None = None
         self._starts = 0
@@ -295,20 +286,20 @@ class StandbyPool:
 
     def start(self) -> None:
         """Start the fork server and request the first standbys, which arrive when it has finished importing."""
-        self._fork_server = self._early or ForkServer(
-            self._environment, self._preload, self._settings, self._learnt, self._argv
+        self._fork_server = self.early or ForkServer(
+            self.environment, self.preload, self.settings, self._learnt, self.argv
         )
-        self._early = None
+        self.early = None
         self._starts += 1
         self._control = self._fork_server.control
-        self._loop.watch(self._control.fileno(), self._fork_server_ended)
-        self._loop.later(STOPPED_S, partial(self._kill_stopped, self._control, set()))
+        self.loop.watch(self._control.fileno(), self._fork_server_ended)
+        self.loop.later(STOPPED_S, partial(self._kill_stopped, self._control, set()))
         self.refill(at_least=len(self._ready) + 1)  # even if the pool is full: only a fork shows that it is warm
 
     def refill(self, at_least: int = 0) -> None:
         """Request enough standbys to reach the target, or `at_least` if that is higher."""
         there = [standby for standby in (*self._ready, *self._pending) if standby.lessons == self._lessons]
-        for _ in range(max(self._target, at_least) - len(there)):
+        for _ in range(max(self.target, at_least) - len(there)):
             if self._control is None:
                 return
             ours, theirs = socket.socketpair()
@@ -320,7 +311,7 @@ class StandbyPool:
                     return
             standby = Standby(ours, lessons=self._lessons)
             self._pending.append(standby)
-            self._loop.watch(ours.fileno(), partial(self._on_standby, standby))
+            self.loop.watch(ours.fileno(), partial(self._on_standby, standby))
 
     def assign(self, local_rank: int, assignment: Assignment, *, stdout: str, stderr: str) -> RankHandler | None:
         """Make a standby a rank. Returns None if no live standby is ready."""
@@ -334,7 +325,7 @@ class StandbyPool:
         """Take `count` standbys out of the pool, or none if fewer are ready."""
         taken = [self._ready.popleft() for _ in range(count)] if len(self._ready) >= count else []
         for standby in taken:
-            self._loop.unwatch(standby.socket.fileno())
+            self.loop.unwatch(standby.socket.fileno())
         return taken
 
     def claim(self, count: int, timeout_s: float) -> list[Standby]:
@@ -343,7 +334,7 @@ class StandbyPool:
         It must not be called by the loop thread. The wait includes the imports of a fork server that has just started.
         """
         claim = Claim(count, Future())
-        self._loop.post(lambda: self._enter(claim))
+        self.loop.post(lambda: self._enter(claim))
         try:
             return claim.given.result(timeout_s)
         except TimeoutError:
@@ -381,17 +372,17 @@ class StandbyPool:
             data = b""
         if data:
             standby.pid = int(json.loads(data)["ready"])
-            self._on_ready(standby.pid)
+            self.on_ready(standby.pid)
             self._warm, self._starts = True, 1
             self._pending.remove(standby)
             self._ready.append(standby)
             self._delivered = max(self._delivered, standby.lessons)
             for older in [other for other in self._ready if other.lessons < self._delivered]:
                 self._ready.remove(older)
-                self._loop.unwatch(older.socket.fileno())
+                self.loop.unwatch(older.socket.fileno())
                 older.discard()
         else:
-            self._loop.unwatch(standby.socket.fileno())
+            self.loop.unwatch(standby.socket.fileno())
             standby.socket.close()
             with contextlib.suppress(ValueError):
                 self._pending.remove(standby)
@@ -400,7 +391,7 @@ class StandbyPool:
             if self._claim is not None:
                 self.refill(at_least=self._claim.count)
         self._serve_claim()
-        self._on_change()
+        self.on_change()
 
     def _kill_stopped(self, control: socket.socket, before: set[int]) -> None:
         """Kill a stopped fork server or standby, so that it is replaced before a recovery waits for it."""
@@ -411,24 +402,21 @@ class StandbyPool:
             job_log.warning(f"the fork server or one of its standbys is stopped (process {pid}); killing it")
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        self._loop.later(STOPPED_S, partial(self._kill_stopped, control, stopped))
-
-    def _stop_fork_server(self) -> None:
-        assert self._control is not None
-        assert self._fork_server is not None
-        self._loop.unwatch(self._control.fileno())
-        self._control, self._warm = None, False
-        self._fork_server.close()
-        for standby in self._pending:
-            self._loop.unwatch(standby.socket.fileno())
-            standby.socket.close()
-        self._pending.clear()
+        self.loop.later(STOPPED_S, partial(self._kill_stopped, control, stopped))
 
     def _fork_server_ended(self) -> None:
         # The server never sends anything, so a readable socket means that it has exited.
-        self._stop_fork_server()
+        assert self._control is not None
+        assert self._fork_server is not None
+        self.loop.unwatch(self._control.fileno())
+        self._control, self._warm = None, False
+        self._fork_server.close()
+        for standby in self._pending:
+            self.loop.unwatch(standby.socket.fileno())
+            standby.socket.close()
+        self._pending.clear()
         if self._starts == FORK_SERVER_STARTS:
             job_log.warning("the fork server keeps failing: replacements start as fresh processes until it recovers")
-        self._loop.later(min(FORK_SERVER_RETRY_MAX_S, 2.0 ** (self._starts - 1)), self.start)
+        self.loop.later(min(FORK_SERVER_RETRY_MAX_S, 2.0 ** (self._starts - 1)), self.start)
         self._serve_claim()
-        self._on_change()
+        self.on_change()

@@ -69,10 +69,6 @@ def _sleeps(call: tuple[int, ...]) -> bool:
     return bool(call) and call[0] in _SLEEPS
 
 
-def _awaits_child(call: tuple[int, ...]) -> bool:
-    return bool(call) and call[0] in _CHILD_WAITS
-
-
 @dataclass(slots=True)
 class Signs:
     """Signs of life of one process during one silence. Times are on the watcher's clock."""
@@ -126,7 +122,7 @@ class Signs:
             or self.pid in runnable
             or ((woke != self._woke or has_timer(call)) and not gil_is_held)  # otherwise it only asks for the GIL
             or _sleeps(call)
-            or (_awaits_child(call) and any(_sleeps(system_call(pid, pid)) for pid in family))
+            or (call and call[0] in _CHILD_WAITS and any(_sleeps(system_call(pid, pid)) for pid in family))
         )
         self._runnable = runnable
         if works:

@@ -21,7 +21,7 @@ from holdfast.proto.messages.bad_device import BadDevice
 from holdfast.proto.messages.stalls import GPU_HUNG
 
 from ...messages import Host
-from .failure_detector import FROM_OUTSIDE, Death, Refuse, decide_replacement
+from .failure_detector import FROM_OUTSIDE, Death, why_not_replace
 
 
 class Remedy(Enum):
@@ -57,7 +57,7 @@ def suspect_device(
 ) -> Failure | None:
     """The failure for which the device must be checked, or None. `refusal` is why no replacement is allowed, if so."""
     last = deaths[-1]
-    repeated = isinstance(decide_replacement(rank, deaths, 0, sys.maxsize), Refuse) and last.reason not in FROM_OUTSIDE
+    repeated = why_not_replace(rank, deaths, 0, sys.maxsize) and last.reason not in FROM_OUTSIDE
     if not (device_error or insists or repeated or signature(last) == GPU_HUNG):
         return None
     reason = refusal or f"rank {rank} failed with {signature(last)}"

@@ -4,7 +4,7 @@
     pidfd            ├──▶ Sample ──▶ judge(sample, limits) ──▶ Verdict(health, reason, proof)
     lease page       │           └─▶ assess(sample, limits) ─▶ RankStall, for coordinator/recovery/hangs.py
     activity.py    ──┘
-    deaths so far  ─────▶ decide_replacement(...)          ──▶ Replace | Refuse(reason)
+    deaths so far  ─────▶ why_not_replace(...)             ──▶ a reason, or "" to replace the rank
 
 A slow rank is not a dead rank. A rank is killed within seconds only with proof that it cannot continue by itself.
 Without proof, a hang is a guess, so the timeout exceeds anything that a healthy program is known to do. It is longer
@@ -270,18 +270,6 @@ def ends_early(reached: ScriptPosition, furthest: ScriptPosition) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Replace:
-    """Give the slot to a new process."""
-
-
-@dataclass(frozen=True, slots=True)
-class Refuse:
-    """Do not replace the rank. `reason` says why a replacement would not help."""
-
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
 class Death:
     """One death of a rank. `best_step` is the newest step committed by then; `injected` marks a deliberate fault."""
 
@@ -292,26 +280,26 @@ class Death:
     """The fatal exception and its location: "ValueError at train.py:12"."""
 
 
-def decide_replacement(rank: int, deaths: Sequence[Death], used: int, budget: int) -> Replace | Refuse:
-    """Decide whether `rank`, whose deaths are listed oldest first, gets another process.
+def why_not_replace(rank: int, deaths: Sequence[Death], used: int, budget: int) -> str:
+    """Why `rank`, whose deaths are listed oldest first, gets no other process. Empty if it gets one.
 
     `used` counts the replacements of all ranks so far. Injected deaths count only against the budget, because they are
     no evidence of a bug in the program.
     """
     if used >= budget:
         why = f"all {budget} replacements are used up" if budget else "--max-restarts 0 allows no replacement"
-        return Refuse(f"rank {rank} lost ({deaths[-1].reason}): {why}")
+        return f"rank {rank} lost ({deaths[-1].reason}): {why}"
     if deaths[-1].injected:
-        return Replace()
+        return ""
     here = [d for d in deaths if d.best_step == deaths[-1].best_step and not d.injected]
     own = [d for d in here if d.reason not in FROM_OUTSIDE]
     after = f"after step {here[0].best_step}" if here[0].best_step >= 0 else "before the first step"
     if deaths[-1].raised and sum(d.raised == deaths[-1].raised for d in own) >= SAME_ERRORS:
-        return Refuse(f"rank {rank} raised the same error again {after}: {deaths[-1].raised}")
+        return f"rank {rank} raised the same error again {after}: {deaths[-1].raised}"
     if len(own) >= SAME_STEP_DEATHS or len(here) >= SAME_STEP_KILLS:
         reasons = ", ".join(death.reason for death in here[-SAME_STEP_DEATHS:])
-        return Refuse(f"rank {rank} died {len(here)} times {after} with no step committed in between ({reasons})")
-    return Replace()
+        return f"rank {rank} died {len(here)} times {after} with no step committed in between ({reasons})"
+    return ""
 
 
 def _seconds(duration_ns: int) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from holdfast.proto.messages.agent import RankStarted
@@ -18,23 +19,18 @@ from .spawner import Program, Spawner
 from .watcher import Page, Slot, SlotState, Watcher
 
 
+@dataclass(eq=False)
 class ProcessTable:
     """The rank processes of this host. Methods that change a slot are called under the supervisor's lock."""
 
-    def __init__(
-        self,
-        watcher: Watcher,
-        spawner: Spawner,
-        link: AgentSocket,
-        session: CoordinatorSession,
-        on_started: Callable[[Slot, Program], None],
-    ) -> None:
-        """`on_started` is called whenever a process has taken a slot."""
-        self._watcher = watcher
-        self._spawner = spawner
-        self._link = link
-        self._session = session
-        self._on_started = on_started
+    watcher: Watcher
+    spawner: Spawner
+    link: AgentSocket
+    session: CoordinatorSession
+    on_started: Callable[[Slot, Program], None]
+    """Called whenever a process has taken a slot."""
+
+    def __post_init__(self) -> None:
         self._handlers: dict[int, Any] = {}  # the two tables of torch's agent; a new process enters both at once
         self._workers: list[Any] = []
         self._dead: list[Any] = []  # killed or replaced, and not yet waited for
@@ -46,9 +42,9 @@ class ProcessTable:
     def reset(self, handlers: dict[int, Any], workers: list[Any], programs: dict[int, Program]) -> None:
         """Take torch's tables for a new set of ranks, and close the slots of the previous set."""
         self._handlers, self._workers = handlers, workers
-        self._spawner.programs = programs
-        self._spawner.forget()
-        self._watcher.close()
+        self.spawner.programs = programs
+        self.spawner.forget()
+        self.watcher.close()
 
     def open_slots(self, incarnation: int) -> None:
         """Create a slot for each process that torch has started."""
@@ -56,13 +52,13 @@ class ProcessTable:
         for local_rank, handler in self._handlers.items():
             rank = int(self._workers[local_rank].global_rank)
             slot = Slot(local_rank, rank, Page.create(now_ns, 0), handler.proc, incarnation)
-            slot.open(self._watcher.clock_ns)
-            self._watcher.slots[local_rank] = slot
+            slot.open(self.watcher.clock_ns)
+            self.watcher.slots[local_rank] = slot
             self._report_start(slot, "standby" if isinstance(handler, RankHandler) else "fresh")
 
     def launch(self, slot: Slot) -> None:
         """Start the slot's next process. While its GPU or a fork is pending, the slot stays REPLACING: call again."""
-        started = self._spawner.launch(slot) if self.is_released(slot.local_rank) else None
+        started = self.spawner.launch(slot) if self.is_released(slot.local_rank) else None
         if started is None:
             return
         handler = started.handler
@@ -70,11 +66,11 @@ class ProcessTable:
             old, self._handlers[slot.local_rank] = self._handlers[slot.local_rank], handler
             self._workers[slot.local_rank].id = handler.proc.pid
             close_logs(old)
-        self._spawner.programs[slot.local_rank].keep_error_file(slot.incarnation)
+        self.spawner.programs[slot.local_rank].keep_error_file(slot.incarnation)
         self._dead.append(slot.proc)
-        slot.give_to(handler.proc, self._watcher.clock_ns)
+        slot.give_to(handler.proc, self.watcher.clock_ns)
         self._report_start(slot, started.source)
-        self._spawner.refill_after(slot)
+        self.spawner.refill_after(slot)
 
     def is_released(self, local_rank: int) -> bool:
         """Whether the last process of a slot has released its GPU, if it had one."""
@@ -83,15 +79,15 @@ class ProcessTable:
     def disconnect(self, slot: Slot) -> None:
         """Kill the slot's process and close its connection to the agent."""
         slot.kill()
-        self._link.drop(slot.local_rank)
+        self.link.drop(slot.local_rank)
         if (gpu := self._gpu_of(slot)) is not None:
-            shared = any(self._gpu_of(other) == gpu for other in self._watcher.running() if other is not slot)
+            shared = any(self._gpu_of(other) == gpu for other in self.watcher.running() if other is not slot)
             process = slot.proc
             self._reclaim.begin(slot.local_rank, lambda: process.poll() is not None, None if shared else gpu)
 
     def _gpu_of(self, slot: Slot) -> str | None:
         index = slot.gpu
-        return None if index is None else nvml_name(index, self._spawner.programs[slot.local_rank].environment)
+        return None if index is None else nvml_name(index, self.spawner.programs[slot.local_rank].environment)
 
     def terminate(self, slot: Slot) -> None:
         """Kill the slot's process if it is running, and wait for it later."""
@@ -115,12 +111,12 @@ class ProcessTable:
 
     def _report_start(self, slot: Slot, source: str) -> None:
         self._unix_sessions.add(slot.proc.pid)
-        self._session.send(RankStarted(slot.rank, slot.incarnation, slot.proc.pid, source, self._spawner.store))
-        self._on_started(slot, self._spawner.programs[slot.local_rank])
+        self.session.send(RankStarted(slot.rank, slot.incarnation, slot.proc.pid, source, self.spawner.store))
+        self.on_started(slot, self.spawner.programs[slot.local_rank])
 
     def _reap_orphans(self) -> None:
-        known = [slot.proc.pid for slot in self._watcher.slots.values()] + self.daemon_pids()
-        known += self._spawner.pids
+        known = [slot.proc.pid for slot in self.watcher.slots.values()] + self.daemon_pids()
+        known += self.spawner.pids
         known += [process.pid for process in self._dead]
         known += [handler.proc.pid for handler in self._handlers.values()]
         reap_orphans(known)

@@ -43,20 +43,17 @@ class Connection:
     buffer: bytearray = field(default_factory=bytearray)
 
 
+@dataclass(eq=False)
 class AgentSocket:
     """The server side of the socket. Methods are called by the loop thread unless they say otherwise."""
 
-    def __init__(
-        self,
-        loop: Loop,
-        *,
-        on_hello: Callable[[int, int, int], Welcome | None],
-        on_message: Callable[[int, dict[str, Any]], None],
-    ) -> None:
-        """`on_hello(rank, incarnation, pid)` returns None to refuse. `on_message` gets the local rank and a message."""
-        self._loop = loop
-        self._on_hello = on_hello
-        self._on_message = on_message
+    loop: Loop
+    on_hello: Callable[[int, int, int], Welcome | None]
+    """Gets the rank, incarnation and pid, and returns None to refuse."""
+    on_message: Callable[[int, dict[str, Any]], None]
+    """Gets the local rank and a message."""
+
+    def __post_init__(self) -> None:
         self._connections: set[Connection] = set()
         self._listener: socket.socket | None = None
 
@@ -66,7 +63,7 @@ class AgentSocket:
         listener.bind("\0" + name)
         listener.listen(128)
         listener.setblocking(False)
-        self._loop.watch(listener.fileno(), partial(self._accept, listener))
+        self.loop.watch(listener.fileno(), partial(self._accept, listener))
 
     def push(self, message: dict[str, Any]) -> None:
         """Send a message to every rank whose hello was accepted."""
@@ -109,7 +106,7 @@ class AgentSocket:
             accepted.setblocking(False)
             connection = Connection(accepted)
             self._connections.add(connection)
-            self._loop.watch(accepted.fileno(), partial(self._read, connection))
+            self.loop.watch(accepted.fileno(), partial(self._read, connection))
 
     def _read(self, connection: Connection) -> None:
         try:
@@ -136,9 +133,9 @@ class AgentSocket:
         hello = message.get("hello")
         if hello is None:
             if connection.local_rank >= 0:
-                self._on_message(connection.local_rank, message)
+                self.on_message(connection.local_rank, message)
             return
-        welcome = self._on_hello(int(hello["rank"]), int(hello["incarnation"]), int(hello["pid"]))
+        welcome = self.on_hello(int(hello["rank"]), int(hello["incarnation"]), int(hello["pid"]))
         if welcome is None:
             self._drop(connection)
             return
@@ -153,5 +150,5 @@ class AgentSocket:
     def _drop(self, connection: Connection) -> None:
         if connection in self._connections:
             self._connections.discard(connection)
-            self._loop.unwatch(connection.socket.fileno())
+            self.loop.unwatch(connection.socket.fileno())
             connection.socket.close()

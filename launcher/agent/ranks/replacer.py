@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from holdfast.proto.errors import DeviceFault, JobFailed
@@ -25,7 +25,7 @@ from ..control.client import CoordinatorSession
 from .device_blame import Failure, Remedy, after_check, choose_place, has_other_place, signature, suspect_device
 from .devices import DeviceChecks, HostDevices
 from .exit_reason import OUT_OF_MEMORY, OomKills, Raised
-from .failure_detector import Death, Health, Milestone, Refuse, ScriptPosition, Verdict, decide_replacement, ends_early
+from .failure_detector import Death, Health, Milestone, ScriptPosition, Verdict, ends_early, why_not_replace
 from .job_status import JobStatus
 from .process_table import ProcessTable
 from .spawner import Program, Spawner
@@ -38,38 +38,29 @@ EARLY_EXIT: Final = "exit 0"
 """The reason for the loss of a replacement that exited before it had resumed training."""
 
 
+@dataclass(eq=False)
 class Replacer:
     """Owns the restart budget and the history of failures. It runs in the loop thread."""
 
-    def __init__(
-        self,
-        options: JobOptions,
-        session: CoordinatorSession,
-        *,
-        watcher: Watcher,
-        spawner: Spawner,
-        processes: ProcessTable,
-        status: JobStatus,
-        held: Callable[[], tuple[HeldBefore, ...]],
-        devices: HostDevices,
-    ) -> None:
-        """`held` returns the snapshots that this host's snapshot manager holds."""
-        self._session = session
-        self._watcher = watcher
-        self._spawner = spawner
-        self._processes = processes
-        self._status = status
-        self._held = held
-        self._budget = options.budget
-        self._may_shrink = options.min_ranks > 0
+    options: JobOptions
+    session: CoordinatorSession
+    watcher: Watcher
+    spawner: Spawner
+    processes: ProcessTable
+    status: JobStatus
+    held: Callable[[], tuple[HeldBefore, ...]]
+    """Returns the snapshots that this host's snapshot manager holds."""
+    devices: HostDevices
+
+    def __post_init__(self) -> None:
+        self._may_shrink = self.options.min_ranks > 0
         self._used = 0
         self._trainer = 1
         self._furthest: ScriptPosition = (1, Milestone.NONE)  # of this host's processes so far
         self._rejoining: dict[int, int] = {}  # local rank -> the incarnation that another rank's loss has interrupted
         self._raised = Raised()
         self._oom = OomKills()
-        self._devices = devices
-        self._checks = DeviceChecks(options, devices, processes.is_released)
+        self._checks = DeviceChecks(self.options, self.devices, self.processes.is_released)
         self._listed: tuple[BadDevice, ...] | None = None  # the bad devices that the files were last updated for
         self.best_step = -1
         """The newest step that a local rank had reached when one of them last exited, or -1."""
@@ -80,11 +71,11 @@ class Replacer:
     @property
     def can_recover(self) -> bool:
         """Whether the options let the job survive the loss of a rank."""
-        return bool(self._budget) or self._may_shrink
+        return bool(self.options.budget) or self._may_shrink
 
     def on_exception(self, slot: Slot, message: Mapping[str, Any]) -> None:
         """Record the exception with which a rank is about to exit."""
-        log = self._spawner.programs[slot.local_rank].stderr
+        log = self.spawner.programs[slot.local_rank].stderr
         tried = self._is_being_tried(str(message["where"]))
         self._raised.record(slot.rank, message, log, step=slot.live_step, shown_elsewhere=tried)
 
@@ -107,7 +98,7 @@ class Replacer:
         if number <= self._trainer:
             return False
         self._trainer, self.best_step = number, -1
-        for slot in self._watcher.slots.values():
+        for slot in self.watcher.slots.values():
             slot.deaths.clear()
         return True
 
@@ -117,18 +108,18 @@ class Replacer:
         """Handle a process that is dead, dying or about to be killed. The coordinator is notified first."""
         self._note_positions()
         # Under --keep-ranks, the coordinator restarts all ranks if a setup that runs alone exits.
-        replaces = slot.repeats and self._spawner.alone != "1"
+        replaces = slot.repeats and self.spawner.alone != "1"
         if verdict.health is Health.FINISHED and replaces and ends_early(slot.position, self._furthest):
             verdict = Verdict(Health.EXITED, EARLY_EXIT)
         verdict = self._report_exit(slot, verdict, now_ns)
-        slots = self._watcher.slots.values()
+        slots = self.watcher.slots.values()
         self.best_step = max([self.best_step, *(other.live_step for other in slots if other.trainer == self._trainer)])
         if verdict.health is Health.FINISHED:
             slot.state = SlotState.FINISHED
             slot.close()
             return
-        self._processes.disconnect(slot)
-        in_setup = self._spawner.setup_failure(slot)
+        self.processes.disconnect(slot)
+        in_setup = self.spawner.setup_failure(slot)
         raised = self._raised.take(slot.rank) or (in_setup.partition(": ")[0] if verdict.reason == "exit 1" else "")
         if slot.page.lease.get(Word.DEVICE_BROKEN):
             self._checks.injected.add(slot.local_rank)
@@ -145,15 +136,14 @@ class Replacer:
             slot.state = SlotState.LOST  # a consequence of the other rank's loss, which has been counted
             return
         slot.deaths.append(Death(self.best_step, verdict.reason, slot.injected, raised))
-        decision = decide_replacement(slot.rank, slot.deaths, self._used, self._budget)
-        refusal = decision.reason if isinstance(decision, Refuse) else ""
+        refusal = why_not_replace(slot.rank, slot.deaths, self._used, self.options.budget)
         refusal = refusal and refusal + self._circumstances(slot, in_setup)
         if verdict.reason == EARLY_EXIT:
             early = f"rank {slot.rank} exited with code 0 before it resumed training, so the job is unfinished"
             self._give_up(slot, early + self._circumstances(slot, in_setup), raised=True)
             return
         if (failure := self._suspect_device(slot, device_error, refusal)) is not None:
-            self._checks.begin(slot, self._spawner.programs[slot.local_rank], failure, gpu_job=self._is_gpu_job())
+            self._checks.begin(slot, self.spawner.programs[slot.local_rank], failure, gpu_job=self._is_gpu_job())
         elif refusal:
             self._give_up(slot, refusal, raised=bool(raised))
             return
@@ -166,19 +156,19 @@ class Replacer:
 
     def retry_pending(self) -> None:
         """Give each waiting slot its fork if that is ready, or a fresh process if the fork has taken too long."""
-        for slot in self._watcher.slots.values():
+        for slot in self.watcher.slots.values():
             if slot.state is SlotState.REPLACING:
                 self._replace(slot)
 
     def _note_positions(self) -> None:
         """Call before processes are replaced."""
-        self._furthest = max([self._furthest, *(slot.position for slot in self._watcher.slots.values())])
+        self._furthest = max([self._furthest, *(slot.position for slot in self.watcher.slots.values())])
 
     def _circumstances(self, lost: Slot, in_setup: str) -> str:
         """What else the user must know about a rank that is given up. `in_setup` says where its setup ended."""
         if in_setup or (lost.repeats and lost.position[1] < Milestone.RESTORED <= self._furthest[1]):
             return f"; the script's setup failed when repeated{in_setup and ': '}{in_setup} (see {REPEATED_SETUP})"
-        left = [slot for slot in self._watcher.slots.values() if slot.state is SlotState.FINISHED and not slot.done]
+        left = [slot for slot in self.watcher.slots.values() if slot.state is SlotState.FINISHED and not slot.done]
         return "".join(f"; before that, {left_early(slot.rank, max(0, slot.live_step))}" for slot in left[:1])
 
     def _report_exit(self, slot: Slot, verdict: Verdict, now_ns: int) -> Verdict:
@@ -188,7 +178,7 @@ class Replacer:
         exited = exit_of(slot, verdict, now_ns)
         if verdict.proof:
             job_log.warning(describe_end(verdict, exited))
-        self._session.send(exited)
+        self.session.send(exited)
         return verdict
 
     def _give_up(self, slot: Slot, reason: str, *, raised: bool) -> None:
@@ -197,22 +187,22 @@ class Replacer:
             job_log.warning(reason)
             self._retire(slot)
             slot.broken = True
-            self._session.send(AgentFailed(reason, rank=slot.rank, held=self._held()))
+            self.session.send(AgentFailed(reason, rank=slot.rank, held=self.held()))
             return
-        self._status.give_up(slot)
-        self._session.send(AgentFailed(reason))
+        self.status.give_up(slot)
+        self.session.send(AgentFailed(reason))
         # torch does not know an adopted rank, and has nothing to add to an exception that was already printed.
-        if slot.adopted or (raised and not self._status.decided_by_coordinator):
-            self._status.fail(JobFailed(reason))
+        if slot.adopted or (raised and not self.status.decided_by_coordinator):
+            self.status.fail(JobFailed(reason))
         else:
             job_log.warning(reason)
 
     def _replace(self, slot: Slot) -> None:
         if slot.local_rank in self._checks:
             return
-        if self.policy.coordinated and slot.proc.poll() is None and not self._spawner.has_warm_standby(slot):
+        if self.policy.coordinated and slot.proc.poll() is None and not self.spawner.has_warm_standby(slot):
             return  # the old process holds host and device memory until it has exited
-        self._processes.launch(slot)
+        self.processes.launch(slot)
 
     # ---- bad devices ----------------------------------------------------------------------------------
 
@@ -221,8 +211,8 @@ class Replacer:
 
         By then it is known whether all ranks must restart together.
         """
-        excluded = {bad.place for bad in self._session.me.bad_devices if not bad.suspected}
-        slots = [slot for slot in self._watcher.running() if slot.local_rank in excluded] if excluded else []
+        excluded = {bad.place for bad in self.session.me.bad_devices if not bad.suspected}
+        slots = [slot for slot in self.watcher.running() if slot.local_rank in excluded] if excluded else []
         verdict = Verdict(Health.EXITED, "its device is excluded")
         return {slot: verdict for slot in slots if slot.page.lease.get(Word.DEVICE)}
 
@@ -243,17 +233,17 @@ class Replacer:
 
     def _known_bad(self, slot: Slot, verdict: Verdict) -> BadDevice | None:
         """The device of a lost rank, if it is known to be bad without a check."""
-        for bad in self._session.me.bad_devices:
+        for bad in self.session.me.bad_devices:
             if bad.place == slot.local_rank and not bad.suspected:
                 return replace(bad, rank=slot.rank)
         if not self._may_shrink or verdict.reason != DEVICE_GONE:
             return None
-        program = self._spawner.programs[slot.local_rank]
+        program = self.spawner.programs[slot.local_rank]
         device, _ = self._checks.identify(slot, program, gpu_job=self._is_gpu_job())
         return BadDevice(device, slot.local_rank, slot.rank, f"rank {slot.rank} reported that its device is gone")
 
     def _suspect_device(self, slot: Slot, device_error: bool, refusal: str) -> Failure | None:
-        if self._used >= self._budget and not self._may_shrink:
+        if self._used >= self.options.budget and not self._may_shrink:
             return None  # a move would be one more replacement
         death = slot.deaths[-1]
         blames = death.raised.startswith(DeviceFault.__name__) or death.reason == DEVICE_GONE
@@ -262,34 +252,34 @@ class Replacer:
 
     def _may_move(self, bad: BadDevice, error: str) -> bool:
         """Whether the leader has a place for the rank, or would end the job because the error has followed it."""
-        cluster = self._session.cluster
+        cluster = self.session.cluster
         followed = contradicted_by(error, bad.step, self._bad_devices())
         return (
             self._may_shrink
             or bool(followed)
-            or has_other_place(cluster.hosts, cluster.holders, self._session.index, bad)
+            or has_other_place(cluster.hosts, cluster.holders, self.session.index, bad)
         )
 
     def _move(self, slot: Slot, bad: BadDevice) -> None:
-        self._devices.record(bad)
+        self.devices.record(bad)
         self._retire(slot)
         slot.broken = True
-        self._session.send(AgentFailed(bad.reason, rank=slot.rank, held=self._held(), device=bad))
+        self.session.send(AgentFailed(bad.reason, rank=slot.rank, held=self.held(), device=bad))
 
     def _bad_devices(self) -> list[BadDevice]:
-        return [bad for host in self._session.hosts if not host.lost for bad in host.bad_devices]
+        return [bad for host in self.session.cluster.hosts if not host.lost for bad in host.bad_devices]
 
     def _is_being_tried(self, error: str) -> bool:
         return any(bad.suspected and bad.error == error for bad in self._bad_devices())
 
     def _is_gpu_job(self) -> bool:
         """For a process that died before it chose a device."""
-        devices = {host.device for host in (self._session.me, *self._session.hosts)}
+        devices = {host.device for host in (self.session.me, *self.session.cluster.hosts)}
         return "gpu" in devices or "cpu" not in devices
 
     def _record_devices(self) -> None:
-        if (listed := self._session.me.bad_devices) is not self._listed:
-            self._devices.follow(self._listed or (), listed)
+        if (listed := self.session.me.bad_devices) is not self._listed:
+            self.devices.follow(self._listed or (), listed)
             self._listed = listed
 
     # ---- orders of the coordinator --------------------------------------------------------------------
@@ -298,17 +288,17 @@ class Replacer:
         """Start a process for a rank of a lost host, or for any rank when all ranks restart."""
         rank, incarnation = order.rank, order.incarnation
         template = self._find_template()
-        slots = list(self._watcher.slots.values())
+        slots = list(self.watcher.slots.values())
         known = next((slot for slot in slots if slot.rank == rank and slot.state is not SlotState.RETIRED), None)
         if template is None or (known is not None and known.incarnation >= incarnation):
             return
-        if self._status.error is not None or any(slot.state is SlotState.REFUSED for slot in slots):
+        if self.status.error is not None or any(slot.state is SlotState.REFUSED for slot in slots):
             return  # the job is ending, but a restart was already under way
         self._note_positions()
         if order.policy.coordinated:
             self.policy = RestartPolicy.RESTART_ALL
             self._cancel_starts_before(incarnation)
-            self._spawner.meet(order.store or self._spawner.open_store(self._session.own_address), order)
+            self.spawner.meet(order.store or self.spawner.open_store(self.session.me.address), order)
             if known is not None:
                 self._rejoining[known.local_rank] = incarnation if order.policy is RestartPolicy.KEEP_HEALTHY else -1
                 self._restart(known, incarnation)
@@ -317,51 +307,51 @@ class Replacer:
         self._checks.cancel(local_rank)
         fired = max((s.page.lease.get(Word.FIRED_MASK) for s in slots if s.rank == rank), default=0)
         slot = Slot.vacant(local_rank, rank, incarnation - 1, time.monotonic_ns(), fired | order.fired)
-        self._spawner.programs[local_rank] = template.for_adopted(rank, local_rank)
-        self._watcher.slots[local_rank] = slot
+        self.spawner.programs[local_rank] = template.for_adopted(rank, local_rank)
+        self.watcher.slots[local_rank] = slot
         job_log.info(f"rank {rank} was reassigned to this host")
         self._replace(slot)
 
     def retire(self, order: Retire) -> None:
         """Kill a rank that the job no longer runs on this host."""
-        for slot in [slot for slot in self._watcher.slots.values() if slot.rank == order.rank]:
+        for slot in [slot for slot in self.watcher.slots.values() if slot.rank == order.rank]:
             if slot.incarnation <= order.incarnation and slot.state is not SlotState.RETIRED:
                 self._retire(slot)
         if self.policy.coordinated:
-            self._session.send(Retired(self._held()))
+            self.session.send(Retired(self.held()))
 
     def become_spare(self) -> None:
         """Kill all local ranks and close their slots, but remember how to start a rank."""
-        for slot in self._watcher.slots.values():
-            self._processes.terminate(slot)
+        for slot in self.watcher.slots.values():
+            self.processes.terminate(slot)
         self.template = self._find_template()
         self._checks.close()
-        self._watcher.close()
-        self._spawner.forget()
+        self.watcher.close()
+        self.spawner.forget()
 
     def _cancel_starts_before(self, incarnation: int) -> None:
         """A process of an earlier restart must not start now: it would leave its address in this restart's store."""
-        for slot in self._watcher.slots.values():
+        for slot in self.watcher.slots.values():
             if slot.state is SlotState.REPLACING and slot.incarnation + 1 < incarnation:
                 slot.state = SlotState.LOST
 
     def _free_place(self, rank: int) -> int:
-        me, slots = self._session.me, self._watcher.slots
+        me, slots = self.session.me, self.watcher.slots
         left = {place: slot.rank for place, slot in slots.items() if slot.state is SlotState.RETIRED}
         bad = {*(one.place for one in me.bad_devices), *(place for place in left if slots[place].broken)}
         return choose_place(rank, me.all_places, slots.keys() - left.keys(), left, bad)
 
     def _find_template(self) -> Program | None:
-        return self.template or next(iter(self._spawner.programs.values()), None)
+        return self.template or next(iter(self.spawner.programs.values()), None)
 
     def _retire(self, slot: Slot) -> None:
         self._checks.cancel(slot.local_rank)
-        self._processes.terminate(slot)
+        self.processes.terminate(slot)
         slot.close()
-        slot.state, self._status.decided_by_coordinator = SlotState.RETIRED, True
+        slot.state, self.status.decided_by_coordinator = SlotState.RETIRED, True
 
     def _restart(self, slot: Slot, incarnation: int) -> None:
         """Kill the slot's process, if it has one, and start the next once it has exited."""
-        self._processes.terminate(slot)
+        self.processes.terminate(slot)
         slot.state, slot.incarnation = SlotState.REPLACING, incarnation - 1
         self._replace(slot)

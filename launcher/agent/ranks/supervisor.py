@@ -79,7 +79,7 @@ class Supervisor:
         """Whether every rank that torch has started has a slot."""
         self.on_topology: Callable[[Topology], None] = lambda topology: None
         self.on_process: Callable[[Slot, Program], None] = lambda slot, program: None  # a process has taken a slot
-        self.on_trainer: list[Callable[[int], None]] = []  # the script has reached its next Trainer
+        self.on_trainer: Callable[[int], None] = lambda trainer: None  # the script has reached its next Trainer
         self.on_checkpoints: Callable[[str, int | None, str], None] = lambda *request: None  # requested by the script
         self.held: Callable[[], tuple[HeldBefore, ...]] = tuple  # the snapshots in this host's snapshot manager
         self.watcher = Watcher(options.limits)
@@ -269,8 +269,7 @@ class Supervisor:
         if "trainer" in message:
             slot.done, slot.looping, slot.trainer = False, False, int(message["trainer"])
             if self._replacer.advance_trainer(slot.trainer):
-                for follow in self.on_trainer:
-                    follow(slot.trainer)
+                self.on_trainer(slot.trainer)
 
     # ---- orders of the coordinator --------------------------------------------------------------------
 

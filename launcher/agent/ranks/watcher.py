@@ -15,7 +15,6 @@ import mmap
 import os
 import signal
 import subprocess
-import threading
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -462,9 +461,9 @@ class Watcher:
             lives = slot.state is SlotState.RUNNING and slot.proc.poll() is None
             return Standing.of(slot.page.lease) if lives else LOST
 
-        pause, deadline = threading.Event(), time.monotonic() + patience_s
+        deadline = time.monotonic() + patience_s
         while not settled([standing(slot) for slot in slots], others=others) and time.monotonic() < deadline:
-            pause.wait(SETTLE_POLL_S)
+            time.sleep(SETTLE_POLL_S)
         for slot in slots if number is not signal.SIGINT else ():
             if slot.page.lease.get(Word.OWN_END) >> (number - 1) & 1:
                 # The script's handler may only set a flag, so its loop must run on to see it.

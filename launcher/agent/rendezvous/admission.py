@@ -103,10 +103,8 @@ class Admission:
             problem = f"this job's hosts are not known to share a secret, so anyone who can connect to {self._place}"
             advice = f"{_GIVE}, and pass --require-auth to make this an error"
         else:
-            problem, advice = (
-                f"{self.secret.exposure}, and anyone with that secret",
-                "make the file private (chmod 600)",
-            )
+            problem = f"{self.secret.exposure}, and anyone with that secret"
+            advice = "make the file private (chmod 600)"
         if (self._terms.is_open or self.secret.exposure) and not self._warned:
             self._warned = True
             job_log.warning(f"warning: {problem} can join the job and read its state; {advice}")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import threading
 import time
 from pathlib import Path
 from typing import Final
@@ -36,7 +35,7 @@ def create_from(aside: Path, path: Path) -> bool:
 
 def await_content(path: Path) -> None:
     """Wait briefly while `path` is an empty file."""
-    deadline_s, pause = time.monotonic() + FILL_S, threading.Event()
+    deadline_s = time.monotonic() + FILL_S
     with contextlib.suppress(OSError):  # the caller's read reports it
         while not path.stat().st_size and time.monotonic() < deadline_s:
-            pause.wait(_POLL_S)
+            time.sleep(_POLL_S)

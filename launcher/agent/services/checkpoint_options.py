@@ -10,7 +10,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import hmac
-import threading
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -227,16 +226,14 @@ def refusal(folder: Place | None, job: str, token: str, bootstrap: Bootstrap | N
 
 
 def _sees(folder: Place, job: str, token: str) -> bool:
-    deadline, turn = time.monotonic() + SEEN_S, threading.Event()
+    deadline = time.monotonic() + SEEN_S
     while True:
-        try:
+        with contextlib.suppress(OSError):
             if hmac.compare_digest(_proof_path(folder, job).read_bytes(), _proof(job, token)):
                 return True
-        except OSError:
-            pass
         if time.monotonic() > deadline:
             return False
-        turn.wait(_POLL_S)
+        time.sleep(_POLL_S)
 
 
 def _proof_path(folder: Place, job: str) -> Place:

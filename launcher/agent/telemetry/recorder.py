@@ -29,7 +29,7 @@ from ...observe.model import HostState, RankState
 from ...observe.records import RunRecords, replacing
 from ...observe.replay_record import COMMAND, RecordedCommand, numerics_name
 from ...observe.summary import counted, number, summarize
-from ..forkserver.import_env import source_of_module
+from ..forkserver.import_env import source_of
 from ..ranks.spawner import Program
 from ..ranks.watcher import Slot, SlotState
 
@@ -173,7 +173,7 @@ class Recorder:
         texts = {numerics_name(trainer): numerics}
         if source.program.python is not None:
             argv, is_module = source.program.python
-            script = source_of_module(argv[0]) if is_module else Path(argv[0])
+            script = source_of(argv[0], is_module=is_module)
             texts[COMMAND] = RecordedCommand.of(argv, is_module, script, source.program.environment).encode()
         self._folder.mkdir(exist_ok=True)
         for name, text in texts.items():

@@ -17,6 +17,7 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping
 
 from ...messages import SILENT_NS, Host
@@ -60,10 +61,7 @@ def assign(
     returned) is preferred, then any host with room, and then, with `spread`, the host with the least load for its
     capacity. `device` is what the job trains on, as in `Host.device`.
     """
-    load = {index: 0 for index in hosts}
-    for host in holders.values():
-        if host in load:
-            load[host] += 1
+    load = Counter(holders.values())
     placed: dict[int, int] = {}
     for rank in sorted(lost):
         room = {index: host.places - load[index] for index, host in hosts.items()}

@@ -21,7 +21,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -172,7 +172,7 @@ class Election:
         if not cluster.members:
             return Try()  # before the first generation only the first coordinator may decide
         if not self._may(cluster, asking):
-            known = self._known(cluster, asking)
+            known = self._dead(cluster).union(*_numbers(cluster, asking))
             return Try(tuple(host for host in cluster.hosts if host.index not in known))
         highest = max(cluster.term, *(one.promised for one in asking))
         if self.term is None or highest > self.term:
@@ -181,23 +181,18 @@ class Election:
             return Elected(self.term, cluster)
         return Ask(self.term, tuple(i for i, one in enumerate(asking) if one.asked < self.term))
 
-    def _may(self, cluster: ClusterState, asking: Iterable[Asking]) -> bool:
+    def _may(self, cluster: ClusterState, asking: Sequence[Asking]) -> bool:
         here, former = _numbers(cluster, asking)
         dead = self._dead(cluster) - here - former
         return all(may_elect(voters, here, former, dead) for voters in configurations(cluster))
-
-    def _known(self, cluster: ClusterState, asking: Iterable[Asking]) -> set[int]:
-        here, former = _numbers(cluster, asking)
-        return here | former | self._dead(cluster)
 
     def _dead(self, cluster: ClusterState) -> set[int]:
         ports = {host.liveness_port for host in cluster.hosts if host.proven or host.index in self.dead} - {""}
         return self.dead | {host.index for host in cluster.hosts if host.proven or host.liveness_port in ports}
 
 
-def _numbers(cluster: ClusterState, asking: Iterable[Asking]) -> tuple[set[int], set[int]]:
+def _numbers(cluster: ClusterState, asking: Sequence[Asking]) -> tuple[set[int], set[int]]:
     """The current and the former host numbers of these agents, as far as the cluster state lists them."""
-    asking = list(asking)
     now = {(one.host.index, one.host.liveness_port) for one in asking}
     ports = {one.host.liveness_port for one in asking} - {""}
     here = {host.index for host in cluster.hosts if (host.index, host.liveness_port) in now}

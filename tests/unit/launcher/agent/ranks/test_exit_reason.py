@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from holdfast.launcher.agent.ranks.exit_reason import OomKills, Raised
-from holdfast.launcher.agent.ranks.failure_detector import Death, Refuse, Replace, decide_replacement
+from holdfast.launcher.agent.ranks.failure_detector import Death, why_not_replace
 from holdfast.runtime.rank.excepthook import describe_error
 from holdfast.runtime.trainer.config import TrainerConfig
 
@@ -101,14 +101,14 @@ def test_a_repeated_error_ends_the_job_unless_a_step_was_committed() -> None:
     def died(step: int, where: str = "ValueError at a.py:3", injected: bool = False) -> Death:
         return Death(step, "exit 1", injected, where)
 
-    assert decide_replacement(2, [died(7)], used=0, budget=10) == Replace()
-    assert decide_replacement(2, [died(7), died(7)], used=1, budget=10) == Refuse(
+    assert why_not_replace(2, [died(7)], used=0, budget=10) == ""
+    assert why_not_replace(2, [died(7), died(7)], used=1, budget=10) == (
         "rank 2 raised the same error again after step 7: ValueError at a.py:3"
     )
-    assert decide_replacement(2, [died(7), died(8)], used=1, budget=10) == Replace()
-    assert decide_replacement(2, [died(7), died(7, "OSError at a.py:9")], used=1, budget=10) == Replace()
-    assert decide_replacement(2, [died(7, injected=True), died(7)], used=1, budget=10) == Replace()
-    assert decide_replacement(2, [died(7, ""), died(7, "")], used=1, budget=10) == Replace()
+    assert why_not_replace(2, [died(7), died(8)], used=1, budget=10) == ""
+    assert why_not_replace(2, [died(7), died(7, "OSError at a.py:9")], used=1, budget=10) == ""
+    assert why_not_replace(2, [died(7, injected=True), died(7)], used=1, budget=10) == ""
+    assert why_not_replace(2, [died(7, ""), died(7, "")], used=1, budget=10) == ""
 
 
 @pytest.mark.parametrize(

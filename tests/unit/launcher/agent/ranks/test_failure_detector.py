@@ -1,4 +1,4 @@
-"""Every rule of judge() and decide_replacement(), with values that a reader can check by eye."""
+"""Every rule of judge() and why_not_replace(), with values that a reader can check by eye."""
 
 from __future__ import annotations
 
@@ -12,13 +12,11 @@ from holdfast.launcher.agent.ranks.failure_detector import (
     ALIVE,
     Death,
     Health,
-    Refuse,
-    Replace,
     Sample,
     Verdict,
-    decide_replacement,
     describe_status,
     judge,
+    why_not_replace,
 )
 from holdfast.launcher.options import Limits
 from holdfast.launcher.processes import parse_stat
@@ -128,45 +126,45 @@ def deaths(*steps: int, reason: str = "exit 1", injected: bool = False) -> list[
 
 
 def test_a_rank_is_replaced_while_there_is_a_budget() -> None:
-    assert decide_replacement(2, deaths(7), used=9, budget=10) == Replace()
-    assert decide_replacement(2, deaths(7, reason="SIGKILL"), used=10, budget=10) == Refuse(
+    assert why_not_replace(2, deaths(7), used=9, budget=10) == ""
+    assert why_not_replace(2, deaths(7, reason="SIGKILL"), used=10, budget=10) == (
         "rank 2 lost (SIGKILL): all 10 replacements are used up"
     )
-    assert decide_replacement(2, deaths(7), used=0, budget=0) == Refuse(
+    assert why_not_replace(2, deaths(7), used=0, budget=0) == (
         "rank 2 lost (exit 1): --max-restarts 0 allows no replacement"
     )
 
 
 def test_three_deaths_without_a_new_step_are_a_bug_of_the_program() -> None:
-    assert decide_replacement(2, deaths(7, 7), used=2, budget=10) == Replace()
-    assert decide_replacement(2, deaths(7, 7, 7), used=3, budget=10) == Refuse(
+    assert why_not_replace(2, deaths(7, 7), used=2, budget=10) == ""
+    assert why_not_replace(2, deaths(7, 7, 7), used=3, budget=10) == (
         "rank 2 died 3 times after step 7 with no step committed in between (exit 1, exit 1, exit 1)"
     )
-    refused = decide_replacement(2, deaths(-1, -1, -1), used=3, budget=10)
-    assert isinstance(refused, Refuse)
-    assert "before the first step" in refused.reason
+    refused = why_not_replace(2, deaths(-1, -1, -1), used=3, budget=10)
+    assert refused != ""
+    assert "before the first step" in refused
 
 
 def test_deaths_by_external_signals_have_a_higher_limit() -> None:
     kills = deaths(7, 7, 7, 7, reason="SIGKILL")
-    assert decide_replacement(2, kills, used=4, budget=99) == Replace()
-    assert decide_replacement(2, [*kills, *deaths(7, 7)], used=6, budget=99) == Replace()
-    assert isinstance(decide_replacement(2, [*kills, *deaths(7, 7, 7)], used=7, budget=99), Refuse)
-    assert decide_replacement(2, deaths(*[7] * 9, reason="SIGKILL"), used=9, budget=99) == Replace()
-    assert isinstance(decide_replacement(2, deaths(*[7] * 10, reason="SIGKILL"), used=10, budget=99), Refuse)
+    assert why_not_replace(2, kills, used=4, budget=99) == ""
+    assert why_not_replace(2, [*kills, *deaths(7, 7)], used=6, budget=99) == ""
+    assert why_not_replace(2, [*kills, *deaths(7, 7, 7)], used=7, budget=99) != ""
+    assert why_not_replace(2, deaths(*[7] * 9, reason="SIGKILL"), used=9, budget=99) == ""
+    assert why_not_replace(2, deaths(*[7] * 10, reason="SIGKILL"), used=10, budget=99) != ""
 
 
 def test_a_step_committed_in_between_starts_the_count_again() -> None:
-    assert decide_replacement(2, deaths(7, 7, 8), used=3, budget=10) == Replace()
-    assert decide_replacement(2, deaths(7, 7, 8, 8), used=4, budget=10) == Replace()
-    assert isinstance(decide_replacement(2, deaths(7, 7, 8, 8, 8), used=5, budget=10), Refuse)
+    assert why_not_replace(2, deaths(7, 7, 8), used=3, budget=10) == ""
+    assert why_not_replace(2, deaths(7, 7, 8, 8), used=4, budget=10) == ""
+    assert why_not_replace(2, deaths(7, 7, 8, 8, 8), used=5, budget=10) != ""
 
 
 def test_injected_deaths_say_nothing_about_the_program() -> None:
-    assert decide_replacement(2, deaths(7, 7, 7, 7, injected=True), used=4, budget=10) == Replace()
+    assert why_not_replace(2, deaths(7, 7, 7, 7, injected=True), used=4, budget=10) == ""
     mixed = [*deaths(7, 7), *deaths(7, injected=True)]
-    assert decide_replacement(2, mixed, used=3, budget=10) == Replace()
-    assert isinstance(decide_replacement(2, [*mixed, *deaths(7)], used=4, budget=10), Refuse)
+    assert why_not_replace(2, mixed, used=3, budget=10) == ""
+    assert why_not_replace(2, [*mixed, *deaths(7)], used=4, budget=10) != ""
 
 
 def test_wait_statuses_are_described_in_words() -> None:
