@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import argparse
 import math
-import os
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from . import limits
 from .limits import InputError, excerpt
@@ -35,7 +34,11 @@ _SECONDS: Final = {
 }
 
 
-def parse_path(given: str | os.PathLike[str], what: str = "") -> Path:
+class _PathLike(Protocol):
+    def __fspath__(self) -> str: ...
+
+
+def parse_path(given: str | _PathLike, what: str = "") -> Path:
     """Return the local path that a user means. Parsing the result again gives the same path.
 
     A leading `~` or `~user` is expanded, because shells do not expand it in `--option=~/x`, in quotes or in Python.
@@ -55,16 +58,23 @@ def parse_path(given: str | os.PathLike[str], what: str = "") -> Path:
     if "\0" in text or len(text.encode(errors="replace")) > limits.PATH_BYTES:
         raise InputError(f"{prefix}{excerpt(text)} is not a path: at most {limits.PATH_BYTES} bytes, and no NUL")
     path = Path(text)
-    if _URL.match(text.lstrip()) or (_COLLAPSED_URL.match(text) and not os.path.exists(path)):
+    if _URL.match(text.lstrip()) or (_COLLAPSED_URL.match(text) and not _exists(path)):
         shown = _URL_SECRETS.sub("", text)
         advice = "remove file://" if text.lower().startswith("file:") else "mount the storage, or copy the files"
         raise InputError(f"{prefix}{excerpt(shown, 200)} is a URL, but a local path is needed; {advice}")
     if not text.startswith("~"):
         return path.absolute() if str(path).startswith("~") else path  # pathlib drops the "./" of "./~"
     try:
-        return path.absolute() if os.path.exists(path) else path.expanduser()
+        return path.absolute() if _exists(path) else path.expanduser()
     except RuntimeError:  # no such user: a shell leaves the word alone too
         return path
+
+
+def _exists(path: Path) -> bool:
+    try:
+        return path.exists()
+    except (OSError, ValueError):
+        return False
 
 
 def parse_number(text: str) -> float:
