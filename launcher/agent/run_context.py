@@ -129,7 +129,6 @@ class RunFolder:
 
     def __init__(self, arguments: argparse.Namespace, job: str) -> None:
         self._made: list[Path] = []
-        self._private: Path | None = None
         self.events: Path | None = None
         try:
             if arguments.events not in ("", None, "none"):
@@ -138,7 +137,8 @@ class RunFolder:
             if arguments.log_dir:
                 self.folder = self._make(Path(arguments.log_dir).absolute())
             elif arguments.events == "none":
-                self.folder = self._private = Path(tempfile.mkdtemp(prefix="holdfast-logs-"))
+                self.folder = Path(tempfile.mkdtemp(prefix="holdfast-logs-"))
+                self._made.append(self.folder)
             else:
                 self.folder = self._default(job)
         except OSError as error:
@@ -170,8 +170,7 @@ class RunFolder:
 
         Parents such as holdfast-runs are not searched, because they hold the folders of other jobs that may be running.
         """
-        made = self._private is not None or self.folder in self._made
-        below = [Path(path) for path, _, _ in os.walk(self.folder, topdown=False)] if made else []
+        below = [Path(path) for path, _, _ in os.walk(self.folder, topdown=False)] if self.folder in self._made else []
         for path in (*below, *self._made):
             with contextlib.suppress(OSError):
                 path.rmdir()

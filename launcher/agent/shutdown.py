@@ -106,7 +106,7 @@ class HostShutdown:
         parts = self._parts
         daemons, session, supervisor = parts.daemons, parts.session, parts.supervisor
         idle = self._site.index < 0 and supervisor is not None and not supervisor.has_ranks
-        finished = supervisor is None or supervisor.finished
+        finished = supervisor is None or supervisor.status.finished
         with contextlib.ExitStack() as stack:
             # The callbacks run in reverse order, and each runs even if an earlier one raised.
             stack.callback(self._close_recorder, finished)  # last, so that saving never waits for the report
@@ -154,7 +154,7 @@ class HostShutdown:
                 saver.child.end(0.0)
         elif saver is not None:
             run.saved = saver.finish(timeout_s, finished=finished)
-            run.disk = saver.on_disk(supervisor.step if supervisor is not None else NO_STEP)
+            run.disk = saver.on_disk(supervisor.replacer.best_step if supervisor is not None else NO_STEP)
         elif idle:
             run.saved = True  # a spare that never had ranks has no state
         elif finished or self._has_other_hosts():

@@ -126,7 +126,7 @@ class HoldfastAgent(LocalElasticAgent):
         supervisor.attached = False
         standbys = supervisor.spawner.first_standbys(spec.local_world_size) if self._host.site.python else []
         with (
-            supervisor.locked(),
+            supervisor.lock,
             torch_compat.extra_environment(ours),
             _forked(standbys, supervisor.spawner.on_started),
         ):
@@ -200,7 +200,7 @@ class HoldfastAgent(LocalElasticAgent):
 
     def _check_workers(self, worker_group: WorkerGroup, host: HostServices) -> RunResult:
         supervisor = host.supervisor
-        with supervisor.locked():
+        with supervisor.lock:
             view = supervisor.view()
             if view.stop is not None:
                 raise view.stop

@@ -10,6 +10,7 @@ from typing import Any
 from holdfast.proto.messages.agent import (
     Acknowledged,
     AgentFailed,
+    AgentWelcome,
     Beat,
     Leaving,
     RankExited,
@@ -41,7 +42,7 @@ from ..messages import AgentMessage, Host, WarmRanks
 from .events import bad_devices, drain, elastic, host_events, rank_events
 from .generation import forming, start
 from .job import Job
-from .state.actions import Action, Record, WelcomeAgent
+from .state.actions import Action, Record
 from .state.ranks import unfinished
 from .state.status import host_rows, rank_rows, stage_rows
 
@@ -138,8 +139,8 @@ def on_agent_hello(
     index = reported.index
     host = job.book.hello(now_ns, reported)
     if host is None:
-        return [WelcomeAgent(index, fenced=True)]
-    actions: list[Action] = [WelcomeAgent(host.index)]
+        return [AgentWelcome(index, fenced=True)]
+    actions: list[Action] = [AgentWelcome(host.index)]
     if index != host.index or host.index not in job.quorum.newest.values():
         actions.append(Record({"event": "host_joined", "host": host.index, "name": host.name}))
     running: dict[int, int] = {}

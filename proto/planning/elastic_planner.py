@@ -61,6 +61,8 @@ Integers = npt.NDArray[np.int64]
 Kind = TypeVar("Kind", tuple[int, int], tuple[float, float])
 Cut = list[tuple[int, slice]]
 """For each stage, its number of layers and its slice of the line of ranks."""
+Window = tuple[float, float]
+"""Lower and upper bound on the work of a stage."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,14 +217,6 @@ def _line_up(
     return tuple(dict.fromkeys(chain(*groups)))  # with interleaving a rank is in several stages
 
 
-@dataclass(frozen=True, slots=True)
-class _Window:
-    """Lower and upper bound on the work of a stage."""
-
-    least: float
-    most: float
-
-
 class _Search:
     """Searches for cuts of the layers over a line of ranks. Time is in ticks on a rank of mean speed."""
 
@@ -255,17 +249,17 @@ class _Search:
         ]
         self._need = np.stack([self._state - each for each in kept], axis=-1)
         self._total = float(work[-1])
-        self._windows = [_Window(0, self._total)]
+        self._windows = [(0.0, self._total)]
         if self._ranks > FEW:
             most = [self._total / 2**halved for halved in range(min(self._ranks, len(work) - 1).bit_length())]
-            self._windows = [_Window(each / SMALLEST, each) for each in most]
+            self._windows = [(each / SMALLEST, each) for each in most]
 
     def shortest(self) -> float:
         """The time of the shortest step; infinite if the state does not fit."""
         found = self._shortest()
         if found == math.inf and self._ranks > FEW:
             # The layers are too uneven, or there is too little room, for stages of similar size.
-            self._windows = [_Window(0, self._total)]
+            self._windows = [(0.0, self._total)]
             found = self._shortest()
         return found
 
@@ -287,17 +281,18 @@ class _Search:
         """For each window of stage sizes, the cut that achieves this step time and moves the fewest bytes."""
         return (self._cheapest(time, window) for window in self._windows if self._fits(time, window))
 
-    def _takes(self, time: float, window: _Window) -> Floats:
+    def _takes(self, time: float, window: Window) -> Floats:
         """How many microbatches a rank can take, indexed by [begin, end) of its layers and by kind of rank."""
         rest = max(1.0, time - self._total)
         work = self._work[..., None]
         # (n - 1) x work / speed must not exceed `rest`; the first microbatch is in the sum that all cuts share.
         counts = np.floor(rest * self._speed / np.maximum(work, 1e-9) + self._speed + 1e-9)
-        inside = (self._work >= window.least * (1 - 1e-9)) & (self._work <= window.most * (1 + 1e-9))
+        least, most = window
+        inside = (self._work >= least * (1 - 1e-9)) & (self._work <= most * (1 + 1e-9))
         allowed = inside[..., None] & (self._state[..., None] <= self._room)
         return np.where(allowed, np.minimum(counts, self._microbatches), 0.0)
 
-    def _fits(self, time: float, window: _Window) -> bool:
+    def _fits(self, time: float, window: Window) -> bool:
         """Whether a step can be that short."""
         takes = self._takes(time, window)
         # needed[n] is the number of ranks from the line that the first n layers need.
@@ -316,7 +311,7 @@ class _Search:
                 needed[end] = (total < enough[:, None]).sum(axis=1).min()
         return bool(needed[-1] <= self._ranks)
 
-    def _cheapest(self, time: float, window: _Window) -> Cut:
+    def _cheapest(self, time: float, window: Window) -> Cut:
         """The cut that moves the fewest bytes. The caller has checked that one exists."""
         takes = self._takes(time, window)
         ranks = np.arange(self._ranks + 1)

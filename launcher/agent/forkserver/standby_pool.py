@@ -19,7 +19,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
 from typing import Final
@@ -239,7 +239,7 @@ class StandbyPool:
     loop: Loop
     target: int
     preload: Sequence[str]
-    environment: Mapping[str, str]
+    environment: Mapping[str, str] = field(repr=False)  # it may hold secrets
     on_ready: Callable[[int], None]
     on_change: Callable[[], None]
     settings: Sequence[Setting] = ()

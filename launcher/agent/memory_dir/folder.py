@@ -76,8 +76,10 @@ def is_complete(entry: OwnCheckpoint, *, followed: bool, lived_until_s: float) -
     `followed` means that a newer entry has been started, so the writer had finished this one.
     """
     try:
-        if entry.path.is_file() and _begins_as_zip(entry.path):
-            return zipfile.is_zipfile(entry.path)  # torch.save() writes the table of contents last
+        if entry.path.is_file():
+            with entry.path.open("rb") as file:
+                if file.read(4) == b"PK\3\4":
+                    return zipfile.is_zipfile(entry.path)  # torch.save() writes the table of contents last
         status = entry.path.lstat()
     except FileNotFoundError:  # the script has just removed it
         return False
@@ -85,11 +87,6 @@ def is_complete(entry: OwnCheckpoint, *, followed: bool, lived_until_s: float) -
         return True  # it was renamed after it was written
     ended = any((entry.path / name).exists() for name in LAST_WRITTEN)
     return followed or (ended and entry.changed_s + SETTLED_S < lived_until_s)
-
-
-def _begins_as_zip(path: Path) -> bool:
-    with path.open("rb") as file:
-        return file.read(4) == b"PK\3\4"
 
 
 class MemoryFolder:

@@ -35,7 +35,7 @@ class ProcessTable:
         self._workers: list[Any] = []
         self._dead: list[Any] = []  # killed or replaced, and not yet waited for
         self._unix_sessions: set[int] = set()
-        self._reclaim = GpuReclaim()
+        self.reclaim = GpuReclaim()
         self.daemon_pids: Callable[[], list[int]] = list
         """Children of the agent that other code waits for, and that must not be reaped here."""
 
@@ -58,7 +58,7 @@ class ProcessTable:
 
     def launch(self, slot: Slot) -> None:
         """Start the slot's next process. While its GPU or a fork is pending, the slot stays REPLACING: call again."""
-        started = self.spawner.launch(slot) if self.is_released(slot.local_rank) else None
+        started = self.spawner.launch(slot) if self.reclaim.is_over(slot.local_rank) else None
         if started is None:
             return
         handler = started.handler
@@ -72,10 +72,6 @@ class ProcessTable:
         self._report_start(slot, started.source)
         self.spawner.refill_after(slot)
 
-    def is_released(self, local_rank: int) -> bool:
-        """Whether the last process of a slot has released its GPU, if it had one."""
-        return self._reclaim.is_over(local_rank)
-
     def disconnect(self, slot: Slot) -> None:
         """Kill the slot's process and close its connection to the agent."""
         slot.kill()
@@ -83,7 +79,7 @@ class ProcessTable:
         if (gpu := self._gpu_of(slot)) is not None:
             shared = any(self._gpu_of(other) == gpu for other in self.watcher.running() if other is not slot)
             process = slot.proc
-            self._reclaim.begin(slot.local_rank, lambda: process.poll() is not None, None if shared else gpu)
+            self.reclaim.begin(slot.local_rank, lambda: process.poll() is not None, None if shared else gpu)
 
     def _gpu_of(self, slot: Slot) -> str | None:
         index = slot.gpu

@@ -60,7 +60,7 @@ class Replacer:
         self._rejoining: dict[int, int] = {}  # local rank -> the incarnation that another rank's loss has interrupted
         self._raised = Raised()
         self._oom = OomKills()
-        self._checks = DeviceChecks(self.options, self.devices, self.processes.is_released)
+        self._checks = DeviceChecks(self.options, self.devices, self.processes.reclaim.is_over)
         self._listed: tuple[BadDevice, ...] | None = None  # the bad devices that the files were last updated for
         self.best_step = -1
         """The newest step that a local rank had reached when one of them last exited, or -1."""

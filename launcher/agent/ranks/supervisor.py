@@ -68,9 +68,11 @@ class Supervisor:
         self._loop = loop
         self._session = session
         self._host = host
-        self._lock = threading.RLock()
+        self.lock = threading.RLock()
+        """While it is held, torch's tables do not change."""
         self._frozen = True
-        self._managed = False
+        self.managed = False
+        """Whether a rank of the job has sent a hello, on this host or another (any thread)."""
         self._deferred: list[AgentOrder] = []  # orders that arrived before the ranks were started
         self._relay = ""
         self._fence_s = 0.0
@@ -85,18 +87,18 @@ class Supervisor:
         self.watcher = Watcher(options.limits)
         self.spawner = Spawner()
         self._link = AgentSocket(loop, on_hello=self._on_hello, on_message=self._on_message)
-        self._status = JobStatus(self.watcher)
+        self.status = JobStatus(self.watcher)
         self._stalls = Stalls()  # as last reported
         self._processes = ProcessTable(
             self.watcher, self.spawner, self._link, session, lambda slot, program: self.on_process(slot, program)
         )
-        self._replacer = Replacer(
+        self.replacer = Replacer(
             options,
             session,
             watcher=self.watcher,
             spawner=self.spawner,
             processes=self._processes,
-            status=self._status,
+            status=self.status,
             held=lambda: self.held(),
             devices=devices or HostDevices(host),
         )
@@ -111,50 +113,46 @@ class Supervisor:
 
     def several_hosts(self, fence_s: float) -> None:
         """Declare a multi-host job: the coordinator ends it, and the ranks are killed after `fence_s` without one."""
-        self._status.decided_by_coordinator, self._fence_s = True, fence_s
+        self.status.decided_by_coordinator, self._fence_s = True, fence_s
 
     def attach(self, handlers: dict[int, Any], workers: list[Any], programs: dict[int, Program], epoch: int) -> None:
         """Take over the ranks that torch has started or restarted. `epoch` is their common incarnation."""
-        with self._lock:
+        with self.lock:
             self._processes.reset(handlers, workers, programs)
-            self._managed = False
+            self.managed = False
             self._processes.open_slots(epoch)
             self._unfreeze()
 
     def stand_by(self, template: Program) -> None:
         """Start as a spare, which has no ranks until the coordinator assigns some."""
-        with self._lock:
-            self._replacer.template = template
+        with self.lock:
+            self.replacer.template = template
             self._unfreeze()
             self._begin_watching()
 
-    def locked(self) -> threading.RLock:
-        """The lock under which torch's tables do not change."""
-        return self._lock
-
     def view(self) -> JobView:
-        """The state of the job. It is consistent while the caller holds `locked()`."""
-        return self._status.view(managed=self._managed)
+        """The state of the job. It is consistent while the caller holds `lock`."""
+        return self.status.view(managed=self.managed)
 
     def freeze(self) -> None:
         """Stop replacing ranks. When this returns, no replacement is in progress."""
-        with self._lock:
+        with self.lock:
             self._frozen = True
-            if self._managed:
+            if self.managed:
                 for slot in self.watcher.slots.values():
                     slot.resume()  # a stopped process would make the shutdown wait for its timeout
 
     def keep_training(self) -> None:
         """Make ranks ignore the stop signal if they received it together with the agent, which ends them later."""
-        with self._lock:
+        with self.lock:
             for slot in self.watcher.slots.values():
                 slot.page.lease.set(Word.HOLD, LET_GO)
 
     def close(self) -> None:
         """Kill the remaining processes and free everything. Call it after the ranks and the loop have ended."""
-        with self._lock:
+        with self.lock:
             self._frozen = True
-        self._replacer.close()
+        self.replacer.close()
         self.spawner.close()
         self._link.close()
         self.watcher.close()
@@ -163,28 +161,13 @@ class Supervisor:
     # ---- any thread -----------------------------------------------------------------------------------
 
     @property
-    def managed(self) -> bool:
-        """Whether a rank of the job has sent a hello, on this host or another."""
-        return self._managed
-
-    @property
-    def finished(self) -> bool:
-        """Whether every rank of the job has exited with 0."""
-        return self._status.finished
-
-    @property
-    def step(self) -> int:
-        """The newest step that a local rank had reached when one of them last exited, or -1."""
-        return self._replacer.best_step
-
-    @property
     def has_ranks(self) -> bool:
         """Whether this host has any slots."""
         return bool(self.watcher.slots)
 
     def pids(self) -> list[int]:
         """Process ids of the running ranks, the standbys and the fork server."""
-        with self._lock:
+        with self.lock:
             return [slot.proc.pid for slot in self.watcher.running()] + self.spawner.pids
 
     def rank_pids(self) -> list[int]:
@@ -205,14 +188,14 @@ class Supervisor:
 
     def end(self, error: HoldfastError) -> None:
         """Make this host exit with `error`."""
-        self._loop.post(lambda: self._status.fail(error))
+        self._loop.post(lambda: self.status.fail(error))
 
     def refuse(self, reason: str) -> None:
         """Report that this host cannot run the job as configured."""
         # The host exits together with the others. If it left first, they would declare it lost and continue without it.
-        self._status.refusal = ConfigError(reason)
+        self.status.refusal = ConfigError(reason)
         self._session.send(AgentFailed(reason, waits=True))
-        self._loop.post(lambda: self._loop.later(REFUSAL_S, lambda: self._status.fail(ConfigError(reason))))
+        self._loop.post(lambda: self._loop.later(REFUSAL_S, lambda: self.status.fail(ConfigError(reason))))
 
     # ---- the agent socket -----------------------------------------------------------------------------
 
@@ -231,52 +214,52 @@ class Supervisor:
         return leader if self._relay in ("", leader) else f"{self._relay}{VIA}{leader}"
 
     def _on_hello(self, rank: int, incarnation: int, pid: int) -> Welcome | None:
-        with self._lock:  # also held while torch starts the ranks, so a fast rank waits instead of being refused
+        with self.lock:  # also held while torch starts the ranks, so a fast rank waits instead of being refused
             for slot in self.watcher.slots.values():
                 if (slot.rank, slot.incarnation, slot.state) == (rank, incarnation, SlotState.RUNNING):
                     if slot.hello:
-                        self._status.fail(ConfigError(f"rank {rank} {JOINED_TWICE}"))
+                        self.status.fail(ConfigError(f"rank {rank} {JOINED_TWICE}"))
                         return None
                     self._begin_watching()
                     slot.hello = True
                     if not any(one.adopted or not one.hello for one in self.watcher.slots.values()):
                         self.spawner.training_since = self.spawner.training_since or time.time()
-                    self._replacer.on_hello(slot)
+                    self.replacer.on_hello(slot)
                     return Welcome(slot.local_rank, {"coordinator": self._route()}, slot.page.fd)
         return None
 
     def _on_message(self, local_rank: int, message: dict[str, Any]) -> None:
         if "config_error" in message:
-            self._status.fail(ConfigError(str(message["config_error"])))
+            self.status.fail(ConfigError(str(message["config_error"])))
         slot = self.watcher.slots[local_rank]
         if "raised" in message:
-            self._replacer.on_exception(slot, message["raised"])
+            self.replacer.on_exception(slot, message["raised"])
         if "done" in message:
             slot.done, slot.looping = message["done"], True
         if "failed" in message:
             self._session.send(AgentFailed(str(message["failed"])))
-            self._status.fail(JobFailed(str(message["failed"])))
+            self.status.fail(JobFailed(str(message["failed"])))
         if "passed_over" in message:
             slot.trainer = int(message["passed_over"])
         if "checkpoints" in message:
             self.on_checkpoints(*message["checkpoints"])
         if "rejoining" in message:
-            self._replacer.on_rejoining(slot, bool(message["rejoining"]))
+            self.replacer.on_rejoining(slot, bool(message["rejoining"]))
         if "own_loop" in message:
-            self._replacer.policy = RestartPolicy.RESTART_ALL
+            self.replacer.policy = RestartPolicy.RESTART_ALL
         if "imports" in message:
             self.spawner.learn(local_rank, message["imports"], message["environment"], len(self.watcher.slots))
         if "trainer" in message:
             slot.done, slot.looping, slot.trainer = False, False, int(message["trainer"])
-            if self._replacer.advance_trainer(slot.trainer):
+            if self.replacer.advance_trainer(slot.trainer):
                 self.on_trainer(slot.trainer)
 
     # ---- orders of the coordinator --------------------------------------------------------------------
 
     def _execute_or_defer(self, order: AgentOrder) -> None:
-        with self._lock:
+        with self.lock:
             # Orders are sent once, so one that arrives while the ranks start is deferred. A stop takes effect at once.
-            if isinstance(order, Adopt) and not self._managed:
+            if isinstance(order, Adopt) and not self.managed:
                 self._deferred.append(order)  # the job may never become managed
             elif not self._frozen or isinstance(order, StopJob):
                 self._execute(order)
@@ -297,19 +280,19 @@ class Supervisor:
             case InjectOrder(rank, kind):
                 self._inject(rank, kind)
             case StopJob():
-                self._status.on_stop_order(order)
+                self.status.on_stop_order(order)
             case Announce(line):
                 job_log.warning(line)
             case Adopt():
-                self._replacer.adopt(order)
+                self.replacer.adopt(order)
             case Retire():
-                self._replacer.retire(order)
+                self.replacer.retire(order)
             case KillRank():
                 self.watcher.condemn(order)
             case Topology():
                 self.on_topology(order)
             case JobDone():
-                self._status.done = True
+                self.status.done = True
 
     def _inject(self, rank: int, kind: str) -> None:
         slot = next((slot for slot in self.watcher.running() if slot.rank == rank), None)
@@ -319,33 +302,33 @@ class Supervisor:
         slot.inject(FaultKind[kind.upper()])
 
     def _fence(self, reason: str) -> None:
-        with self._lock:
+        with self.lock:
             if self._frozen:
                 return
             if self.watcher.slots:
                 job_log.warning(f"{reason}: killing this host's ranks and waiting to be assigned new ones")
-            self._replacer.become_spare()
+            self.replacer.become_spare()
         self._session.fenced(self.held())
 
     # ---- timers and other callbacks -------------------------------------------------------------------
 
     def on_pool_change(self) -> None:
         """Retry pending replacements, because a standby became ready or was lost."""
-        with self._lock:
+        with self.lock:
             if not self._frozen:
-                self._replacer.retry_pending()
+                self.replacer.retry_pending()
 
     def on_crash(self, error: BaseException) -> None:
         """End the job in an orderly way after a callback raised, which is a bug in Holdfast."""
-        if self._status.error is None:
+        if self.status.error is None:
             with contextlib.suppress(OSError, ValueError):  # stderr may be closed or full
                 traceback.print_exception(error)
-        self._status.fail(JobFailed(f"the agent failed: {type(error).__name__}: {error}", host=self._host))
+        self.status.fail(JobFailed(f"the agent failed: {type(error).__name__}: {error}", host=self._host))
 
     def _begin_watching(self) -> None:
-        if not self._managed:
-            self._managed = True
-            if not self._replacer.can_recover:  # torchrun recipes often spell out its default of 0
+        if not self.managed:
+            self.managed = True
+            if not self.replacer.can_recover:  # torchrun recipes often spell out its default of 0
                 job_log.warning(
                     "warning: with --max-restarts 0 the first rank that dies ends the job; leave it out to recover"
                 )
@@ -355,29 +338,29 @@ class Supervisor:
     def _tick(self) -> None:
         now_ns = time.monotonic_ns()
         self.watcher.advance(now_ns)
-        with self._lock:
-            if self._frozen or not self._managed:
+        with self.lock:
+            if self._frozen or not self.managed:
                 return
-            lost = dict(self.watcher.verdicts(own_loop=not self._replacer.policy.owns_step))
-            for slot, verdict in (self._replacer.misplaced() | lost).items():
+            lost = dict(self.watcher.verdicts(own_loop=not self.replacer.policy.owns_step))
+            for slot, verdict in (self.replacer.misplaced() | lost).items():
                 self._link.drain(slot.local_rank)  # the rank's last message may say why it exited
-                if self._status.error is None:
-                    self._replacer.on_lost(slot, verdict, now_ns)
-            self._replacer.follow_checks()
-            self._replacer.retry_pending()
+                if self.status.error is None:
+                    self.replacer.on_lost(slot, verdict, now_ns)
+            self.replacer.follow_checks()
+            self.replacer.retry_pending()
             self.spawner.refill_if_due()
-            if self._replacer.policy.coordinated:
+            if self.replacer.policy.coordinated:
                 self.spawner.prepare_warm_standbys(self.watcher.slots.values())
         self._session.report(self.watcher.beat)
-        silence_s = self._session.silence_s if self._status.decided_by_coordinator else 0.0
+        silence_s = self._session.silence_s if self.status.decided_by_coordinator else 0.0
         if silence_s > self._fence_s and self.watcher.slots:
             self._fence(f"no coordinator has answered for {silence_s:.1f} s")
         if silence_s <= self._fence_s:
             self._led_ns = self.watcher.clock_ns
         # The watcher's clock stands still while this agent is frozen, so one that wakes has time to find the leader.
         awake_s = (self.watcher.clock_ns - self._led_ns) / 1e9
-        if min(silence_s, self._fence_s + awake_s) > NO_LEADER_S and not self._status.done:
-            self._status.fail(
+        if min(silence_s, self._fence_s + awake_s) > NO_LEADER_S and not self.status.done:
+            self.status.fail(
                 JobInterrupted(
                     f"no coordinator has answered for {silence_s:.0f} s: the job has ended or is unreachable"
                 )
@@ -389,13 +372,13 @@ class Supervisor:
         if not self._frozen:
             self.spawner.refill()
             self._follow_other_hosts()
-        self._status.fail_if_unkillable()
+        self.status.fail_if_unkillable()
         self._report_stalls()
 
     def _report_stalls(self) -> None:
         for line in self.watcher.slow():
             job_log.warning(line)
-        with self._lock:
+        with self.lock:
             if self._frozen:
                 return
             stalls = self.watcher.stalls()
@@ -405,8 +388,8 @@ class Supervisor:
 
     def _follow_other_hosts(self) -> None:
         """Start watching once remote ranks have sent a hello: local ranks may hang or die before they send one."""
-        if self._status.decided_by_coordinator and not self._managed and (beat := self._session.last_beat).managed:
-            with self._lock:
+        if self.status.decided_by_coordinator and not self.managed and (beat := self._session.last_beat).managed:
+            with self.lock:
                 if not self._frozen:
-                    self._replacer.policy = max(self._replacer.policy, beat.policy)
+                    self.replacer.policy = max(self.replacer.policy, beat.policy)
                     self._begin_watching()

@@ -68,7 +68,7 @@ class Service:
 
     def __init__(self, here: LocalJob) -> None:
         self.here: Final = here
-        self.child: Final = Child(self, here)
+        self.child: Final = Child(self)
 
     def arguments(self) -> Sequence[str]:
         """Return the next process's arguments, apart from those common to all daemons."""
@@ -96,10 +96,9 @@ class Service:
 class Child:
     """The supervised process of a Service, across restarts."""
 
-    def __init__(self, service: Service, here: LocalJob) -> None:
+    def __init__(self, service: Service) -> None:
         self._service = service
-        self._here = here
-        self._log = here.directory / f"{service.title.replace(' ', '-')}.log"
+        self._log = service.here.directory / f"{service.title.replace(' ', '-')}.log"
         self._process: subprocess.Popen[bytes] | None = None
         self._handle: ProcessHandle | None = None
         self._news: NewsPipe | None = None
@@ -117,7 +116,7 @@ class Child:
 
     def start(self) -> None:
         """Start the process."""
-        service, here = self._service, self._here
+        service, here = self._service, self._service.here
         with open(self._log if self._log.parent.is_dir() else os.devnull, "ab") as log:
             self._news, self._is_up = NewsPipe(), False
             self._process = start_daemon(

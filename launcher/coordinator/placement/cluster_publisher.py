@@ -7,7 +7,7 @@ coordinator have acknowledged them (quorum.py).
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from holdfast.ckpt.parity.placement.redundancy import Placement
@@ -27,19 +27,17 @@ TERM_BITS: Final = 32
 """The term is in the high bits of a cluster state's number, so a leader's numbers exceed all of its predecessor's."""
 
 
+@dataclass(eq=False)
 class ClusterPublisher:
     """The leader's term, the numbering of cluster states, and the membership change that awaits its commit."""
 
-    def __init__(
-        self,
-        membership: Membership,
-        book: HostBook,
-        partitioner: Partitioner,
-        assignment: RankAssignment,
-        parity: ParityPlacements,
-    ) -> None:
-        self._membership, self._book, self._partitioner = membership, book, partitioner
-        self._assignment, self._parity = assignment, parity
+    membership: Membership
+    book: HostBook
+    partitioner: Partitioner
+    assignment: RankAssignment
+    parity: ParityPlacements
+
+    def __post_init__(self) -> None:
         self.term = FIRST
         self.quorum = JointQuorum()
         self.number = 0
@@ -53,7 +51,7 @@ class ClusterPublisher:
         self.term, self.number = term, max(cluster.number, term.number << TERM_BITS)
         if len(self.quorum.committed) > 1:  # it is unknown whether ranks already act on the newest membership
             self.quorum.propose(self.quorum.committed[-1], self.number + 1)
-        self._committed = self._parity.current
+        self._committed = self.parity.current
 
     def awaits_founders(self) -> bool:
         """Whether a *founder*, one of the hosts that met at the rendezvous, has yet to connect to a new job.
@@ -61,11 +59,11 @@ class ClusterPublisher:
         Until all have connected, the hosts of the ranks are unknown, so no host is declared lost. The agents put a
         deadline on this wait.
         """
-        return not self.quorum.newest and any(index not in self._book.all for index in range(self._book.reserved))
+        return not self.quorum.newest and any(index not in self.book.all for index in range(self.book.reserved))
 
     def publish(self) -> Publish:
         """Make the next cluster state for the agents, and the topology for their parity services."""
-        membership, book = self._membership, self._book
+        membership, book = self.membership, self.book
         self.number += 1
         cluster = ClusterState(
             number=self.number,
@@ -73,13 +71,13 @@ class ClusterPublisher:
             step=membership.step,
             members=self.quorum.newest,
             incarnations={rank: record.incarnation for rank, record in membership.ranks.items()},
-            holders=self._assignment.holders(),
+            holders=self.assignment.holders(),
             hosts=tuple(replace(host) for host in book.all.values()),
-            placements=tuple(map(self._message, self._parity.recent)),
+            placements=tuple(map(self._message, self.parity.recent)),
             before=self.quorum.before,
             term=self.term,
             policy=membership.policy,
-            partitions=tuple(self._partitioner.known.values()),
+            partitions=tuple(self.partitioner.known.values()),
         )
         committed = self._message(self._committed) if self._committed is not None else None
         return Publish(cluster, Topology(self.number, book.parity_services(), committed), tuple(book.live()))
@@ -87,9 +85,9 @@ class ClusterPublisher:
     def propose(self, form: Form) -> list[Action]:
         """Publish a generation's members. Its Form is sent at once only if hosts and placement are unchanged."""
         voters = {member.rank: member.host for member in form.members}
-        unchanged = self.quorum.committed == (voters,) and self._parity.current == self._committed
+        unchanged = self.quorum.committed == (voters,) and self.parity.current == self._committed
         self.quorum.propose(voters, self.number + 1)
-        if unchanged or len(self._book.all) < 2:
+        if unchanged or len(self.book.all) < 2:
             self._commit()
             return [self.publish(), form]
         self._held = form
@@ -102,14 +100,14 @@ class ClusterPublisher:
 
     def on_agent_acknowledged(self, index: int, term: Term, number: int) -> list[Action]:
         """Record that an agent has acknowledged a cluster state, which it will pass to the next coordinator."""
-        if term != self.term or index not in self._book.all:
+        if term != self.term or index not in self.book.all:
             return []
         self.quorum.acknowledged[index] = max(number, self.quorum.acknowledged.get(index, 0))
         return self.commit_if_acknowledged()
 
     def commit_if_acknowledged(self) -> list[Action]:
         """Commit the proposal and send its Form, if all required agents have acknowledged it."""
-        quorum, book = self.quorum, self._book
+        quorum, book = self.quorum, self.book
         if quorum.proposed is None or quorum.waits(book.all):
             return []
         if not quorum.is_acknowledged(book.live(), book.same(quorum.knowing()), book.dead()):
@@ -120,7 +118,7 @@ class ClusterPublisher:
 
     def _commit(self) -> None:
         self.quorum.commit()
-        self._committed = self._parity.current
+        self._committed = self.parity.current
 
     def _message(self, placement: Placement) -> Any:
         """Encode a placement only once: its size grows with the job, and it is part of every cluster state."""

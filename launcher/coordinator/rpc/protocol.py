@@ -54,7 +54,7 @@ from ...messages import (
 from .. import dispatch
 from ..events import drain, host_events, rank_events
 from ..job import Job
-from ..state.actions import Action, Probe, Publish, Record, StepDown, WelcomeAgent
+from ..state.actions import Action, Probe, Publish, Record, StepDown
 from ..state.hosts import PROBE_NS
 from ..state.quorum import Ask, Elected, Election, Try
 
@@ -276,7 +276,7 @@ class CoordinatorProtocol:
             job.recall(now_ns, caller.cluster)
             actions = dispatch.on_agent_hello(job, now_ns, caller.host, ranks, caller.cluster.incarnations)
             index = caller.host.index
-            if WelcomeAgent(index, fenced=True) in actions:  # its number may belong to another host
+            if AgentWelcome(index, fenced=True) in actions:  # its number may belong to another host
                 return self._send(AgentWelcome(index, True, job.term), [caller])
             self.agents[index] = caller
             for one in caller.ranks:
@@ -412,9 +412,9 @@ class CoordinatorProtocol:
                     self._send_to_hosts(self.agents, action)
                 case Adopt(host) | Retire(host) | KillRank(host):
                     self._send_to_hosts((host,), action)
-                case WelcomeAgent(host, fenced):
+                case AgentWelcome(host):
                     assert self.job is not None
-                    self._send_to_hosts((host,), AgentWelcome(host, fenced, self.job.term))
+                    self._send_to_hosts((host,), replace(action, term=self.job.term))
                 case Publish():
                     # No election is possible before the first generation, so updates are batched with a heartbeat.
                     self._unsent = action

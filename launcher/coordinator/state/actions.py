@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from holdfast.proto.messages.agent import Adopt, Announce, JobDone, Retire, StopJob
+from holdfast.proto.messages.agent import Adopt, AgentWelcome, Announce, JobDone, Retire, StopJob
 from holdfast.proto.messages.rank import Addresses, Fence, Form, Keep
 from holdfast.proto.messages.stalls import KillRank
 
@@ -16,14 +16,6 @@ class Record:
     """Append a line to the event log, from which the coordinator also restarts."""
 
     event: dict[str, object]
-
-
-@dataclass(frozen=True, slots=True)
-class WelcomeAgent:
-    """Send an agent its host number. With `fenced`, the host was declared lost and must terminate its ranks."""
-
-    host: int
-    fenced: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +51,7 @@ Action = (
     | Record
     | Announce
     | JobDone
-    | WelcomeAgent
+    | AgentWelcome
     | Probe
     | Adopt
     | Retire

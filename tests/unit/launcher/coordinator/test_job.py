@@ -10,10 +10,10 @@ from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.events import host_events, rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.placement.parity_placement import PLACEMENTS_KEPT, REBUILDS_TRIED, fitting
-from holdfast.launcher.coordinator.state.actions import Action, Probe, Publish, Record, StepDown, WelcomeAgent
+from holdfast.launcher.coordinator.state.actions import Action, Probe, Publish, Record, StepDown
 from holdfast.launcher.coordinator.state.membership import State
 from holdfast.launcher.messages import SILENT_NS
-from holdfast.proto.messages.agent import Adopt, Announce, JobDone, RankExited, StopJob, Term
+from holdfast.proto.messages.agent import Adopt, AgentWelcome, Announce, JobDone, RankExited, StopJob, Term
 from holdfast.proto.messages.rank import Fence, Form, HeldBefore, Hello, Join
 from holdfast.proto.recovery.resume_step import Impossible
 
@@ -130,11 +130,11 @@ def test_a_host_that_comes_back_gets_a_new_number_and_is_refused_under_the_old_o
     cluster = Cluster()
     cluster.pass_time(7, 0, 1)
     cut_off = host(2, name="host2")
-    assert cluster.hello(replace(cut_off), [(2, 0, 102)]) == [WelcomeAgent(2, fenced=True)]
+    assert cluster.hello(replace(cut_off), [(2, 0, 102)]) == [AgentWelcome(2, fenced=True)]
     assert cluster.job.ranks[2].incarnation == 1, "its report of its ranks is ignored"
     told = replace(cut_off, index=-1)
     actions = cluster.hello(told)
-    assert actions[0] == WelcomeAgent(3)
+    assert actions[0] == AgentWelcome(3)
     assert event(actions, "host_joined")["host"] == 3
     assert 3 in topology_of(actions, 3).parity_services
 
@@ -349,7 +349,7 @@ def test_a_host_that_returns_without_its_ranks_is_evicted_under_its_old_number_a
     cluster = Cluster()
     back = replace(host(2), index=-1)
     actions = cluster.hello(back)
-    assert of(WelcomeAgent, actions) == [WelcomeAgent(3)]
+    assert of(AgentWelcome, actions) == [AgentWelcome(3)]
     assert event(actions, "host_lost")["reason"] == "host host2 lost: it terminated its own ranks"
     assert of(Adopt, actions) == [Adopt(3, 2, 1)], "it has room again"
     assert cluster.job.book.reachable(cluster.now_ns) == {0, 1, 2, 3}, "it votes under both numbers"
@@ -412,7 +412,7 @@ def test_only_so_many_old_placements_are_kept() -> None:
     for round_ in range(PLACEMENTS_KEPT + 2):
         cluster.kill(1 + round_)
         new = cluster.hello(host(-1, name=f"spare{round_}"))
-        assert new[0] == WelcomeAgent(2 + round_)
+        assert new[0] == AgentWelcome(2 + round_)
         cluster.job.ranks[1].host = 2 + round_
         cluster.job.assignment.waiting.clear()
         cluster.start(1)
@@ -644,7 +644,7 @@ def test_the_next_coordinator_has_the_same_voters_placements_and_incarnations() 
     assert [slot.incarnation for slot in job.ranks.values()] == [0, 0, 1]
     assert job.book.all[2].lost
     assert job.book.dead() == {2}
-    assert dispatch.on_agent_hello(job, cluster.now_ns, host(2), [])[0] == WelcomeAgent(2, fenced=True)
+    assert dispatch.on_agent_hello(job, cluster.now_ns, host(2), [])[0] == AgentWelcome(2, fenced=True)
 
 
 def test_hosts_that_stay_silent_after_a_takeover_are_lost_after_a_fresh_lease() -> None:

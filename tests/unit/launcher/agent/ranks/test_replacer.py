@@ -28,7 +28,9 @@ class Agent:
             None,
             watcher=watcher,
             spawner=self.spawner,
-            processes=SimpleNamespace(launch=self.launch, terminate=lambda slot: None, is_released=None),
+            processes=SimpleNamespace(
+                launch=self.launch, terminate=lambda slot: None, reclaim=SimpleNamespace(is_over=None)
+            ),
             status=self.status,
             held=tuple,
             devices=None,

@@ -137,7 +137,7 @@ def test_a_host_that_is_fenced_right_after_a_replacement_continues_as_a_spare() 
     supervisor._session = session
     supervisor.attach({}, [], {}, 0)
     slot = supervisor.watcher.slots[0] = Slot.vacant(0, 0, 1, 0)
-    supervisor._managed = True
+    supervisor.managed = True
     supervisor.spawner.refill_after(slot)
     supervisor.fence("the other hosts declared this host lost")
     supervisor._tick()
