@@ -176,8 +176,8 @@ GROUPS: Final = {
             "--min-ranks",
             "N",
             "continue with as few as N ranks if lost ranks cannot be replaced. Layers and microbatches are divided "
-            "among the remaining ranks, with the same results (default: the ranks of MIN hosts with --nnodes MIN:MAX, "
-            "otherwise all ranks)",
+            "among the remaining ranks, with the same results for a Trainer (default: the ranks of MIN hosts with "
+            "--nnodes MIN:MAX, otherwise all ranks)",
             DEFAULT.min_ranks,
             least=0,
             variable=env.MIN_RANKS,

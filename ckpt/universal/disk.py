@@ -188,7 +188,7 @@ class Disk:
             os.ftruncate(fd, 0)
             for block in blocks:
                 self.pwrite(fd, memoryview(block), size)
-                size += len(block)
+                size += memoryview(block).nbytes
         return size
 
 

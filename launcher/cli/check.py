@@ -109,7 +109,7 @@ def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
 
 def check(job: TracedJob, kill_count: int, folder: Path) -> CheckVerdict:
     """Execute the three runs in `folder` and compare them. Raises ConfigError if they are inconclusive."""
-    job_log.warning(f"run 1 of 3: uninterrupted, up to {job.steps} steps")
+    job_log.info(f"run 1 of 3: uninterrupted, up to {job.steps} steps")
     reference = _run_uninterrupted(job, folder / "unbroken-1")
     records = commits(reference.trace)
     steps, ranks = max(record.step for record in records), len({record.rank for record in records})
@@ -118,12 +118,12 @@ def check(job: TracedJob, kill_count: int, folder: Path) -> CheckVerdict:
         advice = f"pass --steps {needed} or more" if steps == job.steps else f"let it run at least {needed}"
         interval = f" with a snapshot every {every} steps" if every > 1 else ""
         raise ConfigError(f"the job ends after {steps} steps, too few to kill and recover it{interval}: {advice}")
-    job_log.warning("run 2 of 3: uninterrupted again")
+    job_log.info("run 2 of 3: uninterrupted again")
     determinism = compare_unbroken(reference.trace, _run_uninterrupted(job, folder / "unbroken-2").trace)
     if not determinism.holds:
         return CheckVerdict(ranks=ranks, determinism=determinism)
     kills = plan_kills(steps, kill_count, ranks, every)
-    job_log.warning(f"run 3 of 3: with kills in steps {', '.join(str(kill.step) for kill in kills)}")
+    job_log.info(f"run 3 of 3: with kills in steps {', '.join(str(kill.step) for kill in kills)}")
     killed = job.run(folder / "killed", kills)
     missing = unfired(kills, killed.events)
     reproduction = compare_recovered(reference.trace, killed.trace, determinism)

@@ -20,7 +20,7 @@ examples:
   holdfast drain node7 --undo    use the host again, including its excluded devices
   holdfast drain node7/3 --undo  use one excluded device again, named as in `holdfast status`
 
-To drain, the job must have been started with --min-ranks N or --nnodes MIN:MAX. No step is lost.
+To drain, the job must have been started with --min-ranks N or --nnodes MIN:MAX. A Trainer loses no step.
 """
 
 

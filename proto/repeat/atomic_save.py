@@ -33,7 +33,7 @@ def atomic(save: Callable[..., None], markers: Path, is_spared: Callable[[str], 
         target = Path(os.path.realpath(f))
         if is_spared(str(target)):
             return None
-        folder = target.with_name(f".holdfast-partial-{os.environ.get('RANK', '0')}-{threading.get_native_id()}")
+        folder = target.with_name(f".holdfast-partial-{os.environ.get('RANK', '0')}-{_writer()}")
         if not _may_replace(target):
             return save(obj, f, *given, **named)
         with _marked(markers, str(folder)):
@@ -68,15 +68,16 @@ def _marked(markers: Path, path: str) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):  # The save itself must not fail because of its marker.
             if path:
-                marker = (
-                    markers
-                    / f"saving-{threading.get_native_id()}.{os.stat(path).st_ino if os.path.isfile(path) else 0}"
-                )
+                marker = markers / f"saving-{_writer()}.{os.stat(path).st_ino if os.path.isfile(path) else 0}"
                 file = stack.enter_context(marker.open("wb", buffering=0))
                 stack.callback(marker.unlink, missing_ok=True)
                 fcntl.flock(file, fcntl.LOCK_EX)
                 file.write(os.fsencode(path))
         yield
+
+
+def _writer() -> int:
+    return threading.get_native_id()
 
 
 def _new_file_of(stream: Any) -> str:

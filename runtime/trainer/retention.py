@@ -16,10 +16,7 @@ from holdfast.proto.recovery.durability import Durability, Holdings
 from ..comm.group import Group
 from ..device.determinism import is_repeatable
 from ..rank.session import Session
-from ..snapshot.double_buffer import (
-    barrier_keep,
-    former,
-)
+from ..snapshot.double_buffer import barrier_keep, former
 from ..snapshot.writer import Snapshots
 
 log = logging.getLogger(__name__)

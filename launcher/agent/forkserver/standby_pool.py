@@ -257,12 +257,12 @@ class StandbyPool:
         self._pending: list[Standby] = []
         self._ready: deque[Standby] = deque()
         self._claim: Claim | None = None
-        self._learnt: Imported | None = None
+        self._recorded: Imported | None = None
         self._lessons = self._delivered = 0  # lists sent to the fork server, and those that its newest standby has
 
     def learn(self, recorded: Imported) -> None:
         """Have the fork server import the ranks' modules. Existing standbys stay in use until new ones are ready."""
-        self._learnt, self._lessons = recorded, self._lessons + 1
+        self._recorded, self._lessons = recorded, self._lessons + 1
         if self._control is not None and self._fork_server is not None:
             with contextlib.suppress(OSError):  # the next server starts with the list
                 self._fork_server.learn(recorded)
@@ -287,7 +287,7 @@ class StandbyPool:
     def start(self) -> None:
         """Start the fork server and request the first standbys, which arrive when it has finished importing."""
         self._fork_server = self.early or ForkServer(
-            self.environment, self.preload, self.settings, self._learnt, self.argv
+            self.environment, self.preload, self.settings, self._recorded, self.argv
         )
         self.early = None
         self._starts += 1
