@@ -88,7 +88,7 @@ class NewsPipe:
         """Wait for at least one report. Returns none if the daemon exits or the time runs out first."""
         deadline = time.monotonic() + timeout_s
         while not self.ended and (left_s := deadline - time.monotonic()) > 0:
-            readable(self, min(left_s, _POLL_MAX_S))
+            readable(self.fileno(), min(left_s, _POLL_MAX_S))
             if reports := self.read():
                 return reports
         return []

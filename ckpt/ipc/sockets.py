@@ -6,18 +6,15 @@ import fcntl
 import select
 import socket
 import struct
-from typing import TYPE_CHECKING, Final
+from typing import IO, Any, Final
 
 from holdfast.proto.net.address import bare_host, join
-
-if TYPE_CHECKING:
-    from _typeshed import FileDescriptorLike
 
 _CREDENTIALS: Final = struct.Struct("3i")
 _SIOCGIFADDR: Final = 0x8915  # man 7 netdevice; Python does not name it
 
 
-def readable(what: FileDescriptorLike, timeout_s: float = 0.0) -> bool:
+def readable(what: int | socket.socket | IO[Any], timeout_s: float = 0.0) -> bool:
     """Whether data or end of file arrives within `timeout_s`.
 
     Uses poll(), because select() rejects descriptors above 1023, which a process with many open files has.

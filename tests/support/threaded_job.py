@@ -65,7 +65,7 @@ class FakeNetwork:
             raise PeerLost("the post broke")
 
     def shut(self) -> None:
-        """Somebody died: whoever waits is freed."""
+        """Wake every waiting rank, because one has died."""
         with self.changed:
             self.broken = True
             self.changed.notify_all()
@@ -279,7 +279,7 @@ class ThreadedJob:
         self._together(enter)
 
     def _together(self, work: Callable[[int], None]) -> None:
-        """`work` of every rank that lives, each in a thread; whoever dies ends all of it."""
+        """Run `work` for every live rank, each in a thread. The death of one ends all."""
         failed: list[BaseException] = []
 
         def run(rank: int) -> None:

@@ -150,7 +150,7 @@ class Recovery:
         }
         outage_ms = span_ms(self.began_ns, committed_ns)
         event: dict[str, object] = {
-            "event": "repartition" if self.planned else "recovery",
+            "event": "recovery",
             "generation": generation,
             "causes": self.causes,
             "resume_step": self.resume_step,
@@ -178,6 +178,7 @@ class Recovery:
         kept_fields, kept_words = self._kept()
         event |= kept_fields
         lost = ("; ".join(map(_describe, self.causes)) or "unknown") + kept_words
+        event["event"] = "repartition" if self.planned else "recovery"
         steps = ", ".join(f"{name[:-3]} {value:.0f}" for name, value in spans.items())
         line = (
             f"{'reconfigured' if self.planned else 'recovered'} in {outage_ms:.0f} ms ({steps} ms): {lost}; "
