@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
 from collections.abc import Mapping
@@ -51,6 +52,8 @@ class FakeManager:
     def __init__(self) -> None:
         self.lost = False
         self.opened = 0
+        self.savers = contextlib.ExitStack()
+        """Ends the threads that read the buffers."""
         self.accused: list[tuple[int, int, int]] = []
         self._held: dict[tuple[int, int], MappedBuffer] = {}
 
@@ -111,13 +114,13 @@ class FakeManager:
         return self
 
     def held_bytes(self) -> int:
-        return sum(mapped.nbytes for mapped in self._held.values())
+        return sum(mapped.nbytes for mapped in self._held.copy().values())  # the test's thread may add one
 
     def list(self) -> tuple[BufferInfo, ...]:
         if self.lost:
             raise PeerLost("lost the snapshot manager")
         rows = []
-        for (slot, buffer), mapped in sorted(self._held.items()):
+        for (slot, buffer), mapped in sorted(self._held.copy().items()):
             state, step, fill, _ = mapped.buffer.peek()
             rows.append(BufferInfo(slot, buffer, step, BufferState(state).name, mapped.nbytes, fill))
         return tuple(rows)
@@ -139,6 +142,7 @@ class FakeManager:
         """Do nothing, because there is no connection."""
 
     def free(self) -> None:
+        self.savers.close()
         for mapped in self._held.values():
             os.fstat(mapped.fd)
             mapped.close()

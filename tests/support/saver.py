@@ -52,15 +52,16 @@ def fake_manager() -> Iterator[FakeManager]:
 
 
 @pytest.fixture
-def page(tmp_path: Path) -> Iterator[SaverPage]:
+def page(tmp_path: Path, fake_manager: FakeManager) -> Iterator[SaverPage]:
     SaverPage.create(tmp_path / "page")
     made = SaverPage(tmp_path / "page")
     yield made
+    fake_manager.savers.close()
     made.close()
 
 
 class Run:
-    """A saver in a thread."""
+    """A saver in a thread, which ends before the fixtures release its memory, even if the test fails."""
 
     def __init__(
         self, fake_manager: FakeManager, page: SaverPage, folder: Place, disk: Disk | None = None, **options: Any
@@ -74,6 +75,7 @@ class Run:
         self.saved: list[bool] = []
         self.thread = threading.Thread(target=lambda: self.saved.append(self.saver.run()))
         self.thread.start()
+        fake_manager.savers.callback(self.end)
 
     def await_(self, ready: Any) -> None:
         wait_for(ready, 120, lambda: self.news, pause_s=0.005)

@@ -122,6 +122,7 @@ def test_a_saver_that_wakes_late_does_not_move_latest_back(
     fake_manager: FakeManager, page: SaverPage, tmp_path: Path
 ) -> None:
     run = Run(fake_manager, page, tmp_path / "runs")
+    run.await_(lambda: page.due == 10)  # a saver that starts removes empty step folders
     (tmp_path / "runs" / name_of(30)).mkdir()
     (tmp_path / "runs" / name_of(30) / "COMMIT").write_text("by other hosts")
     fill(fake_manager, 0, 10)
