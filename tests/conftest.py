@@ -15,7 +15,9 @@ import gc
 import os
 import re
 import signal
-from collections.abc import Iterator
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
@@ -137,6 +139,20 @@ def host() -> Iterator[Any]:
         yield started
     finally:
         started.kill()
+
+
+@pytest.fixture
+def free_port() -> Iterator[Callable[[], int]]:
+    """Each port stays bound without listening, so that only a server that asks for its number can get it."""
+    with ExitStack() as stack:
+
+        def reserve() -> int:
+            reserved = stack.enter_context(socket.socket())
+            reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            reserved.bind(("127.0.0.1", 0))
+            return reserved.getsockname()[1]
+
+        yield reserve
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

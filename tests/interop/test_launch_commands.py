@@ -67,8 +67,9 @@ def test_accelerate_launch_with_a_deepspeed_configuration_survives_a_kill(tmp_pa
 
 
 @pytest.mark.usefixtures("deepspeed")
-def test_deepspeed_survives_a_kill(tmp_path: Path) -> None:
-    command = ["deepspeed", str(SCRIPTS / "zero_launched.py"), "--zero2", "--fp32", "--out", "out"]
+def test_deepspeed_survives_a_kill(tmp_path: Path, free_port) -> None:
+    launch = ["deepspeed", f"--master_port={free_port()}"]
+    command = [*launch, str(SCRIPTS / "zero_launched.py"), "--zero2", "--fp32", "--out", "out"]
     assert_survives_a_kill(tmp_path, command, "out/final.json", LOCAL_SIZE="2")  # the number of CPU devices
 
 

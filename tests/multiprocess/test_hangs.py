@@ -1,6 +1,5 @@
 """Hung jobs on three hosts are diagnosed and end bit-identical to the uninterrupted run. Slow ones are left alone."""
 
-import socket
 import urllib.request
 from contextlib import contextmanager
 from functools import cache
@@ -80,9 +79,8 @@ def test_hangs_are_recovered_together_with_other_options(api, option, tmp_path, 
 @pytest.mark.long
 @pytest.mark.slow("waits for a lease")
 @pytest.mark.parametrize("api", ["ddp", "trainer"])
-def test_a_rank_that_blocks_in_its_own_code_is_shown_and_then_replaced(api, tmp_path, uninterrupted):
-    with socket.create_server(("127.0.0.1", 0)) as reserved:
-        address = f"127.0.0.1:{reserved.getsockname()[1]}"
+def test_a_rank_that_blocks_in_its_own_code_is_shown_and_then_replaced(api, tmp_path, uninterrupted, free_port):
+    address = f"127.0.0.1:{free_port()}"
 
     def get(path):
         return urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}{path}").read()

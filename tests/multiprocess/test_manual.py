@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -87,9 +86,8 @@ def test_a_page_prints_what_it_shows(page: str, folder: Path) -> None:
 @pytest.mark.long
 @pytest.mark.slow("runs three agents")
 @pytest.mark.parametrize("page", ["docs/guides/multi-host.md"])
-def test_the_pipeline_on_three_hosts_prints_the_losses_of_the_quickstart(page: str, folder: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        endpoint = f"127.0.0.1:{free.getsockname()[1]}"
+def test_the_pipeline_on_three_hosts_prints_the_losses_of_the_quickstart(page: str, folder: Path, free_port) -> None:
+    endpoint = f"127.0.0.1:{free_port()}"
     command = shlex.join(["holdfast", *manual.command_lines(page)[0]]).replace("host0:29400", endpoint)
     assert endpoint in command
     with ThreadPoolExecutor(3) as pool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -33,20 +32,6 @@ ENVIRONMENT[warm.RANKS] = "0" if LONG else "6"
 
 def script(folder: Path, steps: int = STEPS) -> list[str]:
     return [str(SCRIPTS / "ddpjob.py"), "--steps", str(steps), "--out", str(folder / "out")]
-
-
-@pytest.fixture
-def free_port() -> Iterator[Callable[[], int]]:
-    """Each port stays bound without listening, so that only a server that asks for its number can get it."""
-    with ExitStack() as stack:
-
-        def reserve() -> int:
-            reserved = stack.enter_context(socket.socket())
-            reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            reserved.bind(("127.0.0.1", 0))
-            return reserved.getsockname()[1]
-
-        yield reserve
 
 
 @contextmanager
