@@ -399,11 +399,11 @@ def _other_thread_ran_inside(using: ErasureEngine) -> bool:
         order.append("other")
 
     thread = threading.Thread(target=other)
-    thread.start()
-    ready.wait()
     interval = sys.getswitchinterval()
-    sys.setswitchinterval(3600)
+    sys.setswitchinterval(3600)  # first: a thread that already waits for the GIL keeps the old interval
     try:
+        thread.start()
+        ready.wait()
         go.set()
         encode(Code(4, 2), data, parity, using=using)
         order.append("encoded")
