@@ -25,6 +25,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.planning.elastic_planner import Costs, repartition, step_seconds
 from holdfast.proto.planning.plan import stages_of
 from holdfast.proto.planning.planner import grid_plan
+from holdfast.proto.recovery.interval import kept_fraction
 
 MONTH_S: Final = 30 * 86400.0
 CODES: Final = ((1, 1), (7, 1), (6, 2), (12, 4))
@@ -160,11 +161,6 @@ def _at_least(m: int, n: int, p: float) -> float:
     return min(1.0, sum(math.comb(n, i) * p**i * (1 - p) ** (n - i) for i in range(m, n + 1)))
 
 
-def _kept(failures: float) -> float:
-    """Fraction of the work that is not redone, when `failures` failures are expected between two saves."""
-    return failures * math.exp(-failures) / -math.expm1(-failures) if failures else 1.0
-
-
 def _growing_s(work: Workload, costs: LayerCosts, k: int) -> float:
     """The part of a recovery's time that grows with the job's size. `k` shards are read for each lost one."""
     share_gb = work.state / work.hosts / 1e9
@@ -196,9 +192,9 @@ def estimate(work: Workload, costs: LayerCosts, code: Redundancy, every: int, ch
     rebuilt = hosts + racks - fatal
     kept = {
         "saving": work.step_s / step_s,
-        "redone steps": _kept((ranks + rebuilt) * steps * step_s),
+        "redone steps": kept_fraction((ranks + rebuilt) * steps * step_s),
         "recoveries": math.exp(-ranks * rank_s - rebuilt * host_s),
-        "returns to disk": _kept(fatal * disk_steps * step_s) * math.exp(-fatal * from_disk_s),
+        "returns to disk": kept_fraction(fatal * disk_steps * step_s) * math.exp(-fatal * from_disk_s),
         "missing hosts": _elastic_speed(work),
     }
     restores, memory = fatal * work.days * 86400, round(2e9 * share_gb * (1 + parity))

@@ -91,6 +91,12 @@ GROUPS: Final = {
             variable=env.PROTECT,
         ),
         Option(
+            "--snapshot-every",
+            "auto|N",
+            "steps between in-memory snapshots; auto chooses the interval with the best expected goodput, and lets "
+            "data-parallel replicas save the last step after a failure (default: the script's setting, or 1)",
+        ),
+        Option(
             "--redundancy",
             "CODE",
             "how snapshots survive the loss of hosts: rs:K+M (any M of K+M hosts), xor, mirror, none, or auto (the "
@@ -126,6 +132,12 @@ GROUPS: Final = {
     ),
     "snapshots and recovery": (
         Option("--snapshots", ("on", "off"), "take in-memory snapshots (default on)", "on"),
+        Option(
+            "--mtbf",
+            "TIME",
+            "the mean time between failures that automatic snapshots expect until the job has seen its own",
+            DEFAULT.recovering.mtbf_s,
+        ),
         Option(
             "--recovery",
             MODES,

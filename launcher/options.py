@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Final
 
 from holdfast.proto import env
+from holdfast.proto.recovery.interval import MTBF_S, Every
 
 from .messages import LEASE_NS
 
@@ -34,12 +35,14 @@ class Recovering:
 
     mode: str = "exact"
     snapshots: bool = True
-    every: int = 0
+    every: Every = 0
     """Steps between snapshots; 0 leaves the choice to the script."""
+    mtbf_s: float = MTBF_S
 
     def environment(self) -> dict[str, str]:
         """The environment variables that pass these settings to every rank."""
         found = {env.RECOVERY: self.mode, env.SNAPSHOTS: "on" if self.snapshots else "off"}
+        found |= {env.MTBF: repr(self.mtbf_s)} if self.mtbf_s != MTBF_S else {}
         return found | ({env.SNAPSHOT_EVERY: str(self.every)} if self.every else {})
 
 

@@ -22,7 +22,8 @@ PARITY_SERVICE: Final = "HOLDFAST_PROTECTOR"  # abstract unix socket of the host
 TRANSPORT: Final = "HOLDFAST_TRANSPORT"  # how a Trainer's tensors travel; unset: auto
 ZERO: Final = "HOLDFAST_ZERO"  # 0 or 1: shard optimizer state over replicas; unset: the script decides
 RECOVERY: Final = "HOLDFAST_RECOVERY"  # recovery mode, see proto/recovery/fallback.py; unset: exact
-SNAPSHOT_EVERY: Final = "HOLDFAST_SNAPSHOT_EVERY"  # steps between snapshots; unset: the script decides
+SNAPSHOT_EVERY: Final = "HOLDFAST_SNAPSHOT_EVERY"  # steps between snapshots, or "auto"; unset: the script decides
+MTBF: Final = "HOLDFAST_MTBF"  # --mtbf, in seconds
 MEMORY: Final = "HOLDFAST_MEMORY"  # folder in memory for a script's own checkpoints; unset: there is no room
 PROTECT: Final = "HOLDFAST_PROTECT"  # "1": --protect
 HANDOVER: Final = "HOLDFAST_HANDOVER"  # abstract unix socket for a program that would start its own ranks
@@ -56,6 +57,6 @@ OF_RANK: Final = (
     *(JOB, TOKEN, AGENT, SNAPSHOT_MANAGER, PARITY_SERVICE, SAVER, COORDINATOR, RUN_DIR, ADDRESS, HOST, HOST_LEASE),
     *(INCARNATION, FAULTS, PRELOADED, MIN_RANKS, MAX_RANKS, CHECKPOINTS, RESUME, TRANSPORT, ZERO, RECOVERY, MEMORY),
     *(SNAPSHOT_EVERY, SNAPSHOTS, PROTECT, HANDOVER, WARM_STANDBYS, KEEP_RANKS, SETUP_RECORDS, SETUP_ALONE),
-    *(TRAINING_SINCE, OWNER, TRACE),
+    *(TRAINING_SINCE, OWNER, TRACE, MTBF),
 )
 """The variables that describe one rank of one job. A program that the rank starts must not act on them."""

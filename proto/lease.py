@@ -132,6 +132,8 @@ class Word(IntEnum):
     DEVICE_STEP = 28  # like STEP, for the newest step that the GPU has finished; written by the monitor thread
     DEVICE_BROKEN = 40  # 1: the fault `device` was injected; the agent sets it again for later processes in the place
     UNPROTECTED = 41  # 1: the rank has warned about state that is in no snapshot
+    LIVE_STEP = 42  # newest step that the rank would snapshot on a failure or a stop, +1; 0: none
+    RESCUING = 43  # 1: the rank has begun that snapshot, and clears LIVE_STEP when it may be terminated
     WHEREABOUTS = 45  # length << 32 | checksum of the action and the encoded Whereabouts
     VALUES = 50  # number of StepValues written to their ring
     NUMERICS = 51  # number of the trainer whose numerics identity the page holds; 0: none
@@ -143,6 +145,8 @@ HELD: Final = 1
 """Value of Word.HOLD: do not begin or report another step."""
 LET_GO: Final = 2
 """Value of Word.HOLD: the job is being stopped, and this process may proceed to exit."""
+RESCUE_S: Final = 60.0
+"""How long a rank may take to snapshot Word.LIVE_STEP after a failure."""
 
 
 class LeasePage:

@@ -34,6 +34,7 @@ _F_SEAL_GROW: Final = 4
 # These two numbers are the same on every architecture that torch supports.
 _PIDFD_SEND_SIGNAL: Final = 424
 _PIDFD_OPEN: Final = 434
+_PF_EXITING: Final = 4
 _POLL_FIRST_S: Final = 0.0002
 _POLL_MOST_S: Final = 0.01
 
@@ -109,6 +110,24 @@ def lacks_seal(fd: int) -> bool:
             return False
     with open(memory_file("holdfast-probe"), "rb", buffering=0) as probe:
         return seal_size(probe.fileno())
+
+
+def this_process() -> str:
+    """Identify the calling process for is_dead()."""
+    return f"{os.getpid()} {os.readlink('/proc/self/ns/pid') if os.path.exists('/proc/self/ns/pid') else ''}"
+
+
+def is_dead(process: str) -> bool:
+    """Whether that process has certainly stopped running, even if the kernel is still freeing its memory."""
+    pid, _, namespace = process.partition(" ")
+    if namespace != this_process().partition(" ")[2]:
+        return False
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            fields = file.read().rpartition(b")")[2].split()
+    except (ProcessLookupError, FileNotFoundError):
+        return True
+    return not fields or fields[0] in b"ZX" or bool(int(fields[6]) & _PF_EXITING)
 
 
 class ProcessHandle:

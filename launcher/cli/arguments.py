@@ -25,6 +25,7 @@ from holdfast.proto.inputs.table import read_rows
 from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import parse_path
 from holdfast.proto.net.address import split
+from holdfast.proto.recovery.interval import AUTO, Every
 
 from .. import scheduler_env
 from ..agent.forkserver.standby_pool import program_at
@@ -150,6 +151,9 @@ def plan_recovering(arguments: argparse.Namespace) -> Recovering:
         raise ConfigError(f"--stale-every applies only to --recovery stale, not to {mode}")
     if every is not None and every < 1:
         raise ConfigError(f"--stale-every must be at least 1, got {every}")
+    if arguments.snapshot_every and mode not in ("exact", "auto"):
+        advice = "use --stale-every" if mode == "stale" else "it takes snapshots only for checkpoints"
+        raise ConfigError(f"--snapshot-every does not apply to --recovery {mode}: {advice}")
     if mode == "stale":
         if not snapshots:
             raise ConfigError("--recovery stale needs snapshots: remove --snapshots off")
@@ -158,7 +162,17 @@ def plan_recovering(arguments: argparse.Namespace) -> Recovering:
         # Snapshots are taken only if there are checkpoints, which are written from them.
         saving = bool(arguments.checkpoint_dir)
         return Recovering(mode=mode, snapshots=saving, every=arguments.checkpoint_every if saving else 0)
-    return Recovering(mode=mode, snapshots=snapshots)
+    return Recovering(mode=mode, snapshots=snapshots, every=_interval(arguments.snapshot_every), mtbf_s=arguments.mtbf)
+
+
+def _interval(text: str) -> Every:
+    """The value of --snapshot-every, or 0 if it is not given."""
+    word = text.strip().lower()
+    if word == AUTO:
+        return AUTO
+    if word and not (word.isascii() and word.isdigit() and len(word) < 16 and int(word)):
+        raise ConfigError(f"--snapshot-every must be auto or a number of steps of at least 1, got {text!r}")
+    return int(word or 0)
 
 
 def _check(arguments: argparse.Namespace) -> None:
@@ -227,6 +241,8 @@ def unused_run_options(arguments: argparse.Namespace, hosts: int) -> list[str]:
         if alone
         else None,
         "--standbys": "with --no-python" if arguments.standbys and not standbys else None,
+        "--snapshot-every --mtbf": "with --snapshots off" if arguments.snapshots == "off" else None,
+        "--mtbf": "with a fixed --snapshot-every" if arguments.snapshot_every.strip().isdigit() else None,
         "--preload": None if standbys else "without standbys",
         "--snapshots": (
             f"with --recovery {arguments.recovery}, which takes snapshots only for --checkpoint-dir"

@@ -63,7 +63,7 @@ def on_rank_message(
             actions = rank_events.on_committed(job, rank, generation, step, committed_ns, loss, first)
             actions += job.parity.on_protected(message.protected_placement, message.protected_step)
             if rank == 0:
-                actions += job.parity.on_progress(now_ns, message)
+                actions += [*job.parity.on_progress(now_ns, message), *job.recoveries.on_interval(message)]
             if message.replica_mismatch:
                 actions += job.parity.on_mismatch(rank, step, message.replica_mismatch)
             return actions

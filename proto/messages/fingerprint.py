@@ -1,6 +1,6 @@
 """A step's fingerprint, its parts, and what a difference in them suggests. No I/O.
 
-Ranks take fingerprints (runtime/protect/snapshot/fingerprints.py) and the coordinator compares them (verification.py).
+Ranks take fingerprints (runtime/snapshot/fingerprints.py) and the coordinator compares them (verification.py).
 """
 
 from __future__ import annotations

@@ -231,6 +231,8 @@ class Committed:
     """Newest step of which every rank has a complete snapshot."""
     due_step: int = NO_STEP
     """Newest step of which a snapshot was due; NO_STEP if snapshots are off."""
+    snapshot_every: int = 0
+    """The interval between snapshots that the ranks have chosen; 0 if it is fixed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,7 +274,7 @@ class Goodbye:
 
 @dataclass(frozen=True, slots=True)
 class Holds:
-    """The snapshots of a rank of a `protect()` script. Sent each time that it snapshots or skips a step."""
+    """The snapshots of a rank of a `protect()` script. Sent whenever a snapshot is due, or might be needed."""
 
     generation: int
     step: int
@@ -291,6 +293,8 @@ class Holds:
     """
     fingerprint: Fingerprint | None = None
     """The fingerprint of the step after `step`, which has just been committed."""
+    every: int = 0
+    """The interval between snapshots that it proposes; 0 for none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -476,6 +480,8 @@ class Keep:
     """First inexact step of the run; 0 if none is known."""
     replicas_differ: bool = False
     """Ranks that share their snapshots have different states, so each must snapshot all of its own state."""
+    every: int = 0
+    """The interval between snapshots that all ranks follow; 0 if it is fixed or not known yet."""
     ranks: tuple[int, ...] = local(())
 
 

@@ -33,6 +33,8 @@ class Holdings(NamedTuple):
     """The first step at which a checkpoint is due."""
     protected: int = NO_STEP
     """Newest step that is confirmed to be protected on all hosts under that placement."""
+    every: int = 0
+    """The interval between snapshots that the rank proposes; 0 for none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +49,8 @@ class Durability:
     """Number of the placement of that parity; 0: the job has none."""
     due: int = NO_STEP
     """The first step at or after this one that all ranks hold must be retained until the saver has copied it."""
+    every: int = 0
+    """The longest proposed interval between snapshots, which all ranks follow; 0 for none."""
 
     def protected_under(self) -> int:
         """The placement under which a step is protected; 0 if none is."""
@@ -68,7 +72,8 @@ class Durability:
         known += [before.protected] if before is not None and before.placement == placement else []
         protected = _protected(holdings, placement, max(known))
         # Each host has its own saver page, and ranks read it at slightly different times, so rank 0's `due` is used.
-        return Durability(newest_common([rank[:2] for rank in holdings]), protected, placement, holdings[0].due)
+        sealed = newest_common([rank[:2] for rank in holdings])
+        return Durability(sealed, protected, placement, holdings[0].due, max(rank.every for rank in holdings))
 
 
 def _protected(holdings: Sequence[Holdings], placement: int, known: int) -> int:
@@ -100,8 +105,9 @@ def common(holdings: Sequence[Holdings]) -> tuple[Holdings, Holdings]:
     )
     parity = [rank.parity for rank in holdings if rank.parity < STEP_MAX] or [STEP_MAX]
     protected = max(rank.protected for rank in holdings)
-    first = Holdings(one, other, holdings[0].placement, min(parity), holdings[0].due, protected)
-    return first, Holdings(one, other, placement, max(parity), holdings[0].due, protected)
+    every = max(rank.every for rank in holdings)
+    first = Holdings(one, other, holdings[0].placement, min(parity), holdings[0].due, protected, every)
+    return first, Holdings(one, other, placement, max(parity), holdings[0].due, protected, every)
 
 
 def newest_common(held: Sequence[Sequence[int]]) -> int:
@@ -137,4 +143,6 @@ def decide_keep(
         if protected == NO_STEP:
             found.update(held)  # parity may be in progress for any of them
     steps = frozenset({*found, reserved(held, durability)} - {NO_STEP})
-    return Keep(generation, decided, steps, sealed, protected, durability.placement, durability.due)
+    return Keep(
+        generation, decided, steps, sealed, protected, durability.placement, durability.due, every=durability.every
+    )

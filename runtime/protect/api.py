@@ -176,7 +176,7 @@ def handle_for(loop: ProtectedLoop) -> Protected:
 
 def protect(
     *objects: Any,
-    every: int = 1,
+    every: int | Literal["auto"] = 1,
     checkpoint_dir: str | os.PathLike[str] | None = None,
     checkpoint_every: int | None = None,
     checkpoint_compression: Literal["none", "zstd"] = "none",
@@ -205,7 +205,9 @@ def protect(
         *objects: The modules (plain, DDP or FSDP2), the optimizers, and anything else with state_dict() and
             load_state_dict(), such as schedulers, scalers, samplers and averages. Random generators of torch, numpy and
             Python, and tensors that change in place, are accepted too. In checkpoints each is named after its class.
-        every: Steps between snapshots. A failure repeats the steps since the last one.
+        every: Steps between snapshots. A failure repeats the steps since the last one. "auto" chooses the interval with
+            the best expected goodput, and lets surviving replicas snapshot the last step after a failure.
+            `holdfast run --snapshot-every` overrides it.
         checkpoint_dir: A folder that all hosts share, or an s3:// or gs:// URL, for universal checkpoints. They are
             written from memory periodically, at the end, and on SIGTERM, under any launcher or none. A new job resumes
             from the newest one. `holdfast run --checkpoint-dir` overrides this argument and the next two.

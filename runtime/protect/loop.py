@@ -27,6 +27,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Phase
 from holdfast.proto.log import terminal
 from holdfast.proto.messages.rank import Keep
+from holdfast.proto.recovery.interval import Every, checked_every
 
 from .. import startup
 from ..data.stream import END
@@ -60,7 +61,7 @@ class ProtectedLoop:
     """The protected state of one rank, and the loop over its steps. Main thread only."""
 
     def __init__(
-        self, objects: dict[str, Any], *, every: int, disk: CheckpointRequest | None = None, skip: bool = False
+        self, objects: dict[str, Any], *, every: Every, disk: CheckpointRequest | None = None, skip: bool = False
     ) -> None:
         """Join the job and restore `objects`. See holdfast.protect() for the arguments and errors."""
         self.copy_hooks: list[RemovableHandle] = []
@@ -88,9 +89,10 @@ class ProtectedLoop:
         session.guarded(lambda: self._set_up(objects, every, early, skip=skip))
         self._began = time.monotonic()
 
-    def _set_up(self, objects: dict[str, Any], every: int, early: Registration | None, *, skip: bool) -> None:
+    def _set_up(self, objects: dict[str, Any], every: Every, early: Registration | None, *, skip: bool) -> None:
         """Register the state, join the job, and restore the state if there is one. Raises ConfigError."""
         session = self._session
+        every = checked_every(every)
         self._turn.begin(self._objects, self._release)
         self._device = device = device_of(tensors_in(objects.values()))
         session.lease.watch(device.device)
@@ -228,7 +230,7 @@ class ProtectedLoop:
         if self._first:
             self.notify(f"epoch {epoch} has no batch left: the loop body does not run, so only run.memory is restored")
         if epoch + 1 < self._epoch_count:
-            self._retention.wait_before_update()  # The code after the epoch may change the state.
+            self._retention.flush()  # The code after the epoch may change the state.
         else:
             self._guard.ends()
             self._retention.complete()

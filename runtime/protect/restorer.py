@@ -166,7 +166,7 @@ class Restorer:
             compute=self._compute,
             image_bytes=snapshots.arenas.image_bytes(),
             parity=snapshots.arenas.held_parity(),
-            snapshot_every=snapshots.every if snapshots.enabled else 0,
+            snapshot_every=(1 if snapshots.schedule.auto else snapshots.schedule.every) if snapshots.enabled else 0,
             trainer=self._session.trainer,
         )
 

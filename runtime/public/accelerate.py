@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from holdfast.ckpt.deprecated import install_aliases
 from holdfast.proto.compat import features
@@ -29,7 +29,11 @@ if TYPE_CHECKING:
 
 
 def protect(
-    accelerator: Accelerator, *objects: Any, every: int = 1, skip_nonfinite: bool = False, **named: Any
+    accelerator: Accelerator,
+    *objects: Any,
+    every: int | Literal["auto"] = 1,
+    skip_nonfinite: bool = False,
+    **named: Any,
 ) -> Protected:
     """Protect an Accelerate training loop, so that it resumes at the last committed step after a failure.
 
@@ -51,7 +55,7 @@ def protect(
     Args:
         accelerator: The Accelerator that prepared the model, optimizer and loader.
         *objects: Additional objects to protect, as for holdfast.protect().
-        every: Steps between snapshots. A failure repeats the steps since the last one.
+        every: Steps between snapshots, or "auto". See `holdfast.protect()`.
         skip_nonfinite: Skip updates that make the state non-finite, as for holdfast.protect().
         **named: Additional objects by name, and the `checkpoint_*` arguments of holdfast.protect().
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, Literal
 
 from holdfast.proto.compat import features
 from holdfast.proto.compat.framework_tables import LIGHTNING_PACKAGES
@@ -15,7 +15,9 @@ from holdfast.runtime.protect.snapshot.checkpointing import CheckpointRequest
 from holdfast.runtime.protect.state.objects import labelled
 
 
-def protect(fabric: Any, *objects: Any, every: int = 1, skip_nonfinite: bool = False, **named: Any) -> Protected:
+def protect(
+    fabric: Any, *objects: Any, every: int | Literal["auto"] = 1, skip_nonfinite: bool = False, **named: Any
+) -> Protected:
     """Protect a Fabric training loop, so that it resumes at the last committed step after a failure.
 
     Call this once, after `fabric.setup()`. Checkpoints have the model's own parameter names.
@@ -34,7 +36,7 @@ def protect(fabric: Any, *objects: Any, every: int = 1, skip_nonfinite: bool = F
     Args:
         fabric: The Fabric that set up the objects. Its gradient scaler is protected too, if it has one.
         *objects: The modules and optimizers that it returned, and other objects as for holdfast.protect().
-        every: Steps between snapshots. A failure repeats the steps since the last one.
+        every: Steps between snapshots, or "auto". See `holdfast.protect()`.
         skip_nonfinite: Skip updates that make the state non-finite, as for holdfast.protect().
         **named: Additional objects by name, and the `checkpoint_*` arguments of holdfast.protect().
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from holdfast.runtime.protect.frameworks.framework_state import Extra
 from holdfast.runtime.protect.frameworks.lightning_callback import protecting
@@ -16,7 +16,7 @@ def fit(
     trainer: Trainer,
     module: LightningModule,
     *loaders: Any,
-    every: int = 1,
+    every: int | Literal["auto"] = 1,
     extra: Extra = (),
     checkpoint_hooks: bool = True,
     skip_nonfinite: bool = False,
@@ -38,7 +38,7 @@ def fit(
         trainer: A Trainer of lightning or pytorch_lightning.
         module: The module to train.
         *loaders: Passed to `trainer.fit()`.
-        every: Steps between snapshots. A failure repeats the steps since the last one.
+        every: Steps between snapshots, or "auto". See `holdfast.protect()`.
         extra: Additional objects to protect, as for holdfast.protect(): a list, or a dictionary by name.
         checkpoint_hooks: Whether to call on_save_checkpoint() for snapshots. Turn it off for hooks that write files.
         skip_nonfinite: Skip updates that make the state non-finite, as for holdfast.protect().

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Literal
 
 from transformers import Trainer
 
@@ -13,7 +13,12 @@ from holdfast.runtime.protect.frameworks.transformers_callback import checked_op
 
 
 def train(
-    trainer: Trainer, *objects: Any, every: int = 1, extra: Extra = (), skip_nonfinite: bool = False, **options: Any
+    trainer: Trainer,
+    *objects: Any,
+    every: int | Literal["auto"] = 1,
+    extra: Extra = (),
+    skip_nonfinite: bool = False,
+    **options: Any,
 ) -> Any:
     """Run `trainer.train(**options)` so that it resumes at the last committed step after a failure.
 
@@ -30,7 +35,7 @@ def train(
     Args:
         trainer: A transformers.Trainer, or an instance of a subclass.
         *objects: Additional objects to protect, as for holdfast.protect().
-        every: Steps between snapshots. A failure repeats the steps since the last one.
+        every: Steps between snapshots, or "auto". See `holdfast.protect()`.
         extra: Additional objects as a list, or as a dictionary by name.
         skip_nonfinite: Skip updates that make the state non-finite, as for holdfast.protect().
         **options: Passed to `trainer.train()`.

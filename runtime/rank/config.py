@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from holdfast.proto.recovery.fallback import Mode
+from holdfast.proto.recovery.interval import MTBF_S, Every
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,8 +35,11 @@ class Identity:
     local_ranks: int = 1
     """The number of ranks that started on this host."""
     recovery: Mode = "exact"
-    snapshot_every: int = 0
+    snapshot_every: Every = 0
     """Steps between snapshots. 0 uses the script's setting."""
+    mtbf_s: float = MTBF_S
+    training_since: float = 0.0
+    """When the job began to train, as far as this process knows, in seconds since the epoch."""
     signals: tuple[str, ...] = ()
     """Names of the signals that stop the agent and the job."""
     preloaded: int = 0

@@ -14,6 +14,7 @@ in turn. A later trainer starts inside an existing generation, so it joins that 
 from __future__ import annotations
 
 import logging
+import math
 import mmap
 import os
 import sys
@@ -46,6 +47,7 @@ from holdfast.proto.messages.rank import (
 from holdfast.proto.messages.stalls import JOB_HUNG
 from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.fallback import MODES, Mode
+from holdfast.proto.recovery.interval import AUTO, MTBF_S
 from holdfast.proto.repeat import setup
 
 from ..comm.backends import SOCKETS, backends_of, choose_transport
@@ -126,7 +128,9 @@ def identity_from_environment(*, own_loop: bool = False) -> Identity:
         transport=get(env.TRANSPORT, "auto"),
         local_ranks=int(get("LOCAL_WORLD_SIZE", "1")),
         recovery=_mode(get(env.RECOVERY, "exact")),
-        snapshot_every=int(get(env.SNAPSHOT_EVERY, "0")),
+        snapshot_every=AUTO if get(env.SNAPSHOT_EVERY) == AUTO else int(get(env.SNAPSHOT_EVERY, "0")),
+        mtbf_s=float(get(env.MTBF, MTBF_S)),
+        training_since=min(float(get(env.TRAINING_SINCE, "0")) or math.inf, time.time()),
         preloaded=int(get(env.PRELOADED, "0")),
         signals=tuple(get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM").split(",")),
         max_ranks=int(get(env.MAX_RANKS, "0")),
@@ -205,6 +209,8 @@ class Session:
         """Why the newest generation is not exact. Empty if it is exact."""
         self.snapshot_due = NO_STEP
         """Newest step for which a snapshot was due, whether or not it was taken."""
+        self.snapshot_every = self._reported_every = 0
+        """The interval between snapshots that the ranks have chosen; 0 if it is fixed."""
         self._reported_at = time.monotonic()
         self._member = member
         self._group: Group | None = None
@@ -306,11 +312,13 @@ class Session:
     ) -> None:
         """Report a generation's first commit, an alarm, or rank 0's periodic progress. Never blocks."""
         now = time.monotonic()
-        due = urgent or step % 8 == 0 or now - self._reported_at > REPORT_S
+        every = self.snapshot_every
+        due = urgent or every != self._reported_every or step % 8 == 0 or now - self._reported_at > REPORT_S
         if self._member is not None and (first or alarm or (self.identity.rank == 0 and due)):
             self._reported_at = now
+            self._reported_every = every
             protected = (durability.protected_under(), durability.protected)
-            snapshots = {"sealed_step": durability.sealed, "due_step": self.snapshot_due}
+            snapshots = {"sealed_step": durability.sealed, "due_step": self.snapshot_due, "snapshot_every": every}
             self._member.committed(Committed(self.generation, step, loss, first, *protected, alarm, **snapshots))
 
     def begin(self) -> None:

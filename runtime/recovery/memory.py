@@ -128,6 +128,8 @@ class Memory:
         kind, here = "remote", dict(self._where(step, before.number))
         for peer in slots:
             if peer in here:
+                if peer == self._slot:  # a replica may have written it after this rank joined
+                    self._snapshots.arenas.table.record(here[peer], step, before.number)
                 continue
             self._session.lease.renew(Phase.WAITING)  # waits for other hosts; a fence interrupts it
             rebuilt = self._snapshots.redundancy.rebuild(peer, step, before.number, self._snapshots.arenas.host_bytes)

@@ -26,7 +26,7 @@ from ..device.backend import Device
 from ..device.write_tracking import WriteTracker
 from ..state.owner import Entry
 from ..state.tensor_views import arena_entry, tensor_of
-from .replica_shards import clear_gaps
+from .replica_shards import LiveState, clear_gaps
 
 SCRUB_FILLS: Final = 16
 """Each snapshot checks one of this many slices of a buffer's frozen weights, so damage to the copy does not persist."""
@@ -51,6 +51,16 @@ class CopyJob:
     """Returns the entries modified since the job was created, for owners that cannot rule that out."""
     all_entries: Sequence[Entry] = ()
     """All entries of the owner, including those that its replicas copy."""
+
+    @staticmethod
+    def of(live: LiveState, slot: int, *, exact: bool = True) -> CopyJob:
+        """Describe the snapshot of rank `slot`. `exact` means that a recomputed step is bit-identical."""
+        entries, meta, split = live.stored_by(slot)
+        # Unless steps are exact, a recomputed step may have different bytes, so replicas are not compared.
+        replicas = split if len(split) > 1 and exact else {}
+        return CopyJob(
+            live.step, entries, meta, live.mark, live.plan, replicas, changed=live.changed, all_entries=live.entries
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,8 +13,8 @@ Invariant: an image read here equals the owner's snapshot, padding included, as 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -26,7 +26,7 @@ from holdfast.ckpt.pieces import assign_owners
 from holdfast.proto.errors import ConfigError
 
 from ..device.backend import Device
-from ..state.owner import Entry, StateOwner
+from ..state.owner import Entry, StateOwner, mark_of
 from ..state.tensor_views import DTYPES, arena_entry, as_cpu
 
 
@@ -49,18 +49,50 @@ def marked(metadata: Any, *, replicated: bool) -> Any:
     return {"replicated": True, "blob": metadata} if replicated else metadata
 
 
-def capture(owner: StateOwner, slot: int, *, clone: bool = False) -> tuple[list[Entry], Any, dict[int, list[Entry]]]:
-    """Return the entries of rank `slot`, the encoded metadata and each holder's share. Raises ConfigError."""
-    stored = (entry for entry in owner.entries() if not entry.shared)
-    live = [replace(e, tensor=e.tensor.clone()) if clone and e.early else e for e in stored]
-    split = shares(sorted(live, key=lambda entry: not entry.frozen), owner.peers())
-    entries = list(split[slot])
-    meta, extra = blob.encode(owner.metadata(), is_tensor=lambda v: isinstance(v, torch.Tensor))
-    entries += [Entry(path, "extra", as_cpu(tensor)) for path, tensor in extra]
+@dataclass(frozen=True, slots=True)
+class LiveState:
+    """A rank's state after a step. Its weights and optimizer state are the live tensors, until the next update."""
+
+    step: int
+    entries: list[Entry]
+    metadata: Any
+    """Encoded, with references to `extra`."""
+    extra: list[Entry]
+    peers: tuple[int, ...]
+    plan: bytes
+    """The result of mark_of() for the owner."""
+    mark: Any = None
+    replicas: tuple[int, ...] = ()
+    changed: Callable[[], Collection[str]] = tuple
+    """Returns the entries modified since the commit, for owners that cannot rule that out."""
+
+    @staticmethod
+    def of(owner: StateOwner, step: int, *, clone: bool = False) -> LiveState:
+        """Describe the owner's state. With `clone`, copy the tensors that may change before the next update."""
+        stored = (entry for entry in owner.entries() if not entry.shared)
+        entries = [replace(e, tensor=e.tensor.clone()) if clone and e.early else e for e in stored]
+        meta, tensors = blob.encode(owner.metadata(), is_tensor=lambda v: isinstance(v, torch.Tensor))
+        extra = [Entry(path, "extra", as_cpu(tensor)) for path, tensor in tensors]
+        _require_supported(extra)
+        return LiveState(step, entries, meta, extra, owner.peers(), mark_of(owner))
+
+    def stored_by(self, slot: int) -> tuple[list[Entry], Any, dict[int, list[Entry]]]:
+        """Return the entries of replica `slot`, the metadata and each holder's share. Raises ConfigError."""
+        holders = self.peers if slot in self.peers else (slot,)
+        split = shares(sorted(self.entries, key=lambda entry: not entry.frozen), holders)
+        _require_supported(split[slot])
+        return [*split[slot], *self.extra], marked(self.metadata, replicated=len(split) > 1), split
+
+
+def _require_supported(entries: Iterable[Entry]) -> None:
     for entry in entries:
         if entry.tensor.dtype not in DTYPES:
             raise ConfigError(f"cannot snapshot {entry.name}: dtype {entry.tensor.dtype} is not supported")
-    return entries, marked(meta, replicated=len(split) > 1), split
+
+
+def capture(owner: StateOwner, slot: int) -> tuple[list[Entry], Any, dict[int, list[Entry]]]:
+    """Return what a snapshot of rank `slot` would hold now. See LiveState.stored_by()."""
+    return LiveState.of(owner, owner.step).stored_by(slot)
 
 
 def clear_gaps(buffer: ArenaBuffer, placed: Sequence[ArenaEntry]) -> None:

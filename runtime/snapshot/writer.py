@@ -1,13 +1,14 @@
-"""Copy a rank's state to its host's snapshot manager after every committed step, overlapping the next step.
+"""Copy a rank's state to its host's snapshot manager after a committed step, overlapping the next step.
 
-    commit of s ▸ describe(): metadata and module buffers at once ▸ submit(): the rest in the copy thread ──┐
+    commit of s ▸ capture(): metadata and module buffers at once ▸ submit(): the rest in the copy thread ───┐
     next forward/backward ▸ wait_before_update(): until the copy of s is complete ◀─────────────────────────┘
 
 Parameters and optimizer state change only inside optimizer.step(), so a copy between two steps is consistent without
 copy-on-write. Each of n replicas copies 1/n of the replicated state, and then computes parity of the other shares from
 its own replica until that changes (replica_shards.py). A manager failure never reaches training: the snapshot is
 skipped and counted. A Keep decision says what may be overwritten: trainer/retention.py derives it from the barrier,
-and protect/snapshot/retention.py receives it. buffer.py copies, and recovery/memory.py reads. Invariants:
+and protect/snapshot/retention.py receives it. schedule.py chooses the steps, and just_in_time.py covers those
+in between. buffer.py copies, and recovery/memory.py reads. Invariants:
 
 * The buffers with the newest step that all ranks hold, and the newest step with parity, are never overwritten. Only a
 host that is being stopped gives up the latter, or the step retained for the saver, to store its last step.
@@ -20,50 +21,58 @@ import atexit
 import logging
 import os
 import threading
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from queue import SimpleQueue
 
+import torch
+
 from holdfast.ckpt.memory.arena import BUFFERS, SPARES, arena_bytes
 from holdfast.ckpt.parity.replica_delivery import ParityWork
-from holdfast.proto.errors import SnapshotError
+from holdfast.proto.errors import PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.lease import HELD, LET_GO, RESCUE_S, Word
+from holdfast.proto.log import terminal
 from holdfast.proto.messages.rank import Keep
 from holdfast.proto.recovery.durability import Durability, Holdings
+from holdfast.proto.recovery.interval import Every
 
 from ..device.backend import Device
 from ..device.write_tracking import WriteTracker
 from ..rank.session import Session
-from ..state.owner import StateOwner, mark_of
+from ..state.owner import StateOwner
 from ..state.tensor_views import arena_entry
 from .arenas import Arenas
 from .buffer import CopyJob
 from .double_buffer import SaverReservation, choose_buffer, choose_spare, free_buffer
+from .just_in_time import UPDATE_S, JustInTime
 from .parity_client import ParityClient
-from .replica_shards import capture, images_of
+from .replica_shards import LiveState, capture, images_of
+from .schedule import Exposure, Schedule
 
 log = logging.getLogger(__name__)
 
 
-def _await_copy(idle: threading.Event, process: int) -> None:
-    """At exit, let the copy in progress finish. A forked child has no copy thread to wait for."""
-    if os.getpid() == process:
-        idle.wait()
+def _competes(device: Device, local_ranks: int) -> bool:
+    """Whether the copy thread takes its processor time from training."""
+    return device.device.type == "cpu" and len(os.sched_getaffinity(0)) <= local_ranks * torch.get_num_threads()
 
 
 class Snapshots:
     """Runs the copies of one rank's state, and owns the copy thread. Main thread only, unless noted."""
 
-    def __init__(self, owner: StateOwner, session: Session, device: Device, *, every: int, exact: bool) -> None:
+    def __init__(self, owner: StateOwner, session: Session, device: Device, *, every: Every, exact: bool) -> None:
         """`every` is the number of steps between snapshots. `exact` means that a recomputed step is bit-identical."""
         identity = session.identity
-        self._owner = owner
+        self.owner = owner
         self._session = session
         self._device = device
         self._exact = exact
         self._slot = identity.rank
-        self.every = identity.snapshot_every or every
+        self.schedule = Schedule(identity.snapshot_every or every)
         self.arenas = Arenas(owner, session, device)
         self.enabled = self.arenas.enabled
         self.durability = Durability()
@@ -82,7 +91,12 @@ class Snapshots:
         self._copies = 0  # jobs that the copy thread has not finished
         self._idle = threading.Event()
         self._idle.set()
-        atexit.register(_await_copy, self._idle, os.getpid())
+        self.submitted = NO_STEP
+        """The newest step whose snapshot has been started in this generation, or that it resumed from."""
+        self._competes = _competes(device, identity.local_ranks)
+        self._advises = not (identity.rank or identity.incarnation) and identity.recovery == "exact"
+        self.just_in_time = JustInTime(session, device, self._submit_once)
+        atexit.register(self._at_exit, os.getpid())
         self.redundancy = ParityClient(identity)
         self.saver = SaverReservation(identity.saver)
         session.on_fence(self.redundancy.interrupt)
@@ -101,24 +115,74 @@ class Snapshots:
         known = self.durability.protected if self.durability.placement == self.redundancy.placement else NO_STEP
         one, other = self._reported_steps()
         due = self.saver.due(self.arenas.steps(), self.arenas.host_bytes)
-        return Holdings(one, other, placement, parity, due, known)
+        return Holdings(one, other, placement, parity, due, known, self.schedule.proposal)
 
     def set_durability(self, durability: Durability) -> None:
         """Record what all ranks hold. Once they share a step, the former partition's buffer is free."""
         self.durability = durability
+        self.schedule.agree(durability.every)
+        self._session.snapshot_every = durability.every
         if durability.sealed != NO_STEP:
             self._table.former = None
 
     # ---- every step ---------------------------------------------------------------------------------
 
-    def describe(self, step: int) -> CopyJob:
-        """Describe the copy of the live state after `step`. Tensors that may change soon are cloned now."""
-        self._session.snapshot_due = step
-        entries, meta, split = capture(self._owner, self._slot, clone=True)
-        # Unless steps are exact, a recomputed step may have different bytes, so replicas are not compared.
-        replicas = split if len(split) > 1 and self._exact else {}
-        listed = [entry for share in split.values() for entry in share]
-        return CopyJob(step, entries, meta, self._device.mark(), mark_of(self._owner), replicas, all_entries=listed)
+    def resumed(self, step: int) -> None:
+        """Continue after `step`, in a new generation."""
+        self.just_in_time.reset()
+        self.schedule.resumed(step)
+        self.submitted = step if not step or step in self.arenas.steps() else NO_STEP
+
+    def committed(self, step: int, *, must: bool = False) -> bool:
+        """Note the commit of a step that can be snapshotted, and return whether its snapshot is due."""
+        session = self._session
+        schedule = self.schedule
+        identity = session.identity
+        hold = session.lease.page.get(Word.HOLD)
+        stops = hold == HELD or (hold == LET_GO and bool(session.lease.page.get(Word.OWN_END)))
+        due = must or (stops and schedule.auto)
+        due = due or schedule.is_due(step, self.durability, has_snapshot=max(self.arenas.steps()) != NO_STEP)
+        exposure = Exposure(
+            identity.mtbf_s,
+            failures=max(0, session.generation - session.trainer),
+            age_s=max(0.0, time.time() - identity.training_since),
+            replicated=schedule.auto and len(self.owner.replicas()) > 1,
+            several_hosts=identity.world_size > identity.local_ranks,
+        )
+        schedule.committed(step, time.monotonic(), self.durability.reached(), exposure, snapshot=due)
+        if self._advises and (line := schedule.advice()):
+            self._advises = False
+            terminal.warning(line)
+        return due
+
+    def capture(self, step: int) -> LiveState:
+        """Describe the live state after `step`. Tensors that may change soon are cloned now."""
+        with self.charged():
+            return replace(LiveState.of(self.owner, step, clone=True), mark=self._device.mark())
+
+    def describe(self, live: LiveState) -> CopyJob:
+        """Describe this rank's copy of a state (any thread). Raises ConfigError."""
+        self._session.snapshot_due = self.submitted = live.step
+        with self.charged():
+            return CopyJob.of(live, self._slot, exact=self._exact)
+
+    def hold(self, live: LiveState, keep: Keep, *, recorded: bool) -> None:
+        """Keep a state available for a snapshot just in time. Call it after submit(), if a snapshot is due."""
+        with self._lock:
+            self.just_in_time.keep = keep
+            if self.settled:  # a restarted manager must not wait an entire interval for the buffers
+                with suppress(PeerLost, SnapshotError):
+                    self.arenas.connect()
+        replicas = self.owner.replicas()
+        self._session.lease.on_hold = self._stopped
+        self.just_in_time.hold(replace(live, replicas=replicas), recorded=recorded and len(replicas) > 1)
+
+    @contextmanager
+    def charged(self) -> Iterator[None]:
+        """A context whose time counts as a cost of the current snapshot."""
+        began = time.monotonic()
+        yield
+        self.schedule.charge(time.monotonic() - began)
 
     def submit(self, job: CopyJob, keep: Keep) -> bool:
         """Start the copy if `keep` leaves a main buffer free, and return whether it does. Never blocks.
@@ -135,7 +199,8 @@ class Snapshots:
     def apply(self, keep: Keep) -> bool:
         """Follow a later decision (any thread). Returns whether the waiting job has got a main buffer."""
         with self._lock:
-            self.set_durability(Durability(keep.sealed, keep.protected, keep.placement, keep.due))
+            self.set_durability(Durability(keep.sealed, keep.protected, keep.placement, keep.due, keep.every))
+            self.just_in_time.keep = keep
             self.saver.publish(self._slot, self.arenas.steps(), self.durability)
             return self._start_if_free(keep)
 
@@ -155,6 +220,7 @@ class Snapshots:
 
     def _stopped(self) -> None:
         """On a stop, copy the live state for the final checkpoint; the sealed step is the fallback (any thread)."""
+        self.just_in_time.save_own()
         with self._lock:
             job = self._waiting
             sealed = self.durability.sealed
@@ -166,7 +232,7 @@ class Snapshots:
 
     def _start(self, buffer: int, job: CopyJob) -> None:
         """Queue a copy into a buffer whose content is no longer needed. The caller holds the lock."""
-        self._table.record(buffer, NO_STEP, self._owner.partition)
+        self._table.record(buffer, NO_STEP, self.owner.partition)
         self.enqueue(replace(job, buffer=buffer, protected=self.durability.protected, sealed=self.durability.sealed))
 
     def enqueue(self, job: CopyJob) -> None:
@@ -208,9 +274,11 @@ class Snapshots:
 
     def wait_before_update(self) -> None:
         """Before the live state changes, wait for the copy in progress and stop all other readers of the state."""
+        self.just_in_time.release()
         self.cancel()
-        self.wait_for_copy()
-        self.redundancy.stop_reading()
+        with self.charged():
+            self.wait_for_copy()
+            self.redundancy.stop_reading()
 
     def discard(self, step: int, among: Sequence[int] = (*BUFFERS, *SPARES)) -> None:
         """Clear those of the buffers whose step in the table is `step`, unless a copy is in progress."""
@@ -222,16 +290,51 @@ class Snapshots:
     def leave(self) -> None:
         """After training, release everything except the last snapshot, which a late replacement may need."""
         if self.enabled:
+            self.just_in_time.reset()
             self.redundancy.stop_reading()  # the script may change the state now
             self._jobs.put(None)
             self.arenas.release()
             self._tracker = WriteTracker()  # releases the tracked tensors
+
+    # ---- just in time -------------------------------------------------------------------------------
+
+    def rescue(self, *, wait: bool) -> None:
+        """Snapshot the held state for this rank and its dead replicas, because the generation is over (any thread).
+
+        With `wait` the caller does it. Otherwise a new thread does, and lets an update in progress finish first.
+        """
+        if self.just_in_time.begin_rescue():
+            rescue = partial(self.just_in_time.rescue, self._save, 0.0 if wait else UPDATE_S)
+            if wait:
+                rescue()
+            else:
+                threading.Thread(target=rescue, name="holdfast-rescue", daemon=True).start()
+        if wait:
+            self.just_in_time.await_rescue(RESCUE_S)
+
+    def _submit_once(self, live: LiveState) -> None:
+        with self._lock:
+            if self.submitted != live.step:
+                self.submit(self.describe(live), self.just_in_time.keep)
+
+    def _save(self, live: LiveState) -> bool:
+        """Snapshot the state unless that has been done, and return whether the snapshot is complete."""
+        self._submit_once(live)
+        self.wait_for_copy()
+        return live.step in self.arenas.steps()
+
+    def _at_exit(self, process: int) -> None:
+        """Complete the snapshot of the last committed step. A forked child has no copy thread to wait for."""
+        if os.getpid() == process:
+            self.rescue(wait=True)
+            self.wait_for_copy()
 
     # ---- the copy thread ----------------------------------------------------------------------------
 
     def _copy_loop(self) -> None:
         while (job := self._jobs.get()) is not None:
             work = None
+            began_s = time.thread_time()
             try:
                 work = self._copy(job) if self.admits(job) and job.buffer >= 0 else None
             except Exception as error:  # after any error, training continues unprotected, with a warning
@@ -247,6 +350,7 @@ class Snapshots:
                         self._idle.set()
             if work is not None:
                 self._deliver(job, work)
+            self.schedule.charge((time.thread_time() - began_s) * self._competes)
             del job
 
     def _deliver(self, job: CopyJob, work: ParityWork) -> None:

@@ -93,6 +93,10 @@ class StateOwner(Protocol):
     def peers(self) -> tuple[int, ...]:
         """Return the ranks with the same state, including this one. Each snapshots a share of it."""
 
+    def replicas(self) -> tuple[int, ...]:
+        """Return the ranks with the same weights and optimizer state. Their buffers and metadata may differ."""
+        return self.peers()
+
     def keepers(self, before: Partition) -> tuple[int, ...]:
         """Return the ranks that held this owner's current state under partition `before`."""
         del before

@@ -63,7 +63,8 @@ class Tracer:
     def from_environment(owner: StateOwner, snapshots: Snapshots, trainer: int = 1) -> Tracer | None:
         """A Tracer if `holdfast check` has started this job."""
         request = os.environ.get(env.TRACE)
-        return Tracer(owner, request, snapshots.every if snapshots.enabled else 1, trainer) if request else None
+        every = snapshots.schedule.every if snapshots.enabled and not snapshots.schedule.auto else 1
+        return Tracer(owner, request, every, trainer) if request else None
 
     def await_forward(self) -> None:
         """Take the first forward pass as the moment of resuming, for a loop that does not announce its start."""

@@ -214,7 +214,9 @@ class Trainer:
         zero: 1 shards the optimizer state over the replicas of each layer (ZeRO-1), with identical results. The
             optimizer must update each element independently, which is tested at startup. Defaults to the value of
             `holdfast run --zero`, or 0.
-        snapshot_every: Steps between in-memory snapshots. A recovery repeats the steps since the last snapshot.
+        snapshot_every: Steps between in-memory snapshots. A recovery repeats the steps since the last snapshot,
+            unless a replica has the state. "auto" chooses the interval with the best expected goodput.
+            `holdfast run --snapshot-every` overrides it.
         seed: Seed for the data order, for layer initialisation and for random numbers drawn during training.
         shuffle: Whether to shuffle a map-style dataset.
         state: Further objects to snapshot and restore, by name. Each needs `state_dict()` and `load_state_dict()`.
@@ -266,7 +268,7 @@ class Trainer:
         accumulate: int = 1,
         exact: bool = True,
         zero: int | None = None,
-        snapshot_every: int = 1,
+        snapshot_every: int | Literal["auto"] = 1,
         seed: int = 0,
         shuffle: bool = True,
         state: Mapping[str, Any] = {},

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.recovery.interval import AUTO, Every
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 
 
@@ -48,7 +49,7 @@ class TrainerConfig:
     skip_nonfinite: bool = False
     spike_factor: float | None = None
     on_spike: Literal["apply", "skip", "stop"] = "apply"
-    snapshot_every: int = 1
+    snapshot_every: Every = 1
     seed: int = 0
     shuffle: bool = True
     exact: bool = True
@@ -61,7 +62,9 @@ class TrainerConfig:
     def __post_init__(self) -> None:
         self._check_model()
         self._check_spikes()
-        for name in ("microbatch_size", "interleave", "snapshot_every", "accumulate"):
+        if self.snapshot_every != AUTO:
+            _positive("snapshot_every", self.snapshot_every, ' or "auto"')
+        for name in ("microbatch_size", "interleave", "accumulate"):
             _positive(name, getattr(self, name))
         for name in ("microbatches", "batch_size", "stages", "replicas", "validation_microbatches"):
             if getattr(self, name) is not None:
@@ -163,6 +166,6 @@ def _has_own_buffers(loss: object) -> bool:
     return next(loss.buffers(), None) is not None
 
 
-def _positive(name: str, value: object) -> None:
+def _positive(name: str, value: object, other: str = "") -> None:
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
-        raise ConfigError(f"{name} must be an integer of at least 1, got {value!r}")
+        raise ConfigError(f"{name} must be an integer of at least 1{other}, got {value!r}")

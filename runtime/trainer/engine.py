@@ -217,7 +217,11 @@ class Engine:
 
         If the state is not replicated, each rank snapshots all of its own, and no replica can restore another.
         """
-        if not self.replicates() or self.rank >= self.plan.world_size:
+        return self.replicas() if self.replicates() else (self.rank,)
+
+    def replicas(self) -> tuple[int, ...]:
+        """See StateOwner."""
+        if self.config.zero or self.rank >= self.plan.world_size:
             return (self.rank,)
         mine = self.plan.hosted(self.rank)
         return tuple(rank for rank in range(self.plan.world_size) if self.plan.hosted(rank) == mine)

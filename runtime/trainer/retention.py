@@ -39,16 +39,31 @@ class BarrierRetention:
     def begin(self, step: int, *, must: bool = False) -> None:
         """Start copying the state after `step` into a buffer that recovery does not need. Never blocks.
 
-        Only every `every`-th step is copied, unless `must` is set, as for the resume step and the last step.
+        Only the scheduled steps are copied, unless `must` is set, as for the resume step and the last step.
         """
         snapshots = self._snapshots
         steps = self._arenas.steps()
         snapshots.saver.publish(self._session.identity.rank, steps, snapshots.durability)
-        if not snapshots.enabled or (step % snapshots.every and not must):
+        if not snapshots.enabled or not ((due := snapshots.committed(step, must=must)) or snapshots.schedule.auto):
             return
         keep = barrier_keep(steps, step, snapshots.durability, must=must, former=self._arenas.table.former)
-        if not snapshots.submit(snapshots.describe(step), keep) and not snapshots.has_spare:
+        live = snapshots.capture(step)
+        if due and not snapshots.submit(snapshots.describe(live), keep) and not snapshots.has_spare:
             snapshots.count_skipped()
+        if snapshots.schedule.auto:
+            snapshots.hold(live, keep, recorded=self._needs_records())
+
+    def rescue(self, step: int) -> None:
+        """After a failure, snapshot the live state after `step` for the dead replicas that no peer can restore."""
+        snapshots = self._snapshots
+        if step > 0 and snapshots.enabled and snapshots.schedule.auto and self._needs_records():
+            snapshots.hold(snapshots.capture(step), snapshots.just_in_time.keep, recorded=True)
+            snapshots.rescue(wait=True)
+
+    def _needs_records(self) -> bool:
+        """Whether the replicas have state of their own. Otherwise a lost rank gets all of it from a live peer."""
+        owner = self._snapshots.owner
+        return owner.replicas() != owner.peers()
 
     def record(self, holdings: Sequence[Holdings]) -> None:
         """Record what every rank reported at a barrier."""
@@ -63,16 +78,19 @@ class BarrierRetention:
         """
         snapshots = self._snapshots
         table = self._arenas.table
+        snapshots.resumed(step)
         self._arenas.prepare(step, parity=bool(snapshots.redundancy.placement))
         snapshots.set_durability(Durability.of(holdings, snapshots.redundancy.placement))
         table.former = former(table.contents(), partition, (step, before), snapshots.durability.sealed)
         # Between snapshots, steps may have been computed from another rank's non-finite state, which is now undone.
-        repeats = self._session.identity.recovery == "exact" and is_repeatable(self._device) and snapshots.every == 1
+        identity = self._session.identity
+        each_step = snapshots.schedule.every == 1 and not snapshots.schedule.auto
+        repeats = identity.recovery == "exact" and is_repeatable(self._device) and each_step
         for buffer in table.forget_after(step):
             if not repeats:
                 self._arenas.discard(buffer)  # the recomputed step may differ
         if self._snapshots.enabled and before == partition and step not in self._arenas.steps():
-            self.begin(step, must=not self._session.identity.snapshot_every)
+            self.begin(step, must=identity.recovery in ("exact", "auto") or not identity.snapshot_every)
 
     def finish(self, group: Group, step: int) -> None:
         """Wait until all ranks hold a complete snapshot of `step`, with parity if the job has it. Collective.

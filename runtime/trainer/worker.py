@@ -238,6 +238,8 @@ class Worker:
         if (migration := self._migration) is not None:
             self._migration = None
             migration.end()
+        elif not self._candidates.unfinished:
+            self._retention.rescue(self.step)
         self._state_check.discard()
         if self._candidates.unfinished:
             engine.forget()

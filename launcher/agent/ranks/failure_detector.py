@@ -36,7 +36,7 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum
 from typing import Final
 
-from holdfast.proto.lease import COMPUTE_PHASES, Finding, LeasePage, Phase, Word
+from holdfast.proto.lease import COMPUTE_PHASES, RESCUE_S, Finding, LeasePage, Phase, Word
 from holdfast.proto.messages.stalls import GPU_HUNG, Activity, RankStall, Whereabouts
 
 from ...options import Limits
@@ -324,10 +324,18 @@ class Standing:
     def of(page: LeasePage) -> Standing:
         """Read the progress from a lease page."""
         recovers = page.get(Word.PHASE) in (Phase.STARTING, Phase.RECOVERING)
-        return Standing(page.get(Word.STEP) - 1, bool(page.get(Word.OWED)), recovers, bool(page.get(Word.PARKED)))
+        owes = bool(page.get(Word.OWED)) or (not recovers and page.get(Word.LIVE_STEP) > page.get(Word.SNAPSHOT_STEP))
+        return Standing(page.get(Word.STEP) - 1, owes, recovers, bool(page.get(Word.PARKED)))
 
 
 LOST: Final = Standing(step=-1, owes=False, recovers=True)
+FENCE_S: Final = 2.0
+"""The news that a generation is over reaches a rank within this time of an order to restart it."""
+
+
+def awaits_rescue(page: LeasePage, waited_s: float) -> bool:
+    """Whether a restart must wait, because this rank is about to snapshot its last step or a dead replica's."""
+    return bool(page.get(Word.LIVE_STEP)) and waited_s < (RESCUE_S if page.get(Word.RESCUING) else FENCE_S)
 
 
 def settled(ranks: Collection[Standing], *, others: bool = False) -> bool:

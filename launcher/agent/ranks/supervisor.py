@@ -36,6 +36,7 @@ from ..control.client import CoordinatorSession
 from ..event_loop import Loop
 from ..exit_code import JobInterrupted
 from .devices import HostDevices
+from .failure_detector import awaits_rescue
 from .job_status import JobStatus, JobView
 from .process_table import ProcessTable
 from .rank_socket import AgentSocket, Welcome
@@ -44,6 +45,7 @@ from .spawner import Program, Spawner
 from .watcher import TICK_S, Slot, SlotState, Watcher
 
 HOUSEKEEPING_S: Final = 1.0
+RESCUE_POLL_S: Final = 0.002
 NO_LEADER_S: Final = 120.0
 """How long a host without ranks waits for a leader before it exits."""
 REFUSAL_S: Final = 30.0
@@ -74,6 +76,7 @@ class Supervisor:
         self.managed = False
         """Whether a rank of the job has sent a hello, on this host or another (any thread)."""
         self._deferred: list[AgentOrder] = []  # orders that arrived before the ranks were started
+        self._restarts: list[AgentOrder] = []  # orders that wait for a snapshot just in time
         self._relay = ""
         self._fence_s = 0.0
         self._led_ns = 0
@@ -261,10 +264,25 @@ class Supervisor:
             # Orders are sent once, so one that arrives while the ranks start is deferred. A stop takes effect at once.
             if isinstance(order, Adopt) and not self.managed:
                 self._deferred.append(order)  # the job may never become managed
+            elif isinstance(order, (Adopt, Retire)) and self.replacer.policy.coordinated and not self._frozen:
+                self._restarts.append(order)
+                if len(self._restarts) == 1:
+                    self._restart_after_rescue(time.monotonic())
             elif not self._frozen or isinstance(order, StopJob):
                 self._execute(order)
             elif not self.attached:
                 self._deferred.append(order)
+
+    def _restart_after_rescue(self, since_s: float) -> None:
+        """Carry out the orders that end or start a script's processes, once no local rank has a step to save."""
+        with self.lock:
+            waited_s = time.monotonic() - since_s
+            if not self._frozen and any(awaits_rescue(slot.page.lease, waited_s) for slot in self.watcher.running()):
+                self._loop.later(RESCUE_POLL_S, lambda: self._restart_after_rescue(since_s))
+                return
+            orders, self._restarts = self._restarts, []
+            for order in () if self._frozen else orders:
+                self._execute(order)
 
     def _unfreeze(self) -> None:
         self._frozen, self.attached = False, True
@@ -307,6 +325,7 @@ class Supervisor:
                 return
             if self.watcher.slots:
                 job_log.warning(f"{reason}: killing this host's ranks and waiting to be assigned new ones")
+            self._restarts.clear()
             self.replacer.become_spare()
         self._session.fenced(self.held())
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from holdfast.proto.messages.agent import Announce
 from holdfast.proto.messages.fingerprint import Fingerprint
-from holdfast.proto.messages.rank import Holds, Join, Keep, NonFinite, Restored
+from holdfast.proto.messages.rank import Committed, Holds, Join, Keep, NonFinite, Restored
 from holdfast.proto.recovery.fallback import stages
 from holdfast.proto.recovery.resume_step import Reachable, Resume, decide_before
 
@@ -41,6 +41,7 @@ class RecoveryTracker:
         self._resumed: Resumed | None = None  # committed, but not reported yet
         self._verifier = Verifier()
         self._retention: Retention | None = None
+        self._every = 0  # the chosen interval between snapshots, which restarted ranks do not know
 
     @property
     def in_progress(self) -> bool:
@@ -79,6 +80,7 @@ class RecoveryTracker:
             reported = [*(self.on_resumed(None, now_ns) if formed else []), *self._report(now_ns)]
             self._verifier, self.redo = Verifier(), ScriptRedo()
         self._recovery, self.by_hand = None, ()
+        self._every = 0
         self.exactness = self.exactness.next_trainer()
         return reported
 
@@ -160,10 +162,18 @@ class RecoveryTracker:
         self._verifier.safe_step = min(keep.sealed, keep.protected) if keep.placement else keep.sealed
         return replace(
             keep,
+            every=keep.every or self._every,
             inexact_since=self.exactness.since,
             replicas_differ=self._verifier.replicas_differ,
             ranks=tuple(sorted(membership.members)),
         )
+
+    def on_interval(self, report: Committed) -> list[Action]:
+        """Record the interval between snapshots that the ranks have chosen."""
+        if report.snapshot_every in (0, self._every):
+            return []
+        self._every = report.snapshot_every
+        return [Record({"event": "snapshot_interval", "step": report.step, "every": self._every})]
 
     def on_nonfinite(self, now_ns: int, rank: int, report: NonFinite) -> None:
         """Record that the state of a rank of a `protect()` script is not finite."""

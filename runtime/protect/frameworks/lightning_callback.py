@@ -21,6 +21,7 @@ from torch.utils import _pytree as pytree
 from holdfast.proto.compat import features
 from holdfast.proto.compat.framework_tables import LIGHTNING_PACKAGES
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.recovery.interval import Every
 
 from ... import startup
 from ...device import rng
@@ -52,7 +53,7 @@ _RESTART_FLAGS: Final = ("_restarting", "_loaded_from_state_dict", "_resuming_fr
 @contextmanager
 def protecting(
     trainer: Trainer,
-    every: int = 1,
+    every: Every = 1,
     extra: Extra = (),
     *,
     calls_hooks: bool = True,
@@ -106,7 +107,7 @@ class _Keeper:
     def __init__(
         self,
         trainer: Trainer,
-        every: int,
+        every: Every,
         extra: dict[str, Any],
         calls_hooks: bool,
         skip: bool,

@@ -29,6 +29,7 @@ from transformers.trainer_utils import get_last_checkpoint
 from holdfast.proto import env
 from holdfast.proto.compat import features
 from holdfast.proto.compat.framework_tables import ACCELERATE, TRANSFORMERS, TRL
+from holdfast.proto.recovery.interval import Every
 
 from ... import startup
 from ...device import rng
@@ -85,7 +86,7 @@ def _record_of(trainer: Trainer, callbacks: list[Any]) -> FrameworkRecord:
 
 @contextmanager
 def protecting(
-    trainer: Trainer, every: int = 1, extra: Extra = (), *, skip: bool = False, announce: bool = False
+    trainer: Trainer, every: Every = 1, extra: Extra = (), *, skip: bool = False, announce: bool = False
 ) -> Iterator[None]:
     """Protect one call of train(), unless it is protected already. Afterwards the trainer is as it was."""
     if any(isinstance(one, _Keeper) for one in trainer.callback_handler.callbacks):
@@ -102,7 +103,7 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
     """Reports the Trainer's progress to Holdfast, and moves the Trainer to the restored step."""
 
     def __init__(
-        self, trainer: Trainer, every: int, extra: dict[str, Any], skip: bool, announce: bool, undo: ExitStack
+        self, trainer: Trainer, every: Every, extra: dict[str, Any], skip: bool, announce: bool, undo: ExitStack
     ) -> None:
         self._announce, self._undo = announce, undo
         self._trainer, self._every, self._extra, self._skip = trainer, every, extra, skip

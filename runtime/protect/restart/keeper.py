@@ -140,7 +140,7 @@ class RankKeeper:
     # ---- other threads --------------------------------------------------------------------------------
 
     def _on_fence(self) -> None:
-        self._snapshots.redundancy.interrupt()
+        self._retention.on_fence()
         if self._groups is not None and self.active and self._session.fenced:
             self._session.notify_agent(rejoining=True)  # An exit would now be a consequence of the other loss.
             self._groups.abort()

@@ -37,7 +37,6 @@ from torch.distributed import PrefixStore
 from holdfast.ckpt.ipc.launch import SNAPSHOT_MANAGER, NewsPipe, manager_arguments, module_command, start_daemon
 from holdfast.ckpt.memory.arena import HEADER_BYTES
 from holdfast.ckpt.memory.client import ManagerClient
-from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
@@ -50,6 +49,7 @@ from ...rank.fault_injection import Injector
 from ...rank.fork_hooks import install_fork_hooks
 from ...rank.session import Session
 from ...rank.shutdown import DeferredSignals, die_of
+from ...snapshot.rank_records import slot_of
 from .checkpointing import CheckpointRequest, SharedSaver
 
 log = logging.getLogger(__name__)
@@ -146,6 +146,7 @@ class ExternalLauncher:
             session.injector = Injector(self._rank, session.injector.faults, self._lasting_page(name))
         self._reports: SimpleQueue[Holds] = SimpleQueue()
         self._past = NO_STEP
+        self._every = 0
         self._ending = False
         self._saver: SharedSaver | None = None
         if session.identity.checkpoints:
@@ -161,7 +162,7 @@ class ExternalLauncher:
     def _lasting_page(self, name: str) -> LeasePage:
         """Return a lease page that survives restarts, to record which scripted faults have fired."""
         with ManagerClient(name, job=name, token=name, role="rank", trainer=1) as client:
-            mapped = client.arena(PARITY_SLOT - 1 - self._rank, 0, HEADER_BYTES + PAGE_BYTES)
+            mapped = client.arena(slot_of(self._rank), 0, HEADER_BYTES + PAGE_BYTES)
         return LeasePage(memoryview(mapped.buffer.memory)[HEADER_BYTES:])
 
     # ---- the resume step and snapshot retention ------------------------------------------------------
@@ -200,7 +201,7 @@ class ExternalLauncher:
                 holds = self._reports.get()
                 held, wanted = self._count(holds, held=due in holds.steps)
                 sealed = due if held else sealed
-                durability = Durability(sealed, due=wanted)
+                durability = Durability(sealed, due=wanted, every=self._store.add("every", 0) if holds.every else 0)
                 saving = reserved({saving, sealed}, durability)
                 if self._rank == 0:
                     # every rank that counted this step is done with the previous one
@@ -217,6 +218,8 @@ class ExternalLauncher:
         This polls, because a thread blocked in torch at interpreter exit crashes the process.
         """
         what, due = f"step {holds.step}", min(holds.due, DUE_MOST) + 1 if self._rank == 0 else 0
+        if self._rank == 0 and holds.every != self._every:  # rank 0 proposes the interval for all
+            self._every = self._store.add("every", holds.every - self._every)
         counted = self._store.add(what, 1 + (held << RANK_BITS) + (due << 2 * RANK_BITS))
         pause, pause_s = threading.Event(), POLL_FIRST_S
         while counted % (1 << RANK_BITS) < self._world_size:

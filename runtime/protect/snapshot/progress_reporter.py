@@ -19,9 +19,9 @@ from holdfast.proto.messages.rank import Holds
 
 from ...device.backend import Device
 from ...rank.session import Session
+from ...snapshot.fingerprints import Fingerprinter
 from ...state.owner import Entry
 from ..state.script_state import ScriptState
-from .fingerprints import Fingerprinter
 
 
 def verification_mode() -> str:
@@ -34,11 +34,14 @@ def verification_mode() -> str:
 class Reporter:
     """Reports one rank's snapshots and fingerprints. Main thread only."""
 
-    def __init__(self, state: ScriptState, session: Session, device: Device, send: Callable[[Holds], None]) -> None:
-        """`send` must not block. Raises ConfigError."""
+    def __init__(
+        self, state: ScriptState, session: Session, device: Device, send: Callable[[Holds], None], *, passive: bool
+    ) -> None:
+        """`send` must not block. With `passive`, no step is recomputed only to verify it. Raises ConfigError."""
         self._state, self._session, self._send = state, session, send
-        self._mode = verification_mode()
-        self._enabled = self._mode != "off" and session.managed and session.identity.snapshots
+        mode = verification_mode()
+        self._passive = passive or mode == "passive"
+        self._enabled = mode != "off" and session.managed and session.identity.snapshots
         self._fingerprinter = Fingerprinter(device)
         self._updates = 0  # Since the last snapshot.
         waits = self._enabled and device.mark() is not None
@@ -82,7 +85,7 @@ class Reporter:
         parts, peers = self._fingerprinter.take(state.listed, entries, state.param_groups), state.peers()
         place = peers.index(self._session.identity.rank)
         neighbours = (*peers[max(0, place - 1) : place], *peers[place + 1 : place + 2])
-        return lambda: Fingerprint(generation, step, parts(), neighbours, passive=self._mode == "passive")
+        return lambda: Fingerprint(generation, step, parts(), neighbours, passive=self._passive)
 
     def _in_order(self, send: Callable[[], None]) -> None:
         if self._thread is None:

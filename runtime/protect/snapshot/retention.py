@@ -23,10 +23,11 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import Holds, Keep
 from holdfast.proto.recovery.durability import Durability, Holdings
+from holdfast.proto.recovery.interval import Every
 
 from ...device.backend import Device
 from ...rank.session import Session
-from ...snapshot.buffer import CopyJob
+from ...snapshot.replica_shards import LiveState
 from ...snapshot.writer import Snapshots
 from ..state.script_state import ScriptState
 from .progress_reporter import Reporter
@@ -60,16 +61,17 @@ class ScriptRetention:
     """Reports a rank's snapshots, and waits for the decisions about them. Main thread only, unless noted."""
 
     def __init__(
-        self, state: ScriptState, session: Session, device: Device, *, every: int, send: Callable[[Holds], None]
+        self, state: ScriptState, session: Session, device: Device, *, every: Every, send: Callable[[Holds], None]
     ) -> None:
         """`send` receives what this rank holds, and must not block."""
         self.snapshots = Snapshots(state, session, device, every=every, exact=True)
-        self.reporter = Reporter(state, session, device, send)
+        self.reporter = Reporter(state, session, device, send, passive=self.snapshots.schedule.auto)
+        session.on_fence(self.on_fence)
         self._state = state
         self._session = session
         self._device = device
         self._decisions = threading.Condition()  # Snapshots never calls back, so its lock is always taken second
-        self._watched: CopyJob | None = None
+        self._watched: LiveState | None = None
         self._superseded: list[int] = []  # buffers with steps that this generation recomputes
         self._mixed = NO_STEP  # the step that was skipped because the replicas differed
         self._keep = Keep()
@@ -81,26 +83,47 @@ class ScriptRetention:
 
     def begin(self, step: int, *, must: bool = False) -> None:
         """Copy the state after `step` once a buffer is free, unless the state changes first. Never blocks."""
-        if not self.snapshots.enabled:
+        snapshots = self.snapshots
+        if not snapshots.enabled:
             return
-        if step % self.snapshots.every and not must:
+        due = snapshots.committed(step, must=must)
+        if not (due or snapshots.schedule.auto):
             self.reporter.updated(step)
             return
         if self._keep.replicas_differ:
             self._state.keep_separately()
-        job = self.snapshots.describe(step)
-        self.reporter.snapshotted(self._holds(step - 1), job.entries)
+        live = snapshots.capture(step)
         watch = self._state.watch()  # The copy thread reads its checksums, so the mark must follow their kernels.
-        self._watched = job = replace(job, changed=watch.changed, mark=self._device.mark())
-        with self._decisions:
-            self.snapshots.enqueue(job)  # The state is checked now, even if it never gets a buffer.
-            self._note_outcome(started=self.snapshots.submit(job, self._keep))
+        self._watched = live = replace(live, changed=watch.changed, mark=self._device.mark())
+        if due:
+            job = snapshots.describe(live)
+            self.reporter.snapshotted(self._holds(step - 1), job.entries)
+            with self._decisions:
+                snapshots.enqueue(job)  # The state is checked now, even if it never gets a buffer.
+                self._note_outcome(started=snapshots.submit(job, self._keep))
+        if snapshots.schedule.auto:
+            snapshots.hold(live, self._keep, recorded=True)
+        if not due:  # The replies carry the interval and the due checkpoint, and free a buffer for a rescue.
+            self.reporter.updated(step)
+            self.reporter.holds(self._holds(step - 1))
+
+    def flush(self) -> None:
+        """Snapshot the last committed step if only its live state is held, because the script may now change that."""
+        self.snapshots.just_in_time.save_own()
+        self.wait_before_update()
+
+    def on_fence(self) -> None:
+        """Save the last committed step, if the generation that has ended is this rank's (any thread)."""
+        self.snapshots.redundancy.interrupt()
+        if self._session.fenced:
+            self.snapshots.rescue(wait=False)
 
     def _holds(self, step: int, *, last: bool = False) -> Holds:
         """Return this rank's final report of the snapshots that it has up to `step`."""
         now = self.snapshots.holdings()
         steps = frozenset({now.one, now.other}) - {NO_STEP}
-        return Holds(self._session.generation, step, steps, now.placement, now.parity, now.due, now.protected, last)
+        rest = now.placement, now.parity, now.due, now.protected
+        return Holds(self._session.generation, step, steps, *rest, last, every=now.every)
 
     def on_keep(self, keep: Keep) -> None:
         """Apply a retention decision (any thread)."""
@@ -116,6 +139,7 @@ class ScriptRetention:
 
     def abandon(self) -> None:
         """Finish the copy in progress and forget this generation's decisions, before the state is restored in place."""
+        self.snapshots.rescue(wait=True)
         self.snapshots.cancel()
         self.wait_before_update()
         self.reporter.forget()
@@ -136,6 +160,7 @@ class ScriptRetention:
 
     def copied(self, patience_s: float) -> bool:
         """Wait `patience_s` plus a size allowance for the last committed step's copy (any thread). True if done."""
+        self.snapshots.rescue(wait=True)
         with self._decisions:
             self._decisions.wait_for(lambda: self.snapshots.waiting is None, SOON_S)
         return self.snapshots.wait_for_copy(patience_s + allowance_s(self.snapshots.arenas.host_bytes))
@@ -144,7 +169,9 @@ class ScriptRetention:
         """After the last step, wait until all ranks hold the final state, since the script may now modify it."""
         step = self._state.step
         until = time.monotonic() + FINISH_S + allowance_s(self.snapshots.arenas.host_bytes)
-        if self.snapshots.enabled and step % self.snapshots.every:
+        schedule = self.snapshots.schedule
+        self.snapshots.just_in_time.save_own()
+        if self.snapshots.enabled and (self.snapshots.submitted != step if schedule.auto else step % schedule.every):
             self.begin(step, must=True)
         while self.snapshots.enabled and self._keep.decided < step and not self.interrupted():
             with self._decisions:
@@ -171,13 +198,15 @@ class ScriptRetention:
     def wait_before_update(self) -> None:
         """Before the state changes, wait for its copy, or skip the snapshot if the copy does not start soon."""
         snapshots = self.snapshots
+        snapshots.just_in_time.release()
+        snapshots.schedule.updating(time.monotonic())
         if self._superseded:
             # If a recomputed step differs, some ranks must not hold its first version and others its second.
             snapshots.wait_for_copy()
             snapshots.discard(NO_STEP, among=self._superseded)
             self._superseded = []
         until = time.monotonic() + (REDO_S if self._state.step < self.suspect_step else SOON_S)
-        with self._decisions:
+        with snapshots.charged(), self._decisions:
             while (job := snapshots.waiting) and not self._late:
                 if not worth_waiting(job.step, self._keep, snapshots.holdings()):
                     break
@@ -186,11 +215,11 @@ class ScriptRetention:
         if snapshots.cancel() and not snapshots.has_spare:
             snapshots.count_skipped()
         snapshots.wait_before_update()
-        job = self._watched
+        live = self._watched
         self._watched = None
-        if job is not None and (names := job.changed()):
+        if live is not None and (names := live.changed()):
             self._state.copy_early(names)
-            snapshots.discard(job.step)  # the change may have started during the copy; no rank relies on this step yet
+            snapshots.discard(live.step)  # the change may have started during the copy; no rank relies on this step yet
 
     def resume_from_step(self, step: int, before: int) -> None:
         """Prepare to resume after `step`. Newer snapshots will be recomputed.
@@ -200,6 +229,7 @@ class ScriptRetention:
         """
         if not step and self._state.overwritten:
             raise ConfigError("cannot start from step 0: a restore has overwritten the initial weights")
+        self.snapshots.resumed(step)
         arenas = self.snapshots.arenas
         if before != self._state.partition:
             arenas.retain_former(step, before)

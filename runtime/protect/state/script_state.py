@@ -128,10 +128,11 @@ class ScriptState:
 
     def _settle(self) -> None:
         """Recompute the ranks with identical state, the plan digest and the origin."""
-        differ = self._named.buffers or self._changes.moving or self._thawed or self._separate
+        differ = self._changes.moving or self._thawed or self._separate
         # The state of torch's own optimizers depends only on the weights and gradients.
         equal = self._found.replicas(self._rank) if self.objects.only_torch_optimizers and not differ else (self._rank,)
-        self._peers = tuple(rank for rank in equal if self._near is None or rank in self._near)
+        self._replicas = tuple(rank for rank in equal if self._near is None or rank in self._near)
+        self._peers = (self._rank,) if self._named.buffers else self._replicas
         self._changes.reset(self.untrained)
         layout = [(name, tuple(p.shape), str(p.dtype), *placement_of(p)) for name, p in self._found.by_name.items()]
         self._sharding = hashlib.sha256(repr([one[3:] for one in layout]).encode()).hexdigest()[:16]
@@ -159,6 +160,10 @@ class ScriptState:
     def peers(self) -> tuple[int, ...]:
         """Return the ranks that have the same tensors, including this one."""
         return self._peers
+
+    def replicas(self) -> tuple[int, ...]:
+        """See StateOwner."""
+        return self._replicas
 
     def entries(self) -> list[Entry]:
         """Return every tensor of the state, in a fixed order."""

@@ -12,7 +12,7 @@ from holdfast.launcher.coordinator.state.actions import Record
 from holdfast.proto.messages.agent import Announce, RankExited, StopJob
 from holdfast.proto.messages.rank import Fingerprint, Form, Hello, Holds, Join, RestartPolicy, Restored
 from holdfast.runtime.device.backend import CpuDevice
-from holdfast.runtime.protect.snapshot.fingerprints import Fingerprinter
+from holdfast.runtime.snapshot.fingerprints import Fingerprinter
 from holdfast.runtime.state.digest import sample
 from holdfast.runtime.state.owner import Entry
 

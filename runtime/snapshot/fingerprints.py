@@ -20,11 +20,11 @@ import torch
 
 from holdfast.proto.messages.fingerprint import BATCH, BUFFERS, GENERATORS, OPTIMIZER_SETTINGS, OPTIMIZER_STATE, WEIGHTS
 
-from ...device.backend import Device
-from ...state.digest import MIN_SAMPLES, hash_of, sample, sample_by_index, windows
-from ...state.inspection import Items, all_items, instances_in, is_of
-from ...state.owner import Entry
-from ...state.tensor_views import DTYPES, bytes_of
+from ..device.backend import Device
+from ..state.digest import MIN_SAMPLES, hash_of, sample, sample_by_index, windows
+from ..state.inspection import Items, all_items, instances_in, is_of
+from ..state.owner import Entry
+from ..state.tensor_views import DTYPES, bytes_of
 
 WINDOWS: Final = 256
 """The weights and optimizer state are sampled in this many contiguous windows, at least one per tensor. torch.cat()
@@ -59,7 +59,7 @@ class Fingerprinter:
     def __init__(self, device: Device) -> None:
         self._device = device
         self._batches: list[torch.Tensor] = []
-        self._viewed: tuple[object, list[int]] = None, []
+        self._viewed: list[int] = []
         self._views: Samples = {}
 
     def note_batch(self, batch: Any) -> None:
@@ -77,13 +77,13 @@ class Fingerprinter:
         """Sample the state as it is now. The function that is returned waits for the device and returns the digests.
 
         Args:
-            state: Weights and optimizer state. Views of them are reused while this is the same list.
+            state: Weights and optimizer state. Views of them are reused while the tensors stay in place.
             others: Entries of the step's snapshot, if it has one. Its buffers and metadata tensors are included.
             groups: The parameter groups of all optimizers.
         """
         addresses = [entry.tensor.data_ptr() for entry in state]
-        if self._viewed[0] is not state or self._viewed[1] != addresses:
-            self._viewed, self._views = (state, addresses), _views(state)
+        if self._viewed != addresses:
+            self._viewed, self._views = addresses, _views(state)
         parts: Samples = defaultdict(list, {**self._views, BATCH: self._batches})
         self.skip()
         named = [(part, entry) for entry in others if (part := part_of(entry))]

@@ -1,0 +1,66 @@
+"""Chooses the interval between snapshots that gives the best expected goodput. No I/O.
+
+The model is that of `holdfast advise` (launcher/goodput_model.py): snapshots slow the steps down, and a failure undoes
+the steps since the last one.
+
+Invariant: every interval is a power of two. Ranks that briefly follow different intervals therefore still have the
+snapshots of the longer one in common.
+"""
+
+from __future__ import annotations
+
+import math
+from numbers import Real
+from typing import Any, Final, Literal
+
+from ..errors import ConfigError
+
+AUTO: Final = "auto"
+Every = int | Literal["auto"]
+INTERVALS: Final = tuple(1 << power for power in range(11))
+"""The longest bounds the steps that a failure repeats if failures are much more frequent than expected."""
+MTBF_S: Final = 3 * 3600.0
+"""The time between failures that a job expects until it has seen its own."""
+ALL_REPLICAS_LOST: Final = 0.1
+HOST_LOST: Final = 0.5
+"""The assumed fractions of failures that leave no replica to save the state: on one host, and on several."""
+
+
+def checked_every(value: Any) -> Every:
+    """Return the argument `every` if it is a number of steps or "auto". Raises ConfigError."""
+    if isinstance(value, str) and value == AUTO:
+        return AUTO
+    if not isinstance(value, Real) or not 1 <= float(value) < math.inf or value % 1:
+        raise ConfigError(f'every must be an integer of at least 1 or "auto", got {value!r}')
+    return math.floor(value)
+
+
+def kept_fraction(failures: float) -> float:
+    """Fraction of the work that is not redone, when `failures` failures are expected between two saves."""
+    return failures * math.exp(-failures) / -math.expm1(-failures) if failures else 1.0
+
+
+def failure_rate(mtbf_s: float, failures: int, age_s: float) -> float:
+    """Failures per second of a job that has had `failures` in `age_s`. The expected `mtbf_s` counts as one more."""
+    return (1 + failures) / (mtbf_s + age_s)
+
+
+def fallback_fraction(*, replicated: bool, several_hosts: bool, updating: float) -> float:
+    """Fraction of the failures after which the job returns to a periodic snapshot.
+
+    `updating` is the fraction of a step between the start of the update and the commit, in which a surviving replica
+    cannot save the state just in time.
+    """
+    if not replicated:
+        return 1.0
+    return updating + (1 - updating) * (HOST_LOST if several_hosts else ALL_REPLICAS_LOST)
+
+
+def best_interval(step_s: float, snapshot_s: float, rate: float) -> int:
+    """The steps between snapshots that cost `snapshot_s` each, if `rate` failures a second return to one."""
+
+    def goodput(every: int) -> float:
+        interval_s = every * step_s + snapshot_s
+        return every * step_s / interval_s * kept_fraction(rate * interval_s)
+
+    return max(INTERVALS, key=goodput) if step_s > 0 else 1

@@ -1,0 +1,152 @@
+"""Decides which steps get a snapshot, and measures what a snapshot costs. No I/O: callers pass the time.
+
+    commits ──▶ step time, cost of a snapshot ──▶ proposal ──▶ all ranks' Holdings ──▶ the longest ──▶ agree()
+
+A fixed interval is only measured, so that an expensive one can be reported. With "auto", the interval at most doubles
+with each measured snapshot, from one step until it is the best one (proto/recovery/interval.py).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from statistics import fmean, median
+from typing import Final
+
+from holdfast.proto.recovery.durability import Durability
+from holdfast.proto.recovery.interval import AUTO, Every, best_interval, failure_rate, fallback_fraction
+
+STEP_SAMPLES: Final = 32
+COST_SAMPLES: Final = 7
+EXPENSIVE: Final = 0.05
+WORTH_SAYING_S: Final = 10.0
+"""A fixed interval is reported as expensive only once its snapshots have cost this much in total."""
+
+
+@dataclass(frozen=True, slots=True)
+class Exposure:
+    """What is known about a job's failures, and about what they would cost."""
+
+    mtbf_s: float
+    failures: int
+    age_s: float
+    replicated: bool
+    several_hosts: bool
+
+
+@dataclass(slots=True)
+class _Window:
+    """The steps that one snapshot slows down: from its start until it is protected on all ranks."""
+
+    first: int
+    steps: int = 0
+    seconds: float = 0.0
+
+
+class Schedule:
+    """One rank's snapshot schedule. Main thread only, unless noted."""
+
+    def __init__(self, every: Every) -> None:
+        self.auto = every == AUTO
+        self.every = every if isinstance(every, int) else 0
+        """The interval that all ranks follow. 0 until a new process has learned it."""
+        self._proposal = 0
+        self._resumed = 0
+        self._commits = (0, 0)  # the two newest steps that could have been snapshotted
+        self._committed_s: float | None = None
+        self._updating_s: float | None = None
+        self._window: _Window | None = None
+        self._charged_s = self._total_s = 0.0
+        self._quiet: deque[float] = deque(maxlen=STEP_SAMPLES)  # step times outside any window
+        self._updates: deque[float] = deque(maxlen=STEP_SAMPLES)  # fractions of a step
+        self._costs: deque[float] = deque(maxlen=COST_SAMPLES)
+        self._shares: deque[float] = deque(maxlen=COST_SAMPLES)  # of a window's time
+
+    @property
+    def proposal(self) -> int:
+        """The interval that this rank would choose; 0 if it is fixed or unknown."""
+        return (self._proposal or self.every) if self.auto else 0
+
+    def agree(self, every: int) -> None:
+        """Follow the longest proposal of all ranks (any thread)."""
+        if self.auto:
+            self.every = every or self.every
+
+    def resumed(self, step: int) -> None:
+        """Continue after `step`. The time of the recovery is not measured."""
+        self._resumed = step
+        self._commits = (step, step)
+        self._committed_s = self._updating_s = self._window = None
+
+    def is_due(self, step: int, durability: Durability, *, has_snapshot: bool) -> bool:
+        """Whether the step that is being committed gets a snapshot."""
+        if not self.auto:
+            return not step % self.every
+        # Steps that only accumulate gradients cannot be snapshotted, so the next one takes their place.
+        earlier, previous = self._commits
+        if self.every:
+            periodic = step // self.every > previous // self.every
+        else:  # If the interval does not arrive, no rank has measured a snapshot yet.
+            periodic = not has_snapshot or earlier > self._resumed
+        # Ranks learn at different times of a checkpoint that is already overdue, so each repeats its snapshot until
+        # all have one in common.
+        overdue = max(durability.sealed, 0) < durability.due <= earlier
+        return periodic or overdue or previous < durability.due <= step
+
+    # ---- measuring ----------------------------------------------------------------------------------
+
+    def charge(self, seconds: float) -> None:
+        """Add time that the current snapshot has certainly taken from training (any thread)."""
+        self._charged_s += seconds
+
+    def updating(self, now_s: float) -> None:
+        """Note that the state starts to change."""
+        self._updating_s = self._updating_s or now_s
+
+    def committed(self, step: int, now_s: float, reached: int, exposure: Exposure, *, snapshot: bool) -> None:
+        """Note a commit, and whether it starts a `snapshot`. `reached` is the newest step that is protected."""
+        steps = step - self._commits[1]
+        window = self._window
+        if self._committed_s is not None and steps > 0 and (seconds := now_s - self._committed_s) > 0:
+            self._updates.append((now_s - (self._updating_s or now_s)) / seconds)
+            if window is None:
+                self._quiet.append(seconds / steps)
+            else:
+                window.steps += steps
+                window.seconds += seconds
+        if window is not None and (snapshot or (self.auto and reached >= window.first)):
+            self._measure(window, exposure)
+            self._window = None
+        if snapshot:
+            self._window = _Window(step)
+            self._charged_s = 0.0
+        self._commits = (self._commits[1], step)
+        self._committed_s = now_s
+        self._updating_s = None
+
+    def _measure(self, window: _Window, exposure: Exposure) -> None:
+        if not window.steps:
+            return
+        if not self.auto:
+            self._total_s += self._charged_s
+            self._shares.append(self._charged_s / window.seconds)
+            return
+        # The daemons' work, and the competition for memory and network bandwidth, show only in the step time.
+        step_s = median(self._quiet) if self._quiet else window.seconds / window.steps
+        self._costs.append(max(self._charged_s, window.seconds - window.steps * step_s))
+        returns = fallback_fraction(
+            replicated=exposure.replicated, several_hosts=exposure.several_hosts, updating=fmean(self._updates)
+        )
+        rate = returns * failure_rate(exposure.mtbf_s, exposure.failures, exposure.age_s)
+        self._proposal = min(best_interval(step_s, median(self._costs), rate), 2 * max(1, self.every))
+
+    def advice(self) -> str:
+        """A line for the user if a fixed interval is expensive; otherwise empty."""
+        if self._total_s < WORTH_SAYING_S or len(self._shares) < COST_SAMPLES:
+            return ""
+        if (share := min(1.0, median(self._shares))) <= EXPENSIVE:
+            return ""
+        return (
+            f"snapshots take {share:.0%} of the training time; `holdfast run --snapshot-every auto` chooses the "
+            "interval with the best expected goodput"
+        )
