@@ -96,13 +96,6 @@ GROUPS: Final = {
             "steps between in-memory snapshots; auto chooses the interval with the best expected goodput, and lets "
             "data-parallel replicas save the last step after a failure (default: the script's setting, or 1)",
         ),
-        Option(
-            "--redundancy",
-            "CODE",
-            "how snapshots survive the loss of hosts: rs:K+M (any M of K+M hosts), xor, mirror, none, or auto (the "
-            "default, chosen by the number of hosts)",
-            DEFAULT.redundancy,
-        ),
     ),
     "checkpoints": (
         Option(
@@ -184,6 +177,13 @@ GROUPS: Final = {
         ),
     ),
     "several hosts": (
+        Option(
+            "--redundancy",
+            "CODE",
+            "how snapshots survive the loss of hosts: rs:K+M (any M of K+M hosts), xor, mirror, none, or auto (the "
+            "default, chosen by the number of hosts)",
+            DEFAULT.redundancy,
+        ),
         Option(
             "--min-ranks",
             "N",

@@ -144,6 +144,13 @@ class JustInTime:
 
     # ---- after a failure ----------------------------------------------------------------------------
 
+    def give_up(self) -> None:
+        """Let this process be terminated without a rescue (any thread)."""
+        with self._changed:
+            self._over = True
+            if not self._rescuing:
+                self._session.lease.page.set(Word.LIVE_STEP, 0)
+
     def begin_rescue(self) -> bool:
         """Keep the next update from starting. If it returns True, the caller must call rescue() (any thread)."""
         with self._changed:

@@ -146,7 +146,7 @@ class Snapshots:
             identity.mtbf_s,
             failures=max(0, session.generation - session.trainer),
             age_s=max(0.0, time.time() - identity.training_since),
-            replicated=schedule.auto and len(self.owner.replicas()) > 1,
+            replicated=schedule.auto and self._has_rescuer(),
             several_hosts=identity.world_size > identity.local_ranks,
         )
         schedule.committed(step, time.monotonic(), self.durability.reached(), exposure, snapshot=due)
@@ -154,6 +154,13 @@ class Snapshots:
             self._advises = False
             terminal.warning(line)
         return due
+
+    def _has_rescuer(self) -> bool:
+        """Whether a replica would supply this rank's state: any peer in a Trainer, otherwise one on this host."""
+        identity = self._session.identity
+        first = identity.rank - identity.local_rank
+        near = [rank for rank in self.owner.replicas() if first <= rank < first + identity.local_ranks]
+        return len(near) > 1 or (not identity.own_loop and len(self.owner.peers()) > 1)
 
     def capture(self, step: int) -> LiveState:
         """Describe the live state after `step`. Tensors that may change soon are cloned now."""

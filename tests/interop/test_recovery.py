@@ -33,3 +33,19 @@ def test_a_job_that_loses_a_rank_ends_as_under_torchrun(stack: Stack, tmp_path: 
     assert [one["exact"] for one in killed.of("recovery")] == [True], killed.output
     assert killed.of("recovery")[0]["resume_step"] > 0, "a job that restarts from its first step would be equal too"
     assert killed.files == original.files != {}, killed.output
+
+
+@pytest.mark.long
+@pytest.mark.slow("two jobs that import the framework")
+@pytest.mark.parametrize("stack", FRAMEWORKS, ids=lambda stack: stack.name)
+def test_so_does_a_job_with_automatic_snapshots(stack: Stack, tmp_path: Path) -> None:
+    if importlib.util.find_spec(stack.name) is None:
+        pytest.skip(f"{stack.name} is not installed: make interop-smoke")
+    original = stacks.original(stack, tmp_path / "original")
+    faults = "rank=1,step=7,at=user;rank=0,step=11,at=commit"
+    killed = stacks.protected(stack, tmp_path / "killed", "--snapshot-every", "auto", "--faults", faults)
+
+    assert [one["exact"] for one in killed.of("recovery")] == [True, True], killed.output
+    assert all(one["resume_step"] > 0 for one in killed.of("recovery")), killed.output
+    assert killed.files == original.files != {}, killed.output
+    print(killed.output)

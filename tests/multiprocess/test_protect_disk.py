@@ -80,17 +80,18 @@ def test_a_stopped_job_saves_its_last_step_wherever_a_rank_is(place: str, number
     assert (job.code, job.saved()) == (75, [step] if step else []), job.output
 
 
-@pytest.mark.parametrize("number", range(TIMES))
-def test_a_step_that_one_rank_has_passed_is_saved_if_the_others_finish_it_soon(number: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize("every", ["1", pytest.param("auto", marks=pytest.mark.long)] * TIMES)
+def test_a_step_that_one_rank_has_passed_is_saved_if_the_others_finish_it_soon(every: str, tmp_path: Path) -> None:
     """Rank 0 is evaluating while the others have moved on to the next step."""
-    job = Stopped(tmp_path, "--stay", "applied:9", "--patience", "1", until="stays")
+    job = Stopped(tmp_path, "--every", every, "--stay", "applied:9", "--patience", "1", until="stays")
     assert (job.code, job.saved()) == (75, [10]), job.output
 
 
-def test_a_stopped_job_resumes_as_if_it_had_not_been_stopped(tmp_path: Path) -> None:
+@pytest.mark.parametrize("every", [pytest.param("1", marks=pytest.mark.long), "auto"])
+def test_a_stopped_job_resumes_as_if_it_had_not_been_stopped(every: str, tmp_path: Path) -> None:
     (tmp_path / "unbroken").mkdir()
     unbroken = run(tmp_path / "unbroken")
-    job = Stopped(tmp_path, *UNENDING, until="20")
+    job = Stopped(tmp_path, "--every", every, *UNENDING, until="21")
     assert job.saved() >= [max(job.committed())], "what any loop saw committed is there"
     resumed = run(tmp_path, "--checkpoint-dir", str(job.checkpoints), "--resume", "latest")
     assert different(unbroken.states, resumed.states) == []

@@ -91,6 +91,19 @@ def test_ranks_that_die_under_torchrun_leave_no_trace(
     assert all(step - after <= 3 for step, after in zip(steps, resumed, strict=True)), (faults, resumed)
 
 
+@pytest.mark.long
+def test_a_survivor_under_torchrun_snapshots_the_last_step_just_in_time(
+    unbroken: tuple[list[Any], list[Any]], tmp_path: Path
+) -> None:
+    command = [*TORCHRUN, "--max-restarts", "2", *script(tmp_path), "--every", "auto"]
+    with started(tmp_path, command, HOLDFAST_FAULTS="rank=1,step=45,at=backward") as process:
+        code = process.wait(DEADLINE_S)
+    output = (tmp_path / "output").read_text()
+    assert code == 0, output
+    assert different(unbroken[0], ended(tmp_path)[0]) == [], output
+    assert "all ranks resume after step 45" in output
+
+
 @pytest.mark.slow("a stock torchrun starts the job")
 def test_nothing_is_left_of_a_job_whose_launcher_is_killed(tmp_path: Path) -> None:
     command = [*TORCHRUN, "--max-restarts", "1", *script(tmp_path, steps=1_000_000)]

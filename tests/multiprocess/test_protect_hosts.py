@@ -64,6 +64,30 @@ def test_a_rank_and_then_a_host_lost_leave_no_trace_in_replicated_state(hosts: H
     assert ended.places == [[0, 2, 0, 2], [1, 2, 0, 2], [0, 1, 1, 2]]
 
 
+@pytest.mark.long
+@pytest.mark.slow("two hosts start, then all ranks do twice, and an unbroken run")
+@pytest.mark.parametrize("kind", [(), ("--sharded",)], ids=["DDP", "FSDP2"])
+def test_automatic_snapshots_cover_a_rank_and_then_a_host(tmp_path: Path, kind: tuple[str, ...]) -> None:
+    with Hosts(2, names="loopback") as hosts:
+        arguments = ["--steps", str(STEPS), "--until", str(hosts.folder / "hurry"), *kind]
+        options = [*options_of("1+1", "spread"), "--snapshot-every", "auto", "--faults", "rank=1,step=21,at=backward"]
+        job = start_job(hosts, SCRIPTS / "ddpjob.py", arguments, nproc=2, options=options)
+        wait_for(
+            lambda: 27 in open_run(str(job.folder)).model.steps.recent["step"] if count(job, "recovery") else False,
+            DEADLINE_S,
+            "step 27",
+        )
+        hosts[1].kill()
+        (hosts.folder / "hurry").touch()
+        result = job.wait(DEADLINE_S, only={0})
+        assert result.code == 0, result.err
+        ended = left_in(job.folder / "out", 4, result.err, result.events)
+    assert same(ended, run(tmp_path, ranks=4, arguments=kind)), ended.output
+    first, second = (event["resume_step"] for event in ended.of("recovery"))
+    assert first == (16 if kind else 21), ended.output
+    assert second >= 16, ended.output
+
+
 @pytest.mark.slow("three hosts start, then all ranks, and an unbroken run")
 def test_sharded_state_survives_the_host_of_the_coordinator_and_of_the_store(hosts: Hosts, tmp_path: Path) -> None:
     job = begin(hosts, "--sharded")

@@ -115,8 +115,10 @@ class ScriptRetention:
     def on_fence(self) -> None:
         """Save the last committed step, if the generation that has ended is this rank's (any thread)."""
         self.snapshots.redundancy.interrupt()
-        if self._session.fenced:
+        if self._session.fenced and len(self._state.replicas()) > 1:
             self.snapshots.rescue(wait=False)
+        elif self._session.fenced:  # Without the lost rank's shard, this one's would only delay the restart.
+            self.snapshots.just_in_time.give_up()
 
     def _holds(self, step: int, *, last: bool = False) -> Holds:
         """Return this rank's final report of the snapshots that it has up to `step`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import os
 import signal
@@ -40,7 +41,6 @@ def main():
     parser.add_argument("--size", type=int, default=8, help="of the images, and the number of channels")
     parser.add_argument("--kills", type=json.loads, default=[], help="[rank, step, fraction of a step's time]")
     parser.add_argument("--all-die", type=int, help="all ranks are killed in this step")
-    parser.add_argument("--stop", type=int, help="the agent gets SIGTERM in this step, which never ends")
     parser.add_argument("--poison", type=int, help="before this step is committed, rank 1 gets a NaN in a buffer, once")
     arguments = parser.parse_args()
     dist.init_process_group("gloo")
@@ -62,7 +62,7 @@ def main():
         with (out / f"begun{rank}").open("a") as begun:
             print(step, file=begun)
         if step in kills and len(times) > 2 and first_time(out / f"killed{step}"):
-            step_s = statistics.median(after - before for before, after in zip(times, times[1:], strict=False))
+            step_s = statistics.median(after - before for before, after in itertools.pairwise(times))
             threading.Timer(kills[step] * step_s, os.kill, (os.getpid(), signal.SIGKILL)).start()
         with run.guard():
             comes_to("forward", step)
@@ -75,9 +75,6 @@ def main():
                     for pid in pids[1:]:
                         os.kill(pid, number)
                 os.kill(os.getpid(), signal.SIGKILL if rank == 0 else signal.SIGSTOP)
-            if step == arguments.stop:
-                (out / f"stays{rank}").touch()
-                threading.Event().wait()
             loss.backward()
             optimizer.step()
             comes_to("applied", step)

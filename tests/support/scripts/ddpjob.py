@@ -61,7 +61,9 @@ def main() -> None:
     parser.add_argument("--own-state", choices=("PowerSGD", "tensor"), help="state that each rank has for itself")
     parser.add_argument("--bad", type=int, help="in this step, the batch of the last rank always contains a NaN")
     parser.add_argument("--skip", action="store_true", help="skip_nonfinite")
-    parser.add_argument("--every", type=int, default=1, help="steps between snapshots")
+    parser.add_argument(
+        "--every", type=lambda text: text if text == "auto" else int(text), default=1, help="steps between snapshots"
+    )
     parser.add_argument("--skip-no-snapshot", action="store_true", help="even if the coordinator is starved")
     arguments = parser.parse_args()
     if arguments.skip_no_snapshot:
