@@ -91,10 +91,11 @@ GROUPS: Final = {
             variable=env.PROTECT,
         ),
         Option(
-            "--snapshot-every",
-            "auto|N",
-            "steps between in-memory snapshots; auto chooses the interval with the best expected goodput, and lets "
-            "data-parallel replicas save the last step after a failure (default: the script's setting, or 1)",
+            "--redundancy",
+            "CODE",
+            "how snapshots survive the loss of hosts: rs:K+M (any M of K+M hosts), xor, mirror, none, or auto (the "
+            "default, chosen by the number of hosts)",
+            DEFAULT.redundancy,
         ),
     ),
     "checkpoints": (
@@ -125,6 +126,12 @@ GROUPS: Final = {
     ),
     "snapshots and recovery": (
         Option("--snapshots", ("on", "off"), "take in-memory snapshots (default on)", "on"),
+        Option(
+            "--snapshot-every",
+            "auto|N",
+            "steps between in-memory snapshots; auto chooses the interval with the best expected goodput, and lets "
+            "data-parallel replicas save the last step after a failure (default: the script's setting, or 1)",
+        ),
         Option(
             "--mtbf",
             "TIME",
@@ -177,13 +184,6 @@ GROUPS: Final = {
         ),
     ),
     "several hosts": (
-        Option(
-            "--redundancy",
-            "CODE",
-            "how snapshots survive the loss of hosts: rs:K+M (any M of K+M hosts), xor, mirror, none, or auto (the "
-            "default, chosen by the number of hosts)",
-            DEFAULT.redundancy,
-        ),
         Option(
             "--min-ranks",
             "N",

@@ -80,9 +80,6 @@ def build_parser() -> argparse.ArgumentParser:
     torch_compat.add_missing_options(parser)
     for option in OPTIONS:
         option.add_to(parser)
-    actions = parser._option_string_actions
-    for length in range(len("--sn"), len("--snapshots")):  # released abbreviations that --snapshot-every shares
-        actions["--snapshots"[:length]] = actions["--snapshots"]
     arrange_help(parser)
     return parser
 

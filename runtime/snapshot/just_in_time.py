@@ -10,7 +10,7 @@ and the job returns to its last periodic snapshot. Invariants:
 
 * No update begins while a rescue reads the state.
 * A snapshot is written for another rank only if its process is dead, and it committed that step in this generation with
-  the same sampled weights and optimizer state. A step that followed a failed collective has no such record.
+  the same sampled weights. A step that followed a failed collective has no such record.
 * Only a buffer that retention has freed is overwritten, and only after the check for NaNs.
 """
 
@@ -106,7 +106,8 @@ class JustInTime:
         return done
 
     def _sample(self, live: LiveState) -> Callable[[], int]:
-        parts = self._fingerprinter.take([entry for entry in live.entries if entry.state != "buffer"], (), ())
+        """Replicas whose optimizer state differs have different weights after the next update."""
+        parts = self._fingerprinter.take([entry for entry in live.entries if entry.state == "weight"], (), ())
         return lambda: hash_of([repr(sorted(parts().items())).encode()])
 
     def release(self) -> None:

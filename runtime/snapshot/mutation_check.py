@@ -8,6 +8,7 @@ protect/snapshot/retention.py and protect/api.py act on the result.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable
 from typing import Any, Final
 
@@ -26,14 +27,27 @@ class Watch:
 
     def __init__(self, step: int, tensors: Iterable[tuple[str, torch.Tensor]]) -> None:
         """`step` is the committed step. `tensors` pairs each tensor with the name of its parameter."""
-        self._versions = [(name, tensor, tensor._version) for name, tensor in tensors if not tensor.is_inference()]
-        summed = self._versions if step <= FIRST_STEPS or step % PERIOD_STEPS == 0 else []
-        weights = [(name, local_of(one).detach()) for name, one, _ in summed if isinstance(one, torch.nn.Parameter)]
+        self._named = [(name, tensor) for name, tensor in tensors if not tensor.is_inference()]
+        self._tensors = [tensor for _, tensor in self._named]
+        self._record(step)
+
+    def again(self, step: int) -> Watch:
+        """Return a new watch of the same tensors, which is cheaper than listing them again."""
+        watch = copy.copy(self)
+        watch._record(step)
+        return watch
+
+    def _record(self, step: int) -> None:
+        self._versions = [tensor._version for tensor in self._tensors]
+        summed = self._named if step <= FIRST_STEPS or step % PERIOD_STEPS == 0 else []
+        weights = [(name, local_of(one).detach()) for name, one in summed if isinstance(one, torch.nn.Parameter)]
         self._sums = [(name, weight, checksum(weight)) for name, weight in weights]
 
     def changed(self) -> set[str]:
         """Return the names of the parameters whose weights or optimizer state were modified."""
-        counted = {name for name, tensor, version in self._versions if tensor._version != version}
+        now = [tensor._version for tensor in self._tensors]
+        pairs = zip(self._named, now, self._versions, strict=True) if now != self._versions else ()
+        counted = {name for (name, _), version, before in pairs if version != before}
         return counted | {name for name, weight, before in self._sums if not torch.equal(checksum(weight), before)}
 
 

@@ -202,6 +202,7 @@ class ScriptState:
 
     def _list(self) -> None:
         self._signature = self._found.signature()
+        self._watch: Watch | None = None
         keeps = {name: kept for kept in self._found.optimizer_states for name in kept.trained}
         self.listed: list[Entry] = []
         """The weights and optimizer state as of the last entries(): the same list while they are the same tensors."""
@@ -214,8 +215,11 @@ class ScriptState:
 
     def watch(self) -> Watch:
         """Watch the entries that must not change before the next optimizer step. Call after entries()."""
-        late = [entry for entry in self.listed if not entry.early]
-        return Watch(self.step, [(entry.name, self._watched(entry)) for entry in late])
+        if self._watch is None:
+            self._watch = Watch(self.step, [(one.name, self._watched(one)) for one in self.listed if not one.early])
+        else:
+            self._watch = self._watch.again(self.step)
+        return self._watch
 
     def _watched(self, entry: Entry) -> torch.Tensor:
         return self._found.by_name[entry.name] if entry.state == "weight" else entry.tensor

@@ -12,6 +12,7 @@ import sys
 import pytest
 
 from holdfast.ckpt.ipc.sockets import readable
+from holdfast.proto import linux
 from holdfast.proto.linux import ProcessHandle, lacks_seal, memory_file, seal_size
 
 from support.seccomp import without
@@ -94,3 +95,15 @@ def test_a_process_has_not_exited_while_a_thread_outlives_the_main_one(calls: tu
             assert handle.exited(60)
 
     without(calls, error, check)
+
+
+def test_a_process_is_dead_once_it_has_exited_and_only_within_its_pid_namespace():
+    namespace = linux.this_process().partition(" ")[2]
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        assert not linux.is_dead(f"{child.pid} {namespace}")
+        child.kill()
+        os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+        assert linux.is_dead(f"{child.pid} {namespace}")
+    assert linux.is_dead(f"{child.pid} {namespace}")
+    assert not linux.is_dead(f"{child.pid} pid:[1]")
+    assert not linux.is_dead(linux.this_process())

@@ -15,6 +15,7 @@ from holdfast.launcher.cli.run import Stopped, build_parser
 from holdfast.launcher.cli.run_help import TORCHRUN_GROUP
 from holdfast.launcher.cli.status import describe
 from holdfast.launcher.options import JobOptions
+from holdfast.proto.errors import ConfigError
 
 OWN = ["--checkpoint", "model.pt", "--standbys", "0", "-h", "--nproc", "--", "--no-such-option=1", "-m"]
 
@@ -118,3 +119,25 @@ def test_bad_arguments_of_every_verb_are_one_line_and_exit_code_2(
     (line,) = err.splitlines()
     assert ": error: " in line
     assert not out
+
+
+def _recovering(*words: str) -> dict[str, str]:
+    return job_options(parse_before_script(build_parser(), [*words, "train.py"])).recovering.environment()
+
+
+def test_the_snapshot_interval_and_the_failure_rate_reach_the_ranks() -> None:
+    assert "HOLDFAST_SNAPSHOT_EVERY" not in _recovering()
+    assert _recovering("--snapshot-every", "20")["HOLDFAST_SNAPSHOT_EVERY"] == "20"
+    found = _recovering("--snapshot-every=auto", "--mtbf", "5m")
+    assert (found["HOLDFAST_SNAPSHOT_EVERY"], found["HOLDFAST_MTBF"]) == ("auto", "300.0")
+
+
+@pytest.mark.parametrize("words", ["0", "-3", "1.5", "often", "²", "auto --recovery stale", "5 --recovery neighbours"])
+def test_a_bad_snapshot_interval_is_refused(words: str) -> None:
+    with pytest.raises(ConfigError, match=r"--snapshot-every (must be auto or a number|does not apply)"):
+        _recovering("--snapshot-every", *words.split())
+
+
+@pytest.mark.parametrize("words", ["--sn off", "--snapshot off", "--snapshot=off"])
+def test_abbreviations_of_snapshots_are_not_ambiguous(words: str) -> None:
+    assert _recovering(*words.split())["HOLDFAST_SNAPSHOTS"] == "off"

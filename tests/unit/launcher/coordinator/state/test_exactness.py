@@ -130,6 +130,7 @@ def test_the_job_records_announces_and_shows_a_recovery_that_was_not_exact() -> 
 
 def asked(**given: object) -> Recovering:
     known = {"recovery": "exact", "stale_every": None, "snapshots": "on", "checkpoint_dir": "", "checkpoint_every": 70}
+    known |= {"snapshot_every": "", "mtbf": Recovering().mtbf_s}
     return plan_recovering(argparse.Namespace(**{**known, **given}))
 
 

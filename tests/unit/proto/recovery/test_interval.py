@@ -1,0 +1,43 @@
+"""The choice of the interval between snapshots."""
+
+import math
+
+import numpy as np
+import pytest
+
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.recovery.interval import INTERVALS, best_interval, checked_every, failure_rate, fallback_fraction
+
+
+@pytest.mark.parametrize("mtbf_s", [300, 3600, 3 * 3600, 86400])
+@pytest.mark.parametrize(("step_s", "snapshot_s"), [(2.0, 0.3), (0.5, 0.05), (20.0, 10.0)])
+def test_the_interval_is_the_power_of_two_nearest_to_youngs_formula(step_s, snapshot_s, mtbf_s):
+    young = math.sqrt(2 * snapshot_s * mtbf_s) / step_s
+    assert abs(math.log2(best_interval(step_s, snapshot_s, 1 / mtbf_s) / young)) <= 0.65
+
+
+def test_free_snapshots_are_taken_in_every_step_and_no_interval_is_unbounded():
+    assert best_interval(1.0, 0.0, 1 / 3600) == 1
+    assert best_interval(0.001, 5.0, 1e-9) == max(INTERVALS)
+
+
+def test_a_jobs_own_failures_outweigh_the_expected_rate():
+    assert failure_rate(3 * 3600, 0, 0.0) == 1 / 10800
+    assert 1 / failure_rate(3 * 3600, 288, 86400) == pytest.approx(300, rel=0.15)
+
+
+def test_replicas_cover_all_but_the_update_and_the_loss_of_them_all():
+    assert fallback_fraction(replicated=False, several_hosts=False, updating=0.1) == 1
+    assert fallback_fraction(replicated=True, several_hosts=False, updating=0.2) == pytest.approx(0.28)
+    assert fallback_fraction(replicated=True, several_hosts=True, updating=0.2) == pytest.approx(0.6)
+
+
+@pytest.mark.parametrize(("given", "expected"), [("auto", "auto"), (3, 3), (np.int64(4), 4), (1e3, 1000)])
+def test_every_is_a_number_of_steps_or_auto(given, expected):
+    assert checked_every(given) == expected
+
+
+@pytest.mark.parametrize("given", [0, -1, 2.5, math.nan, math.inf, "3", "Auto", None])
+def test_any_other_every_is_refused(given):
+    with pytest.raises(ConfigError, match='every must be an integer of at least 1 or "auto"'):
+        checked_every(given)
