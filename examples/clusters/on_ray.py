@@ -13,7 +13,8 @@ gpus = int(os.environ.get("GPUS", "8"))
 memory_bytes = int(float(os.environ.get("MEMORY_GB", "512")) * 1e9)  # about three times a node's training state
 ranks = gpus or 1
 resources = {"CPU": ranks, "GPU": gpus, "memory": memory_bytes}
-options = ["--require-auth"]  # the secret is a private file that Holdfast creates in `storage`
+# The secret for --require-auth is a private file that Holdfast creates in `storage`.
+options = ["--require-auth", "--snapshot-every", "auto"]
 sys.exit(
     holdfast.ray.launch(
         script, arguments, storage=storage, nnodes=3, nproc_per_node=ranks, resources=resources, options=options

@@ -46,6 +46,7 @@ spec:
                         - --rdzv-file=/shared/$(NAME)/rendezvous
                         - --rdzv-id=$(JOB_UID)
                         - --require-auth # the secret is a private file beside the rendezvous file
+                        - --snapshot-every=auto
                         - --local-addr=$(POD_IP)
                         - --failure-domain=$(ZONE)
                         - --lost-host=wait
