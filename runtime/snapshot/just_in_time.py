@@ -48,7 +48,10 @@ log = logging.getLogger(__name__)
 RECORD_BYTES: Final = 16 << 20
 """A larger record, such as one with an average of the weights, would cost too much in every step."""
 UPDATE_S: Final = 0.25
-"""An update in progress is awaited for this long, plus twice the time of the last one."""
+UPDATE_MOST_S: Final = 2.5
+"""An update in progress is awaited for UPDATE_S plus twice the time of the last one, which may have included a long
+evaluation and counts at most this much.
+"""
 EXIT_S: Final = 0.1
 POLL_S: Final = 0.005
 """The news of a loss can arrive before the kernel shows the process as exiting."""
@@ -80,7 +83,7 @@ class JustInTime:
         if recorded and sum(entry.tensor.nbytes for entry in own_entries(live)) <= RECORD_BYTES:
             writer = self._begin_record(live)
         with self._changed:
-            self._update_s = time.monotonic() - self._released_s if self._released_s else 0.0
+            self._update_s = min(time.monotonic() - self._released_s, UPDATE_MOST_S) if self._released_s else 0.0
             self._live = live
             self._writer = writer
             self._session.lease.page.set(Word.LIVE_STEP, 0 if self._over else live.step + 1)

@@ -48,4 +48,3 @@ def test_so_does_a_job_with_automatic_snapshots(stack: Stack, tmp_path: Path) ->
     assert [one["exact"] for one in killed.of("recovery")] == [True, True], killed.output
     assert all(one["resume_step"] > 0 for one in killed.of("recovery")), killed.output
     assert killed.files == original.files != {}, killed.output
-    print(killed.output)

@@ -92,6 +92,7 @@ def test_ranks_that_die_under_torchrun_leave_no_trace(
 
 
 @pytest.mark.long
+@pytest.mark.slow("torchrun starts all ranks twice")
 def test_a_survivor_under_torchrun_snapshots_the_last_step_just_in_time(
     unbroken: tuple[list[Any], list[Any]], tmp_path: Path
 ) -> None:
