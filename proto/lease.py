@@ -133,7 +133,7 @@ class Word(IntEnum):
     DEVICE_BROKEN = 40  # 1: the fault `device` was injected; the agent sets it again for later processes in the place
     UNPROTECTED = 41  # 1: the rank has warned about state that is in no snapshot
     LIVE_STEP = 42  # newest step that the rank would snapshot on a failure or a stop, +1; 0: none
-    RESCUING = 43  # 1: the rank has begun that snapshot, and clears LIVE_STEP when it may be terminated
+    RESCUING = 43  # 1: the rank has begun that snapshot; LIVE_STEP is cleared when it ends or the agent stops waiting
     WHEREABOUTS = 45  # length << 32 | checksum of the action and the encoded Whereabouts
     VALUES = 50  # number of StepValues written to their ring
     NUMERICS = 51  # number of the trainer whose numerics identity the page holds; 0: none

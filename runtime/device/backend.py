@@ -55,6 +55,10 @@ class CpuDevice:
         """Nothing to record, because CPU operations are synchronous."""
         return None
 
+    def after(self, mark: Any) -> contextlib.AbstractContextManager[object]:
+        """Nothing to wait for."""
+        return contextlib.nullcontext()
+
     def copy_to_host(self, destinations: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], mark: Any) -> None:
         """Copy and return when done."""
         if sources:
@@ -98,6 +102,14 @@ class GpuDevice:
     def mark(self) -> Any:
         """Record an event on each device after the optimizer step, for its copy stream to wait on."""
         return {device: streams.mark(device) for device in self.devices}
+
+    def after(self, mark: Any) -> contextlib.AbstractContextManager[object]:
+        """A context whose kernels follow only `mark`, and not a later collective that may wait for a lost rank."""
+        stack = contextlib.ExitStack()
+        for device, stream in self._streams.items():
+            stack.enter_context(streams.using(stream))
+            stream.wait_event(mark[device])
+        return stack
 
     def copy_to_host(self, destinations: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], mark: Any) -> None:
         """Copy on the side streams after `mark`, and return when the bytes are in host memory. Any thread."""

@@ -120,7 +120,9 @@ class SnapshotBuffer:
         self._copy(targets[first:middle], sources[first:middle], job.mark)
         midway()
         self._copy(targets[middle:], sources[middle:], job.mark)
-        if names := job.changed():
+        with self._device.after(job.mark):
+            names = job.changed()
+        if names:
             raise SnapshotError(f"{min(names)} changed while step {job.step} was copied; later steps clone it first")
         if frozen:
             buffer.data()[frozen.prefix.blocks * DIGEST_BLOCK_BYTES :][: len(frozen.rest)] = frozen.rest

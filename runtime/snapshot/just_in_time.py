@@ -212,7 +212,9 @@ class JustInTime:
         if all(rank > self._session.identity.rank for rank in others.keys() - dead):
             for rank in sorted(dead):
                 writer, theirs = others[rank]
-                if writer.replicated == own.replicated and _is_as_finite(theirs, live):
+                with self._device.after(live.mark):
+                    is_sound = writer.replicated == own.replicated and _is_as_finite(theirs, live)
+                if is_sound:
                     yield rank, theirs
 
     def _write(self, rank: int, theirs: LiveState) -> None:

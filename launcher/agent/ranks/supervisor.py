@@ -280,6 +280,8 @@ class Supervisor:
             if not self._frozen and any(awaits_rescue(slot.page.lease, waited_s) for slot in self.watcher.running()):
                 self._loop.later(RESCUE_POLL_S, lambda: self._restart_after_rescue(since_s))
                 return
+            for slot in () if self._frozen else self.watcher.running():
+                slot.page.lease.set(Word.LIVE_STEP, 0)  # the next orders of this restart must not wait again
             orders, self._restarts = self._restarts, []
             for order in () if self._frozen else orders:
                 self._execute(order)

@@ -39,6 +39,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--epochs", type=int, help="loop over epochs instead of steps")
     parser.add_argument("--every", type=int, default=1)
     parser.add_argument("--await-standbys", action="store_true", help="wait for them in the third step")
+    parser.add_argument("--meet", type=int, help="this step begins once all ranks have recorded the one before")
     parser.add_argument("--flaw", choices=FLAWS, help="a reason to restart all ranks, or to be inexact")
     return parser.parse_args()
 
@@ -133,6 +134,10 @@ def main() -> None:
                     await_standbys(arguments.out.parent / "events.jsonl")
                 if arguments.until is not None and not arguments.until.exists():
                     time.sleep(0.3)
+                if step + 1 == arguments.meet and not run._implementation._session.identity.incarnation:
+                    run._implementation._snapshots.just_in_time._writer.result()
+                    dist.all_reduce(met := torch.ones(1, device=device))
+                    met.item()
                 points.step_begins()
                 x = x.to(device) * (next(calls) if flaw == "unprotected" else 1)
                 loss = (model(x) - x.sin()).square().mean()
