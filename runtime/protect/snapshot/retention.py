@@ -86,7 +86,8 @@ class ScriptRetention:
         snapshots = self.snapshots
         if not snapshots.enabled:
             return
-        due = snapshots.committed(step, must=must)
+        last_good = snapshots.schedule.auto and step == self.suspect_step - 1  # The job may stop at the next one.
+        due = snapshots.committed(step, must=must or last_good)
         if not (due or snapshots.schedule.auto):
             self.reporter.updated(step)
             return
