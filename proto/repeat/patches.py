@@ -3,20 +3,33 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from types import ModuleType
-from typing import Any
+from typing import Any, Final
+
+NAMES: Final = frozenset({"mkdir", "remove", "unlink", "rmdir", "rename", "replace", "truncate", "open", "save"})
+"""The names of the functions that Holdfast replaces."""
+_unrelated: Final[set[str]] = set()  # the modules that have none of them
+
+
+def search_in_advance() -> None:
+    """Note which of the loaded modules replace_everywhere() can skip. Reading them all takes a new fork 25 ms."""
+    _unrelated.update(module for module, names in _namespaces() if names.keys().isdisjoint(NAMES))
+    _unrelated.difference_update(("__main__", "__mp_main__"))  # The script takes these names.
+
+
+def _namespaces() -> Iterator[tuple[str, dict[str, Any]]]:
+    for name in set(sys.modules) - _unrelated - {"posix", "_io"}:  # The import system uses those two.
+        if issubclass(type(module := sys.modules.get(name)), ModuleType):
+            yield name, object.__getattribute__(module, "__dict__")  # vars() would load a lazy module.
 
 
 def replace_everywhere(replacements: Mapping[Any, Any]) -> Callable[[], None]:
     """Replace each function that is a key, also where a module has imported it by name. Returns the undo function."""
     undo = ExitStack()
     named = [(original.__name__, original, new) for original, new in replacements.items()]
-    for module_name, module in list(sys.modules.items()):
-        if module_name in ("posix", "_io") or not issubclass(type(module), ModuleType):  # The import system uses those.
-            continue
-        names = object.__getattribute__(module, "__dict__")  # vars() would load a lazy module.
+    for _, names in _namespaces():
         for name, original, new in named:
             if names.get(name) is original:
                 names[name] = new

@@ -33,6 +33,7 @@ from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.util.gc_pause import uncollected
 from holdfast.proto.linux import ProcessHandle
 from holdfast.proto.log import job_log
+from holdfast.proto.repeat.patches import search_in_advance
 
 from .import_env import apply
 from .recorded_imports import Imported, driver_is_initialised, import_recorded, script_arguments
@@ -168,11 +169,13 @@ def show(what: str) -> None:
 
 
 def warm_up() -> None:
-    """Run one tiny training step, because the first step in a process takes 30-50 ms longer than the next (measured).
+    """Do in advance what is slow only the first time in a process. This runs in the standby, never in the fork server.
 
-    This runs in the standby, never in the fork server. It is skipped on hosts with a GPU, whose driver would be
-    initialised before the assignment selects the device. The RNG state is restored afterwards.
+    That includes one tiny training step, because the first takes 30-50 ms longer than the next (measured). It is
+    skipped on hosts with a GPU, whose driver would be initialised before the assignment selects the device. The RNG
+    state is restored afterwards.
     """
+    search_in_advance()
     if "torch" not in sys.modules or os.path.exists("/dev/nvidiactl") or os.path.exists("/dev/kfd"):
         return
     try:

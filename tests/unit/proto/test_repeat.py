@@ -6,14 +6,17 @@ import contextlib
 import math
 import os
 import shutil
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
 import torch
 
+from holdfast.proto.repeat import patches
 from holdfast.proto.repeat.atomic_save import atomic, remove_torn
 from holdfast.proto.repeat.file_guard import FileGuard
 from holdfast.proto.repeat.journal import SetupJournal
@@ -154,3 +157,19 @@ def test_an_open_file_is_removed_only_if_its_save_was_interrupted() -> None:
     assert Path("out/last.pt").exists()
     remove_torn(Path("markers"))
     assert not Path("out/last.pt").exists()
+
+
+def test_a_search_in_advance_hides_no_name_of_a_replaced_function(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(patches, "_unrelated", set())
+    early, script, late = (ModuleType(name) for name in ("early", "__main__", "late"))
+    vars(early)["unlink"] = os.unlink
+    for module in (early, script):
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+    patches.search_in_advance()
+    assert "json" in patches._unrelated
+    monkeypatch.setitem(sys.modules, "late", late)
+    vars(script)["unlink"] = vars(late)["unlink"] = original = os.unlink
+    before = dict(vars(os))
+    with running_setup():
+        assert original is not os.unlink is early.unlink is script.unlink is late.unlink
+        assert {name for name, one in before.items() if vars(os)[name] is not one} | {"save"} == patches.NAMES
