@@ -67,11 +67,17 @@ class Replacer:
         self.policy = RestartPolicy.REPLACE_ONE
         self.template: Program | None = None
         """How to start a rank that is adopted from another host."""
+        self.spawner.at_once = self._standbys_needed
 
     @property
     def can_recover(self) -> bool:
         """Whether the options let the job survive the loss of a rank."""
         return bool(self.options.budget) or self._may_shrink
+
+    def _standbys_needed(self) -> int:
+        """One for each rank if they all restart in new forks, because the slowest of them delays the others."""
+        forks_all = self.policy.coordinated and not (self.options.keep_ranks or self.options.warm_standbys)
+        return len(self.watcher.running()) if forks_all and self.can_recover else 1
 
     def on_exception(self, slot: Slot, message: Mapping[str, Any]) -> None:
         """Record the exception with which a rank is about to exit."""

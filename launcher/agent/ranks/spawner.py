@@ -36,9 +36,9 @@ from ..rendezvous.loopback import bound_store
 from ..torch_compat import numa_bound, numa_cpus
 from .watcher import Slot, SlotState
 
-REFILL_S: Final = 2.0  # the pool is refilled once the new rank has committed a step, or after this long
+REFILL_S: Final = 10.0  # the pool is refilled once the new rank has caught up, or after this long
 FIRST_FORKS_S: Final = 60.0  # longest wait for the fork server's imports; a fresh rank would need as long
-CATCH_UP_STEPS: Final = 3  # warm standbys start after this many steps, to leave the cores to those that are recomputed
+CATCH_UP_STEPS: Final = 3  # new standbys start after this many steps, to leave the cores to those that are recomputed
 FORK_WAIT_S: Final = 1.0  # longest wait for a warm fork server before a fresh process is started
 
 
@@ -111,6 +111,8 @@ class Spawner:
         """The value of HOLDFAST_SETUP_ALONE for the processes that start from now on."""
         self.on_started: Callable[[int], None] = lambda pid: None
         """Called with 0 before a fresh process starts, and then with its pid."""
+        self.at_once: Callable[[], int] = lambda: 1
+        """Returns how many standbys the next recovery takes from the pool."""
         self.programs: dict[int, Program] = {}
         self.coordinator = ""
         self.store = ""
@@ -251,21 +253,21 @@ class Spawner:
             self.warm.prepare(slot.local_rank, standby, self._assignment(slot))
 
     def refill_after(self, slot: Slot) -> None:
-        """Postpone refills until the slot's new process has committed a step, to leave the cores to the recovery."""
+        """Postpone refills until the slot's new process has caught up, to leave the cores to the recovery."""
         self._replaced = slot, time.monotonic() + REFILL_S
 
     def refill_if_due(self) -> None:
         """Do the postponed refill if it is due."""
         if self._replaced is not None:
             slot, until = self._replaced
-            if slot.page.lease.get(Word.COMMIT_NS) or time.monotonic() > until:
+            if slot.page.lease.get(Word.COMMITS) >= CATCH_UP_STEPS or time.monotonic() > until:
                 self._replaced = None
                 self.refill()
 
     def refill(self) -> None:
         """Refill the standby pool, unless refills are postponed."""
         if self._replaced is None and self.pool is not None and self.pool.warm and has_descriptors():
-            self.pool.refill()
+            self.pool.refill(at_least=self.at_once())
 
     def close(self) -> None:
         """Kill the fork server and the standbys (any thread, once the loop has stopped)."""

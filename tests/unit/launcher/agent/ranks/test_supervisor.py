@@ -19,6 +19,7 @@ from holdfast.launcher.options import JobOptions
 from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Word
 from holdfast.proto.messages.agent import Beat, StopJob
+from holdfast.proto.messages.rank import RestartPolicy
 from holdfast.runtime.rank.shutdown import Stopping
 
 
@@ -174,3 +175,32 @@ def test_ranks_that_arrive_together_wait_for_forks_while_forks_keep_arriving(mon
             if started := spawner.launch(SimpleNamespace(local_rank=rank, incarnation=0, adopted=True)):
                 sources[rank] = started.source
     assert list(sources.values()) == ["standby"] * 4 + ["fresh"]
+
+
+@pytest.mark.parametrize(
+    ("policy", "options", "standbys"),
+    [
+        (RestartPolicy.RESTART_ALL, JobOptions(budget=3), 3),
+        (RestartPolicy.RESTART_ALL, JobOptions(budget=3, keep_ranks=True), 1),
+        (RestartPolicy.RESTART_ALL, JobOptions(budget=3, warm_standbys=True), 1),
+        (RestartPolicy.REPLACE_ONE, JobOptions(budget=3), 1),
+    ],
+)
+def test_the_pool_is_refilled_for_the_next_recovery_once_this_one_has_caught_up(
+    monkeypatch: pytest.MonkeyPatch, policy: RestartPolicy, options: JobOptions, standbys: int
+) -> None:
+    monkeypatch.setattr(starter_module, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    idle: Any = SimpleNamespace()
+    supervisor, asked = Supervisor(idle, idle, options, "here"), list[int]()
+    supervisor.replacer.policy, spawner = policy, supervisor.spawner
+    spawner.pool = SimpleNamespace(warm=True, refill=lambda at_least: asked.append(at_least))
+    lease = LeasePage(memoryview(bytearray(PAGE_BYTES)))
+    slot: Any = SimpleNamespace(state=SlotState.RUNNING, page=SimpleNamespace(lease=lease))
+    supervisor.watcher.slots = dict.fromkeys(range(3), slot)
+    spawner.refill_after(slot)
+    for step in range(starter_module.CATCH_UP_STEPS):
+        spawner.refill()
+        assert asked == []
+        lease.set(Word.COMMITS, step + 1)
+        spawner.refill_if_due()
+    assert asked == [standbys]
