@@ -21,7 +21,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
 from ..device import rng
-from ..device.backend import Devices
+from ..device.backend import Devices, prefer_huge_pages
 
 _FILLS: Final = frozenset({"normal_", "uniform_", "kaiming_uniform_", "trunc_normal_"})
 _BLIND: Final = frozenset(
@@ -159,6 +159,8 @@ def _attempt(make: Callable[[], object], mode: _Unfilled) -> nn.Module | None:
     with contextlib.suppress(_Depends, RuntimeError, ValueError, TypeError), mode:
         made = make()
     if isinstance(made, nn.Module) and not mode.left_outside(made):
+        for parameter in made.parameters():
+            prefer_huge_pages(parameter)
         return made
     mode.replay()
     return None

@@ -83,7 +83,9 @@ class Pieces:
     def parts(self, name: str, state: str, region: Region) -> list[tuple[Keeper, Piece, Piece]]:
         """Return the sources of these elements, each as (keeper, its piece, the needed part of that piece)."""
         held = self._pieces(name, state)
-        one = held[0][1]
+        keeper, one = held[0]
+        if region is None and not one.selection and one.stop - one.start == one.elements:
+            return [(keeper, one, one)]
         if is_selection(region) or one.selection:
             return _overlapping(held, _wished(one, region))
         wished = _wished(one, region)
