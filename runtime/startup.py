@@ -18,6 +18,8 @@ from typing import Any, TypeVar
 
 from torch.distributed import Store, TCPStore
 from torch.distributed.constants import default_pg_timeout
+from torch.nn import Module, Parameter
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from holdfast.proto import env
@@ -59,12 +61,14 @@ def end_setup(objects: Collection[Any] = (), prepare: Callable[[], Prepared | No
     A warm standby calls `prepare` before it waits, and returns the result. Any other process returns None.
     """
     continue_csv_logs()  # A repeated setup gives Lightning's loggers their previous folder.
-    groups, prepared = ProcessGroups.installed, None
+    groups = ProcessGroups.installed
     if groups is None or not groups.in_setup:
         return None
     record = groups.end_setup()
     if not groups.alone:
         _write_record(record)
+    # This comes first, because it removes the guards of build(), which refuse the uses of the weights below.
+    prepared = prepare() if _await_promotion is not None else None
     models = precompile.compiled_modules(objects) if os.environ.get(env.WARM_STANDBYS) else []
     calls = {_record_path().with_suffix(f".call-{number}"): model for number, model in enumerate(models)}
     for path, model in calls.items():
@@ -73,14 +77,25 @@ def end_setup(objects: Collection[Any] = (), prepare: Callable[[], Prepared | No
         elif not path.exists():
             precompile.record_first_call(model, path)
     if _await_promotion is not None:
-        for optimizer in [one for one in objects if isinstance(one, Optimizer)]:
-            reserve_state(bare(optimizer))
-        prepared = prepare()
-        reserve_heap()
+        _reserve_memory(objects)
         _await_promotion()
     if os.environ.get(env.SETUP_ALONE) == env.ALL_ALONE:
         groups.connect(_store_of_restart())
     return prepared
+
+
+def _reserve_memory(objects: Collection[Any]) -> None:
+    """Touch the host memory that the restore and the first step will write, so that they need no page faults."""
+    for optimizer in [one for one in objects if isinstance(one, Optimizer)]:
+        reserve_state(bare(optimizer))
+    modules = [one for one in objects if isinstance(one, Module)]
+    for weight in {one for module in modules for one in module.parameters() if type(one) is Parameter and one.is_cpu}:
+        weight.data.copy_(weight.data.clone())  # build() may have left it untouched.
+    wrappers = [part for module in modules for part in module.modules() if isinstance(part, DistributedDataParallel)]
+    buckets = sum(
+        one.nbytes for wrapper in wrappers for one in wrapper.parameters() if one.requires_grad and one.is_cpu
+    )
+    reserve_heap(buckets)
 
 
 def check_fresh_start() -> None:

@@ -24,9 +24,9 @@ def reserve_like(model: torch.Tensor, dtype: torch.dtype) -> None:
     _RESERVED[_key(model, dtype, model.device)].append(_allocate(model, dtype, model.device).zero_())
 
 
-def reserve_heap() -> None:
-    """Leave malloc with free memory that is already mapped, which the first step's smaller tensors then get."""
-    blocks = [b"\1" * BLOCK_BYTES for _ in range(HEAP_BYTES // BLOCK_BYTES)]
+def reserve_heap(more_bytes: int = 0) -> None:
+    """Leave malloc with free memory that is already mapped, for the first step's smaller tensors and `more_bytes`."""
+    blocks = [b"\1" * BLOCK_BYTES for _ in range((HEAP_BYTES + more_bytes) // BLOCK_BYTES)]
     _HEAP_TOP.append(max(blocks, key=id))  # malloc returns only the memory above its highest block to the system
 
 

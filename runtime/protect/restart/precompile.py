@@ -26,6 +26,7 @@ from torch.utils import _pytree as pytree
 
 from ...device import rng
 from ...device.backend import device_of
+from ..state.build import guard_of
 
 log = logging.getLogger(__name__)
 ARGUMENT_BYTES: Final = 256 << 20
@@ -44,7 +45,7 @@ def _can_precompile(model: nn.Module) -> bool:
         (isinstance(model, DistributedDataParallel) or _is_compiled_wrapper(model))
         and any(_is_compiled_wrapper(one) or one._compiled_call_impl is not None for one in modules)
         and not any(isinstance(one, DistributedDataParallel) and one.static_graph for one in modules)
-        and all(type(one) is nn.Parameter for one in model.parameters())
+        and all(type(one) is nn.Parameter or guard_of(one) for one in model.parameters())
     )
 
 

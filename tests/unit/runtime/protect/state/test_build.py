@@ -6,6 +6,8 @@ import copy
 import pickle
 import random
 from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,8 +18,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 import holdfast
 from holdfast.proto import env
-from holdfast.runtime import torch_compat
+from holdfast.runtime import startup, torch_compat
+from holdfast.runtime.protect.restart import precompile
+from holdfast.runtime.protect.restart.groups.registry import ProcessGroups
 from holdfast.runtime.protect.state import build as building
+from holdfast.runtime.state.reserved_memory import release_reserved
 
 
 @pytest.fixture(autouse=True)
@@ -25,6 +30,7 @@ def _isolated(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(building, "_guarded", [])
     yield
     torch_compat.set_outermost_mode(building._Constructors, on=False)
+    torch_compat.limit_initial_broadcast(None)
 
 
 @pytest.fixture
@@ -131,6 +137,52 @@ def test_weights_that_are_needed_after_wrapping_are_refused_in_the_first_run(use
     wrapper = DistributedDataParallel(holdfast.build(net))
     with pytest.raises(holdfast.ConfigError, match=r"Sequential comes from holdfast.build\(\)"):
         use(wrapper.module)
+
+
+@pytest.mark.usefixtures("group")
+@pytest.mark.parametrize("used_on_another_rank", [False, True])
+def test_ddp_broadcasts_the_weights_once_and_only_when_they_have_values(
+    monkeypatch: pytest.MonkeyPatch, used_on_another_rank: bool
+) -> None:
+    def normalized() -> nn.Module:
+        torch.manual_seed(0)
+        return nn.Sequential(net(), nn.BatchNorm1d(2))
+
+    def broadcast(group: Any, tensors: list[torch.Tensor], *rest: Any) -> None:
+        sent.append([one.tolist() for one in tensors])
+
+    sent, plain = list[Any](), normalized()
+    weights, buffers = ([one.tolist() for one in part] for part in (plain.parameters(), plain.buffers()))
+    monkeypatch.setenv(env.INCARNATION, "1")
+    monkeypatch.setattr(dist, "_broadcast_coalesced", broadcast)
+    monkeypatch.setattr(dist, "all_reduce", lambda guarded, *rest: guarded.mul_(not used_on_another_rank))
+    wrapper = DistributedDataParallel(holdfast.build(normalized))
+    for built in building.claim([wrapper]):
+        built.initialize([wrapper])
+    assert sent == ([weights + buffers] if used_on_another_rank else [buffers, weights])
+    assert not hasattr(dist.utils._sync_params_and_buffers, "unlimited")
+
+
+@pytest.mark.usefixtures("group")
+def test_a_warm_standby_prepares_a_wrapped_model_without_initializing_it(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    variables = {env.INCARNATION: "1", env.WARM_STANDBYS: "1", env.SETUP_RECORDS: str(tmp_path)}
+    for name, value in {**variables, "RANK": "0", "WORLD_SIZE": "1"}.items():
+        monkeypatch.setenv(name, value)
+    seen: list[object] = []
+    monkeypatch.setattr(ProcessGroups, "installed", SimpleNamespace(in_setup=True, alone=True, end_setup=list))
+    monkeypatch.setattr(precompile, "repeat_call", lambda *_: seen.append(model[0].bias.clone().shape))
+    monkeypatch.setattr(startup, "reserve_heap", seen.append)
+    monkeypatch.setattr(startup, "_await_promotion", lambda: seen.append("waits"))
+    model = holdfast.build(net)
+    model.compile(backend="eager")
+    wrapper = DistributedDataParallel(model)
+    assert precompile.compiled_modules([wrapper]) == [wrapper], "or the first process would not record its call"
+    built = startup.end_setup([wrapper, torch.optim.AdamW(wrapper.parameters())], lambda: building.claim([wrapper]))
+    release_reserved()
+    assert len(built) == 1
+    assert seen == [(4,), sum(one.nbytes for one in wrapper.parameters()), "waits"]
 
 
 @pytest.mark.parametrize("make", [lambda: (net(), net()), lambda: nn.LazyLinear(2), lambda: net().to("meta")])
