@@ -18,12 +18,13 @@ from typing import Any, TypeVar
 
 from torch.distributed import Store, TCPStore
 from torch.distributed.constants import default_pg_timeout
-from torch.nn import Module, Parameter
+from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from holdfast.proto import env
 
+from .device.backend import host_memory
 from .protect.frameworks.automatic import AutomaticProtection
 from .protect.frameworks.lightning_files import continue_csv_logs
 from .protect.restart import precompile
@@ -89,13 +90,12 @@ def _reserve_memory(objects: Collection[Any]) -> None:
     for optimizer in [one for one in objects if isinstance(one, Optimizer)]:
         reserve_state(bare(optimizer))
     modules = [one for one in objects if isinstance(one, Module)]
-    for weight in {one for module in modules for one in module.parameters() if type(one) is Parameter and one.is_cpu}:
+    weights = {one for module in modules for one in module.parameters() if host_memory(one)}
+    for weight in weights:
         weight.data.copy_(weight.data.clone())  # build() may have left it untouched.
     wrappers = [part for module in modules for part in module.modules() if isinstance(part, DistributedDataParallel)]
-    buckets = sum(
-        one.nbytes for wrapper in wrappers for one in wrapper.parameters() if one.requires_grad and one.is_cpu
-    )
-    reserve_heap(buckets)
+    reduced = weights & {one for wrapper in wrappers for one in wrapper.parameters() if one.requires_grad}
+    reserve_heap(sum(one.nbytes for one in reduced))  # for DDP's buckets
 
 
 def check_fresh_start() -> None:
