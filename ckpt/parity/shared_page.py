@@ -1,6 +1,6 @@
 """A shared memory page from which ranks read the step that this host has protected, without a call.
 
-    memfd, one page:   | sequence | placement + 1 | step + 1 | alarms |        8-byte words, one writer
+    memfd, one page:   | sequence | placement + 1 | step + 1 | alarms | progress |        8-byte words, one writer
 
 The page is a sequence lock. The writer makes the sequence odd, stores the placement and the step, and makes it even. A
 reader retries until it sees the same even sequence before and after reading.
@@ -24,6 +24,7 @@ NO_DUTY: Final = (1 << 62) - 1
 PAGE_BYTES: Final = 4096
 _TRIES: Final = 1 << 16
 _ALARMS: Final = 3
+_PROGRESS: Final = 4
 
 
 class ProtectedPage:
@@ -51,6 +52,10 @@ class ProtectedPage:
     def alarms(self) -> int:
         """Return the number of replica mismatches. When it increases, query the status for details."""
         return self._words[_ALARMS]
+
+    def progress(self) -> int:
+        """Return the number of parity blocks that this host has stored, not counting repeated attempts."""
+        return self._words[_PROGRESS]
 
     def close(self) -> None:
         """Unmap the page."""
@@ -87,6 +92,10 @@ class ProtectedPageWriter:
     def alarm(self) -> None:
         """Increment the alarm count, so that readers query the status."""
         self._words[_ALARMS] += 1
+
+    def advance(self) -> None:
+        """Count a stored block, which shows readers that parity is making progress."""
+        self._words[_PROGRESS] += 1
 
     def descriptor(self) -> int:
         """Return a new read-only descriptor, which the caller owns."""

@@ -94,6 +94,8 @@ class _Fill:
     fetched: set[tuple[int, int]] = field(default_factory=set)
     """Chunks that come over the network."""
     progress: int = 0
+    stored: set[tuple[int, int, int]] = field(default_factory=set)
+    """(stripe, index, offset) of each block so far. An attempt that keeps failing stores the same ones again."""
     before: LocalBuffer | None = None
     """The parity previously in this memory, if it has the same chunks at the same offsets."""
 
@@ -373,13 +375,15 @@ class ParityStore:
         self._fill = _Fill(number, step, buffer, mapped, named, set(self.duty()), early=True)
         return self._fill
 
-    @staticmethod
-    def _store(fill: _Fill, stripe: int, index: int, offset: int, data: memoryview) -> None:
+    def _store(self, fill: _Fill, stripe: int, index: int, offset: int, data: memoryview) -> None:
         entry = fill.entries.get(f"stripe.{stripe}.{index}")
         if entry is None or (stripe, index) not in fill.remaining or not 0 <= offset <= entry.nbytes - len(data):
             raise SnapshotIncomplete("the fill has no such open chunk", stripe=stripe, index=index, offset=offset)
         fill.mapped.buffer.view(entry)[offset : offset + len(data)] = data
         fill.progress += 1
+        if (stripe, index, offset) not in fill.stored:
+            fill.stored.add((stripe, index, offset))
+            self._page.advance()
 
     def _is_open(self, number: int, step: int) -> bool:
         with self._lock:

@@ -33,6 +33,8 @@ class Holdings(NamedTuple):
     """The first step at which a checkpoint is due."""
     protected: int = NO_STEP
     """Newest step that is confirmed to be protected on all hosts under that placement."""
+    stalled: int = 0
+    """1 if its host's parity has stopped making progress (ParityProgress)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +49,8 @@ class Durability:
     """Number of the placement of that parity; 0: the job has none."""
     due: int = NO_STEP
     """The first step at or after this one that all ranks hold must be retained until the saver has copied it."""
+    stalled: bool = False
+    """Whether no host's parity is making progress."""
 
     def protected_under(self) -> int:
         """The placement under which a step is protected; 0 if none is."""
@@ -67,8 +71,9 @@ class Durability:
         known = [rank.protected for rank in holdings]
         known += [before.protected] if before is not None and before.placement == placement else []
         protected = _protected(holdings, placement, max(known))
+        stalled = all(rank.stalled for rank in holdings)
         # Each host has its own saver page, and ranks read it at slightly different times, so rank 0's `due` is used.
-        return Durability(newest_common([rank[:2] for rank in holdings]), protected, placement, holdings[0].due)
+        return Durability(newest_common([one[:2] for one in holdings]), protected, placement, holdings[0].due, stalled)
 
 
 def _protected(holdings: Sequence[Holdings], placement: int, known: int) -> int:
@@ -100,8 +105,9 @@ def common(holdings: Sequence[Holdings]) -> tuple[Holdings, Holdings]:
     )
     parity = [rank.parity for rank in holdings if rank.parity < STEP_MAX] or [STEP_MAX]
     protected = max(rank.protected for rank in holdings)
-    first = Holdings(one, other, holdings[0].placement, min(parity), holdings[0].due, protected)
-    return first, Holdings(one, other, placement, max(parity), holdings[0].due, protected)
+    stalled = min(rank.stalled for rank in holdings)
+    first = Holdings(one, other, holdings[0].placement, min(parity), holdings[0].due, protected, stalled)
+    return first, first._replace(placement=placement, parity=max(parity))
 
 
 def newest_common(held: Sequence[Sequence[int]]) -> int:
@@ -110,8 +116,27 @@ def newest_common(held: Sequence[Sequence[int]]) -> int:
     return max(common, default=NO_STEP)
 
 
-PATIENCE: Final = 8
-"""How many steps parity may lag before fresh snapshots without parity are preferred to no new snapshots."""
+STALL_S: Final = 10.0
+"""Parity is given up after this long without progress. It exceeds the parity service's waits for a peer or a rank."""
+
+
+class ParityProgress:
+    """Decides, for one rank, whether its host's parity has stalled."""
+
+    def __init__(self) -> None:
+        self._state: object = None
+        self._since_s = 0.0
+
+    def is_stalled(self, now_s: float, state: object, allowance_s: float = 0.0) -> bool:
+        """Whether `state` has been the same for STALL_S plus `allowance_s`.
+
+        `state` changes whenever the host stores more parity, and whenever the rank has a new snapshot to protect. The
+        time counts from the first call that sees a change, so rare calls never make parity look stalled.
+        """
+        if state != self._state:
+            self._state = state
+            self._since_s = now_s
+        return now_s - self._since_s > STALL_S + allowance_s
 
 
 def reserved(steps: Collection[int], durability: Durability) -> int:
@@ -126,13 +151,14 @@ def decide_keep(
 ) -> Keep:
     """Decide which of the `held` steps to retain, once all ranks are past step `decided`.
 
-    With `must`, the next step is the resume step or the last one, which may overwrite a snapshot without parity.
+    A snapshot is retained for as long as its parity makes progress on any host, however many steps that takes. With
+    `must`, the next step is the resume step or the last one, which may overwrite a snapshot without parity.
     """
     sealed = durability.sealed
     protected = durability.protected
     found = {protected} if protected != NO_STEP else {sealed}
-    late = must or (sealed != NO_STEP and decided - sealed >= PATIENCE)
-    if durability.placement and not late:
+    given_up = must or (sealed != NO_STEP and durability.stalled)
+    if durability.placement and not given_up:
         found.add(sealed)
         if protected == NO_STEP:
             found.update(held)  # parity may be in progress for any of them

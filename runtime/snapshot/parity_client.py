@@ -1,6 +1,7 @@
 """A rank's client for its host's parity service: what is protected, and rebuilding a snapshot.
 
     shared page     ──▶ protected(): newest step whose parity this host holds, read without an RPC
+                        is_stalled(): whether this host has stopped storing parity
     parity service  ◀── keep(step), rebuild(slot, step), announce(step) and deliver(parity of replicated state)
 
 Everything except rebuild() is best effort: without the service, training continues unprotected and logs a warning.
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import time
 from collections.abc import Mapping
 from typing import Final
 
@@ -22,7 +24,7 @@ from holdfast.ckpt.parity.seal_record import SealRecord
 from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import HeldParity
-from holdfast.proto.recovery.durability import STEP_MAX
+from holdfast.proto.recovery.durability import STEP_MAX, ParityProgress
 
 from ..rank.config import Identity
 
@@ -51,6 +53,8 @@ class ParityClient:
         self._missed = False
         self._alarms = 0
         self._alarm = ""
+        self._blocks = 0
+        self._progress = ParityProgress()
         self.placement = 0
         """Number of this generation's placement, or 0 if the job has no parity."""
 
@@ -64,11 +68,20 @@ class ParityClient:
             if self._page is None:
                 self._page = self._connected().page()
             placement, step = self._page.read()
+            self._blocks = self._page.progress()
             self._look(self._page.alarms())
         except (HoldfastError, OSError) as error:  # mapping the page takes a descriptor
             self._lost(error)
             return 0, NO_STEP
         return max(0, placement), STEP_MAX if step >= NO_DUTY else step
+
+    def is_stalled(self, steps: tuple[int, int], host_bytes: int) -> bool:
+        """Whether parity has stalled on this host while the rank has held these `steps`. Call protected() first.
+
+        No block is stored while the host's snapshots are digested, so their size `host_bytes` extends the limit.
+        """
+        state = (self.placement, steps, self._blocks)
+        return bool(self.placement) and self._progress.is_stalled(time.monotonic(), state, allowance_s(host_bytes))
 
     def alarm(self) -> str:
         """Return the pending message about a mismatch between replicas, once. Empty if there is none."""

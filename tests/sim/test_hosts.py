@@ -160,6 +160,13 @@ def test_a_host_lost_while_parity_is_rebuilt_is_recovered_from_the_old_parity(ap
     assert struck > 12
 
 
+def test_parity_that_takes_twenty_steps_protects_a_host(api: Api) -> None:
+    for seed in range(6):
+        world = api.play(Fault("kill", 0, on="commit", nth=3 * 38), seed=seed, encode_steps=20)
+        assert world.done, f"{world}: {world.stopped}"
+        assert world.rebuilt, f"{world}"
+
+
 def test_all_but_one_host_may_die_at_once_if_their_death_is_certain(api: Api) -> None:
     for seed in range(sample_size(4, 10)):
         world = api.play(Fault("kill", 900 * MS, hosts=(0, 1, 2), safe=True), seed=seed, hosts=4, redundancy="rs:1+3")

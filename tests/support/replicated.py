@@ -25,7 +25,7 @@ from support.protected import Cluster, content, entries_of
 
 
 class Meter:
-    """A TCP proxy that counts the bytes it forwards."""
+    """A TCP proxy that counts the bytes it forwards. If `permits` is set, each large piece of data needs one."""
 
     def __init__(self, target: str) -> None:
         host, _, port = target.rpartition(":")
@@ -33,6 +33,7 @@ class Meter:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self.count = 0
+        self.permits: threading.Semaphore | None = None
         self._open: list[socket.socket] = []
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -50,6 +51,8 @@ class Meter:
     def _pump(self, source: socket.socket, target: socket.socket) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(1 << 16):
+                if self.permits is not None and len(data) > 1 << 14:
+                    self.permits.acquire()
                 self.count += len(data)
                 target.sendall(data)
         for end in (source, target):

@@ -76,6 +76,7 @@ class Machine(Actor):
         self.hosts: Mapping[int, str] = {}  # host number -> address of its parity service
         self.keep = -1
         self.filling = self.pending = False
+        self.filled_ns = 0
         self.spared = (-1, 0)
 
     # ---- snapshot manager
@@ -133,6 +134,10 @@ class Machine(Actor):
             return self.placement.number, STEP_MAX
         return self.placement.number, self.protected()
 
+    def progress(self) -> int:
+        """A number that grows while its parity service stores blocks."""
+        return self.world.now_ns if self.filling else self.filled_ns
+
     def protected(self) -> int:
         number = self.placement.number if self.placement is not None else -1
         return max((kept.step for kept in self.whole() if kept.placement == number), default=-1)
@@ -183,7 +188,7 @@ class Machine(Actor):
         def whole() -> None:
             if self.boot != boot or self.agent is None:
                 return
-            self.filling = False
+            self.filling, self.filled_ns = False, self.world.now_ns
             there = [self, *self.asked().values()]
             under = {slot: found for slot in slots if (found := self.found(slot, step, there)) is not None}
             fits = all(self.world.size_of(slot, under.get(slot.slot, 0)) <= slot.nbytes for slot in placement.slots)
@@ -191,7 +196,10 @@ class Machine(Actor):
                 self.parity[buffer] = Parity(buffer, placement, step, placement.parity_on(me), under)
             self.world.poke()
 
-        self.soon(whole, self.world.encode_ms * (1 + self.number * self.world.scenario.uneven))
+        if steps := self.world.scenario.encode_steps:
+            self.after(steps * self.world.step_ms * MS, whole)
+        else:
+            self.soon(whole, self.world.encode_ms * (1 + self.number * self.world.scenario.uneven))
 
     @staticmethod
     def found(slot: int, step: int, there: Iterable[Machine]) -> int | None:

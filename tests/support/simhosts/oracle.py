@@ -22,7 +22,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.agent import JobDone
 from holdfast.proto.messages.rank import Fence, Form
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
-from holdfast.proto.recovery.durability import PATIENCE, Durability
+from holdfast.proto.recovery.durability import Durability
 
 from .process import UNTIL
 from .services import LEASE_NS
@@ -74,6 +74,7 @@ class Oracle:
         self.orders: dict[int, int] = {}  # id of a Form -> its position in the history
         self.acted: dict[int, Form] = {}  # generation -> the Form under which a rank committed a step
         self.newest_commit = self.newest_step = -1
+        self.stalled_at = NO_STEP  # the newest step whose parity every rank may have reported as stalled
         self.every: dict[tuple[int, int], Process] = {}  # by rank and incarnation
         self.voters: dict[int, Agent] = {}  # the newest membership that ranks acted on
         self.sent: dict[int, Agent] = {}  # the newest membership that was formed
@@ -179,8 +180,8 @@ class Oracle:
             silent += machine.agent is not None and not machine.agent.running  # no rank reports its parity
         placement = next((one for one in job.parity.recent if one.number == kept.placement), None)
         tolerated = min(survivable(placement, set()).values(), default=0) if placement is not None else 0
-        # A late snapshot, and the job's last one, overwrite the buffer without parity (decide_keep).
-        late = kept.placement and (self.newest_step - kept.sealed > PATIENCE or self.newest_step == UNTIL)
+        # A snapshot after parity has stalled, and the job's last one, overwrite the buffer without parity (decide_keep).
+        late = kept.placement and (self.stalled_at == kept.sealed or self.newest_step == UNTIL)
         step = kept.sealed if not lost and not late else kept.protected if lost + silent <= tolerated else NO_STEP
         if self.scenario.protect and form.resume_step < step <= self.recoverable({*self.keeping}, []):
             step = min(step, kept.reached())  # it may go back as far as run.safe_step, to verify the recovery

@@ -23,7 +23,7 @@ from holdfast.proto.messages.rank import (
     Suspect,
 )
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
-from holdfast.proto.recovery.durability import Durability, Holdings
+from holdfast.proto.recovery.durability import Durability, Holdings, ParityProgress
 from holdfast.runtime.rank.protocol import RankProtocol
 from holdfast.runtime.snapshot.double_buffer import barrier_keep, choose_spare, former, free_buffer
 
@@ -55,6 +55,7 @@ class Process(Client):
         self.former: int | None = None  # the partition that the job switched from
         self.broken = self.copying = self.leaving = False
         self.kept = Durability()
+        self.parity_progress = ParityProgress()
         self.first = True
         self.progress_ns = self.world.now_ns
         self.began = 0  # first step of this generation
@@ -308,7 +309,13 @@ class Process(Client):
     def keeps(self) -> Holdings:
         one, other = self.steps()
         same = self.form is not None and self.kept.placement == self.form.placement
-        return Holdings(one, other, *self.machine.page(), protected=self.kept.protected if same else NO_STEP)
+        placement = self.form.placement if self.form is not None else 0
+        state = (placement, one, other, self.machine.progress())
+        stalled = bool(placement) and self.parity_progress.is_stalled(self.world.now_ns / 1e9, state)
+        if stalled:
+            self.world.stalled_at = self.kept.sealed
+        known = self.kept.protected if same else NO_STEP
+        return Holdings(one, other, *self.machine.page(), protected=known, stalled=stalled)
 
     def step(self) -> None:
         form = self.form

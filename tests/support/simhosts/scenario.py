@@ -55,6 +55,7 @@ class Scenario:
     alike: bool = False  # every process builds the same state for step 0
     start_ns: int = 0  # upper bound for each startup phase: a host's services, its ranks, their script
     uneven: bool = False  # each host encodes more slowly than the one before, so they skip different steps
+    encode_steps: int = 0  # if set, encoding takes this many of the longest steps
     until_ns: int = 200_000_000_000  # a job that has not ended by then counts as hung
     blame: str = ""  # how agents report a lost device: "excluded", "suspected", or by default as an unusable place
     protect: bool = False  # the script uses protect() instead of a Trainer; the next four fields need that

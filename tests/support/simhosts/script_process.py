@@ -209,7 +209,8 @@ class ScriptProcess(Process):
     def holds(self, step: int, *, last: bool = False) -> Holds:
         now = self.keeps()
         steps = frozenset(now[:2]) - {NO_STEP}
-        return Holds(self.joined, step, steps, now.placement, now.parity, now.due, now.protected, last)
+        holds = Holds(self.joined, step, steps, now.placement, now.parity, now.due, now.protected, last)
+        return replace(holds, stalled=bool(now.stalled))
 
     def start_if_free(self) -> None:
         if not self.waiting or not self.alive:

@@ -61,6 +61,7 @@ def test_two_holdings_summarise_all_ranks() -> None:
                 draw.choice([-1, 5, 5, 5, 6, STEP_MAX]),
                 draw.choice([-1, 5]),
                 draw.choice([-1, -1, 5]),
+                draw.choice([0, 1, 1]),
             )
             for _ in range(draw.randint(1, 5))
         ]

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import mmap
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from threading import Semaphore
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -24,19 +28,21 @@ from holdfast.ckpt.parity.seal_record import measure
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import Form, Participant, Source
-from holdfast.proto.recovery.durability import Durability, Holdings
+from holdfast.proto.recovery.durability import STALL_S, Durability, Holdings
 from holdfast.runtime.device.backend import CpuDevice
 from holdfast.runtime.device.write_tracking import WriteTracker
 from holdfast.runtime.protect.state.script_state import ScriptState
 from holdfast.runtime.rank.config import Identity
 from holdfast.runtime.recovery.memory import Memory
+from holdfast.runtime.snapshot import parity_client
 from holdfast.runtime.snapshot.double_buffer import HOLD_NS, patient
 from holdfast.runtime.snapshot.writer import Snapshots
 from holdfast.runtime.state.optimizer import OptimizerState
 from holdfast.runtime.state.owner import Entry, StateOwner
 from holdfast.runtime.trainer.retention import BarrierRetention
 
-from support.protected import JOB, TOKEN, Host
+from support.protected import DEADLINE_S, JOB, TOKEN, Host, cluster, wait_for
+from support.replicated import Meter
 from support.threaded_job import FakeSession
 
 pytestmark = pytest.mark.job
@@ -245,6 +251,64 @@ def test_every_step_is_snapshotted_while_parity_lags(host: Host) -> None:
         rank.snapshots.durability = Durability(sealed, sealed, placement=1)
         rank.train()
     assert rank.snapshots.arenas.held()[0][0] == {6, 7}
+
+
+class Stage(Rank):
+    """A rank without replicas, whose steps each take half of STALL_S on a virtual clock."""
+
+    def peers(self) -> tuple[int, ...]:
+        return (self.session.identity.rank,)
+
+    @staticmethod
+    def pair(made: Any, monkeypatch: pytest.MonkeyPatch) -> list[Stage]:
+        ranks = [
+            Stage(host, torch.randn(made.sizes[0] // 4 - 4096), host.number, 2, parity_service=host.control)
+            for host in made.hosts
+        ]
+        made.tell(made.place((1, 1)))
+        for rank in ranks:
+            rank.snapshots.redundancy.placement = made.placement.number
+        monkeypatch.setattr(parity_client, "time", SimpleNamespace(monotonic=lambda: ranks[0].step * STALL_S / 2))
+        return ranks
+
+
+def step_together(ranks: list[Stage]) -> Durability:
+    holdings = [rank.snapshots.holdings() for rank in ranks]
+    for rank in ranks:
+        rank.retention.record(holdings)
+        rank.train()
+    return ranks[0].snapshots.durability
+
+
+def test_parity_that_takes_twenty_steps_finishes_and_rebuilds_a_lost_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    with cluster({0: 32 * MIB, 1: 32 * MIB}, 2) as made, contextlib.ExitStack() as stack:
+        permits = Semaphore(0)
+        for host in made.hosts:
+            meter = stack.enter_context(contextlib.closing(Meter(host.address)))
+            meter.permits, host.address = permits, meter.address
+        ranks = Stage.pair(made, monkeypatch)
+        pages = [stack.enter_context(stack.enter_context(host.client()).page()) for host in made.hosts]
+
+        def advances(blocks: int) -> bool:
+            permits.release(4)
+            return sum(page.progress() for page in pages) > blocks
+
+        for _ in range(22):
+            assert step_together(ranks).protected == NO_STEP
+            wait_for(partial(advances, sum(page.progress() for page in pages)), "parity stores no block")
+        permits.release(1 << 16)
+        made.wait_protected(2)
+        assert step_together(ranks).protected == 2
+        made.hosts[1].kill()
+        with made.hosts[0].client() as client:
+            assert client.rebuild(1, 2, deadline_s=DEADLINE_S).source == "parity"
+        replacement = Stage(made.hosts[0], torch.zeros_like(ranks[1].tensors["frozen"]), 1, 2)
+        replacement.restore(2)
+        assert replacement.tensors["trained"].tolist() == [2] * 10
+        assert torch.equal(replacement.tensors["frozen"], ranks[1].tensors["frozen"])
+        made.hosts[0].parity_service.kill()
+        sealed = [step_together(ranks[:1]).sealed for _ in range(8)]
+        assert sealed[-1] > 23, "parity that has stalled is given up"
 
 
 def test_a_recomputed_step_does_not_stay_in_a_spare(host: Host) -> None:

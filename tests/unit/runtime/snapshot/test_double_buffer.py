@@ -16,16 +16,17 @@ from hypothesis import strategies as st
 from holdfast.ckpt.parity.store import CompleteParity as ParityBuffer
 from holdfast.ckpt.parity.store import choose_buffer as choose_parity_buffer
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.recovery.durability import PATIENCE, Durability, Holdings, newest_common
+from holdfast.proto.recovery.durability import STALL_S, Durability, Holdings, ParityProgress, newest_common
 from holdfast.runtime.snapshot.double_buffer import barrier_keep, choose_buffer, free_buffer
 
 NO = NO_STEP
 
 
 def choose_protected_buffer(
-    steps: list[int], step: int, *, sealed: int, protected: int, must: bool = False
+    steps: list[int], step: int, *, sealed: int, protected: int, must: bool = False, stalled: bool = False
 ) -> int | None:
-    return free_buffer(steps, barrier_keep(steps, step, Durability(sealed, protected, placement=1), must=must))
+    durability = Durability(sealed, protected, placement=1, stalled=stalled)
+    return free_buffer(steps, barrier_keep(steps, step, durability, must=must))
 
 
 # ---- the rule -------------------------------------------------------------------------------------------------
@@ -53,11 +54,24 @@ def test_a_buffer_that_recovery_may_need_is_not_overwritten(
     assert choose_protected_buffer(steps, max(steps) + 1, sealed=sealed, protected=protected) == buffer
 
 
-def test_after_a_time_limit_new_snapshots_replace_those_that_wait_for_parity() -> None:
-    late = 5 + PATIENCE
-    assert choose_protected_buffer([3, 5], late, sealed=5, protected=3) is None
-    assert choose_protected_buffer([3, 5], late + 1, sealed=5, protected=3) == 1, "never the one that is protected"
-    assert choose_protected_buffer([3, 5], late + 1, sealed=5, protected=NO) == 0, "never the newest that all hold"
+def test_new_snapshots_replace_those_that_wait_for_parity_only_once_it_has_stalled() -> None:
+    assert choose_protected_buffer([3, 5], 5000, sealed=5, protected=3) is None
+    assert choose_protected_buffer([3, 5], 6, sealed=5, protected=3, stalled=True) == 1, "never the protected one"
+    assert choose_protected_buffer([3, 5], 6, sealed=5, protected=NO, stalled=True) == 0, "never the newest common one"
+
+
+def test_parity_has_stalled_only_if_it_has_on_every_host() -> None:
+    assert not Durability.of([Holdings(stalled=1), Holdings()], 1).stalled
+    assert Durability.of([Holdings(stalled=1), Holdings(stalled=1)], 1).stalled
+
+
+def test_a_stall_counts_from_the_last_change_that_was_seen() -> None:
+    progress = ParityProgress()
+    assert not any(progress.is_stalled(1000.0 * blocks, blocks) for blocks in range(1, 6))
+    assert not progress.is_stalled(5000 + STALL_S, 5)
+    assert not progress.is_stalled(5001 + STALL_S, 5, allowance_s=2.0)
+    assert progress.is_stalled(5001 + STALL_S, 5)
+    assert not progress.is_stalled(9000.0, 6)
 
 
 def test_the_resume_step_and_the_last_step_are_kept_at_once() -> None:
@@ -66,20 +80,20 @@ def test_the_resume_step_and_the_last_step_are_kept_at_once() -> None:
 
 
 @given(st.lists(st.integers(NO, 30), min_size=2, max_size=2), st.integers(0, 40), st.booleans(), st.data())
-def test_the_protected_step_is_never_overwritten_and_the_common_step_only_when_late(
+def test_the_protected_step_is_never_overwritten_and_the_common_step_only_when_given_up(
     steps: list[int], ahead: int, must: bool, data: st.DataObject
 ) -> None:
     sealed, protected = data.draw(st.sampled_from([*steps, NO])), data.draw(st.sampled_from([*steps, NO]))
     step = max(*steps, 0) + ahead
-    buffer = choose_protected_buffer(steps, step, sealed=sealed, protected=protected, must=must)
+    stalled = data.draw(st.booleans())
+    buffer = choose_protected_buffer(steps, step, sealed=sealed, protected=protected, must=must, stalled=stalled)
     if buffer is None:
         assert not must or {sealed, protected} >= set(steps), "what must be kept is left out only if there is no room"
         return
     overwritten = steps[buffer]
     assert overwritten in (NO, sealed) or overwritten != protected
     assert overwritten == NO or overwritten != protected
-    late = must or (sealed != NO and step - sealed > PATIENCE)
-    if not late or protected == NO:
+    if not (must or stalled) or protected == NO:
         assert overwritten == NO or overwritten != sealed
 
 
@@ -132,6 +146,7 @@ class Model:
     keep: int = NO
     kept: Durability = field(default_factory=Durability)
     late: int = 0
+    progress: ParityProgress = field(default_factory=ParityProgress)
 
     def __post_init__(self) -> None:
         self.buffers = [[NO, NO] for _ in range(self.ranks)]
@@ -148,14 +163,15 @@ class Model:
 
     def barrier(self) -> None:
         """Commit a step on all ranks, and snapshot it if the rule allows."""
-        rows = [Holdings(*self.buffers[rank], 1, max(self.parity[rank])) for rank in range(self.ranks)]
+        stalled = self.progress.is_stalled(self.step * STALL_S / 4, repr((self.buffers, self.parity, self.filling)))
+        rows = [Holdings(*self.buffers[rank], 1, max(self.parity[rank]), stalled=stalled) for rank in range(self.ranks)]
         self.kept = Durability.of(rows, 1, self.kept)
         self.step += 1
         buffer = choose_protected_buffer(
-            self.buffers[0], self.step, sealed=self.kept.sealed, protected=self.kept.protected
+            self.buffers[0], self.step, sealed=self.kept.sealed, protected=self.kept.protected, stalled=stalled
         )
         if buffer is not None:
-            self.late += self.kept.sealed != NO and self.step - self.kept.sealed > PATIENCE
+            self.late += self.kept.sealed != NO and stalled
             for rank in range(self.ranks):
                 self.buffers[rank][buffer] = self.step
             self.keep = max(self.keep, self.kept.protected)
