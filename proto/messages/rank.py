@@ -291,6 +291,8 @@ class Holds:
     """
     fingerprint: Fingerprint | None = None
     """The fingerprint of the step after `step`, which has just been committed."""
+    stalled: bool = False
+    """Whether its host's parity has stopped making progress."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -101,7 +101,8 @@ class Snapshots:
         known = self.durability.protected if self.durability.placement == self.redundancy.placement else NO_STEP
         one, other = self._reported_steps()
         due = self.saver.due(self.arenas.steps(), self.arenas.host_bytes)
-        return Holdings(one, other, placement, parity, due, known)
+        stalled = self.redundancy.is_stalled((one, other), self.arenas.host_bytes)
+        return Holdings(one, other, placement, parity, due, known, int(stalled))
 
     def set_durability(self, durability: Durability) -> None:
         """Record what all ranks hold. Once they share a step, the former partition's buffer is free."""

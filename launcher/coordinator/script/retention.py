@@ -54,4 +54,4 @@ class Retention:
 def _holdings(holds: Holds, decided: int) -> Holdings:
     """A rank's holdings, limited to the steps that all ranks have reported on."""
     one, other, *_ = *sorted(step for step in holds.steps if step <= decided), NO_STEP, NO_STEP
-    return Holdings(one, other, holds.placement, holds.parity, holds.due, holds.protected)
+    return Holdings(one, other, holds.placement, holds.parity, holds.due, holds.protected, holds.stalled)

@@ -100,7 +100,8 @@ class ScriptRetention:
         """Return this rank's final report of the snapshots that it has up to `step`."""
         now = self.snapshots.holdings()
         steps = frozenset({now.one, now.other}) - {NO_STEP}
-        return Holds(self._session.generation, step, steps, now.placement, now.parity, now.due, now.protected, last)
+        holds = Holds(self._session.generation, step, steps, now.placement, now.parity, now.due, now.protected, last)
+        return replace(holds, stalled=bool(now.stalled))
 
     def on_keep(self, keep: Keep) -> None:
         """Apply a retention decision (any thread)."""
