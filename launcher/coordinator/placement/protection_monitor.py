@@ -2,7 +2,8 @@
 
 The monitor looks only at the outcome, the newest step that a failure could resume from, so it covers every cause. It
 checks only when rank 0 reports a step, so neither a pause in training nor the gap between two scheduled snapshots
-causes a warning.
+causes a warning. The ranks of a script may learn the outcome of a snapshot only when they take the next one, so a
+snapshot that is not known to be complete counts as late only from then on.
 """
 
 from __future__ import annotations
@@ -40,10 +41,11 @@ class ProtectionMonitor:
         """The warning that is in force; empty if there is none."""
         self._safe = self._best = NO_STEP  # the protected step now, and the newest that ever was
         self._behind: tuple[int, int] | None = None  # time and step of the first report since which `_safe` is behind
+        self._due = self._due_before = NO_STEP  # the last two steps that were reported as due
 
     def restart(self) -> None:
         """Count steps from 0 again, for the script's next trainer."""
-        self._safe = self._best = NO_STEP
+        self._safe = self._best = self._due = self._due_before = NO_STEP
         self._behind = self._behind if self.warning else None
 
     def observe(
@@ -61,9 +63,14 @@ class ProtectionMonitor:
         best = min(self._best, report.step - 1)  # a recovery may have gone back
         advanced, self._safe, self._best = safe > best, safe, max(safe, best)
         actions = self._restored(now_ns, report.step) if advanced else []
+        if report.due_step != self._due:
+            self._due_before = self._due if self._due < report.due_step else NO_STEP
+            self._due = report.due_step
         if safe >= report.due_step:
             self._behind = self._behind if self.warning else None
             return actions
+        if safe >= self._due_before and report.sealed_step < report.due_step and not self.warning:
+            self._behind = None
         since_ns, since_step = self._behind = self._behind or (now_ns, report.step)
         seconds = (now_ns - since_ns) / 1e9
         if self.warning or report.step - since_step < LAPSE_STEPS or seconds < LAPSE_S:

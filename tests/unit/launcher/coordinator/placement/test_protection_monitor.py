@@ -70,3 +70,19 @@ def test_healthy_jobs_get_no_warning():
     assert not events(steps, sealed=lambda step: hundredth(step - 1), due=hundredth), "snapshots are rare"
     lagging = {"sealed": previous, "protected": lambda step: step - step % 3 - 2, "placement": placement}
     assert not events(steps, step_s=600.0, **lagging), "steps are long, and not each gets parity"
+
+
+@pytest.mark.parametrize("placement", [None, mirror()], ids=["snapshots", "parity"])
+def test_a_script_that_learns_of_a_rare_snapshot_at_the_next_one_is_warned_only_of_a_failed_one(placement):
+    def due(step, back=0):
+        return ([-1, -1] + [one for one in (10, 50, 1000, 1100, 3000) if one <= step])[-1 - back]
+
+    def known(step):
+        return due(step - 2, back=1)
+
+    def failing(step):
+        return min(known(step), 50)
+
+    assert not events(range(1, 4000), sealed=known, protected=known, due=due, placement=placement)
+    (found,) = events(range(1, 4000), sealed=failing, protected=failing, due=due, placement=placement)
+    assert 1100 < found[2] < 1130
