@@ -46,6 +46,7 @@ TOKEN_FILE: Final = "HOLDFAST_TOKEN_FILE"  # set by the user; file with the secr
 CHECK_DEVICE: Final = "HOLDFAST_CHECK_DEVICE"  # for --health-check: a GPU's UUID or index, or place:N in a CPU job
 CHECK_RANK: Final = "HOLDFAST_CHECK_RANK"  # for --health-check: the rank that failed on that device
 CHECK_HOST: Final = "HOLDFAST_CHECK_HOST"  # for --health-check: the name of the host
+PARITY_IFNAME: Final = "HOLDFAST_PARITY_SOCKET_IFNAME"  # set by the user; network interfaces for parity
 TLS_CERT: Final = "HOLDFAST_TLS_CERT"  # PEM file of this host's certificate chain; unset: keys come from the token
 TLS_KEY: Final = "HOLDFAST_TLS_KEY"  # PEM file of that certificate's private key
 TLS_CA: Final = "HOLDFAST_TLS_CA"  # PEM file of the authorities that sign the certificates of the job's hosts

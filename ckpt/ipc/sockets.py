@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import select
 import socket
@@ -53,12 +54,24 @@ def user_of(sock: socket.socket) -> int:
 
 def interface_of(address: str) -> str:
     """Return the local network interface with that IPv4 address, or "" if none is found."""
+    return next((name for name, found in _ipv4_addresses().items() if found == address), "")
+
+
+def interface_addresses() -> dict[str, str]:
+    """Return an address of each local network interface that has one: IPv4, or else global IPv6."""
+    found = _ipv4_addresses()
+    with contextlib.suppress(FileNotFoundError), open("/proc/net/if_inet6") as table:  # absent without IPv6
+        for address, _, _, scope, _, name in map(str.split, table):
+            if scope == "00":
+                found.setdefault(name, socket.inet_ntop(socket.AF_INET6, bytes.fromhex(address)))
+    return found
+
+
+def _ipv4_addresses() -> dict[str, str]:
+    found = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
         for _, name in socket.if_nameindex():
-            try:
-                found = fcntl.ioctl(asked, _SIOCGIFADDR, struct.pack("256s", name.encode()))
-            except OSError:
-                continue  # it has no address
-            if socket.inet_ntoa(found[20:24]) == address:
-                return name
-    return ""
+            with contextlib.suppress(OSError):  # it has no address
+                reply = fcntl.ioctl(asked, _SIOCGIFADDR, struct.pack("256s", name.encode()))
+                found[name] = socket.inet_ntoa(reply[20:24])
+    return found

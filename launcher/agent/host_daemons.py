@@ -9,13 +9,17 @@ import contextlib
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from holdfast.ckpt.ipc.sockets import interface_addresses
 from holdfast.ckpt.remote.location import locate
 from holdfast.ckpt.saver.shared_page import SaverPage
+from holdfast.proto import env
+from holdfast.proto.errors import ConfigError
 from holdfast.proto.net.address import join
+from holdfast.proto.net.tls.credentials import check_tls, encrypts_transfers
 
 from ..options import JobOptions
 from .event_loop import Loop
@@ -23,6 +27,27 @@ from .host_spec import Site
 from .services.checkpoint_options import Saving, mark
 from .services.daemons import Coordinator, Protection, SaverProcess, SnapshotManager
 from .services.process import LocalJob, Service
+
+
+def choose_interface(names: str, addresses: Mapping[str, str]) -> str:
+    """Return the address of the first of the comma-separated interfaces that has one. Raises ConfigError."""
+    for name in map(str.strip, names.split(",")):
+        if name in addresses:
+            return addresses[name]
+    raise ConfigError(
+        f"{env.PARITY_IFNAME}={names} names no network interface of this host that has an address; choose from "
+        f"{', '.join(sorted(addresses))}"
+    )
+
+
+def parity_address(default: str) -> str:
+    """The address at which other hosts reach the parity service. Raises ConfigError."""
+    if not (names := os.environ.get(env.PARITY_IFNAME)):
+        return default
+    address = choose_interface(names, interface_addresses())
+    if encrypts_transfers():
+        check_tls(address)
+    return address
 
 
 class HostDaemons:
@@ -37,6 +62,9 @@ class HostDaemons:
         label: Distinguishes this host's sockets from those of other hosts on the same machine.
         events: The event log, or None to write it to the temporary directory.
         max_ranks: Number of ranks that the job may grow to.
+
+    Raises:
+        ConfigError: The network interface for parity cannot be used.
     """
 
     def __init__(
@@ -52,7 +80,7 @@ class HostDaemons:
         max_ranks: int,
     ) -> None:
         self._site = site
-        self._redundancy = options.redundancy
+        self._parity_address = parity_address(site.address) if site.several and options.redundancy != "none" else ""
         self._label = label
         self.saving = saving
         self.local = LocalJob(job, token, Path(tempfile.mkdtemp(prefix="holdfast-")))
@@ -78,12 +106,12 @@ class HostDaemons:
             self.saver = self.make_saver(self.saving)
         self.manager.cleanup += cleanup
         self.manager.child.start()
-        if self._site.several and self._redundancy != "none":
+        if self._parity_address:
             self.parity_service = Protection(
                 self.local,
                 f"{self.local.job}-protect-{self._label}",
                 manager_socket=self.manager.name,
-                bind=join(self._site.address, 0),
+                bind=join(self._parity_address, 0),
                 on_refused=on_parity_refused,
             )
         self.manager.child.await_up()
