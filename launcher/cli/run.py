@@ -44,6 +44,7 @@ from ..agent import torch_compat
 from ..agent.exit_code import JobInterrupted, after_finish, after_interruption, after_stop
 from ..agent.forkserver.import_env import Settings, settings_of_program
 from ..agent.forkserver.standby_pool import begin_early
+from ..agent.host_daemons import parity_address
 from ..agent.rendezvous.bootstrap import Bootstrap, await_name, own_address, place
 from ..agent.rendezvous.loopback import LOOPBACK, UNSHARED_STORE, bound_store, is_local_job
 from ..agent.run_context import LocalRun, RunFolder, ensure_temporary_folder
@@ -122,6 +123,8 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     least, most, processes = _check_torchrun(arguments)
     if most == 1 and options.min_ranks > processes:  # in a multi-host job, other hosts may have more ranks
         raise ConfigError(f"--min-ranks {options.min_ranks} is more than the job's {processes} ranks")
+    if most > 1 and options.redundancy != "none":
+        parity_address("")  # after the rendezvous, the other hosts would report a lost host instead of this error
     unused = unused_run_options(arguments, most)
     if least < most and arguments.recovery == "exact" and arguments.snapshots == "on":
         most = 1 if arguments.standalone else most  # no other host could find a standalone rendezvous
