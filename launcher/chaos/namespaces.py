@@ -208,7 +208,7 @@ class EmulatedHosts:
         self._bridges = 0
         self._wired: dict[str, str] = {}  # port -> bridge
         self._hosts: list[EmulatedHost] = []
-        self._handler: Any = None
+        self._handlers: tuple[Any, Any] = None, None
 
     @property
     def switch(self) -> str:
@@ -326,16 +326,23 @@ class EmulatedHosts:
         """Install a SIGTERM handler that cleans up, then delivers the signal to the previous handler."""
 
         def stop(number: int, frame: FrameType | None) -> None:
-            self.close()
-            os.kill(os.getpid(), number)
+            signal.signal(number, signal.SIG_IGN)  # a repeated signal must not restart the cleanup
+            try:
+                self.close()
+            finally:
+                signal.signal(number, previous)
+                os.kill(os.getpid(), number)
 
         if threading.current_thread() is threading.main_thread():
-            self._handler = signal.signal(signal.SIGTERM, stop)
+            previous = signal.getsignal(signal.SIGTERM) or signal.SIG_DFL  # None: it was not set from Python
+            self._handlers = stop, previous
+            signal.signal(signal.SIGTERM, stop)
 
     def _release(self) -> None:
-        if self._handler is not None and threading.current_thread() is threading.main_thread():
-            signal.signal(signal.SIGTERM, self._handler)
-            self._handler = None
+        """Restore the previous handler, unless a later one is installed. That one may still pass the signal here."""
+        own, previous = self._handlers
+        if own and signal.getsignal(signal.SIGTERM) is own and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGTERM, previous)
 
     # ---- the network ----
 

@@ -355,6 +355,23 @@ def test_nothing_is_left_after_the_end_nor_after_an_exception() -> None:
         assert [pid for pid in pids if namespaces._started(pid) is not None] == []
 
 
+@pytest.mark.parametrize("closed_early", [False, True])
+def test_sigterm_reaches_the_first_handler_once_in_whichever_order_hosts_are_closed(closed_early: bool) -> None:
+    seen = []
+    before = signal.signal(signal.SIGTERM, lambda number, frame: seen.append(number))
+    try:
+        first, second = Hosts(1), Hosts(1)
+        first._catch()
+        second._catch()
+        first.close()
+        if closed_early:
+            second.close()
+        signal.raise_signal(signal.SIGTERM)
+        assert harness.wait_for(lambda: seen, WITHIN_S, "the signal") == [signal.SIGTERM]
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_a_run_that_is_killed_by_a_signal_leaves_nothing_for_the_next_run(
     number: signal.Signals, tmp_path: Path
