@@ -4,7 +4,7 @@ Each incarnation of a rank has one page, which the agent owns and the rank maps.
 with one writer, so a reader sees the old or the new value, never a mix.
 
     training thread ── renew() at each microbatch boundary ──▶ PROGRESS_NS PHASE STEP ACTION LONGEST_NS
-    monitor thread  ── beat()  ten times a second          ──▶ BEAT_NS FOUND DEVICE_STALL_NS DEVICE_STEP
+    monitor thread  ── beat()  every pause_s               ──▶ BEAT_NS FOUND DEVICE_STALL_NS DEVICE_STEP
     agent           ── polls both, and writes              ──▶ FAULT_ORDER (failure injection), HOLD (shutdown)
 
 The words are followed by rings of the newest commits and results, from which the agent writes the step record, by the
@@ -135,6 +135,8 @@ class Word(IntEnum):
     WHEREABOUTS = 45  # length << 32 | checksum of the action and the encoded Whereabouts
     VALUES = 50  # number of StepValues written to their ring
     NUMERICS = 51  # number of the trainer whose numerics identity the page holds; 0: none
+    EXIT_LOCKED = 119  # 1: the monitor thread holds EXIT_LOCK
+    EXIT_LOCK = 120  # the first of 8 words that hold a mutex (exit_lock.py)
 
 
 ON_CPU: Final = 1
@@ -161,6 +163,22 @@ class LeasePage:
     def set(self, word: Word, value: int) -> None:
         """Store one word (a single 8-byte store)."""
         self._words[word] = value & 0xFFFF_FFFF_FFFF_FFFF
+
+    @property
+    def step_ns(self) -> int:
+        """The duration of the last step, or 0 unless the rank is training and the job is not being stopped."""
+        idle = self.get(Word.PHASE) in (Phase.STARTING, Phase.RECOVERING, Phase.DONE) or self.get(Word.HOLD)
+        return 0 if idle else self.get(Word.STEP_NS)
+
+    @property
+    def pause_s(self) -> float:
+        """The interval of the heartbeats and of the page's readers: half a step, between 0.1 and 0.5 s."""
+        return min(0.5, max(0.1, self.step_ns / 2e9))
+
+    @property
+    def usual_silence_ns(self) -> int:
+        """How long the rank may make no progress before the costly diagnosis of a stall begins: 1 to 5 s."""
+        return min(5_000_000_000, max(1_000_000_000, self.step_ns * 3 // 2))
 
     def renew(self, now_ns: int, phase: Phase) -> None:
         """Record that the training thread has made progress and is now in `phase`.

@@ -25,6 +25,7 @@ from typing import Any
 
 import grpc
 
+from holdfast.proto import exit_lock
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
@@ -54,7 +55,6 @@ from .hang_probe import offer_stack
 from .heartbeat import Lease
 from .protocol import RankProtocol
 
-BEAT_S = 0.1
 COORDINATOR_DEADLINE_S = 600.0
 """Longest wait for the coordinator's answer. Other ranks may be running slow user code meanwhile."""
 
@@ -92,9 +92,10 @@ class AgentLink:
 
     def listen(self, lease: Lease, on_coordinator: Any) -> None:
         """Send heartbeats, follow the coordinator's address, and exit the process when the agent is gone."""
-        self._socket.settimeout(BEAT_S)
+        exit_lock.hold(self._mapped)
         while True:
             lease.beat()
+            self._socket.settimeout(self.page.pause_s)
             try:
                 data = self._socket.recv(65536)
             except TimeoutError:
