@@ -24,7 +24,7 @@ Call = Callable[[], Any]
 
 
 class Loop:
-    """The event loop. Call `watch`, `unwatch` and `later` only from callbacks or before `start`."""
+    """The event loop. Call `watch`, `unwatch`, `rest` and `later` only from callbacks or before `start`."""
 
     def __init__(self, on_crash: Callable[[BaseException], None]) -> None:
         self._on_crash = on_crash
@@ -36,7 +36,7 @@ class Loop:
         self._order = itertools.count()
         self._tick: Call | None = None
         self._tick_s = 0.0
-        self._next_tick = 0.0
+        self._next_tick = self._rest_until = 0.0
         self._running = True
         self.turned_at = time.monotonic()
         """When the last iteration finished."""
@@ -70,6 +70,10 @@ class Loop:
         """Run `call` periodically. It replaces the previous tick."""
         self._tick, self._tick_s, self._next_tick = call, seconds, time.monotonic()
 
+    def rest(self, seconds: float) -> None:
+        """Skip the ticks of the next `seconds`, unless a descriptor becomes readable or a call is posted."""
+        self._rest_until = time.monotonic() + seconds
+
     def later(self, seconds: float, call: Call) -> None:
         """Run `call` once, after `seconds`."""
         heapq.heappush(self._timers, (time.monotonic() + seconds, next(self._order), call))
@@ -88,6 +92,7 @@ class Loop:
     def _run(self) -> None:
         while self._running:
             for key, _ in self._selector.select(self._timeout()):
+                self._rest_until = 0.0
                 # An earlier callback of this round may have closed the descriptor, or re-used its number.
                 if self._selector.get_map().get(key.fd) is key:
                     self._guarded(key.data)
@@ -97,16 +102,16 @@ class Loop:
     def _timeout(self) -> float | None:
         due = [self._timers[0][0]] if self._timers else []
         if self._tick is not None:
-            due.append(self._next_tick)
+            due.append(max(self._next_tick, self._rest_until))
         return max(0.0, min(due) - time.monotonic()) if due else None
 
     def _run_due(self) -> None:
         now = time.monotonic()
         while self._timers and self._timers[0][0] <= now:
             self._guarded(heapq.heappop(self._timers)[2])
-        if self._tick is not None and now >= self._next_tick:
+        if self._tick is not None and now >= max(self._next_tick, self._rest_until):
             # After a stall one tick is enough. Catching up would waste time when it is already short.
-            self._next_tick = max(self._next_tick + self._tick_s, now)
+            self._next_tick = now + self._tick_s
             self._guarded(self._tick)
 
     def _drain(self) -> None:

@@ -68,7 +68,7 @@ class Witness:
         action = self._page.get(Word.ACTION)
         now_ns = time.monotonic_ns()
         if action != self._action:
-            self._locate_ns = now_ns + LOCATE_NS
+            self._locate_ns = now_ns + self._page.usual_silence_ns
         else:
             frames = sys._current_frames()
             frames.pop(threading.get_ident(), None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from dataclasses import dataclass
 from typing import Final
@@ -34,6 +35,7 @@ class JobStatus:
     def __init__(self, watcher: Watcher) -> None:
         self._watcher = watcher
         self.error: HoldfastError | None = None
+        self.failed = threading.Event()
         self.refusal: ConfigError | None = None
         """Why this host cannot run the job. It is reported in place of the coordinator's reason for stopping."""
         self.done = False
@@ -61,6 +63,7 @@ class JobStatus:
         """End the job with `error`, unless it already has one. Often every rank reports the same mistake."""
         if self.error is None:
             self.error = error
+            self.failed.set()
 
     def on_stop_order(self, order: StopJob) -> None:
         """End the job with the error that matches the coordinator's order."""

@@ -6,6 +6,9 @@
 A slot is a rank's place on this host, and successive processes occupy it. Each process has its own lease page, so a
 killed process that runs for another instant writes to a page that is no longer read. Ages are measured on the watcher's
 own clock, which does not advance while the watcher is not running.
+
+While every rank trains normally, samples are up to half a step apart, and a rank that begins to exit wakes the agent
+(proto/exit_lock.py). At any other time, the agent checks the ranks every TICK_S.
 """
 
 from __future__ import annotations
@@ -15,13 +18,15 @@ import mmap
 import os
 import signal
 import subprocess
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from pathlib import Path
 from typing import Final
 
+from holdfast.proto import exit_lock
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.lease import HELD, LET_GO, ON_CPU, ON_GPU, PAGE_BYTES, LeasePage, Phase, Word
@@ -53,10 +58,10 @@ JUDGE_NS: Final = 100_000_000
 """Interval between full samples of a running process. The ticks in between only check that it is still running."""
 
 LONGEST_GAP_NS: Final = 100_000_000
-"""The most that one tick adds to the clock. A longer gap means that the agent itself was not running."""
+"""The most that one tick adds to the clock, beyond a rest. A longer gap means that the agent itself was not running."""
 
-HELD_NS: Final = 300_000_000
-"""A rank's monitor thread beats every 100 ms. If it is silent for this long, another thread may hold the GIL."""
+HELD_BEATS: Final = 3
+"""If a rank's monitor thread misses this many heartbeats, another thread may hold the GIL."""
 
 STACK_S: Final = 0.1
 """Longest wait for the stack of a process that is about to be killed."""
@@ -132,6 +137,7 @@ class Marks:
     whereabouts: Whereabouts = NOWHERE
     waited_at_ns: int = 0  # when it was last seen blocked on another rank
     verdict: Verdict | None = None  # the coordinator's
+    exiting: threading.Event | None = None  # exists once a thread waits for the process to begin its exit
 
 
 @dataclass(slots=True, eq=False)
@@ -283,10 +289,10 @@ class Slot:
     def _with_signs(self, sample: Sample, clock_ns: int) -> Sample:
         """Add the kernel's view of the process, but only if it is silent, so that a healthy rank costs nothing."""
         marks, pid = self.marks, self.proc.pid
-        held = self.hello and sample.beat_idle_ns > HELD_NS
+        held = self.hello and sample.beat_idle_ns > HELD_BEATS * self.page.lease.pause_s * 1e9
         thread = self.page.lease.get(Word.THREAD) or pid
         silence_ns = max(sample.silence_ns, sample.idle_ns)
-        if silence_ns < LOOK_NS:
+        if silence_ns < (LOOK_NS if held else self.page.lease.usual_silence_ns):
             marks.signs = None
             return replace(sample, halted=True) if held and halted(pid, thread) else sample
         signs = marks.signs = marks.signs or Signs(pid, clock_ns - silence_ns)
@@ -328,6 +334,20 @@ class Slot:
         except OSError:
             return False
 
+    def may_rest(self, wake: Callable[[], None]) -> bool:
+        """Whether the process trains normally, and another thread will call `wake` as soon as it begins to exit."""
+        marks, lease = self.marks, self.page.lease
+        if marks.exiting is None and lease.get(Word.EXIT_LOCKED):
+            with contextlib.suppress(OSError, RuntimeError):  # no descriptor or thread is free, so polling continues
+                memory, exiting = mmap.mmap(self.page.fd, PAGE_BYTES), threading.Event()
+                threading.Thread(
+                    target=_await_exit, args=(memory, exiting, wake), name="holdfast-exit", daemon=True
+                ).start()
+                marks.exiting = exiting
+        if marks.exiting is None or marks.exiting.is_set():
+            return False
+        return bool(lease.step_ns) and marks.stopped_at_ns < 0 and not lease.finding
+
     def is_stopped(self) -> bool:
         """Whether the kernel reports the process as stopped (any thread)."""
         try:
@@ -360,6 +380,13 @@ class Slot:
         return -code if code < 0 else code << 8
 
 
+def _await_exit(memory: mmap.mmap, exiting: threading.Event, wake: Callable[[], None]) -> None:
+    with memory:
+        exit_lock.await_release(memory)
+    exiting.set()
+    wake()
+
+
 def users_part(stack: str) -> str:
     """The frames of a stack, innermost first, up to the point where Holdfast called the user's code."""
     frames = [line for line in stack.splitlines() if line.startswith("  File ")]
@@ -377,6 +404,8 @@ class Watcher:
         self.limits = limits
         self.clock_ns = 0
         self._last_ns = self._due_ns = 0
+        self.rest_s = 0.0
+        """How long the next sample may wait, as of the last one."""
         self._samples: dict[Slot, tuple[Marks, Sample]] = {}  # a slot gets new marks with each process
         self.beat = Beat()
         """What the leader needs to know about this host's devices, as of the last full sample."""
@@ -384,8 +413,16 @@ class Watcher:
     def advance(self, now_ns: int) -> None:
         """Advance the watcher's clock, but only by time during which it can have been watching."""
         if self._last_ns:
-            self.clock_ns += min(now_ns - self._last_ns, LONGEST_GAP_NS)
-        self._last_ns = now_ns
+            self.clock_ns += min(now_ns - self._last_ns, LONGEST_GAP_NS + int(self.rest_s * 1e9))
+        self._last_ns, self.rest_s = now_ns, 0.0
+
+    def rest(self, wake: Callable[[], None], most_s: float) -> float:
+        """Return how long the next sample may wait, up to `most_s`. `wake` is called if a rank exits (any thread)."""
+        slots = [slot for slot in self.slots.values() if slot.state is not SlotState.RETIRED]
+        calm = all(slot.state is SlotState.RUNNING and slot.may_rest(wake) for slot in slots)
+        pause_s = min((slot.page.lease.pause_s for slot in slots), default=JUDGE_NS / 1e9)
+        self.rest_s = max(0.0, min(pause_s, most_s)) if calm else 0.0
+        return self.rest_s
 
     def running(self) -> list[Slot]:
         """The slots that hold a process."""
@@ -418,7 +455,7 @@ class Watcher:
         found: list[RankStall] = []
         for slot in self.running():
             marks, sample = self._samples.get(slot, (None, Sample()))
-            is_silent = max(sample.idle_ns, sample.device_stall_ns) > REPORT_NS
+            is_silent = max(sample.idle_ns, sample.device_stall_ns) > max(REPORT_NS, slot.page.lease.usual_silence_ns)
             if marks is slot.marks and is_silent and sample.phase is not Phase.STARTING:
                 stall = assess(sample, self.limits)
                 # The limits use the watcher's clock, which lags on a busy host. The user is shown the real time.

@@ -34,8 +34,10 @@ from ..ranks.spawner import Program
 from ..ranks.watcher import Slot, SlotState
 
 STEPS_S: Final = 0.1
-"""How often the ring is emptied: enough for 2,500 steps a second."""
+"""The shortest interval at which the ring is emptied: enough for 2,500 steps a second."""
 STATE_S: Final = 0.5
+SLOW_STEPS_S: Final = 1.0
+"""The longest interval. In between, the recorder runs once in a step."""
 STATES_PER_S: Final = 32
 """The limit on state writes of all hosts together, which may share one file server."""
 CLOSE_S: Final = 10.0
@@ -125,7 +127,7 @@ class Recorder:
     def _run(self) -> None:
         closing = False
         while not closing:
-            closing = self._closing.wait(STEPS_S)
+            closing = self._closing.wait(self._pause_s())
             try:
                 self._write_steps()
                 if closing or time.monotonic() >= self._state_due:
@@ -137,6 +139,10 @@ class Recorder:
                 self._write_report()
             except Exception as error:  # a failed report must not change the job's outcome
                 job_log.warning(f"no report: {type(error).__name__}: {error}")
+
+    def _pause_s(self) -> float:
+        step_s = min((one.page.step_ns for one in self._ranks.values()), default=0) / 1e9
+        return min(SLOW_STEPS_S, max(STEPS_S, step_s))
 
     def _warn(self, error: OSError) -> None:
         if not self._warned:
@@ -188,10 +194,9 @@ class Recorder:
             return
         self._folder.mkdir(exist_ok=True)
         path = self._folder / f"host-{index}.json"
+        every_s = max(self._every_s, self._pause_s())
         ranks = tuple(one.state() for one in self._ranks.values())
-        state = HostState(
-            self._job, index, self._name, time.time(), self._every_s, self._outcome, ranks, self._stop_time
-        )
+        state = HostState(self._job, index, self._name, time.time(), every_s, self._outcome, ranks, self._stop_time)
         with replacing(path) as file:
             file.write(json.dumps(asdict(state)))
         wanted = path.with_suffix(".stack").exists()

@@ -8,6 +8,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
@@ -216,3 +217,40 @@ def test_a_long_silence_is_logged_once_with_the_ranks_activity() -> None:
         f"rank 0 (pid {os.getpid()}) has been in optimizer for 61 s and is busy; no earlier phase took more than 0.0 s"
     ]
     watcher.close()
+
+
+HOLDER = """
+import mmap, sys
+from holdfast.proto import exit_lock
+memory = mmap.mmap(int(sys.argv[1]), 0)
+exit_lock.hold(memory)
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+def test_the_agent_rests_only_while_a_rank_trains_normally_and_its_exit_wakes_it() -> None:
+    page, watcher, woken = Page.create(0, 0), Watcher(Limits()), threading.Event()
+    command = [sys.executable, "-c", HOLDER, str(page.fd)]
+    slot = watcher.slots[0] = watched(page)
+    page.lease.renew(1, Phase.SCRIPT)
+    page.lease.set(Word.STEP_NS, 2 * 10**9)
+    assert watcher.rest(woken.set, 9.0) == 0, "nothing would report an exit yet"
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=[page.fd]) as process:
+        process.stdout.readline()
+        assert [watcher.rest(woken.set, most_s) for most_s in (-1.0, 0.2, 9.0)] == [0, 0.2, 0.5]
+        for now_s in (1, 100, 200):
+            watcher.advance(now_s * 10**9)
+            watcher.rest(woken.set, 9.0 if now_s == 1 else 0.0)
+        assert watcher.clock_ns == 7 * 10**8, "a rest counts as watching, but a frozen agent does not"
+        slot.marks.stopped_at_ns = 0
+        assert watcher.rest(woken.set, 9.0) == 0
+        slot.marks.stopped_at_ns = -1
+        page.lease.find(Finding.ENDLESS, page.lease.get(Word.ACTION))
+        assert watcher.rest(woken.set, 9.0) == 0
+        page.lease.renew(2, Phase.SCRIPT)
+        assert watcher.rest(woken.set, 9.0) == 0.5
+        assert not woken.is_set()
+        process.kill()
+        assert woken.wait(60.0)
+        assert watcher.rest(woken.set, 9.0) == 0
