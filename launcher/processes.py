@@ -124,6 +124,9 @@ def reap_orphans(known: Iterable[int]) -> int:
     Only children in other sessions are reaped. This session contains what a library started with Popen, and any process
     between fork and setsid.
     """
+    with contextlib.suppress(ChildProcessError):  # listing the children takes a read for each thread
+        if os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
+            return 0
     spared, own, reaped = set(known), os.getsid(0), 0
     for pid in children():
         if pid in spared:

@@ -15,6 +15,7 @@ torch's handler and worker tables. A job is *managed* once one of its ranks has 
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
 import traceback
@@ -365,6 +366,9 @@ class Supervisor:
                     f"no coordinator has answered for {silence_s:.0f} s: the job has ended or is unreachable"
                 )
             )
+        with self.lock:
+            until_fence_s = self._fence_s - silence_s if self._fence_s else math.inf
+            self._loop.rest(self.watcher.rest(lambda: self._loop.post(lambda: None), until_fence_s))
 
     def _housekeep(self) -> None:
         self._loop.later(HOUSEKEEPING_S, self._housekeep)
