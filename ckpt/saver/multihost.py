@@ -69,6 +69,8 @@ COPY_SHARE: Final = 0.05
 class MultiHostSaver(Saver):
     """A Saver that cooperates with other hosts. Uses a main thread, a heartbeat thread, and one more per attempt."""
 
+    rest_s = LOOK_S
+
     def __init__(
         self,
         connect: Callable[[], ManagerClient],

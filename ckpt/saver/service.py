@@ -57,6 +57,8 @@ log = logging.getLogger("holdfast.saver")
 BEAT_S: Final = 0.5
 WATCH_S: Final = 0.2
 """How long stop() may go unnoticed."""
+QUIET_S: Final = 3.0
+"""After this long without a new snapshot, the saver asks for changes only every `rest_s`."""
 RECONNECT_S: Final = 5.0
 """The job is considered over after this long without a snapshot manager. The agent restarts one in milliseconds."""
 RETRY_S: Final = 0.1
@@ -85,6 +87,8 @@ class Options:
 
 class Saver:
     """The checkpoint saver of a single host. Uses a main thread and a heartbeat thread."""
+
+    rest_s = 1.0
 
     def __init__(
         self,
@@ -123,15 +127,20 @@ class Saver:
         beats.start()
         try:
             self._clear_leftovers()
-            since = 0
+            since, changed_s = 0, time.monotonic()
             while not self._stopping.is_set() and self._page.trainer <= self._options.trainer:
+                quiet = time.monotonic() - changed_s > QUIET_S
+                if quiet and self._stopping.wait(self.rest_s):
+                    break
                 try:
-                    since, buffers = self._need_client().watch(since, WATCH_S)
+                    version, buffers = self._need_client().watch(since, 0.0 if quiet else WATCH_S)
                 except PeerLost:
                     if not self._reconnect():
                         return False
                     since = 0
                     continue
+                if version != since:
+                    since, changed_s = version, time.monotonic()
                 if self._turn(buffers):
                     since = 0  # changes during the save have not been seen
             return self._last() and not self._newest_is_damaged()

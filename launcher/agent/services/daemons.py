@@ -59,6 +59,9 @@ class Coordinator(Service):
         self.address = ""
         self.on_moved: Callable[[str], None] = lambda address: None
         """Called with the address of a restarted coordinator."""
+        self.was_heard: Callable[[], bool] = lambda: False
+        """Whether it has sent the agent a heartbeat since the last call."""
+        self._client: ControlClient | None = None  # kept open, because a TLS handshake costs more than the request
         self._bind = bind
         self._options = options
 
@@ -78,13 +81,26 @@ class Coordinator(Service):
         return False
 
     def answers(self) -> bool:
-        """Whether it answers a status request."""
+        """Whether it sends heartbeats as the leader, or else answers a status request."""
+        if self.was_heard():
+            return True
+        self._client = self._client or ControlClient(self.address, self.here.token)
         try:
-            with ControlClient(self.address, self.here.token) as client:
-                client.status(1.0)
+            self._client.status(1.0)
         except PeerLost:
+            self._disconnect()
             return False
         return True
+
+    def close(self) -> None:
+        """Stop the process and its health check."""
+        super().close()
+        self._disconnect()
+
+    def _disconnect(self) -> None:
+        client, self._client = self._client, None
+        if client is not None:
+            client.close()
 
 
 class SnapshotManager(Service):

@@ -37,7 +37,8 @@ BACKOFF_FIRST_S: Final = 0.1
 BACKOFF_MOST_S: Final = 5.0
 STABLE_S: Final = 5.0  # a process that lived this long resets the backoff
 ASK_S: Final = 1.0
-CHECK_MOST_S: Final = 2.5  # the pause before a health check, and its timeout
+ASKS: Final = 3  # health checks within a daemon's patience
+CHECK_MOST_S: Final = 1.5  # how long a health check may take
 GOODBYE_S: Final = 3.0
 
 
@@ -290,9 +291,12 @@ class Child:
         """
         answered_s, watched = time.monotonic(), self.pid
         asked_s = answered_s
-        while not self._ending.wait(ASK_S):
+        pause_s = self._service.patience_s / ASKS
+        while not self._ending.wait(pause_s):
             # The time in which the whole host was frozen does not count against the daemon.
-            answered_s = min(time.monotonic(), answered_s + max(0.0, time.monotonic() - asked_s - CHECK_MOST_S))
+            answered_s = min(
+                time.monotonic(), answered_s + max(0.0, time.monotonic() - asked_s - pause_s - CHECK_MOST_S)
+            )
             asked_s = time.monotonic()
             patience_s = self._service.patience_s if self._is_up or is_stopped(watched) else START_DEADLINE_S
             # Without a free descriptor the check cannot run, so its failure would mean nothing.

@@ -19,6 +19,7 @@ import grpc.aio
 
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
+from holdfast.proto.messages.agent import Beat
 from holdfast.proto.messages.rank import Form, RankMessage, RankOrder
 from holdfast.proto.net.address import split
 from holdfast.proto.net.channel import LEADER_HEADER, signed
@@ -101,7 +102,10 @@ class Control(control_pb2_grpc.ControlServicer):
         self._carry(self.protocol.on_end(time.monotonic_ns(), stream))
 
     def _on_message(self, kinds: Any, stream: Any, message: Any) -> None:
-        self._carry(self.protocol.on_message(time.monotonic_ns(), stream, body_of(kinds, message)))
+        body = body_of(kinds, message)
+        outputs = self.protocol.on_message(time.monotonic_ns(), stream, body)
+        # A heartbeat without any effect only postpones deadlines, so the timer is early enough.
+        self._carry(outputs, retime=bool(outputs) or not isinstance(body, Beat))
 
     async def Ping(self, request: Any, context: Any) -> Any:
         """Answer an agent that is looking for the leader."""
@@ -138,7 +142,7 @@ class Control(control_pb2_grpc.ControlServicer):
 
     # ---- outputs ------------------------------------------------------------------------------------
 
-    def _carry(self, outputs: Iterable[Output]) -> None:
+    def _carry(self, outputs: Iterable[Output], *, retime: bool = True) -> None:
         for output in outputs:
             match output:
                 case Send(Form() as form, queues, ranks):
@@ -160,21 +164,22 @@ class Control(control_pb2_grpc.ControlServicer):
                     task = asyncio.create_task(self._probe(host, liveness_port))
                     self._probes.add(task)
                     task.add_done_callback(self._probes.discard)
-        if not self._retimes:  # once per burst of events, because finding the next deadline scans all hosts
+        if retime and not self._retimes:  # once per burst of events, because finding the next deadline scans all hosts
             self._retimes = True
             asyncio.get_running_loop().call_later(TICK_S, self._set_timer)
 
-    def _set_timer(self) -> None:
+    def _set_timer(self, least_s: float = 0.001) -> None:
         self._retimes = False
         if self._timer is not None:
             self._timer.cancel()
         due_ns = self.protocol.next_tick_ns()
         if due_ns < inf:
-            delay_s = max(0.001, (due_ns - time.monotonic_ns()) / 1e9)
+            delay_s = max(least_s, (due_ns - time.monotonic_ns()) / 1e9)
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._tick)
 
     def _tick(self) -> None:
-        self._carry(self.protocol.on_tick(time.monotonic_ns()))
+        self._carry(self.protocol.on_tick(time.monotonic_ns()), retime=False)
+        self._set_timer(least_s=TICK_S)
 
     async def _probe(self, host: int, liveness_port: str) -> None:
         """Connect to a host's liveness port, and report whether the connection was refused."""

@@ -77,8 +77,7 @@ def test_a_dead_daemon_is_restarted_and_an_expected_exit_is_not_reported(
     assert helper.child.pid == 0
 
 
-def test_an_unresponsive_daemon_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process, "ASK_S", 0.01)
+def test_an_unresponsive_daemon_is_replaced(tmp_path: Path) -> None:
     helper = Helper(tmp_path, f"{UP}; cat")
     helper.patience_s = 0.05
     with kept(helper) as first:
