@@ -104,8 +104,8 @@ class Control(control_pb2_grpc.ControlServicer):
     def _on_message(self, kinds: Any, stream: Any, message: Any) -> None:
         body = body_of(kinds, message)
         outputs = self.protocol.on_message(time.monotonic_ns(), stream, body)
-        # A heartbeat without any effect only postpones deadlines, so the timer is early enough.
-        self._carry(outputs, retime=bool(outputs) or not isinstance(body, Beat))
+        if outputs or not isinstance(body, Beat):  # the timer is never further away than the next heartbeat
+            self._carry(outputs)
 
     async def Ping(self, request: Any, context: Any) -> Any:
         """Answer an agent that is looking for the leader."""
@@ -142,7 +142,7 @@ class Control(control_pb2_grpc.ControlServicer):
 
     # ---- outputs ------------------------------------------------------------------------------------
 
-    def _carry(self, outputs: Iterable[Output], *, retime: bool = True) -> None:
+    def _carry(self, outputs: Iterable[Output]) -> None:
         for output in outputs:
             match output:
                 case Send(Form() as form, queues, ranks):
@@ -164,7 +164,7 @@ class Control(control_pb2_grpc.ControlServicer):
                     task = asyncio.create_task(self._probe(host, liveness_port))
                     self._probes.add(task)
                     task.add_done_callback(self._probes.discard)
-        if retime and not self._retimes:  # once per burst of events, because finding the next deadline scans all hosts
+        if not self._retimes:  # once per burst of events, because finding the next deadline scans all hosts
             self._retimes = True
             asyncio.get_running_loop().call_later(TICK_S, self._set_timer)
 
@@ -178,7 +178,8 @@ class Control(control_pb2_grpc.ControlServicer):
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._tick)
 
     def _tick(self) -> None:
-        self._carry(self.protocol.on_tick(time.monotonic_ns()), retime=False)
+        self._retimes = True  # the timer is set here, without another wake-up
+        self._carry(self.protocol.on_tick(time.monotonic_ns()))
         self._set_timer(least_s=TICK_S)
 
     async def _probe(self, host: int, liveness_port: str) -> None:

@@ -27,6 +27,7 @@ def starting() -> tuple[Supervisor, list[Any], list[Any]]:
     told: list[Any] = []
     later: list[Any] = []
     loop: Any = SimpleNamespace(post=lambda act: act(), later=lambda seconds, act: later.append((seconds, act)))
+    loop.rest = lambda seconds: None
     session: Any = SimpleNamespace(send=lambda failed: told.append((failed.reason, failed.waits)), me=Host(0))
     return Supervisor(loop, session, JobOptions(budget=3), "here"), told, later
 

@@ -59,6 +59,7 @@ class Between:
         self._page = page
         self._due = list(zip(before, stores, strict=True))
         self._reads = 0
+        self.pause_s, self.usual_silence_ns = page.pause_s, page.usual_silence_ns
 
     def get(self, word: Word) -> int:
         while self._due and self._due[0][0] <= self._reads:
