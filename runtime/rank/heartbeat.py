@@ -59,6 +59,8 @@ class Lease:
             self._longest_ns = now_ns - self._last_ns
             self.page.set(Word.LONGEST_NS, self._longest_ns)
         self._last_ns, self._phase = now_ns, phase
+        if phase is not Phase.WAITING:
+            self.page.set(Word.REJOINING, phase is Phase.RECOVERING)
         self.page.renew(now_ns, phase)
         if self._device is not None:
             self._device.mark(phase)

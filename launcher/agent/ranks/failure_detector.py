@@ -323,7 +323,7 @@ class Standing:
     @staticmethod
     def of(page: LeasePage) -> Standing:
         """Read the progress from a lease page."""
-        recovers = page.get(Word.PHASE) in (Phase.STARTING, Phase.RECOVERING)
+        recovers = page.get(Word.PHASE) in (Phase.STARTING, Phase.RECOVERING) or bool(page.get(Word.REJOINING))
         return Standing(page.get(Word.STEP) - 1, bool(page.get(Word.OWED)), recovers, bool(page.get(Word.PARKED)))
 
 

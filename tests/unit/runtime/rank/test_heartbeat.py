@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.launcher.agent.ranks.failure_detector import Standing
 from holdfast.proto.lease import PAGE_BYTES, Finding, LeasePage, Phase, Word
 from holdfast.runtime.rank import heartbeat as lease_module
 from holdfast.runtime.rank.heartbeat import Lease
@@ -44,3 +45,11 @@ def test_a_finding_counts_for_the_action_in_which_it_was_made() -> None:
     assert page.finding is Finding.ENDLESS
     page.renew(2, Phase.FORWARD)
     assert page.finding is Finding.NOTHING
+
+
+def test_a_stop_does_not_wait_for_a_rank_that_waits_for_its_next_generation() -> None:
+    lease, recovers = make(), []
+    for phase in (Phase.RECOVERING, Phase.WAITING, Phase.WAITING, Phase.USER, Phase.WAITING):
+        lease.renew(phase)
+        recovers.append(Standing.of(lease.page).recovers)
+    assert recovers == [True, True, True, False, False]
