@@ -492,7 +492,7 @@ class Fingerprint(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., parts: _Optional[_Mapping[str, int]] = ..., peers: _Optional[_Iterable[int]] = ..., passive: _Optional[bool] = ...) -> None: ...
 
 class Holds(_message.Message):
-    __slots__ = ("generation", "step", "steps", "placement", "parity", "due", "protected", "last", "fingerprint", "every")
+    __slots__ = ("generation", "step", "steps", "placement", "parity", "due", "protected", "last", "fingerprint", "stalled", "every")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -502,6 +502,7 @@ class Holds(_message.Message):
     PROTECTED_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    STALLED_FIELD_NUMBER: _ClassVar[int]
     EVERY_FIELD_NUMBER: _ClassVar[int]
     generation: int
     step: int
@@ -512,8 +513,9 @@ class Holds(_message.Message):
     protected: int
     last: bool
     fingerprint: Fingerprint
+    stalled: bool
     every: int
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., placement: _Optional[int] = ..., parity: _Optional[int] = ..., due: _Optional[int] = ..., protected: _Optional[int] = ..., last: _Optional[bool] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., every: _Optional[int] = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., placement: _Optional[int] = ..., parity: _Optional[int] = ..., due: _Optional[int] = ..., protected: _Optional[int] = ..., last: _Optional[bool] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., stalled: _Optional[bool] = ..., every: _Optional[int] = ...) -> None: ...
 
 class RankOrder(_message.Message):
     __slots__ = ("fence", "form", "addresses", "keep")

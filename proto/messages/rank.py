@@ -293,6 +293,8 @@ class Holds:
     """
     fingerprint: Fingerprint | None = None
     """The fingerprint of the step after `step`, which has just been committed."""
+    stalled: bool = False
+    """Whether its host's parity has stopped making progress."""
     every: int = 0
     """The interval between snapshots that it proposes; 0 for none."""
 

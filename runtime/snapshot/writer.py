@@ -115,7 +115,8 @@ class Snapshots:
         known = self.durability.protected if self.durability.placement == self.redundancy.placement else NO_STEP
         one, other = self._reported_steps()
         due = self.saver.due(self.arenas.steps(), self.arenas.host_bytes)
-        return Holdings(one, other, placement, parity, due, known, self.schedule.proposal)
+        stalled = self.redundancy.is_stalled((one, other), self.arenas.host_bytes)
+        return Holdings(one, other, placement, parity, due, known, int(stalled), self.schedule.proposal)
 
     def set_durability(self, durability: Durability) -> None:
         """Record what all ranks hold. Once they share a step, the former partition's buffer is free."""
@@ -206,7 +207,7 @@ class Snapshots:
     def apply(self, keep: Keep) -> bool:
         """Follow a later decision (any thread). Returns whether the waiting job has got a main buffer."""
         with self._lock:
-            self.set_durability(Durability(keep.sealed, keep.protected, keep.placement, keep.due, keep.every))
+            self.set_durability(Durability(keep.sealed, keep.protected, keep.placement, keep.due, every=keep.every))
             self.just_in_time.keep = keep
             self.saver.publish(self._slot, self.arenas.steps(), self.durability)
             return self._start_if_free(keep)

@@ -323,7 +323,7 @@ class Standing:
     @staticmethod
     def of(page: LeasePage) -> Standing:
         """Read the progress from a lease page."""
-        recovers = page.get(Word.PHASE) in (Phase.STARTING, Phase.RECOVERING)
+        recovers = page.get(Word.PHASE) in (Phase.STARTING, Phase.RECOVERING) or bool(page.get(Word.REJOINING))
         owes = bool(page.get(Word.OWED)) or (not recovers and page.get(Word.LIVE_STEP) > page.get(Word.SNAPSHOT_STEP))
         return Standing(page.get(Word.STEP) - 1, owes, recovers, bool(page.get(Word.PARKED)))
 

@@ -125,8 +125,8 @@ class ScriptRetention:
         """Return this rank's final report of the snapshots that it has up to `step`."""
         now = self.snapshots.holdings()
         steps = frozenset({now.one, now.other}) - {NO_STEP}
-        rest = now.placement, now.parity, now.due, now.protected
-        return Holds(self._session.generation, step, steps, *rest, last, every=now.every)
+        holds = Holds(self._session.generation, step, steps, now.placement, now.parity, now.due, now.protected, last)
+        return replace(holds, stalled=bool(now.stalled), every=now.every)
 
     def on_keep(self, keep: Keep) -> None:
         """Apply a retention decision (any thread)."""
