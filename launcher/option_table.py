@@ -163,8 +163,8 @@ GROUPS: Final = {
         Option(
             "--standbys",
             "N",
-            "pre-forked processes per host that are ready to replace a rank (default %(default)s); with 0, ranks "
-            "start as fresh processes",
+            "pre-forked processes per host that are ready to replace a rank (default %(default)s, and at least one "
+            "per rank if all ranks restart in new forks); with 0, ranks start as fresh processes",
             DEFAULT.standbys,
             least=0,
         ),

@@ -1,6 +1,6 @@
 """The places where the runtime patches torch, or changes torch's private state.
 
-    DistributedDataParallel   fixing its gradient buckets; limiting and repeating its initial broadcast
+    DistributedDataParallel   fixing its gradient buckets; repeating its initial broadcast
     an interrupted step       resetting DDP's reducer, FSDP2's iteration state and a GradScaler
     DataLoader                choosing the workers' base seed; replacing its iterator; the dataset that a worker reports
     process groups            creating a group of ours in place of torch's, and torch's own inside it
@@ -55,19 +55,6 @@ def has_fused_optimizer(ddp: Any) -> bool:
 def broadcast_as_ddp(ddp: Any, tensors: list[torch.Tensor]) -> None:
     """Overwrite `tensors` with rank 0's, as DDP's constructor does with the parameters. Collective."""
     ddp._distributed_broadcast_coalesced(tensors, ddp.broadcast_bucket_size)
-
-
-def limit_initial_broadcast(select: Callable[[Any, list[torch.Tensor]], list[torch.Tensor]] | None) -> None:
-    """Have DDP's constructor broadcast only what `select` returns for its group and its tensors. None undoes that."""
-    utils: Any = torch.distributed.utils
-    broadcast = getattr(utils._sync_params_and_buffers, "unlimited", utils._sync_params_and_buffers)
-
-    def limited(group: Any, tensors: list[torch.Tensor], *rest: Any) -> None:
-        assert select is not None
-        broadcast(group, select(group, tensors), *rest)
-
-    vars(limited)["unlimited"] = broadcast
-    utils._sync_params_and_buffers = broadcast if select is None else limited
 
 
 class _NoRebuild:

@@ -151,7 +151,7 @@ _PROCESS_GROUPS: Final = (
         "_get_backend _device_types _start_coalescing _end_coalescing _allgather_base _reduce_scatter_base",
     ),
     Use((REBUILDABLE_GROUPS,), "torch._C:_distributed_c10d", "_create_work_from_future"),
-    Use((PROTECT, REBUILDABLE_GROUPS), "torch.distributed.utils", "_sync_module_states _sync_params_and_buffers"),
+    Use((REBUILDABLE_GROUPS,), "torch.distributed.utils", "_sync_module_states _sync_params_and_buffers"),
     Use(_BOTH, "torch._C:_distributed_c10d", "_dump_fr_trace_json"),
     Use((NCCL,), "torch._C:_distributed_c10d", "_dump_nccl_trace_json"),
     Use((NCCL, GLOO, PLUGIN), "torch._C:_distributed_c10d.Backend", "_allgather_base"),

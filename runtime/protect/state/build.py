@@ -4,8 +4,6 @@
                                           ├─▶ protect() has no snapshot      it runs inside protect()
                                           └─▶ the script uses their values   it runs just before that
 
-DDP's constructor does not broadcast guarded parameters either. protect() does that if it has initialized them.
-
 Invariant: the script sees the same values in every process, whether or not initialization was deferred. The generators
 are therefore reseeded after every build(). Every process has the guard, so that a mistake shows in the first run.
 """
@@ -17,22 +15,18 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar, cast
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
 from holdfast.proto import env
-from holdfast.proto.compat import features
-from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
 
 from ... import torch_compat
 from ...device import rng
 from ...device.backend import Devices, generators, visible_devices
 from ...layers.skip_init import deferred
-from ...requirements import require
 from . import differences
 
 AnyModule = TypeVar("AnyModule", bound=nn.Module)
@@ -73,7 +67,6 @@ class Built:
             self._guard(parameter)
         _guarded.append(self)
         torch_compat.set_outermost_mode(_Constructors, on=True)
-        torch_compat.limit_initial_broadcast(_without_guarded)
 
     @property
     def guarding_classes(self) -> Iterable[type]:
@@ -167,27 +160,6 @@ def guard_of(tensor: torch.Tensor) -> Built | None:
     return next((built for built in _guarded if type(tensor) in built.guarding_classes), None)
 
 
-def _without_guarded(group: dist.ProcessGroup, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
-    """The tensors that DDP's constructor must broadcast now. Collective.
-
-    If the script has used a model on some ranks, for example to load its weights on rank 0, all ranks initialize it.
-    """
-    if not tensors:
-        return tensors
-    owners = [guard_of(one) for one in tensors]
-    guarded = torch.tensor([built is not None for built in owners], dtype=torch.int32, device=tensors[0].device)
-    dist.all_reduce(guarded, dist.ReduceOp.MIN, group)
-    needed = []
-    for tensor, built, everywhere in zip(tensors, owners, guarded.tolist(), strict=True):
-        if everywhere:
-            torch.autograd.graph.increment_version(tensor)  # release() then counts it as broadcast.
-            continue
-        if built is not None:
-            built.use()
-        needed.append(tensor)
-    return needed
-
-
 def _same_storage(tensor: torch.Tensor, other: object) -> bool:
     return (
         isinstance(other, torch.Tensor)
@@ -199,7 +171,6 @@ def _same_storage(tensor: torch.Tensor, other: object) -> bool:
 def claim(modules: Iterable[nn.Module]) -> list[Built]:
     """Remove all guards, and return the built models in `modules`. The caller must restore or initialize them."""
     torch_compat.set_outermost_mode(_Constructors, on=False)
-    torch_compat.limit_initial_broadcast(None)
     if not _guarded:
         return []
     parts = [part for module in modules for part in module.modules()]
@@ -238,7 +209,6 @@ def build(make: Callable[[], AnyModule]) -> AnyModule:
         ConfigError: `make` does not return an unwrapped module with plain parameters on the CPU or this rank's GPU.
             Also raised later, if the script uses the weights between DistributedDataParallel(model) and protect().
     """
-    require(TORCH, features.PROTECT)
     device = visible_devices()  # Only `make` knows which it uses. Reading their generators creates no context.
     before, first_seed = rng.capture(device), torch.initial_seed()
     made = deferred(make, device) if _may_restore() else None

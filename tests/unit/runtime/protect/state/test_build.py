@@ -30,7 +30,6 @@ def _isolated(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(building, "_guarded", [])
     yield
     torch_compat.set_outermost_mode(building._Constructors, on=False)
-    torch_compat.limit_initial_broadcast(None)
 
 
 @pytest.fixture
@@ -137,30 +136,6 @@ def test_weights_that_are_needed_after_wrapping_are_refused_in_the_first_run(use
     wrapper = DistributedDataParallel(holdfast.build(net))
     with pytest.raises(holdfast.ConfigError, match=r"Sequential comes from holdfast.build\(\)"):
         use(wrapper.module)
-
-
-@pytest.mark.usefixtures("group")
-@pytest.mark.parametrize("used_on_another_rank", [False, True])
-def test_ddp_broadcasts_the_weights_once_and_only_when_they_have_values(
-    monkeypatch: pytest.MonkeyPatch, used_on_another_rank: bool
-) -> None:
-    def normalized() -> nn.Module:
-        torch.manual_seed(0)
-        return nn.Sequential(net(), nn.BatchNorm1d(2))
-
-    def broadcast(group: Any, tensors: list[torch.Tensor], *rest: Any) -> None:
-        sent.append([one.tolist() for one in tensors])
-
-    sent, plain = list[Any](), normalized()
-    weights, buffers = ([one.tolist() for one in part] for part in (plain.parameters(), plain.buffers()))
-    monkeypatch.setenv(env.INCARNATION, "1")
-    monkeypatch.setattr(dist, "_broadcast_coalesced", broadcast)
-    monkeypatch.setattr(dist, "all_reduce", lambda guarded, *rest: guarded.mul_(not used_on_another_rank))
-    wrapper = DistributedDataParallel(holdfast.build(normalized))
-    for built in building.claim([wrapper]):
-        built.initialize([wrapper])
-    assert sent == ([weights + buffers] if used_on_another_rank else [buffers, weights])
-    assert not hasattr(dist.utils._sync_params_and_buffers, "unlimited")
 
 
 @pytest.mark.usefixtures("group")
