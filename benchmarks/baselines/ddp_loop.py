@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import random
 import sys
 import time
 from collections.abc import Iterator
@@ -30,22 +29,11 @@ from holdfast.examples.model import PRESETS, build_layers, loss
 from holdfast.examples.text import TextDataset, load_tokens
 
 
-def kept_before(steps: int) -> list[bool]:
-    """For --pairs: return whether a snapshot precedes each step. One step of each pair is chosen at random."""
-    chance = random.Random(0)
-    return [each for _ in range(steps // 2 + 1) for each in chance.sample((True, False), 2)]
-
-
 def protected(arguments: argparse.Namespace, model: Any, optimizer: Any, loader: Any) -> Iterator[tuple[int, Any]]:
-    """Yield the remaining steps with a snapshot after each, or with --pairs after one step of each pair."""
+    """Return the remaining steps, with a snapshot after each."""
     import holdfast
 
-    run = holdfast.protect(model, optimizer)
-    on = kept_before(arguments.steps) if arguments.pairs else []
-    for step, batch in run.batches(loader, until=arguments.steps):
-        yield step, batch
-        if arguments.pairs:  # a snapshot after this step overlaps the next one
-            run._implementation._snapshots.every = 1 if on[step + 1] else 1 << 60
+    return holdfast.protect(model, optimizer).batches(loader, until=arguments.steps)
 
 
 def replicated(arguments: argparse.Namespace, model: Any, optimizer: Any, loader: Any) -> Iterator[tuple[int, Any]]:
@@ -114,7 +102,6 @@ def main() -> None:
     parser.add_argument("--keeper", choices=KEEPERS, default="protect")
     parser.add_argument("--every", type=int, default=5, help="steps between DCP or lm-resiliency saves (5)")
     parser.add_argument("--packages", help="folder in which lm-resiliency is installed")
-    parser.add_argument("--pairs", action="store_true")
     parser.add_argument("--compile", action="store_true")
     arguments = parser.parse_args()
     began = time.monotonic()
@@ -132,8 +119,6 @@ def main() -> None:
             optimizer.zero_grad()
             done = {"step": step, "ns": time.monotonic_ns(), "pid": os.getpid(), "start_s": start_s}
             log.write(json.dumps(done) + "\n")
-    if rank == 0 and arguments.pairs:
-        print(json.dumps({"state_bytes": 3 * sum(p.numel() * p.element_size() for p in model.parameters())}))
     dist.destroy_process_group()
 
 

@@ -30,6 +30,16 @@ def require(package: str, purpose: str) -> None:
         raise SystemExit(2)
 
 
+def model_folder(name: str) -> str:
+    """Download a model if necessary, and return its folder. Ranks then start without a request to the hub."""
+    if Path(name).is_dir():
+        return str(Path(name).resolve())
+    from transformers.utils import cached_file
+
+    cached_file(name, "model.safetensors")
+    return str(Path(cached_file(name, "config.json")).parent)
+
+
 def packages_of(python: Path) -> Path:
     """Return the site-packages folder of an interpreter's environment."""
     return next(python.parents[1].glob("lib/python3*/site-packages"))

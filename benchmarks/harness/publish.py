@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import argparse
 import sys
 from pathlib import Path
+from typing import Any
 
-from holdfast.runtime.testing.report import find_checkout
+from holdfast.runtime.testing.report import BenchmarkReport, find_checkout, lines
 
 PAGE = "benchmarks/results/README.md"
 
@@ -29,6 +31,21 @@ def destination(name: str, *, publish: bool) -> tuple[Path, Path | None]:
     checkout = find_checkout(Path.cwd()) if publish else None
     folder = checkout / "benchmarks" / "results" if checkout else Path("holdfast-runs")
     return folder / f"{name}.jsonl", checkout
+
+
+def add_publish_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--publish", action="store_true", help="in a checkout, update the recorded results")
+
+
+def record(report: BenchmarkReport, line: dict[str, Any]) -> None:
+    """Print a result and write the result file at once, so that a later failure cannot lose it."""
+    report.line(line)
+    report.close()
+
+
+def newest(path: Path, key: str = "contest") -> dict[str, dict[str, Any]]:
+    """Return the last line of a result file for each value of `key`."""
+    return {line[key]: line for line in lines(path) if key in line}
 
 
 def between_markers(text: str, marker: str, content: str) -> str:

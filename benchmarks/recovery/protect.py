@@ -1,20 +1,18 @@
-"""Measure the recovery time and the snapshot overhead of a DDP loop under protect().
+"""Measure the recovery time of a DDP loop under protect().
 
 Each round runs baselines/ddp_loop.py on two ranks: under `holdfast run` with protect(), and under torchrun with a DCP
 checkpoint every 5 steps. With --lm-resiliency FOLDER it also runs under torchrun with lm-resiliency's in-memory copies
 every 10 steps, its default. Install it with `pip install --no-deps --target FOLDER lm-resiliency==0.2.0`.
 
 In each job a seeded rank is killed at a seeded time. The benchmark records the time until the first new step completes,
-and how many steps ran twice. A final job measures the overhead by taking a snapshot before one step of each pair.
+and how many steps ran twice. `holdfast bench overhead` measures the cost of a step without failures.
 
-Goals: at most 1.0 s beyond the script's setup and the redone step (`beyond_s`); at most 1/5 of torchrun's time; a step
-time ratio of at most 1 + 1.5 x (time to copy the state / step time) + 0.01.
+Goals: at most 1.0 s beyond the script's setup and the redone step (`beyond_s`); at most 1/5 of torchrun's time.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import random
 import shutil
@@ -28,9 +26,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from holdfast.benchmarks.baselines.ddp_loop import kept_before
 from holdfast.benchmarks.harness.launch import (
-    DEADLINE_S,
+    HOLDFAST,
     HOLDFAST_RUN,
     TORCHRUN,
     TORCHRUN_ENVIRONMENT,
@@ -39,7 +36,7 @@ from holdfast.benchmarks.harness.launch import (
 )
 from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, lines, spread
 
-RANKS, STEPS, KILL_AFTER, WARM = 2, 60, 17, 20
+RANKS, STEPS, KILL_AFTER = 2, 60, 17
 RESTARTING = (*TORCHRUN, "--standalone", "--max-restarts", "3")
 WARM_RUN = (*HOLDFAST_RUN, "--warm-standbys", "--events", "events.jsonl")
 CONTESTANTS = {
@@ -102,41 +99,14 @@ def _step_s(steps: list[dict[str, Any]]) -> float:
     return statistics.median(b["ns"] - a["ns"] for a, b in pairwise(steps)) / 1e9
 
 
-def overhead(folder: Path, preset: str, pairs: int) -> dict[str, Any]:
-    """Measure the median ratio of steps with and without a snapshot, its 95 % interval, and the time of a copy."""
-    import torch
-
-    steps = WARM + 2 * pairs
-    process = job(folder, HOLDFAST_RUN, preset, "--pairs", steps=steps)
-    try:
-        output, _ = process.communicate(timeout=4 * DEADLINE_S)
-    finally:
-        process.terminate()
-        process.wait()
-    state = json.loads(output.splitlines()[-1])["state_bytes"]
-    times = {b["step"]: (b["ns"] - a["ns"]) / 1e9 for a, b in pairwise(lines(folder / "steps-0.jsonl"))}
-    on = kept_before(steps)
-    both = [(times[at + 1 - on[at]], times[at + on[at]]) for at in range(WARM, steps, 2)]
-    ratios = sorted(kept / bare for kept, bare in both)
-    edge = max(0, int(pairs / 2 - 0.98 * pairs**0.5))  # order statistics that bound a median with 95 % confidence
-    source, copies = torch.ones(state // 4), []
-    target = torch.empty_like(source)
-    for _ in range(12):
-        began = time.perf_counter()
-        target.copy_(source)
-        copies.append(time.perf_counter() - began)
-    step_s, copy_s = statistics.median(bare for _, bare in both), statistics.median(copies[2:])
-    goal = 1 + 1.5 * copy_s / step_s + 0.01
-    ratio = spread(ratios[edge : pairs - edge], 4)
-    return {"step_s": round(step_s, 4), "copy_s": round(copy_s, 4), "ratio": ratio, "goal": round(goal, 3)}
-
-
 def main(argv: list[str] | None = None) -> int:
     """Run the rounds and print the ratios."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--preset", default="small")
-    parser.add_argument("--pairs", type=int, default=200, help="pairs of steps for the overhead measurement")
+    parser.add_argument(
+        "--pairs", type=int, metavar="N", help="also run `holdfast bench overhead --only ddp --steps N`"
+    )
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--lm-resiliency", type=Path, metavar="FOLDER", help="also measure lm-resiliency from FOLDER")
     add_output_options(parser)
@@ -155,11 +125,6 @@ def main(argv: list[str] | None = None) -> int:
                 shutil.rmtree(folder, ignore_errors=True)
             found.setdefault(name, []).append(result)
             print(f"round {number + 1} {name}: {result}", file=sys.stderr, flush=True)
-    folder = Path(tempfile.mkdtemp(prefix="holdfast-bench-"))
-    try:
-        cost = overhead(folder, arguments.preset, arguments.pairs)
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
     seconds = {name: [one["recovery_s"] for one in each] for name, each in found.items()}
     ours = statistics.median(seconds["holdfast"])
     line: dict[str, Any] = {
@@ -169,18 +134,16 @@ def main(argv: list[str] | None = None) -> int:
         "beyond_s": spread([one["beyond_s"] for one in found["holdfast"]]),
         "ratio": {name: round(ours / statistics.median(seconds[name]), 4) for name in seconds if name != "holdfast"},
         "steps_twice": {name: [one["steps_twice"] for one in each] for name, each in found.items()},
-        "healthy_step": cost,
     }
     report.line(line)
     rows = [
         [title, format_spread(line[f"{name}_s"], " s"), f"{max(one['steps_twice'] for one in found[name]):g}"]
         for name, (title, _, _) in contestants.items()
     ]
-    healthy = f"Step time with a snapshot / without: {format_spread(cost['ratio'])} (goal {cost['goal']})."
-    healthy += " Its range is the 95 % confidence interval of the median."
-    report.table(["", "SIGKILL to the next new step", "steps done twice, at most"], rows, healthy)
+    report.table(["", "SIGKILL to the next new step", "steps done twice, at most"], rows)
     report.close()
-    return 0
+    overhead = ["overhead", "--only", "ddp", "--preset", arguments.preset, "--steps", str(arguments.pairs)]
+    return subprocess.call([*HOLDFAST, "bench", *overhead]) if arguments.pairs else 0
 
 
 if __name__ == "__main__":

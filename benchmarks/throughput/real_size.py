@@ -25,7 +25,7 @@ from typing import Any
 from holdfast.benchmarks.harness.environments import require
 from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job
-from holdfast.benchmarks.harness.publish import destination, reason, seconds, update_page
+from holdfast.benchmarks.harness.publish import add_publish_option, destination, reason, seconds, update_page
 from holdfast.runtime.testing.report import BenchmarkReport, lines, machine, markdown, spread
 
 MARKER = "bench real_size"
@@ -65,14 +65,17 @@ class Side:
         if self.system in ("trainer", "protect"):
             launcher = (*HOLDFAST_RUN, "--snapshots", "on" if self.protected else "off")
         script = ["benchmarks.throughput.real_size_rank", self.system, *workload, *self.options]
-        return Job(job_command(*script, ranks=RANKS, options=["--standalone"], launcher=launcher), RANKS)
+        job = Job(job_command(*script, ranks=RANKS, options=["--standalone"], launcher=launcher), RANKS)
+        if self.system == "async_dcp":
+            job.saves = list(range(1000))
+        return job
 
     def turn(self, job: Job) -> float:
         """Run one turn, and return the seconds of one step."""
         return job.advance(2 if self.protected else 1)[-1]
 
 
-DDP = Side("torchrun + DDP", "ddp")
+DDP = Side("torchrun + DDP", "plain")
 TRAINER = Side("`Trainer`, snapshots off", "trainer")
 
 
@@ -179,7 +182,7 @@ def model_replicas(settings: Settings) -> Results:
     does not. Only the checkpoint on disk survives the loss of the host.
     """
     groups = [
-        [TRAINER, Side("FSDP2", "fsdp2")],
+        [TRAINER, Side("FSDP2", "plain", ("--shard",))],
         [Side("`Trainer`, snapshot every step", "trainer", protected=True)],
         [Side("`protect()` + DDP, snapshot every step", "protect", protected=True)],
         [Side("DDP + `dcp.async_save` every step", "async_dcp", protected=True)],
@@ -290,11 +293,7 @@ def run(names: Sequence[str], settings: Settings, *, publish: bool) -> int:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=CONTESTS, help="run only these contests")
-    parser.add_argument(
-        "--publish",
-        action="store_true",
-        help="update the checkout's results and documentation even after a partial run",
-    )
+    add_publish_option(parser)
     parser.add_argument(
         "--rounds", type=int, choices=range(1, 100), default=Settings.rounds, metavar="N", help="default %(default)s"
     )

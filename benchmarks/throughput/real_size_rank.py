@@ -1,4 +1,4 @@
-"""One rank of a job of real_size.py: the same training under each of the systems that it compares.
+"""One rank of the benchmarks real_size, overhead and lost_time: the same training under each system.
 
 Every step trains on the same batch, so all systems see the same samples however they divide them. Only the Holdfast
 systems import Holdfast's runtime, and only the pretrained model imports transformers.
@@ -9,7 +9,12 @@ from __future__ import annotations
 import argparse
 import contextlib
 import itertools
-from collections.abc import Callable, Iterable
+import os
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -21,6 +26,9 @@ from holdfast.benchmarks.harness.lockstep import Gate
 
 WIDTH = 2048
 FOREVER = 1_000_000
+STAND_INS = {"tiny": 32, "demo": 160, "small": 288}
+"""Hidden sizes of randomly initialized Llama models that can replace the pretrained one."""
+TRANSPORT_THREADS = ("gloo", "holdfast-send", "holdfast-receive")
 Step = Callable[[], float | None]
 """Runs one training step and returns this rank's loss, if it has one."""
 
@@ -57,7 +65,13 @@ class Pretrained:
     def __init__(self, options: argparse.Namespace) -> None:
         import transformers
 
-        self._model = transformers.AutoModelForCausalLM.from_pretrained(options.model, dtype=torch.float32).train()
+        if width := STAND_INS.get(options.model):
+            torch.manual_seed(0)
+            sizes = {"hidden_size": width, "intermediate_size": 4 * width, "vocab_size": 256}
+            small = transformers.LlamaConfig(**sizes, num_hidden_layers=4, num_attention_heads=4)
+            self._model = transformers.LlamaForCausalLM(small)
+        else:
+            self._model = transformers.AutoModelForCausalLM.from_pretrained(options.model, dtype=torch.float32).train()
         config = self._model.config
         config.use_cache = False
         shape, generator = (options.microbatches, options.tokens), torch.Generator().manual_seed(1)
@@ -82,33 +96,159 @@ class Pretrained:
 Workload = Synthetic | Pretrained
 
 
-def loop(step: Step, numbers: Iterable[int] | None = None) -> None:
+class TrainingClock:
+    """Measures the CPU time of the training computation: the main thread while started, and the transport's threads."""
+
+    def __init__(self) -> None:
+        self._main_s = 0.0
+
+    def start(self, *_: object) -> None:
+        self._main_s -= time.thread_time()
+
+    def stop(self, *_: object) -> None:
+        self._main_s += time.thread_time()
+
+    def total_s(self) -> float:
+        total, names = self._main_s, {thread.native_id: thread.name for thread in threading.enumerate()}
+        for task in Path("/proc/self/task").iterdir():
+            with contextlib.suppress(OSError):  # The thread has ended.
+                name = names.get(int(task.name)) or (task / "comm").read_text()
+                if any(part in name for part in TRANSPORT_THREADS):
+                    total += time.clock_gettime(~int(task.name) << 3 | 6)
+        return total
+
+
+class Saver:
+    """How a system saves its state when the benchmark asks. This base class saves nothing."""
+
+    requested: Sequence[int] = ()
+    """The steps to save."""
+
+    def save(self, step: int) -> None:
+        """Begin to save the state after a requested step."""
+
+    def report(self, step: int) -> dict[str, object]:
+        """Return the fields for the report of `step`. `saving` means that a save overlaps the next step."""
+        return {"saving": False}
+
+
+class SnapshotSaver(Saver):
+    """Observes Holdfast's snapshots, and adds the requested steps to its schedule. Both need private names."""
+
+    def __init__(self, snapshots: Any) -> None:
+        from holdfast.runtime.snapshot import mutation_check, schedule
+
+        self._snapshots = snapshots
+        self._rate: float | None = None
+        is_due, best_interval = snapshots.schedule.is_due, schedule.best_interval
+
+        def noting_rate(step_s: float, snapshot_s: float, rate: float) -> int:
+            self._rate = rate
+            return best_interval(step_s, snapshot_s, rate)
+
+        schedule.best_interval = noting_rate
+        snapshots.schedule.is_due = lambda step, *more, **named: is_due(step, *more, **named) or step in self.requested
+        # protect() checksums all weights in a job's first steps, which would be most of a benchmark's steps.
+        mutation_check.FIRST_STEPS = 1
+
+    def report(self, step: int) -> dict[str, object]:
+        """`rate` is that of the failures which the job expects to return to a periodic snapshot, per second."""
+        snapshots = self._snapshots
+        if not snapshots.enabled:
+            return super().report(step)
+        held, parity = max(snapshots.arenas.steps()), snapshots.redundancy
+        lags = bool(parity.placement) and parity.protected()[1] < held
+        saving = snapshots.submitted == step or not snapshots.settled or lags
+        schedule = {"every": snapshots.schedule.every, "rate": self._rate, "submitted": snapshots.submitted}
+        return {"saving": saving, "held": held, "parity": bool(parity.placement), **schedule}
+
+
+class CheckpointSaver(Saver):
+    """dcp.async_save into two folders in turn. As DCP recommends, only one checkpoint is in flight at a time."""
+
+    def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+        import torch.distributed.checkpoint as dcp
+        from torch.distributed.checkpoint import state_dict
+
+        self._dcp, self._states, self._objects = dcp, state_dict, (model, optimizer)
+        self._group = dist.new_group(backend="gloo")
+        self._latest = Path("latest")
+        self._writing: Any = None
+        self.step, self._folder = map(int, self._latest.read_text().split()) if self._latest.exists() else (0, 0)
+        if self.step:
+            dcp.load(state := self._state(), checkpoint_id=f"checkpoint-{self._folder}")
+            state_dict.set_state_dict(*self._objects, model_state_dict=state["model"], optim_state_dict=state["optim"])
+
+    def _state(self) -> dict[str, Any]:
+        return dict(zip(("model", "optim"), self._states.get_state_dict(*self._objects), strict=True))
+
+    def save(self, step: int) -> None:
+        self.finish()
+        self._folder = folder = 1 - self._folder
+
+        def commit(written: Future[Any]) -> None:
+            if dist.get_rank() == 0 and not written.exception():
+                Path("latest.tmp").write_text(f"{step} {folder}")
+                Path("latest.tmp").rename(self._latest)
+
+        where = f"checkpoint-{folder}"
+        self._writing = self._dcp.async_save(self._state(), checkpoint_id=where, process_group=self._group)
+        self._writing.add_done_callback(commit)
+
+    def finish(self) -> None:
+        if self._writing is not None:
+            self._writing.result()
+
+    def report(self, step: int) -> dict[str, object]:
+        return {"saving": self._writing is not None and not self._writing.done()}
+
+
+def loop(
+    step: Step,
+    numbers: Iterable[int] | None = None,
+    saver: Saver | None = None,
+    clock: TrainingClock | None = None,
+    rank: int | None = None,
+) -> None:
     """Run a step whenever the benchmark allows one. `numbers` gives the count of completed steps before each."""
-    gate, loss = Gate(), None
-    for done in numbers or itertools.count():
-        if not gate.wait(done, loss):
+    gate, saver, clock, loss = Gate(rank), saver or Saver(), clock or TrainingClock(), None
+    began_s = clock.total_s()
+    for index, done in enumerate(numbers or itertools.count()):
+        if not gate.wait(done, loss, training_s=clock.total_s() - began_s, **saver.report(done)):
             break
+        began_s, saver.requested = clock.total_s(), gate.saves
+        if index and done in gate.saves:  # A resumed process has just loaded its first step.
+            saver.save(done)
+        clock.start()
         loss = step()
+        clock.stop()
 
 
 def trainer(work: Workload, options: argparse.Namespace) -> None:
     import holdfast
 
     grouping = {"accumulate": options.accumulate} if options.accumulate else {}
-    layout = {"stages": options.stages, "replicas": 2 // options.stages, "microbatches": options.microbatches}
+    replicas = int(os.environ["WORLD_SIZE"]) // options.stages
     made = holdfast.Trainer(
         **work.trainer_arguments(options.stages),
         optimizer=adamw,
         microbatch_size=1,
         shuffle=False,
-        **layout,
+        stages=options.stages,
+        replicas=replicas,
+        microbatches=options.microbatches,
         **grouping,
     )
-    gate, loss = Gate(), None
-    for step in made.steps(until=FOREVER):
-        if not gate.wait(step.number - 1, loss):
-            break
-        loss = step.run().loss
+    steps = made.steps(until=FOREVER)
+    current = next(steps)
+
+    def numbers() -> Iterator[int]:
+        nonlocal current
+        while True:
+            yield current.number - 1
+            current = next(steps)
+
+    loop(lambda: current.run().loss, numbers(), SnapshotSaver(made._worker.snapshots))
 
 
 def data_parallel_step(work: Workload, model: nn.Module, optimizer: torch.optim.Optimizer) -> Step:
@@ -130,52 +270,60 @@ def data_parallel_step(work: Workload, model: nn.Module, optimizer: torch.optim.
     return step
 
 
-def replicated(model: nn.Module) -> tuple[nn.Module, torch.optim.Optimizer]:
-    wrapper = DistributedDataParallel(model, gradient_as_bucket_view=True)
-    return wrapper, adamw(wrapper.parameters())
+def distribute(model: nn.Module, *, shard: bool) -> tuple[nn.Module, torch.optim.Optimizer]:
+    """Return the model under FSDP2 or DDP, and its optimizer."""
+    if shard:
+        from torch.distributed.fsdp import fully_shard
+
+        mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),))
+        for module in (*model.model.layers, model):
+            fully_shard(module, mesh=mesh)
+    else:
+        model = DistributedDataParallel(model, gradient_as_bucket_view=True)
+    return model, adamw(model.parameters())
 
 
-def ddp(work: Workload, options: argparse.Namespace) -> None:
-    loop(data_parallel_step(work, *replicated(work.model())))
+def plain(work: Workload, options: argparse.Namespace) -> None:
+    loop(data_parallel_step(work, *distribute(work.model(), shard=options.shard)))
 
 
 def protect(work: Workload, options: argparse.Namespace) -> None:
     import holdfast
 
-    model, optimizer = replicated(holdfast.build(work.model))
+    built = work.model() if options.model else holdfast.build(work.model)  # It saves nothing with from_pretrained().
+    model, optimizer = distribute(built, shard=options.shard)
+    clock = TrainingClock()
+    # The clock is stopped during the hooks that protect() registers in between.
+    optimizer.register_step_pre_hook(clock.stop)
+    optimizer.register_step_post_hook(clock.stop)
     run = holdfast.protect(model, optimizer)
-    loop(data_parallel_step(work, model, optimizer), run.steps(until=FOREVER))
+    optimizer.register_step_pre_hook(clock.start)
+    optimizer.register_step_post_hook(clock.start)
+    saver = SnapshotSaver(run._implementation._snapshots)
+    loop(data_parallel_step(work, model, optimizer), run.steps(until=FOREVER), saver, clock)
 
 
 def async_dcp(work: Workload, options: argparse.Namespace) -> None:
-    """DDP with a checkpoint after every step. As DCP recommends, only one is in flight at a time."""
-    import torch.distributed.checkpoint as dcp
-    from torch.distributed.checkpoint.state_dict import get_state_dict
-
-    model, optimizer = replicated(work.model())
-    train, group = data_parallel_step(work, model, optimizer), dist.new_group(backend="gloo")
-    folders, saving = itertools.cycle(("checkpoint-a", "checkpoint-b")), []
-
-    def step() -> float | None:
-        loss = train()
-        if saving:
-            saving.pop().result()
-        state = dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True))
-        saving.append(dcp.async_save(state, checkpoint_id=next(folders), process_group=group))
-        return loss
-
-    loop(step)
-    for future in saving:
-        future.result()
+    """Resume from the newest complete checkpoint, and save when the benchmark asks."""
+    model, optimizer = distribute(work.model(), shard=options.shard)
+    saver = CheckpointSaver(model, optimizer)
+    loop(data_parallel_step(work, model, optimizer), itertools.count(saver.step), saver)
+    saver.finish()
 
 
-def fsdp2(work: Workload, options: argparse.Namespace) -> None:
-    from torch.distributed.fsdp import fully_shard
+def torchft(work: Workload, options: argparse.Namespace) -> None:
+    """One of two replica groups of one rank each. A restarted replica gets its state from the other one."""
+    from holdfast.benchmarks.baselines.torchft_loop import QUICK, Replica
 
-    model, mesh = work.model(), dist.init_device_mesh("cpu", (dist.get_world_size(),))
-    for module in (*model.model.layers, model):
-        fully_shard(module, mesh=mesh)
-    loop(data_parallel_step(work, model, adamw(model.parameters())))
+    model, sample = work.model(), work.samples[options.replica]
+    replica = Replica(model, adamw(model.parameters()), Path.cwd(), options.replica, QUICK)
+
+    class Participants(Saver):
+        def report(self, step: int) -> dict[str, object]:
+            return {"saving": False, "ranks": replica.manager.num_participants() if step else 2}
+
+    numbers = iter(replica.manager.current_step, None)
+    loop(lambda: replica.step(lambda: work.loss(model, sample)), numbers, Participants(), rank=options.replica)
 
 
 class Half(nn.Module):
@@ -223,20 +371,22 @@ def pipelining(work: Workload, options: argparse.Namespace) -> None:
     loop(step)
 
 
-SYSTEMS = {system.__name__: system for system in (trainer, protect, ddp, async_dcp, fsdp2, pipelining)}
+SYSTEMS = {system.__name__: system for system in (trainer, protect, plain, async_dcp, torchft, pipelining)}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("system", choices=SYSTEMS)
     parser.add_argument("--layers", type=int, help="train the synthetic model with this many layers")
-    parser.add_argument("--model", help="train this pretrained model")
+    parser.add_argument("--model", help="train this pretrained model or stand-in")
     parser.add_argument("--tokens", type=int, default=64)
     parser.add_argument("--microbatches", type=int, default=2, help="in a step, over all ranks")
-    parser.add_argument("--stages", type=int, choices=(1, 2), default=1)
+    parser.add_argument("--stages", type=int, default=1)
+    parser.add_argument("--shard", action="store_true", help="use FSDP2 instead of DDP")
+    parser.add_argument("--replica", type=int, help="with torchft")
     parser.add_argument("--accumulate", type=int)
     options = parser.parse_args()
-    if options.system != "trainer":
+    if options.system not in ("trainer", "torchft"):
         dist.init_process_group("gloo")
     SYSTEMS[options.system](Pretrained(options) if options.model else Synthetic(options), options)
     if dist.is_initialized():

@@ -15,16 +15,18 @@ from typing import Final
 from .values import OneLineParser
 
 BENCHMARKS: Final = {
+    "lost_time": ("recovery.lost_time", "goodput of a 135 M model under kills, against torchrun with DCP and torchft"),
+    "overhead": ("throughput.overhead", "cost of a protected step of a 135 M model, against an unprotected one"),
+    "all": ("published", "in a checkout, every benchmark of the performance page"),
     "compare": ("compare", "Holdfast against torchrun with DCP, torchft, lm-resiliency, pipelining and DeepSpeed"),
     "recovery": ("recovery.rank_failure", "time from a killed rank to the next committed step, against torchrun"),
-    "protect": ("recovery.protect", "recovery time and snapshot overhead of a DDP loop under protect()"),
+    "protect": ("recovery.protect", "recovery time of a DDP loop under protect(), against torchrun with DCP"),
     "startup": ("recovery.startup", "recovery of a transformers Trainer and of a compiled model, against torchrun"),
     "host_failure": ("recovery.host_failure", "time from a killed host to the next committed step (needs root)"),
     "tls": ("recovery.tls", "recovery time and step time with TLS, against plain connections (needs root)"),
     "parity_rebuild": ("recovery.parity_rebuild", "rate at which a lost host's snapshot is rebuilt from parity"),
     "rebuild": ("recovery.group_rebuild", "time to rebuild the communication groups, against torch.distributed"),
     "goodput": ("recovery.goodput", "the goodput that holdfast advise predicts, against a chaos run"),
-    "overhead": ("throughput.snapshot_overhead", "step time with a snapshot of every step, against no snapshots"),
     "protection_cost": ("throughput.protection_cost", "CPU time of snapshots and parity, and the time of a restore"),
     "guard": ("throughput.guard", "step time with the guard against bad steps, against none"),
     "real_size": ("throughput.real_size", "step time, memory and recovery at 1.5 GB of state, against DDP and FSDP2"),
@@ -55,6 +57,7 @@ CAMPAIGNS: Final = {
 """The same for the benchmarks that pass or fail."""
 
 EXAMPLES: Final = """examples:
+  holdfast bench lost_time --only holdfast_ddp dcp_ddp
   holdfast bench compare --short
   holdfast bench real_size --only replicas_2
   holdfast bench recovery --rounds 5 --results recovery.jsonl

@@ -1,0 +1,324 @@
+"""Measure the goodput of a pretrained 135 M model under SIGKILLs, against torchrun with dcp.async_save and torchft.
+
+    holdfast bench lost_time [--publish]       about 20 minutes and 17 GB of memory
+    holdfast bench lost_time --only holdfast_fsdp2 dcp_fsdp2
+    holdfast bench lost_time --full-length --kills 1        waits out the five minutes of each failure
+    holdfast bench lost_time --preset tiny --mtbf 20s       a smoke test
+
+Each system trains on two ranks, set up for one failure in --mtbf: Holdfast chooses its interval, and DCP gets the best
+one for its measured cost. Ranks are killed at seeded moments, in pairs that mirror each other within the interval
+between saves. Lost time is the cost of protection, the downtime and the redone steps. All are counted in the same job's
+nearest undisturbed steps, so that the machine's changing speed cancels.
+
+By default a kill follows as soon as the job has recovered and reached the seeded moment, and the undisturbed time in
+between is counted instead of run. Such a point is called replayed. It is called measured only with --full-length. The
+points up to one failure a day are computed from the same costs. The result file keeps the other systems' last results.
+
+Goals: with replicas at most a third of the best baseline's lost time, and without at most half; with warm standbys at
+most two steps from SIGKILL to the next new step. The exit code is 1 if a job fails or exact systems' losses differ.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import random
+import signal
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import fmean, median
+from typing import Any
+
+from holdfast.benchmarks.harness.environments import draw, environment
+from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, TORCHRUN_ENVIRONMENT, job_command
+from holdfast.benchmarks.harness.lockstep import Job, Turn, outside_share
+from holdfast.benchmarks.harness.publish import add_publish_option, destination, newest, reason, record, update_page
+from holdfast.benchmarks.recovery.lost_time_model import Costs, compare_losses, curves, summary
+from holdfast.benchmarks.throughput.overhead import CALIBRATION_STEPS, SCRIPT, add_model_options, calibrate, model_of
+from holdfast.benchmarks.throughput.real_size import RANKS
+from holdfast.proto.inputs.values import parse_duration
+from holdfast.proto.recovery.interval import best_interval
+from holdfast.runtime.testing.report import BenchmarkReport, lines, machine
+
+RESTARTS = ("--standalone", "--max-restarts", "100")
+SLOW_STEPS = 2
+"""The first steps of a new process are slower, which counts as downtime."""
+REQUESTED_SAVES = 2
+STANDBYS_S = 90.0
+SURVIVED_STEPS = 3
+"""A job with replicas that redoes more steps than this has returned to a periodic snapshot."""
+
+
+@dataclass(frozen=True)
+class System:
+    """A system of real_size_rank.py."""
+
+    title: str
+    script: str
+    replicas: bool = True
+    warm: bool = False
+    kills: int = 2
+
+    @property
+    def returns_to_save(self) -> bool:
+        return self.script == "async_dcp" or not self.replicas
+
+    def start(self, arguments: argparse.Namespace) -> Job:
+        script = [SCRIPT, self.script, "--model", arguments.trains, *["--shard"] * (not self.replicas)]
+        if self.script == "torchft":
+            launcher = (str(environment("torchft")), *TORCHRUN[1:], *RESTARTS)
+            first, second = (job_command(*script, "--replica", one, ranks=1, launcher=launcher) for one in (0, 1))
+            return Job(first, RANKS, second, env=TORCHRUN_ENVIRONMENT)
+        if self.script == "async_dcp":
+            command = job_command(*script, ranks=RANKS, launcher=(*TORCHRUN, *RESTARTS))
+            return Job(command, RANKS, env=TORCHRUN_ENVIRONMENT)
+        options = ["--snapshot-every", arguments.snapshot_every, "--mtbf", f"{arguments.mtbf:g}s"]
+        options += ["--events", "events.jsonl", *["--warm-standbys"] * self.warm]
+        return Job(job_command(*script, ranks=RANKS, options=options, launcher=(*HOLDFAST_RUN, *RESTARTS)), RANKS)
+
+
+SYSTEMS = {
+    "holdfast_ddp": System("Holdfast, DDP", "protect", kills=4),
+    "holdfast_warm": System("Holdfast, DDP, warm standbys", "protect", warm=True),
+    "dcp_ddp": System("torchrun + async DCP, DDP", "async_dcp"),
+    "torchft": System("torchft", "torchft"),
+    "holdfast_fsdp2": System("Holdfast, FSDP2", "protect", replicas=False),
+    "dcp_fsdp2": System("torchrun + async DCP, FSDP2", "async_dcp", replicas=False),
+}
+
+
+def phases(kills: int, chance: random.Random) -> list[float]:
+    """Return seeded fractions of an interval. Their mean is one half, so that few kills estimate the mean loss."""
+    early = [chance.uniform(0.05, 0.5) for _ in range(kills // 2)]
+    return [phase for one in early for phase in (one, 1 - one)] + [0.5] * (kills % 2)
+
+
+class Run:
+    """One system's job, and the steps that it took outside recoveries."""
+
+    def __init__(self, system: System, job: Job) -> None:
+        self.system, self.job = system, job
+        self.turns: list[Turn] = []
+        self.every = 1
+        self.rate: float | None = None
+        """The failures a second that Holdfast expected to return to a periodic snapshot, before it saw any."""
+        self._first_periodic = 0
+
+    def step(self) -> Turn:
+        self.turns.append(self.job.turn())
+        return self.turns[-1]
+
+    def step_s(self, near: int) -> float:
+        """Return the time of an undisturbed step around step `near`."""
+        undisturbed = sorted((turn for turn in self.turns if not turn.saving), key=lambda turn: abs(turn.step - near))
+        if not undisturbed:
+            raise RuntimeError("every step overlaps a save")
+        return median(turn.clock_s for turn in undisturbed[:4])
+
+    def prepare(self, mtbf_s: float) -> None:
+        """Warm the job up, measure its saves, and settle its interval."""
+        job, script = self.job, self.system.script
+        if script == "protect":
+            schedule = calibrate(job)
+            self.every, self.rate = schedule["every"], schedule["rate"]
+            self._await_standbys(1)
+        else:
+            job.saves += [1] * (script == "async_dcp")  # The first checkpoint is slower.
+            job.turn()
+            job.turn()
+        while any(one["saving"] for one in job.reports()) and job.step < CALIBRATION_STEPS + 2:
+            job.turn()
+        # Without replicas, `auto` takes enough snapshots by itself.
+        for _ in range(0 if script == "torchft" or (self.rate and not self.system.replicas) else REQUESTED_SAVES):
+            job.saves.append(job.step + 1)
+            self.step()
+            self.step()
+            while any(one["saving"] for one in job.reports()) and self.step().step < job.saves[-1] + 20:
+                pass
+        self._first_periodic = max(job.saves, default=0) + (script == "protect")
+        self.step()
+        if script == "async_dcp":
+            self.every = Costs(0.0, self.save_cost(), 0.0, 0.5).best_interval(mtbf_s / self.step_s(job.step))
+            periodic = (job.saves[-1] + self.every * number for number in range(1, 1000))
+            job.saves += [step for step in periodic if step > job.step]
+
+    def _saves(self) -> tuple[list[Turn], int]:
+        """Return the steps that overlapped a save, and the number of saves."""
+        saving = [turn for turn in self.turns if turn.saving]
+        return saving, sum(turn.first for turn in saving)
+
+    def save_cost(self) -> float:
+        """Return the steps that a save costs by the clock. Holdfast is charged its CPU time if that is more."""
+        saving, count = self._saves()
+        clock = sum(turn.clock_s / self.step_s(turn.step) - 1 for turn in saving)
+        if saving and self.system.script == "protect":
+            busy = [turn for turn in self.turns if not turn.quiet]
+            clock = max(clock, len(busy) * (outside_share(busy) - self.steady_cost()))
+        return max(0.0, clock) / max(1, count)
+
+    def steady_cost(self) -> float:
+        """Return the median share, because the few steps of a run would overweight what a new process does once."""
+        turns = [turn for turn in self.turns if turn.quiet] or [turn for turn in self.turns if not turn.saving]
+        return median(outside_share([turn]) for turn in turns)
+
+    def _periodic_saves(self) -> set[int]:
+        steps = {one.get("held", 0) for one in self.job.history} | {s for s in self.job.saves if s <= self.job.step}
+        return {step for step in steps if step >= self._first_periodic}
+
+    def _await_standbys(self, times: int) -> float:
+        """Pause the job while warm standbys prepare, and return the seconds of the ranks' cores that they took."""
+        job, used_s, deadline_s = self.job, 0.0, time.monotonic() + STANDBYS_S
+        while self.system.warm:
+            used_s += job.rest()
+            if sum(one["event"] == "warm_standbys" for one in lines(job.folder / "events.jsonl")) >= times:
+                break
+            if time.monotonic() > deadline_s:
+                raise RuntimeError(f"{job.output()}\nthe warm standbys do not get ready")
+            job.turn()
+        return used_s / RANKS
+
+    def reach(self, phase: float) -> float:
+        """Train until `phase` of the interval falls into the next step. Returns the fraction of that step."""
+        while self.system.returns_to_save:
+            self.every = self.job.reports()[0].get("every") or self.every
+            saving, count = self._saves()
+            if count and (saves := self._periodic_saves()):
+                # The interval is counted from the moment at which a save becomes usable.
+                ahead = (max(saves) + len(saving) / count - 0.5 + phase * self.every - self.job.step) % self.every
+                if ahead < 1:
+                    return ahead
+            self.step()
+        return phase
+
+    def fail(self, rank: int, fraction: float, number: int) -> dict[str, float]:
+        """Kill a rank after that fraction of a step, and return what the job's `number`th failure costs, in steps."""
+        job, before, seen = self.job, self.job.step, len(self.job.history)
+        old, saves = {one["pid"] for one in job.reports()}, self._periodic_saves()
+        killed_s = job.kill(rank, fraction * self.step_s(before))
+
+        def replacement() -> list[dict[str, Any]]:
+            new = [one for one in job.history[seen:] if one["rank"] == rank and one["pid"] not in old]
+            return [one for one in new if one.get("ranks", RANKS) == RANKS]
+
+        while len(replacement()) <= SLOW_STEPS:
+            job.turn()
+        resumed = before if self.system.script == "torchft" else replacement()[0]["step"]
+        last = replacement()[SLOW_STEPS]["step"]
+        standbys_s = self._await_standbys(1 + number)
+        for _ in range(2):
+            self.step()
+        reports = [one for one in job.history[seen:] if one["loss"] is not None and one["time_s"] > killed_s]
+        if self.system.script != "torchft":  # A step that only the old processes finished is not a new step.
+            reports = [one for one in reports if one["pid"] not in old]
+        first = {one["step"]: one for one in reversed(reports)}  # torchft reports a step again after a failed attempt.
+        trained = sum(first[step].get("ranks", RANKS) / RANKS for step in range(resumed + 1, last + 1))
+        unit_s = self.step_s(before + 1)
+        # If a survivor completed the interrupted step, the part of it that followed the kill was training too.
+        redone = before + fraction - resumed
+        downtime = (first[last]["time_s"] - killed_s + standbys_s) / unit_s - trained + min(0.0, redone)
+        intervals = 0.0
+        if self.system.returns_to_save or redone > SURVIVED_STEPS:
+            intervals = 0.5 + sum(resumed < step <= before - SLOW_STEPS for step in saves)
+        new_step = (first[max(before, resumed) + 1]["time_s"] - killed_s) / unit_s
+        found = {"downtime": downtime, "redone": max(0.0, redone), "intervals": intervals, "new_step": new_step}
+        rounded = {name: round(value, 3) for name, value in found.items()}
+        return {"rank": rank, "at": round(before + fraction, 2), "every": self.every, **rounded}
+
+    def losses(self) -> list[float | None]:
+        """Return each step's loss. Raises RuntimeError if a step had another loss when it was redone."""
+        found: dict[tuple[int, int], float] = {}
+        for one in self.job.history:
+            if one["loss"] is not None and found.setdefault((one["step"], one["rank"]), one["loss"]) != one["loss"]:
+                raise RuntimeError(f"step {one['step']} had another loss when it was redone")
+        steps = [[found.get((step, rank)) for rank in range(RANKS)] for step in range(1, self.job.step + 1)]
+        return [None if None in losses else fmean(losses) for losses in steps]
+
+
+def measure(system: System, arguments: argparse.Namespace, deadline_s: float, steps: int) -> dict[str, Any]:
+    """Run one system for at least that many steps. After `deadline_s`, it gets no further kill."""
+    chance, failures = random.Random(arguments.seed), []
+    planned = phases(arguments.kills or system.kills, chance)
+    with contextlib.closing(system.start(arguments)) as job:
+        run = Run(system, job)
+        run.prepare(arguments.mtbf)
+        began_s = time.monotonic()
+
+        def train_for(periods: float) -> None:
+            while arguments.full_length and time.monotonic() < began_s + periods * arguments.mtbf:
+                run.step()
+
+        for number, phase in enumerate(planned, 1):
+            train_for(number - 0.75)
+            rank = 1 if system.script == "torchft" else chance.randrange(RANKS)  # Replica 0 hosts the lighthouse.
+            failures.append(run.fail(rank, run.reach(phase), number))
+            print(f"  {system.title}: {failures[-1]}", file=sys.stderr)
+            if time.monotonic() > deadline_s and not arguments.full_length:
+                break
+        train_for(len(planned))
+        while job.step < steps and time.monotonic() < deadline_s:
+            run.step()
+        step_s, save = median(turn.clock_s for turn in run.turns if not turn.saving), run.save_cost()
+        every = round(fmean(failure["every"] for failure in failures), 1)
+        if arguments.full_length and save:
+            every = round(len(run.turns) / sum(turn.first for turn in run.turns), 1)
+        elif run.rate and not system.returns_to_save:  # A replay is too short for `auto` to reach this interval.
+            every = best_interval(step_s, save * step_s, run.rate)
+        kind = "measured" if arguments.full_length else "replayed"
+        return {
+            "kind": kind if len(failures) == len(planned) or len(failures) % 2 == 0 else "computed",
+            "mtbf_s": arguments.mtbf,
+            "step_s": round(step_s, 4),
+            "steady": round(run.steady_cost(), 5),
+            "save": round(save, 3),
+            "every": every,
+            "rate": run.rate,
+            "failures": failures,
+            "losses": [] if system.script == "torchft" else run.losses(),
+        }
+
+
+def results(path: Path, model: str) -> list[dict[str, Any]]:
+    """Return the newest result of each system that has one with this model."""
+    found = newest(path)
+    return [line for name in SYSTEMS if (line := found.get(name)) and line["model"] == model and "failed" not in line]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", nargs="*", choices=SYSTEMS, help="run only these systems; none prints the tables")
+    parser.add_argument("--mtbf", type=parse_duration, default=300.0, metavar="DURATION", help="default 5m")
+    parser.add_argument("--kills", type=int, help="for each system; default 2, and 4 for holdfast_ddp")
+    parser.add_argument("--full-length", action="store_true", help="run all the time between failures")
+    parser.add_argument("--seconds", type=float, default=200, help="mean time for a system, after which kills stop")
+    parser.add_argument("--seed", type=int, default=0)
+    add_model_options(parser)
+    add_publish_option(parser)
+    arguments = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that SIGTERM also ends the jobs
+    arguments.trains, model = model_of(arguments), arguments.preset or Path(arguments.model).name
+    path, checkout = destination("lost_time", publish=arguments.publish)
+    report, failed, deadline_s = BenchmarkReport("Goodput under failures", results=path), False, time.monotonic()
+    for name in SYSTEMS if arguments.only is None else arguments.only:
+        system, began = SYSTEMS[name], time.monotonic()
+        line = {"benchmark": "lost_time", "contest": name, "title": system.title, "replicas": system.replicas}
+        deadline_s += arguments.seconds
+        # DCP's job trains as far as Holdfast's did, so that all of Holdfast's losses are compared.
+        others = [len(one["losses"]) for one in results(path, model) if one["replicas"] == system.replicas]
+        try:
+            line |= measure(system, arguments, deadline_s, max(others, default=0) * (system.script == "async_dcp"))
+        except RuntimeError as error:
+            line["failed"], failed = reason(error), True
+        record(report, {**line, "model": model, "took_s": round(time.monotonic() - began)})
+    if found := results(path, model):
+        print(f"\n{summary(found)}\n\nresults: {os.path.relpath(path)}", file=sys.stderr)
+        if checkout:
+            update_page(checkout, "bench lost_time", f"{summary(found)}\n\n{machine()}; {time.strftime('%Y-%m-%d')}.")
+        draw("goodput", curves(found), checkout / "docs/images/goodput.png" if checkout else path.with_suffix(".png"))
+    return int(failed or not compare_losses(found)[1])
+
+
+if __name__ == "__main__":
+    sys.exit(main())
