@@ -28,11 +28,11 @@ from holdfast.benchmarks.checkpoint import __main__ as checkpoints
 from holdfast.benchmarks.checkpoint import fixtures
 from holdfast.benchmarks.harness.environments import CACHE, INSTALLS, draw, environment, packages_of
 from holdfast.benchmarks.harness.launch import await_line, script_path
-from holdfast.benchmarks.harness.publish import destination, reason, seconds, update_page
+from holdfast.benchmarks.harness.publish import add_publish_option, destination, newest, reason, seconds, update_page
 from holdfast.benchmarks.recovery import protect
 from holdfast.benchmarks.recovery import rank_failure as recovery
 from holdfast.benchmarks.throughput import real_size
-from holdfast.runtime.testing.report import BenchmarkReport, machine, markdown, spread
+from holdfast.runtime.testing.report import BenchmarkReport, markdown, spread
 
 TABLES = {"recovery": ("pipeline", "ddp"), "step": ("engine",), "checkpoints": ("convert", "export")}
 """The contests of each table in benchmarks/results/README.md. A table's marker is "bench compare NAME"."""
@@ -205,11 +205,18 @@ def title_of(contest: str) -> str:
     return CONTESTS[contest].__doc__.partition("\n\n")[0]
 
 
-def update_tables(checkout: Path, found: dict[str, Sides], rounds: int) -> None:
-    """Rewrite this benchmark's tables on the results page. `found` must include every contest."""
-    where = f"Median (minimum-maximum) of {rounds} rounds; {machine()}; {time.strftime('%Y-%m-%d')}."
+def recorded(path: Path) -> dict[str, Sides]:
+    """Return the newest result of each contest in a result file, by title."""
+    found, others = newest(path), ("benchmark", "contest", "took_s")
+    sides = {name: {key: one for key, one in line.items() if key not in others} for name, line in found.items()}
+    return {title_of(name): sides[name] for name in CONTESTS if name in sides}
+
+
+def update_tables(checkout: Path, found: dict[str, Sides]) -> None:
+    """Rewrite this benchmark's tables on the results page."""
+    where = "Median (minimum-maximum). `compare.jsonl` gives each run's rounds, date and hardware."
     for table, contests in TABLES.items():
-        body = rows({title: found[title] for title in map(title_of, contests)})
+        body = rows({title: found[title] for title in map(title_of, contests) if title in found})
         update_page(checkout, f"bench compare {table}", f"{markdown(COLUMNS, body)}\n\n{where}")
 
 
@@ -229,9 +236,11 @@ def run(names: list[str], rounds: int, *, publish: bool) -> int:
             {"benchmark": "compare", "contest": name, "took_s": round(time.monotonic() - began), **found[title]}
         )
     report.close()
-    plot(found, checkout / "docs" / "images" / "compare.png" if checkout else path.with_suffix(".png"))
     if checkout:
-        update_tables(checkout, found, rounds)
+        plot(recorded(path), checkout / "docs" / "images" / "compare.png")
+        update_tables(checkout, recorded(path))
+    else:
+        plot(found, path.with_suffix(".png"))
     print(f"\n{markdown(COLUMNS, rows(found))}\n\nwritten: {os.path.relpath(path)}", file=sys.stderr)
     return int(any(isinstance(one, str) for sides in found.values() for one in sides.values()))
 
@@ -244,8 +253,9 @@ def main() -> int:
         "--only",
         nargs="+",
         choices=[*CONTESTS, *real_size.CONTESTS],
-        help="run only these contests, and do not update the documentation",
+        help="run only these contests, and update the documentation only with --publish",
     )
+    add_publish_option(parser)
     parser.add_argument("--prepare", action="store_true", help=f"only install the baselines, in {CACHE}")
     arguments = parser.parse_args()
     os.environ["OMP_NUM_THREADS"] = "1"
@@ -258,8 +268,9 @@ def main() -> int:
     complete, rounds = not (arguments.short or arguments.only), 1 if arguments.short else arguments.rounds
     names = arguments.only or [*CONTESTS, *(real_size.CONTESTS if complete else ())]
     small, large = ([name for name in names if name in known] for known in (CONTESTS, real_size.CONTESTS))
-    failed = run(small, rounds, publish=complete) if small else 0
-    return max(failed, real_size.run(large, real_size.Settings(rounds), publish=complete) if large else 0)
+    publish = complete or arguments.publish
+    failed = run(small, rounds, publish=publish) if small else 0
+    return max(failed, real_size.run(large, real_size.Settings(rounds), publish=publish) if large else 0)
 
 
 if __name__ == "__main__":

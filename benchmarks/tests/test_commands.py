@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import importlib
+import re
+import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import torch
 
-from holdfast.benchmarks import gpu
+from holdfast.benchmarks import gpu, published
 from holdfast.launcher.cli import bench
 
 
@@ -36,6 +39,27 @@ def test_a_missing_package_is_named_in_one_line(
         module.main()
     (line,) = capsys.readouterr().err.splitlines()
     assert line.endswith("pip install transformers")
+
+
+def test_bench_all_runs_the_commands_of_the_performance_page() -> None:
+    root = Path(__file__).resolve().parents[2]
+    cells = re.findall(r"\| `([^`|]+)` \|$", (root / "docs/performance.md").read_text(), re.MULTILINE)
+    on_page = {cell for cell in cells if cell.split()[0] in bench.BENCHMARKS}
+    recorded = {one for one in published.COMMANDS if (root / f"benchmarks/results/{one.split()[0]}.jsonl").exists()}
+    assert recorded <= on_page <= set(published.COMMANDS)
+
+
+def test_only_changes_to_the_source_make_a_checkout_unfit_for_publishing(tmp_path: Path) -> None:
+    files = [tmp_path / "benchmarks/results/one.jsonl", tmp_path / "benchmarks/one.py"]
+    files[0].parent.mkdir(parents=True)
+    for file in files:
+        file.touch()
+    for words in ("init", "add .", "-c user.name=a -c user.email=a@example.com commit -m a"):
+        subprocess.run(["git", *words.split()], cwd=tmp_path, check=True, capture_output=True)
+    files[0].write_text("new")
+    assert published.clean_commit(tmp_path)
+    files[1].write_text("new")
+    assert published.clean_commit(tmp_path) is None
 
 
 def test_the_gpu_benchmark_passes_without_a_gpu(

@@ -37,7 +37,7 @@ def test_publishing_rewrites_only_the_marked_tables_of_the_results_page(
     page.parent.mkdir(parents=True)
     page.write_text(original)
     sides = {compare.OURS: spread([1.0]), "new baseline": spread([2.0])}
-    compare.update_tables(tmp_path, {compare.title_of(name): sides for name in compare.CONTESTS}, 1)
+    compare.update_tables(tmp_path, {compare.title_of(name): sides for name in compare.CONTESTS})
     assert capsys.readouterr().err == ""
     assert page.read_text().count("| new baseline |") == len(compare.CONTESTS)
     tables = re.compile(r"<!-- (bench compare \w+) -->.*?<!-- /\1 -->", re.DOTALL)
