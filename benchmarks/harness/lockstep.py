@@ -31,7 +31,7 @@ SOCKET = "turns.sock"
 DEADLINE_S = 300.0
 SAMPLE_S = 0.05
 IDLE_S = 0.15
-"""A job is idle when it uses less than a fifth of a core for this long."""
+"""A job is idle when it uses less than a tenth of a core, and another tenth for each launcher, for this long."""
 
 
 @dataclass(frozen=True)
@@ -249,7 +249,7 @@ class Job:
     def _await_idle(self) -> None:
         """A snapshot or checkpoint that is still being written must not slow the next job's turn."""
         tree, deadline_s, used_s = self._tree(), time.monotonic() + DEADLINE_S, -1.0
-        while (now_s := _cpu_s(tree)) - used_s > IDLE_S / 5 or _is_waiting(tree):
+        while (now_s := _cpu_s(tree)) - used_s > IDLE_S * (1 + len(self._launchers)) / 10 or _is_waiting(tree):
             if time.monotonic() > deadline_s:
                 raise RuntimeError(f"the job does not become idle after step {self.step}")
             used_s = now_s

@@ -176,7 +176,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=130, help="for a contest, with its start; default %(default)s")
     parser.add_argument("--steps", type=int, default=240, help="most pairs of steps in a contest; default %(default)s")
     parser.add_argument("--hosts", type=int, nargs="+", help="run parity on that many hosts (3); 1 runs trainer")
-    parser.add_argument("--redundancy", default="auto", help="of the parity contest; default %(default)s")
+    parser.add_argument("--redundancy", default="xor", help="of the parity contest; default %(default)s")
     add_model_options(parser)
     add_publish_option(parser)
     add_output_options(parser)
