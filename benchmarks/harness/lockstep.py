@@ -100,7 +100,7 @@ class Job:
         """`others` are the commands of further launchers, such as those of other hosts."""
         self.step = 0
         self.saves: list[int] = []
-        """The steps whose state the ranks save. Add a step before it is released."""
+        """The steps whose state the ranks save. Add a step before it is released. -N suppresses the snapshot of N."""
         self.history: list[dict[str, Any]] = []
         """All reports in the order of their arrival, including those of repeated steps."""
         self._ranks = ranks

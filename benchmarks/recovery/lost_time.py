@@ -129,21 +129,29 @@ class Run:
             job.saves += [1] * (script == "async_dcp")  # The first checkpoint is slower.
             job.turn()
             job.turn()
-        while any(one["saving"] for one in job.reports()) and job.step < CALIBRATION_STEPS + 2:
+        frequent = bool(self.rate) and not self.system.replicas  # Then `auto` may snapshot every step.
+        if frequent:
+            self._skip_snapshots()
+        while not frequent and any(one["saving"] for one in job.reports()) and job.step < CALIBRATION_STEPS + 2:
             job.turn()
-        # Without replicas, `auto` takes enough snapshots by itself.
-        for _ in range(0 if script == "torchft" or (self.rate and not self.system.replicas) else REQUESTED_SAVES):
+        for _ in range(0 if script == "torchft" or frequent else REQUESTED_SAVES):
             job.saves.append(job.step + 1)
             self.step()
             self.step()
             while any(one["saving"] for one in job.reports()) and self.step().step < job.saves[-1] + 20:
                 pass
-        self._first_periodic = max(job.saves, default=0) + (script == "protect")
+        self._first_periodic = job.step if frequent else max(job.saves, default=0) + (script == "protect")
         self.step()
         if script == "async_dcp":
             self.every = Costs(0.0, self.save_cost(), 0.0, 0.5).best_interval(mtbf_s / self.step_s(job.step))
             periodic = (job.saves[-1] + self.every * number for number in range(1, 1000))
             job.saves += [step for step in periodic if step > job.step]
+
+    def _skip_snapshots(self) -> None:
+        """Take undisturbed steps, even if the job would snapshot all of them."""
+        self.job.saves += [-(self.job.step + 1), -(self.job.step + 2)]
+        for _ in range(3):
+            self.step()
 
     def _saves(self) -> tuple[list[Turn], int]:
         """Return the steps that overlapped a save, and the number of saves."""
@@ -208,7 +216,10 @@ class Run:
         resumed = before if self.system.script == "torchft" else replacement()[0]["step"]
         last = replacement()[SLOW_STEPS]["step"]
         standbys_s = self._await_standbys(1 + number)
-        for _ in range(2):
+        if self.rate and self.every == 1:
+            self._skip_snapshots()
+        else:
+            self.step()
             self.step()
         reports = [one for one in job.history[seen:] if one["loss"] is not None and one["time_s"] > killed_s]
         if self.system.script != "torchft":  # A step that only the old processes finished is not a new step.

@@ -146,8 +146,11 @@ class SnapshotSaver(Saver):
             self._rate = rate
             return best_interval(step_s, snapshot_s, rate)
 
+        def as_requested(step: int, *more: Any, **named: Any) -> bool:
+            return step in self.requested or (-step not in self.requested and is_due(step, *more, **named))
+
         schedule.best_interval = noting_rate
-        snapshots.schedule.is_due = lambda step, *more, **named: is_due(step, *more, **named) or step in self.requested
+        snapshots.schedule.is_due = as_requested
         # protect() checksums all weights in a job's first steps, which would be most of a benchmark's steps.
         mutation_check.FIRST_STEPS = 1
 
