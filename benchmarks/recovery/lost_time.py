@@ -105,6 +105,8 @@ class Run:
         self.every = 1
         self.rate: float | None = None
         """The failures a second that Holdfast expected to return to a periodic snapshot, before it saw any."""
+        self.fallback = 1.0
+        """The fraction of failures that it expected to."""
         self._first_periodic = 0
 
     def step(self) -> Turn:
@@ -124,6 +126,7 @@ class Run:
         if script == "protect":
             schedule = calibrate(job)
             self.every, self.rate = schedule["every"], schedule["rate"]
+            self.fallback = schedule["fallback"]
             self._await_standbys(1)
         else:
             job.saves += [1] * (script == "async_dcp")  # The first checkpoint is slower.
@@ -286,6 +289,7 @@ def measure(system: System, arguments: argparse.Namespace, deadline_s: float, st
             "save": round(save, 3),
             "every": every,
             "rate": run.rate,
+            "fallback": round(run.fallback, 3),
             "failures": failures,
             "losses": [] if system.script == "torchft" else run.losses(),
         }

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import zip_longest
 from statistics import fmean, median
 from typing import Any
@@ -62,15 +62,14 @@ def means(line: Line, *names: str) -> list[float]:
 def computed(line: Line, step_s: float, mtbf_s: float) -> float:
     """Return the goodput at the system's best interval.
 
-    A job whose state survived every kill would do best without any periodic save. Holdfast saves anyway, for the
-    failures that it would not survive, so it is charged for the interval that `auto` chooses at this rate.
+    A few kills cannot show how often Holdfast returns to a periodic snapshot although it has replicas. It is charged
+    for the fraction of failures that `auto` expects to, and for the interval that `auto` chooses at this rate.
     """
-    costs, mtbf, every = Costs.of(line), mtbf_s / step_s, line["every"]
-    if costs.intervals:
-        every = costs.best_interval(mtbf)
-    elif line["rate"]:
-        every = best_interval(step_s, costs.save * step_s, line["rate"] * line["mtbf_s"] / mtbf_s)
-    return costs.goodput(every, mtbf)
+    costs, mtbf = Costs.of(line), mtbf_s / step_s
+    if not line["rate"]:
+        return costs.goodput(costs.best_interval(mtbf) if costs.intervals else line["every"], mtbf)
+    every = best_interval(step_s, costs.save * step_s, line["fallback"] / mtbf_s)
+    return replace(costs, intervals=line["fallback"] / 2).goodput(every, mtbf)
 
 
 def observed(line: Line, step_s: float) -> float:

@@ -30,9 +30,9 @@ def test_a_baseline_is_computed_at_youngs_interval_whatever_interval_it_ran_with
     assert lost == [pytest.approx((2 * 2 / 86400) ** 0.5 + 5 / 86400, rel=0.01)] * 2
 
 
-def test_a_job_that_survives_every_kill_still_pays_for_its_periodic_snapshots() -> None:
-    line = system("Holdfast", intervals=0.0, rate=0.1 / 300)
-    assert 1 - lost_time_model.computed(line, 1.0, 86400) == pytest.approx(2 / 1024 + 5 / 86400, rel=0.01)
+def test_a_job_that_survives_every_kill_still_pays_for_its_periodic_snapshots_and_for_returns_to_them() -> None:
+    line = system("Holdfast", intervals=0.0, rate=0.1 / 300, fallback=0.1)
+    assert 1 - lost_time_model.computed(line, 1.0, 86400) == pytest.approx(2 / 1024 + (5 + 51.2) / 86400, rel=0.01)
 
 
 def test_the_speed_of_the_machine_during_a_run_does_not_change_the_ratio() -> None:

@@ -140,6 +140,8 @@ class SnapshotSaver(Saver):
 
         self._snapshots = snapshots
         self._rate: float | None = None
+        self._fallback = 1.0
+        fallback_fraction = schedule.fallback_fraction
         is_due, best_interval = snapshots.schedule.is_due, schedule.best_interval
 
         def noting_rate(step_s: float, snapshot_s: float, rate: float) -> int:
@@ -149,7 +151,12 @@ class SnapshotSaver(Saver):
         def as_requested(step: int, *more: Any, **named: Any) -> bool:
             return step in self.requested or (-step not in self.requested and is_due(step, *more, **named))
 
+        def noting_fallback(**known: Any) -> float:
+            self._fallback = fallback_fraction(**known)
+            return self._fallback
+
         schedule.best_interval = noting_rate
+        schedule.fallback_fraction = noting_fallback
         snapshots.schedule.is_due = as_requested
         # protect() checksums all weights in a job's first steps, which would be most of a benchmark's steps.
         mutation_check.FIRST_STEPS = 1
@@ -163,7 +170,13 @@ class SnapshotSaver(Saver):
         lags = bool(parity.placement) and parity.protected()[1] < held
         saving = snapshots.submitted == step or not snapshots.settled or lags
         schedule = {"every": snapshots.schedule.every, "rate": self._rate, "submitted": snapshots.submitted}
-        return {"saving": saving, "held": held, "parity": bool(parity.placement), **schedule}
+        return {
+            "saving": saving,
+            "held": held,
+            "fallback": self._fallback,
+            "parity": bool(parity.placement),
+            **schedule,
+        }
 
 
 class CheckpointSaver(Saver):

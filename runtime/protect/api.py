@@ -156,6 +156,9 @@ class Protected(DeprecatedMembers):
 
         `optimizer.step()` does this by itself. Call it before an update that runs no Python code, such as each replay
         of a CUDA graph that contains the optimizer, and before capturing such a graph.
+
+        With `every="auto"`, a step that has no snapshot by then gets none. Call end() instead before you change the
+        weights after training.
         """
         self._implementation.wait_for_copy()
 

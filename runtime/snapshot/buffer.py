@@ -51,6 +51,8 @@ class CopyJob:
     """Returns the entries modified since the job was created, for owners that cannot rule that out."""
     all_entries: Sequence[Entry] = ()
     """All entries of the owner, including those that its replicas copy."""
+    is_late: bool = False
+    """Whether the copy starts long after the commit, so that a change may also have been undone by its end."""
 
     @staticmethod
     def of(live: LiveState, slot: int, *, exact: bool = True) -> CopyJob:
@@ -99,6 +101,8 @@ class SnapshotBuffer:
     def write(self, job: CopyJob, incarnation: int, tracker: WriteTracker, midway: Callable[[], None]) -> None:
         """Copy the job's state: FILLING, bytes, COPIED. `midway` is a point for fault injection."""
         buffer = self.mapped.buffer
+        if job.is_late:
+            self._require_unchanged(job)
         if self._fill < 0:
             populate(buffer.memory, 0, buffer.nbytes)
         if not self._locked:  # Page-locking is slow. Here it overlaps a step instead of delaying a recovery.
@@ -120,16 +124,21 @@ class SnapshotBuffer:
         self._copy(targets[first:middle], sources[first:middle], job.mark)
         midway()
         self._copy(targets[middle:], sources[middle:], job.mark)
-        with self._device.after(job.mark):
-            names = job.changed()
-        if names:
-            raise SnapshotError(f"{min(names)} changed while step {job.step} was copied; later steps clone it first")
+        self._require_unchanged(job)
         if frozen:
             buffer.data()[frozen.prefix.blocks * DIGEST_BLOCK_BYTES :][: len(frozen.rest)] = frozen.rest
         elif count:
             frozen = self._digested(placed[:count], version, fill)
         buffer.finish(frozen.prefix if frozen else NO_PREFIX)
         self._frozen, self._fill = frozen, fill
+
+    def _require_unchanged(self, job: CopyJob) -> None:
+        with self._device.after(job.mark):
+            names = job.changed()
+        if names and job.is_late:
+            raise SnapshotError(f"{min(names)} has changed since step {job.step} was committed")
+        if names:
+            raise SnapshotError(f"{min(names)} changed while step {job.step} was copied; later steps clone it first")
 
     def _copy(self, targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], mark: Any) -> None:
         filled = [index for index, source in enumerate(sources) if source.numel()]

@@ -10,7 +10,7 @@ and the job returns to its last periodic snapshot. Invariants:
 
 * No update begins while a rescue reads the state.
 * A snapshot is written for another rank only if its process is dead, and it committed that step in this generation with
-  the same sampled weights. A step that followed a failed collective has no such record.
+  the same sampled weights and optimizer state. A step that followed a failed collective has no such record.
 * Only a buffer that retention has freed is overwritten, and only after the check for NaNs.
 """
 
@@ -20,9 +20,11 @@ import contextlib
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Final
+from dataclasses import replace
+from functools import cache, partial
+from typing import Any, Final
 
 from holdfast.ckpt.memory.arena import BUFFERS, arena_bytes
 from holdfast.proto import linux
@@ -35,6 +37,7 @@ from ..device.backend import Device
 from ..device.write_tracking import WriteTracker
 from ..rank.session import Session
 from ..state.digest import hash_of
+from ..state.owner import Entry
 from ..state.tensor_views import arena_entry
 from .buffer import CopyJob, SnapshotBuffer
 from .double_buffer import free_buffer
@@ -45,8 +48,6 @@ from .replica_shards import LiveState
 
 log = logging.getLogger(__name__)
 
-RECORD_BYTES: Final = 16 << 20
-"""A larger record, such as one with an average of the weights, would cost too much in every step."""
 UPDATE_S: Final = 0.25
 UPDATE_MOST_S: Final = 2.5
 """An update in progress is awaited for UPDATE_S plus twice the time of the last one, which may have included a long
@@ -77,22 +78,29 @@ class JustInTime:
         self._rescuing = self._over = False
         self._released_s = self._update_s = 0.0
 
-    def hold(self, live: LiveState, *, recorded: bool) -> None:
-        """Keep a committed state available. If it is `recorded`, a replica can save it when this process dies."""
+    def hold(self, step: int, live: LiveState | None, *, recorded: bool) -> None:
+        """Keep the state after `step` available. If it is `recorded`, a replica can save it when this process dies.
+
+        Without `live`, a stop waits for the snapshot of the next commit.
+        """
         writer = None
-        if recorded and sum(entry.tensor.nbytes for entry in own_entries(live)) <= RECORD_BYTES:
-            writer = self._begin_record(live)
+        if live is not None:
+            sample = partial(self._sample, [entry for entry in live.entries if not entry.early])
+            digest = cache(sample())
+            live = replace(live, mark=self._device.mark(), changed=partial(_changed, live.changed, sample, digest))
+            # Weights that change between updates may differ between the replicas.
+            if recorded and all(entry.state == "buffer" for entry in live.entries if entry.early):
+                writer = self._begin_record(live, digest)
         with self._changed:
             self._update_s = min(time.monotonic() - self._released_s, UPDATE_MOST_S) if self._released_s else 0.0
             self._live = live
             self._writer = writer
-            self._session.lease.page.set(Word.LIVE_STEP, 0 if self._over else live.step + 1)
+            self._session.lease.page.set(Word.LIVE_STEP, 0 if self._over else step + 1)
             self._changed.notify_all()
 
-    def _begin_record(self, live: LiveState) -> Future[Writer | None]:
+    def _begin_record(self, live: LiveState, digest: Callable[[], int]) -> Future[Writer | None]:
         """On the CPU the record is complete on return. On a device it waits for the step, which the loop must not."""
         generation = self._session.lease.page.get(Word.GENERATION)
-        digest = self._sample(live)
 
         def write() -> Writer | None:
             try:
@@ -108,9 +116,9 @@ class JustInTime:
         done.set_result(write())
         return done
 
-    def _sample(self, live: LiveState) -> Callable[[], int]:
-        """Replicas whose optimizer state differs have different weights after the next update."""
-        parts = self._fingerprinter.take([entry for entry in live.entries if entry.state == "weight"], (), ())
+    def _sample(self, entries: list[Entry]) -> Callable[[], int]:
+        """Sample the tensors now. The function that is returned waits for the device, and returns their digest."""
+        parts = self._fingerprinter.take(entries, (), ())
         return lambda: hash_of([repr(sorted(parts().items())).encode()])
 
     def release(self) -> None:
@@ -138,13 +146,14 @@ class JustInTime:
     def save_own(self) -> None:
         """Start this rank's snapshot of the state, if it is still held (any thread)."""
         with self._changed:
-            live = self._live
-            writer = self._writer
-            if live is None or self._rescuing or (writer is not None and not writer.done()):
-                return
-            with contextlib.suppress(PeerLost, SnapshotError):
-                if writer is None or not self._replicas_differ(live, writer.result()):
-                    self._submit(live)
+            if self._live is not None and not self._rescuing:
+                self._submit(self._live)
+
+    def nothing_to_save(self) -> None:
+        """Keep a stop or a restart from waiting for a snapshot of the last committed step (any thread)."""
+        with self._changed:
+            if not self._rescuing:
+                self._session.lease.page.set(Word.LIVE_STEP, 0)
 
     # ---- after a failure ----------------------------------------------------------------------------
 
@@ -152,8 +161,7 @@ class JustInTime:
         """Let this process be terminated without a rescue (any thread)."""
         with self._changed:
             self._over = True
-            if not self._rescuing:
-                self._session.lease.page.set(Word.LIVE_STEP, 0)
+            self.nothing_to_save()
 
     def begin_rescue(self) -> bool:
         """Keep the next update from starting. If it returns True, the caller must call rescue() (any thread)."""
@@ -164,15 +172,17 @@ class JustInTime:
             self._session.lease.page.set(Word.RESCUING, 1)
             return first
 
-    def rescue(self, save: Callable[[LiveState], bool], patience_s: float = UPDATE_S) -> None:
+    def rescue(self, save: Callable[[LiveState], bool], *, awaits_update: bool) -> None:
         """Snapshot the state for this rank and its dead replicas (any thread). `save` does the former, and waits."""
         try:
+            deadline_s = time.monotonic() + (UPDATE_S + 2 * self._update_s) * awaits_update
             with self._changed:
-                self._changed.wait_for(lambda: self._live is not None, patience_s and patience_s + 2 * self._update_s)
+                self._changed.wait_for(lambda: self._live is not None, deadline_s - time.monotonic())
                 live = self._live
                 writer = self._writer
-            own = writer.result() if live is not None and writer is not None else None
-            if live is not None and not self._replicas_differ(live, own) and save(live) and own is not None:
+            if live is None or (awaits_update and not _is_reached(live.mark, deadline_s)) or not save(live):
+                return
+            if writer is not None and (own := writer.result()) is not None:
                 for rank, theirs in self._orphans(live, own):
                     self._write(rank, theirs)
         except (PeerLost, SnapshotError) as error:
@@ -194,11 +204,6 @@ class JustInTime:
         ranks = [rank for rank in live.replicas if rank != self._session.identity.rank and slot_of(rank) in here]
         found = {rank: self._records.read(rank, live) for rank in ranks}
         return {rank: one for rank, one in found.items() if one is not None and one[0].generation == own.generation}
-
-    def _replicas_differ(self, live: LiveState, own: Writer | None) -> bool:
-        """Whether the replicas' shares of a snapshot would be from different states, as in local SGD."""
-        others = self._others(live, own).values() if own is not None and len(live.peers) > 1 else ()
-        return any(own is not None and writer.replicated != own.replicated for writer, _ in others)
 
     def _orphans(self, live: LiveState, own: Writer) -> Iterator[tuple[int, LiveState]]:
         """The states of the dead replicas on this host, unless a surviving one of lower rank saves them."""
@@ -225,11 +230,27 @@ class JustInTime:
             return
         if (index := free_buffer(steps, self.keep)) is None:
             return
-        job = CopyJob.of(theirs, rank)
+        job = replace(CopyJob.of(theirs, rank), is_late=True)
         nbytes = arena_bytes([arena_entry(entry) for entry in job.entries], job.metadata)
         with contextlib.closing(SnapshotBuffer(manager.arena(rank, index, nbytes), self._device)) as buffer:
             buffer.write(job, self._session.identity.incarnation, WriteTracker(), lambda: None)
         manager.copied(rank, index, job.step)
+
+
+def _changed(
+    counted: Callable[[], Collection[str]], sample: Callable[[], Callable[[], int]], digest: Callable[[], int]
+) -> Collection[str]:
+    """A held state stays exposed for long, for example while a script swaps in averaged weights through `.data`."""
+    return counted() or ([] if sample()() == digest() else ["a weight or its optimizer state"])
+
+
+def _is_reached(mark: Any, deadline_s: float) -> bool:
+    """Whether the devices get to `mark` in time. They never do if it follows a collective with the lost rank."""
+    while not all(event.query() for event in (mark or {}).values() if event is not None):
+        if time.monotonic() > deadline_s:
+            return False
+        threading.Event().wait(POLL_S)
+    return True
 
 
 def _is_as_finite(theirs: LiveState, checked: LiveState) -> bool:

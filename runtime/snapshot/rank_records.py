@@ -41,7 +41,7 @@ class Writer:
     """See proto/linux.py."""
     generation: int
     replicated: int
-    """Digest of samples of the weights."""
+    """Digest of samples of the weights and optimizer state."""
 
 
 def own_entries(live: LiveState) -> list[Entry]:

@@ -27,6 +27,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from queue import SimpleQueue
+from typing import Final
 
 import torch
 
@@ -48,12 +49,15 @@ from ..state.tensor_views import arena_entry
 from .arenas import Arenas
 from .buffer import CopyJob
 from .double_buffer import SaverReservation, choose_buffer, choose_spare, free_buffer
-from .just_in_time import UPDATE_S, JustInTime
+from .just_in_time import JustInTime
 from .parity_client import ParityClient
 from .replica_shards import LiveState, capture, images_of
 from .schedule import Exposure, Schedule
 
 log = logging.getLogger(__name__)
+
+HELD_BYTES: Final = 16 << 20
+"""The most that is copied in a step without a snapshot. An average of the weights, for example, would cost too much."""
 
 
 def _competes(device: Device, local_ranks: int) -> bool:
@@ -93,6 +97,8 @@ class Snapshots:
         self._idle.set()
         self.submitted = NO_STEP
         """The newest step whose snapshot has been started in this generation, or that it resumed from."""
+        self.holds_steps = self.schedule.auto
+        """Whether steps without a snapshot are captured, so that they can get one just in time."""
         self._competes = _competes(device, identity.local_ranks)
         self._advises = not (identity.rank or identity.incarnation) and identity.recovery == "exact"
         self.just_in_time = JustInTime(session, device, self._submit_once)
@@ -147,7 +153,7 @@ class Snapshots:
             identity.mtbf_s,
             failures=max(0, session.generation - session.trainer),
             age_s=max(0.0, time.time() - identity.training_since),
-            replicated=schedule.auto and self._has_rescuer(),
+            replicated=self.holds_steps and self._has_rescuer(),
             several_hosts=identity.world_size > identity.local_ranks,
         )
         schedule.committed(step, time.monotonic(), self.durability.reached(), exposure, snapshot=due)
@@ -166,7 +172,11 @@ class Snapshots:
     def capture(self, step: int) -> LiveState:
         """Describe the live state after `step`. Tensors that may change soon are cloned now."""
         with self.charged():
-            return replace(LiveState.of(self.owner, step, clone=True), mark=self._device.mark())
+            live = replace(LiveState.of(self.owner, step, clone=True), mark=self._device.mark())
+        if self.schedule.auto:
+            copied = (*live.extra, *(entry for entry in live.entries if entry.early))
+            self.holds_steps = sum(entry.tensor.nbytes for entry in copied) <= HELD_BYTES
+        return live
 
     def describe(self, live: LiveState) -> CopyJob:
         """Describe this rank's copy of a state (any thread). Raises ConfigError."""
@@ -174,7 +184,7 @@ class Snapshots:
         with self.charged():
             return CopyJob.of(live, self._slot, exact=self._exact)
 
-    def hold(self, live: LiveState, keep: Keep, *, recorded: bool) -> None:
+    def hold(self, step: int, live: LiveState | None, keep: Keep, *, recorded: bool) -> None:
         """Keep a state available for a snapshot just in time. Call it after submit(), if a snapshot is due."""
         with self._lock:
             self.just_in_time.keep = keep
@@ -183,7 +193,8 @@ class Snapshots:
                     self.arenas.connect()
         replicas = self.owner.replicas()
         self._session.lease.on_hold = self._stopped
-        self.just_in_time.hold(replace(live, replicas=replicas), recorded=recorded and len(replicas) > 1)
+        held = replace(live, replicas=replicas) if live is not None and self.holds_steps else None
+        self.just_in_time.hold(step, held, recorded=recorded and len(replicas) > 1)
 
     @contextmanager
     def charged(self) -> Iterator[None]:
@@ -312,7 +323,7 @@ class Snapshots:
         With `wait` the caller does it. Otherwise a new thread does, and lets an update in progress finish first.
         """
         if self.just_in_time.begin_rescue():
-            rescue = partial(self.just_in_time.rescue, self._save, 0.0 if wait else UPDATE_S)
+            rescue = partial(self.just_in_time.rescue, self._save, awaits_update=not wait)
             if wait:
                 rescue()
             else:
@@ -323,7 +334,7 @@ class Snapshots:
     def _submit_once(self, live: LiveState) -> None:
         with self._lock:
             if self.submitted != live.step:
-                self.submit(self.describe(live), self.just_in_time.keep)
+                self.submit(replace(self.describe(live), is_late=True), self.just_in_time.keep)
 
     def _save(self, live: LiveState) -> bool:
         """Snapshot the state unless that has been done, and return whether the snapshot is complete."""
@@ -352,6 +363,8 @@ class Snapshots:
             finally:
                 if job.buffer in BUFFERS:  # a stopped job waits until its last step is in a main buffer
                     self._session.lease.set_snapshot_pending(False)
+                    if job.is_late and job.step not in self.arenas.steps():
+                        self.just_in_time.nothing_to_save()
                 with self._lock:
                     self._copies -= 1
                     if not self._copies:

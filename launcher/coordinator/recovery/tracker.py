@@ -159,6 +159,7 @@ class RecoveryTracker:
         if keep is None:
             return None
         self.held_steps[membership.trainer] = max(keep.sealed, 0)
+        self._verifier.retained = (keep.sealed, keep.protected)
         self._verifier.safe_step = min(keep.sealed, keep.protected) if keep.placement else keep.sealed
         return replace(
             keep,

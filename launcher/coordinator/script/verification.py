@@ -50,6 +50,8 @@ class Verifier:
         """Steps that every rank has recomputed with the same result in this generation."""
         self.safe_step = NO_STEP
         """The ranks have been promised that no failure takes them back before this step."""
+        self.retained: Collection[int] = ()
+        """The steps of the snapshots that the ranks retain."""
         self.replicas_differ = False
         """Whether ranks that share their snapshots have had different states."""
         self._record: dict[int, dict[int, Fingerprint]] = {}
@@ -102,7 +104,7 @@ class Verifier:
         recorded = self._record.setdefault(new.step, {})
         old, recorded[rank] = recorded.get(rank), new
         if len(self._record) > RECORDED_STEPS:
-            del self._record[min(self._record)]
+            del self._record[min(step for step in self._record if not self._follows_snapshot(step))]
         self._compare_replicas(new, recorded)
         if old is None or old.generation == new.generation or self.difference is not None:
             return None
@@ -116,6 +118,10 @@ class Verifier:
                 del self._awaited[new.step]
                 self.verified += [new.step] if self._shows_update(new.step) else []
         return None
+
+    def _follows_snapshot(self, step: int) -> bool:
+        """Whether a recovery from a retained snapshot would compare `step`, however long ago that snapshot was."""
+        return any(0 <= step - one <= COMPARED_STEPS for one in self.retained)
 
     def _is_recorded(self, step: int) -> bool:
         return len(self._record.get(step, ())) == self._ranks > 0

@@ -70,13 +70,14 @@ class Reporter:
         fingerprint = self._take(holds.step + 1, entries)
         self._in_order(lambda: self._send(replace(holds, fingerprint=fingerprint())))
 
-    def updated(self, step: int) -> None:
-        """Report a step that gets no snapshot, if it is among the first that a recovery would recompute."""
+    def updated(self, step: int, *, always: bool = False) -> None:
+        """Report a step that gets no snapshot, `always` or if it is among the first that a recovery would recompute."""
         self._updates += 1
-        if not self._enabled or self._updates > COMPARED_STEPS:
+        if not self._enabled or (self._updates > COMPARED_STEPS and not always):
             self._fingerprinter.skip()
             return
-        self._state.entries()
+        if not always:  # Otherwise the state has just been listed.
+            self._state.entries()
         fingerprint = self._take(step, ())
         self._in_order(lambda: self._session.send(fingerprint()))
 

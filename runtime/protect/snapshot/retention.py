@@ -88,30 +88,34 @@ class ScriptRetention:
             return
         last_good = snapshots.schedule.auto and step == self.suspect_step - 1  # The job may stop at the next one.
         due = snapshots.committed(step, must=must or last_good)
-        if not (due or snapshots.schedule.auto):
-            self.reporter.updated(step)
-            return
-        if self._keep.replicas_differ:
-            self._state.keep_separately()
-        live = snapshots.capture(step)
-        watch = self._state.watch()  # The copy thread reads its checksums, so the mark must follow their kernels.
-        self._watched = live = replace(live, changed=watch.changed, mark=self._device.mark())
-        if due:
+        live = self._capture(step) if due or snapshots.holds_steps else None
+        if live is not None and due:
             job = snapshots.describe(live)
             self.reporter.snapshotted(self._holds(step - 1), job.entries)
             with self._decisions:
                 snapshots.enqueue(job)  # The state is checked now, even if it never gets a buffer.
                 self._note_outcome(started=snapshots.submit(job, self._keep))
         if snapshots.schedule.auto:
-            snapshots.hold(live, self._keep, recorded=True)
-        if not due:  # The replies carry the interval and the due checkpoint, and free a buffer for a rescue.
-            self.reporter.updated(step)
-            self.reporter.holds(self._holds(step - 1))
+            snapshots.hold(step, live, self._keep, recorded=True)
+        if not due:
+            # The coordinator must notice replicas that differ before they save shares of their states.
+            self.reporter.updated(step, always=live is not None and len(live.peers) > 1)
+            if snapshots.schedule.auto:  # The replies carry the interval and the due checkpoint, and free a buffer.
+                self.reporter.holds(self._holds(step - 1))
+
+    def _capture(self, step: int) -> LiveState:
+        if self._keep.replicas_differ:
+            self._state.keep_separately()
+        live = self.snapshots.capture(step)
+        watch = self._state.watch()  # The copy thread reads its checksums, so the mark must follow their kernels.
+        self._watched = replace(live, changed=watch.changed, mark=self._device.mark())
+        return self._watched
 
     def flush(self) -> None:
         """Snapshot the last committed step if only its live state is held, because the script may now change that."""
         self.snapshots.just_in_time.save_own()
         self.wait_before_update()
+        self.snapshots.just_in_time.nothing_to_save()
 
     def on_fence(self) -> None:
         """Save the last committed step, if the generation that has ended is this rank's (any thread)."""
@@ -196,7 +200,7 @@ class ScriptRetention:
                     break
                 if self.snapshots.waiting is not None:  # it waits for parity or for the saver
                     self._decisions.wait(PAUSE_S)
-        self.wait_before_update()
+        self.flush()
 
     def wait_before_update(self) -> None:
         """Before the state changes, wait for its copy, or skip the snapshot if the copy does not start soon."""

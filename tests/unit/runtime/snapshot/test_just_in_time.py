@@ -15,7 +15,7 @@ from holdfast.proto.messages.rank import Form, Keep, Participant, Source
 from holdfast.runtime.device.backend import CpuDevice
 from holdfast.runtime.rank.config import Identity
 from holdfast.runtime.recovery.memory import Memory
-from holdfast.runtime.snapshot.writer import Snapshots
+from holdfast.runtime.snapshot.writer import HELD_BYTES, Snapshots
 from holdfast.runtime.state.owner import Entry, StateOwner
 
 from support.protected import JOB, TOKEN
@@ -35,6 +35,7 @@ class Replica(StateOwner):
     def __init__(self, host, rank, ranks, *, buffers):
         self.rank, self.ranks, self.buffers = rank, ranks, buffers
         self.weights = {name: nn.Parameter(torch.zeros(300)) for name in "abc"}
+        self.moment = torch.ones(300)
         self.running_mean, self.seen = torch.zeros(4), []
         identity = Identity(rank, rank, ranks, 0, JOB, TOKEN, "", host.manager_socket, "", "", snapshots=True)
         self.session = FakeSession(identity)
@@ -55,7 +56,7 @@ class Replica(StateOwner):
             live, keep = self.snapshots.capture(self.step), Keep(decided=self.step - 1, steps=frozenset({PERIODIC}))
             if self.step == PERIODIC:
                 self.snapshots.submit(self.snapshots.describe(live), keep)
-            self.snapshots.hold(live, keep, recorded=True)
+            self.snapshots.hold(self.step, live, keep, recorded=True)
 
     def replicas(self):
         return tuple(range(self.ranks))
@@ -65,6 +66,7 @@ class Replica(StateOwner):
 
     def entries(self):
         own = [Entry("norm.running_mean", "buffer", self.running_mean, early=True)] * self.buffers
+        own.append(Entry("a", "exp_avg", self.moment))
         return [*(Entry(name, "weight", weight.detach()) for name, weight in self.weights.items()), *own]
 
     def metadata(self):
@@ -123,7 +125,16 @@ def test_a_rank_that_died_one_commit_ahead_still_has_the_record_of_the_survivors
     assert held(survivor)[1] == [PERIODIC, LAST]
 
 
-DOUBTS = ["alive", "did not commit", "other weights", "NaN", "other generation", "update has begun", "check refuses"]
+DOUBTS = [
+    "alive",
+    "did not commit",
+    "other weights",
+    "other moments",
+    "NaN",
+    "other generation",
+    "update has begun",
+    "check refuses",
+]
 
 
 @pytest.mark.parametrize("doubt", DOUBTS)
@@ -134,6 +145,7 @@ def test_in_doubt_only_the_periodic_snapshot_remains(host, dead, doubt):
     if doubt == "other generation":
         lost.session.lease.joined(7, LAST - 1)
     damage = {
+        "other moments": lambda: lost.moment.add_(1),
         "other weights": lambda: lost.weights["b"].data.add_(1),
         "NaN": lambda: lost.running_mean.fill_(torch.nan),
     }
@@ -146,14 +158,25 @@ def test_in_doubt_only_the_periodic_snapshot_remains(host, dead, doubt):
     assert PERIODIC in held(survivor)[0]
 
 
-def test_replicas_that_differ_do_not_save_shares_of_different_states(host, dead):
-    one, other = trained(host, buffers=False, until=LAST - 1)
-    one.train(LAST)
-    other.train(LAST, lambda: other.weights["a"].data.add_(1))
-    one.snapshots.just_in_time.save_own()
-    other.snapshots.rescue(wait=True)
-    one.snapshots.wait_for_copy()
-    assert held(one) == {0: [PERIODIC], 1: [PERIODIC]}
+def test_weights_that_were_swapped_through_data_are_not_saved_and_no_stop_waits_for_them(host):
+    (rank,) = trained(host, 1)
+    rank.session.lease.renew(Phase.SCRIPT)
+    rank.weights["c"].data.mul_(0.5)
+    rank.session.lease.on_hold()
+    rank.snapshots.wait_for_copy()
+    assert held(rank) == {0: [PERIODIC]}
+    assert not Standing.of(rank.session.lease.page).owes
+
+
+def test_a_large_own_part_is_neither_held_nor_recorded(host, dead):
+    survivor, lost = trained(host, until=LAST - 1)
+    for replica in (survivor, lost):
+        replica.running_mean = torch.zeros(HELD_BYTES // 4)
+        replica.train(LAST)
+        assert not replica.snapshots.holds_steps
+    dead.add(1)
+    survivor.snapshots.rescue(wait=True)
+    assert held(survivor) == {0: [PERIODIC], 1: [PERIODIC]}
 
 
 def test_no_update_begins_and_no_restart_happens_during_a_rescue(host, dead):

@@ -293,3 +293,13 @@ def test_no_code_of_a_batch_runs_and_a_tensor_without_data_is_passed_over():
 
     x = torch.ones(2)
     assert fingerprint([], batch=Rows(x=x, y=torch.empty(2, device="meta"))) == fingerprint([], batch=[x])
+
+
+def test_the_steps_after_a_retained_snapshot_stay_comparable_however_many_follow():
+    script = Script(passive=True)
+    script.train(*range(1, 10))
+    script.keep(8)
+    script.train(*range(10, 100))
+    assert script.restart(8) == 8
+    script.train(9, 10, 11, 12)
+    assert [(one["outcome"], one["verified_steps"]) for one in script.events()] == [("verified", [9, 10, 11, 12])]
