@@ -19,7 +19,7 @@ from .recovery.host_wait import HostWait
 from .recovery.tracker import RecoveryTracker
 from .script.restart import ScriptRestart
 from .state.hosts import HostBook
-from .state.membership import Membership
+from .state.membership import Membership, State
 from .state.quorum import configurations
 
 
@@ -111,6 +111,10 @@ class Job:
         # The ranks may have connected before the agent, and formed a newer generation already.
         self.quorum.committed = self.quorum.committed or configurations(cluster)
         self.partitioner.recall(cluster.partitions)
+
+    def trains_on_one_host(self) -> bool:
+        """Whether the job has only ever had one host, and a generation is running."""
+        return len(self.book.all) == 1 and self.membership.state is State.RUNNING
 
     def is_alone(self, now_ns: int) -> bool:
         """Whether other hosts may have elected another leader, which would declare the hosts here lost after a lease.

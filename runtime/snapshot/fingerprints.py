@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import UserDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from itertools import islice
 from typing import Any, Final
 
@@ -60,7 +61,7 @@ class Fingerprinter:
         self._device = device
         self._batches: list[torch.Tensor] = []
         self._viewed: list[int] = []
-        self._views: Samples = {}
+        self._views: dict[str, list[list[torch.Tensor]]] = {}
 
     def note_batch(self, batch: Any) -> None:
         """Include `batch` in the next fingerprint, unless that has enough batches already."""
@@ -83,14 +84,16 @@ class Fingerprinter:
         """
         addresses = [entry.tensor.data_ptr() for entry in state]
         if self._viewed != addresses:
-            self._viewed, self._views = addresses, _views(state)
-        parts: Samples = defaultdict(list, {**self._views, BATCH: self._batches})
+            self._viewed = addresses
+            self._views = {part: _alike(views) for part, views in _views(state).items()}
+        parts: Samples = defaultdict(list, {BATCH: self._batches})
         self.skip()
         named = [(part, entry) for entry in others if (part := part_of(entry))]
         for part, entry in sorted(named, key=lambda one: one[1].name):
             tensor = entry.tensor
             parts[part].append(sample_by_index(tensor, SMALL_BYTES if tensor.nbytes <= SMALL_BYTES else MIN_SAMPLES))
-        gathered = {part: _gather(views) for part, views in parts.items() if views}
+        grouped = self._views | {part: _alike(views) for part, views in parts.items() if views}
+        gathered = {part: _gather(groups) for part, groups in grouped.items()}
         settings = [sorted(item for item in group.items() if isinstance(item[1], float)) for group in groups]
         known = {OPTIMIZER_SETTINGS: hash_of([repr(settings).encode()])}
         mark = self._device.mark()
@@ -111,13 +114,19 @@ def _views(state: Sequence[Entry]) -> Samples:
     return views
 
 
-def _gather(views: list[torch.Tensor]) -> list[torch.Tensor]:
-    """Copies of the views, with one kernel for each type and device."""
+def _alike(views: list[torch.Tensor]) -> list[list[torch.Tensor]]:
+    """The views, grouped by type and device."""
     alike: dict[tuple[torch.dtype, torch.device], list[torch.Tensor]] = defaultdict(list)
     for view in views:
         alike[view.dtype, view.device].append(view)
-    with torch.autocast(views[0].device.type, enabled=False):
-        return [torch.cat(group) for group in alike.values()]
+    return list(alike.values())
+
+
+def _gather(groups: list[list[torch.Tensor]]) -> list[torch.Tensor]:
+    """Copies of the views, with one kernel for each group."""
+    kind = groups[0][0].device.type
+    with torch.autocast(kind, enabled=False) if torch.is_autocast_enabled(kind) else nullcontext():
+        return [torch.cat(group) for group in groups]
 
 
 def _tensors(batch: Any) -> Iterator[torch.Tensor]:

@@ -105,7 +105,7 @@ def test_a_bad_device_stays_excluded_when_the_leaders_host_is_lost(blame: str) -
 
 
 def test_excluding_and_clearing_devices_keeps_the_invariants_under_any_other_failure() -> None:
-    seeds = SEEDS[: max(1, len(SEEDS) // 8)]
+    seeds = SEEDS[: max(1, len(SEEDS) // 4)]
     done = sum(simulate(seed, lambda one: replace(dwindling(one), blame="excluded")).done for seed in seeds)
     assert done > 0.7 * len(seeds)
 

@@ -41,6 +41,7 @@ from ...messages import (
     FIRST,
     FOLLOWER,
     LEASE_NS,
+    LONE_BEATS,
     SILENT_NS,
     AgentHello,
     AgentMessage,
@@ -149,6 +150,8 @@ class AgentProtocol:
         self.own_beat = Beat()
         """The heartbeat that this agent sends."""
         self.ping_timeout_ns = ping_timeout_ns(lease_ns)
+        self._sent_beat = Beat()
+        self._unsent_beats = 0
         self._world_size = world_size
         self._chance = chance
         self._warm = WarmRanks()
@@ -357,6 +360,11 @@ class AgentProtocol:
 
     def on_beat(self, now_ns: int) -> list[Deed]:
         """Called every BEAT_NS. Send a heartbeat, and leave a coordinator that has become silent."""
+        is_routine = self._welcomed and bool(self.cluster.members) and self.own_beat == self._sent_beat
+        self._unsent_beats = (self._unsent_beats + 1) % LONE_BEATS if is_routine and not self._several() else 0
+        if self._unsent_beats and not self.leaving:
+            return []
+        self._sent_beat = self.own_beat
         messages: list[Deed] = [self.own_beat, Leaving()] if self.leaving else [self.own_beat]
         if self._several() and (self._is_silent(now_ns) or self._knows_better()):
             return [*messages, HangUp()]

@@ -41,6 +41,7 @@ from ...messages import (
     BEAT_NS,
     FIRST,
     FOLLOWER,
+    LONE_BEATS,
     SILENT_NS,
     AgentHello,
     AgentMessage,
@@ -134,7 +135,7 @@ class CoordinatorProtocol:
         self._election = Election()
         self._probed: dict[int, float] = {}  # host -> time of the next probe; inf while one is running
         self._beat_ns = self._inform_ns = 0
-        self._ran_ns = 0  # time of the last event; a leader has one at least every BEAT_NS
+        self._ran_ns = 0  # time of the last event; a leader of several hosts has one at least every BEAT_NS
         self._topology = Topology(-1, {})
         self._unsent: Publish | None = None
         self._out: list[Output] = []
@@ -211,7 +212,8 @@ class CoordinatorProtocol:
         self._probed = {host: again_ns for host, again_ns in self._probed.items() if again_ns > now_ns}
         self._elect(now_ns)
         if self._beat_ns <= now_ns:
-            self._beat_ns = now_ns + BEAT_NS
+            is_lone = self.job is not None and self.job.trains_on_one_host()
+            self._beat_ns = now_ns + BEAT_NS * (LONE_BEATS if is_lone else 1)
             if self._inform_ns <= now_ns:
                 self._inform_ns = now_ns + len(self.agents) * INFORM_NS
                 self._inform()
@@ -238,6 +240,7 @@ class CoordinatorProtocol:
     def _on_hello(self, now_ns: int, stream: Any, hello: RankMessage | AgentMessage) -> None:
         caller: RankCaller | AgentCaller
         if isinstance(hello, AgentHello):
+            self._beat_ns = min(self._beat_ns, now_ns + BEAT_NS)
             host = replace(hello.host)  # a copy, because the job modifies it
             caller = AgentCaller(stream, now_ns + ELECT_NS, host, hello.ranks, hello.cluster, hello.promised)
             caller.missed_ns = now_ns - hello.outage_ns

@@ -70,16 +70,21 @@ class Reporter:
         fingerprint = self._take(holds.step + 1, entries)
         self._in_order(lambda: self._send(replace(holds, fingerprint=fingerprint())))
 
-    def updated(self, step: int, *, always: bool = False) -> None:
-        """Report a step that gets no snapshot, `always` or if it is among the first that a recovery would recompute."""
+    def updated(self, step: int, holds: Holds | None = None, *, always: bool = False) -> None:
+        """Report a step that gets no snapshot, with `holds` if there are any to report.
+
+        It gets a fingerprint `always`, or if it is among the first steps that a recovery would recompute.
+        """
         self._updates += 1
         if not self._enabled or (self._updates > COMPARED_STEPS and not always):
             self._fingerprinter.skip()
+            if holds is not None:
+                self.holds(holds)
             return
         if not always:  # Otherwise the state has just been listed.
             self._state.entries()
-        fingerprint = self._take(step, ())
-        self._in_order(lambda: self._session.send(fingerprint()))
+        taken = self._take(step, ())
+        self._in_order(lambda: self._session.send(taken() if holds is None else replace(holds, fingerprint=taken())))
 
     def _take(self, step: int, entries: Iterable[Entry]) -> Callable[[], Fingerprint]:
         state, generation = self._state, self._session.generation

@@ -98,10 +98,10 @@ class ScriptRetention:
         if snapshots.schedule.auto:
             snapshots.hold(step, live, self._keep, recorded=True)
         if not due:
+            # The replies to the holds carry the interval and the due checkpoint, and free a buffer for a rescue.
+            holds = self._holds(step - 1) if snapshots.schedule.auto else None
             # The coordinator must notice replicas that differ before they save shares of their states.
-            self.reporter.updated(step, always=live is not None and len(live.peers) > 1)
-            if snapshots.schedule.auto:  # The replies carry the interval and the due checkpoint, and free a buffer.
-                self.reporter.holds(self._holds(step - 1))
+            self.reporter.updated(step, holds, always=live is not None and len(live.peers) > 1)
 
     def _capture(self, step: int) -> LiveState:
         if self._keep.replicas_differ:
