@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -195,6 +196,15 @@ def test_an_agent_acknowledges_promises_and_cluster_states() -> None:
     term = Term(3)
     said = Agent().on_message(Promise(term), AgentWelcome(0, term=term), known("a", "b", term=3))
     assert said == [Promised(term), Acknowledged(term, 1)]
+
+
+@pytest.mark.parametrize(("hosts", "sent"), [("a", [0, 0, 1, 0, 0, 1]), ("ab", [1] * 6)])
+def test_only_a_lone_host_omits_heartbeats_and_never_one_with_news(hosts: str, sent: list[int]) -> None:
+    agent = Agent()
+    agent.on_message(AgentWelcome(0), replace(known(*hosts), members={0: 0}))
+    assert [len(agent.on_beat(agent.now_ns)) for _ in range(6)] == sent
+    agent.own_beat = Beat(device="gpu")
+    assert agent.on_beat(agent.now_ns) == [agent.own_beat]
 
 
 def test_an_agent_that_promised_a_term_ignores_an_older_coordinator() -> None:
