@@ -108,7 +108,9 @@ def test_layers_move_between_devices_when_a_rank_is_lost_for_good(uninterrupted,
     assert_same(ended.state(), uninterrupted("trainer"))
 
 
-@pytest.mark.parametrize(("transport", "zero"), [("nccl", "0"), ("nccl", "1"), ("sockets", "1")])
+@pytest.mark.parametrize(
+    ("transport", "zero"), [pytest.param("nccl", "0", marks=pytest.mark.long), ("nccl", "1"), ("sockets", "1")]
+)
 def test_no_tensor_crosses_host_memory_between_ranks(transport, zero, uninterrupted, tmp_path, sim):
     """Without snapshots a step copies only token ids and a few scalars, which are less than one activation."""
     options = ("--snapshots", "off", "--transport", transport, "--zero", zero)

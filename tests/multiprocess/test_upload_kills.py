@@ -93,6 +93,7 @@ def newest_intact(folder: Location) -> int:
     return max(there)
 
 
+@pytest.mark.long
 @pytest.mark.slow("waits for the server to restart")
 def test_killing_a_saver_or_the_server_never_leaves_a_checkpoint_that_only_looks_complete(
     seaweed: Seaweed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

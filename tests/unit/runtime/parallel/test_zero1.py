@@ -445,7 +445,8 @@ def test_a_rank_with_shards_cannot_be_restored_from_a_peer() -> None:
         state = make_state(OPTIMIZERS["adamw"], holders)
         rank: Any = SimpleNamespace(config=replace(config(), zero=holders - 1), state=state, plan=plan, rank=0)
         rank.replicates = lambda rank=rank: Engine.replicates(rank)
-        assert Engine.peers(rank) == peers
+        rank.replicas = lambda rank=rank: Engine.replicas(rank)
+        assert Engine.peers(rank) == Engine.replicas(rank) == peers
 
 
 def test_lost_optimizer_state_comes_from_the_snapshot_and_never_from_a_replica() -> None:
