@@ -21,8 +21,8 @@ from holdfast.benchmarks.harness.launch import HOLDFAST
 from holdfast.runtime.testing.report import find_checkout
 
 COMMANDS = (
-    "lost_time",
-    "overhead",
+    "lost_time --full-length --kills 1",
+    "overhead --seconds 160",
     "compare --only ddp --rounds 5",
     "startup --only trainer --rounds 3 --sides torchrun warm passive",
     "startup --only compiled --rounds 1 --sides torchrun warm passive",
