@@ -1,4 +1,4 @@
-"""Returns the tensors in a snapshot's metadata to the devices that they came from.
+"""Puts host tensors on devices: a step's inputs, and the tensors in a snapshot's metadata.
 
 Snapshots, checkpoints and peers deliver host tensors. The metadata therefore lists the path of each tensor that was on
 an accelerator, under "devices". One of the rank's own devices is stored by its position, because a restarted rank may
@@ -16,6 +16,17 @@ from holdfast.ckpt.memory.metadata import DEPTH_MAX
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 
 from .backend import uses_gpu, visible_devices
+
+
+def upload(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """Return a private copy of `tensor` on `device`, without waiting for the device.
+
+    The caller may overwrite `tensor` at once. Even a pinned one is therefore staged in a pinned buffer of its own.
+    """
+    if device.type == "cpu" or type(tensor) is not torch.Tensor or not tensor.is_cpu or tensor.layout != torch.strided:
+        return tensor.to(device, copy=True)
+    with torch.accelerator.device_index(device.index):  # Pinning creates a context on the current device.
+        return torch.empty_like(tensor, pin_memory=True).copy_(tensor).to(device, non_blocking=True)
 
 
 def with_devices(metadata: SnapshotMetadata, devices: Sequence[torch.device]) -> SnapshotMetadata:

@@ -17,6 +17,8 @@ _library = ctypes.CDLL(os.environ[LIBRARY])
 _library.sim_accessible.argtypes, _library.sim_accessible.restype = [ctypes.c_void_p], ctypes.c_void_p
 _library.sim_pin.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
 _library.sim_bytes_to_host.restype = _library.sim_bytes_from_host.restype = ctypes.c_long
+_library.sim_synchronizations.restype = _library.sim_bytes_waited_for.restype = ctypes.c_long
+_library.sim_memory_used.restype = ctypes.c_long
 _kernels, _numbers, _registrations = {}, itertools.count(), []
 
 
@@ -76,6 +78,42 @@ def bytes_from_host():
     return _library.sim_bytes_from_host()
 
 
+def host_synchronizations(this_thread=False):
+    """How often this process, or only this thread, has made a call that blocks until the device catches up."""
+    return _library.sim_synchronizations(this_thread)
+
+
+def bytes_waited_for():
+    """The bytes of other streams' copies behind which the current stream's copies have queued."""
+    return _library.sim_bytes_waited_for(torch.accelerator.current_stream().stream_id)
+
+
+@contextlib.contextmanager
+def copy_rate(bytes_per_s):
+    """Limit the rate of each copy queue."""
+    _library.sim_set_copy_rate(ctypes.c_long(bytes_per_s))
+    try:
+        yield
+    finally:
+        _library.sim_set_copy_rate(ctypes.c_long(0))
+
+
+def memory_used(device=None):
+    """The bytes that this process holds on a device. ledger.py reads those of all processes."""
+    return _library.sim_memory_used(_index(device))
+
+
+def reserve(nbytes, device=None):
+    """Take device memory outside torch's allocator, as NCCL does, until `release()` is called on the result.
+
+    This needs no real memory. Cached blocks are not freed to make room.
+    """
+    index, held = _index(device), {"bytes": nbytes}
+    if not _library.sim_charge(index, ctypes.c_long(nbytes)):
+        raise torch.OutOfMemoryError("the simulated GPU is out of memory")
+    return types.SimpleNamespace(release=lambda: _library.sim_charge(index, ctypes.c_long(-held.pop("bytes", 0))))
+
+
 def _index(device=None):
     index = device if device is None or isinstance(device, int) else torch.device(device).index
     return torch.accelerator.current_device_index() if index is None else index
@@ -103,6 +141,7 @@ def _device_module():
         current_stream=accelerator.current_stream,
         stream=lambda stream: contextlib.nullcontext() if stream is None else stream,
         synchronize=accelerator.synchronize,
+        empty_cache=accelerator.empty_cache,
         cudart=lambda: runtime,
         get_amp_supported_dtype=lambda: [torch.bfloat16, torch.float16],
         default_generators=generators,

@@ -71,7 +71,8 @@ struct Guard : c10::impl::DeviceGuardImplInterface {
       for (int id = 0; id < (int)streams.all.size(); id++)
         if (streams.all[id].device == (device < 0 ? current_device : device)) ends.push_back({id, streams.all[id].launched});
     }
-    for (auto end : ends) synchronize(end);
+    for (auto end : ends) wait_for(end);
+    synchronize({});
   }
   void recordDataPtrOnStream(const c10::DataPtr& data, const c10::Stream& stream) const override {
     record_stream(data.get(), stream.id());
@@ -82,12 +83,12 @@ struct Guard : c10::impl::DeviceGuardImplInterface {
     auto& event = *(Event*)*handle;
     if (flag == c10::EventFlag::BACKEND_DEFAULT) {
       event.time = std::make_shared<Clock::time_point>();
-      launch(stream.id(), [time = event.time] { *time = Clock::now(); });
+      launch(stream.id(), [time = event.time] { *time = Clock::now(); }, Kind::EVENT);
     }
     event.position = end_of(stream.id());
   }
   void block(void* event, const c10::Stream& stream) const override {
-    if (event) launch(stream.id(), [position = ((Event*)event)->position] { wait_for(position); });
+    if (event) launch_wait(stream.id(), ((Event*)event)->position);
   }
   bool queryEvent(void* event) const override {
     Lock lock(streams.mutex);

@@ -6,6 +6,7 @@
 #include <ATen/core/Tensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 
+#include "copy_queues.h"
 #include "device.h"
 
 namespace sim {
@@ -16,7 +17,6 @@ using Arguments = std::vector<IValue>;
 template <class T>
 using Maybe = std::optional<T>;
 
-inline std::atomic<long> bytes_to_host = 0, bytes_from_host = 0;
 const c10::DispatchKeySet KEYS(c10::DispatchKey::PrivateUse1), CPU_KEYS(c10::DispatchKey::CPU);
 
 inline bool on_device(const Tensor& tensor) { return tensor.defined() && tensor.device().type() == TYPE; }
@@ -69,22 +69,30 @@ inline Tensor copy(const Tensor& source, const Tensor& target, bool non_blocking
   bool blocks = false, two_devices = on_device(source) && on_device(target) && source.device() != target.device();
   if (!on_device(source) || !on_device(target)) {
     const Tensor& host = on_device(source) ? target : source;
-    (on_device(source) ? bytes_to_host : bytes_from_host) += host.nbytes();
     if (non_blocking && is_pinned(host.data_ptr())) record_stream(host.data_ptr(), stream);
     else if (non_blocking && on_device(target)) from = from.clone();
     else blocks = true;
   }
-  if (two_devices) launch(stream, [end = end_of(stream_of(target))] { wait_for(end); });
-  launch(stream, [from, to] { to.copy_(from); });
-  if (two_devices) launch(stream_of(target), [end = end_of(stream)] { wait_for(end); });
+  if (two_devices) launch_wait(stream, end_of(stream_of(target)));
+  auto run = [from, to] { to.copy_(from); };
+  if (!on_device(target)) launch_copy(stream, Kind::TO_HOST, target.nbytes(), run);
+  else if (!on_device(source)) launch_copy(stream, Kind::FROM_HOST, source.nbytes(), run);
+  else launch(stream, run);
+  if (two_devices) launch_wait(stream_of(target), end_of(stream));
   if (blocks) synchronize(end_of(stream));
   return target;
 }
 
 inline c10::Scalar item(const Tensor& tensor) {
+  launch_copy(stream_of(tensor), Kind::TO_HOST, tensor.itemsize(), [] {});
   synchronize(end_of(stream_of(tensor)));
-  bytes_to_host += tensor.itemsize();
   return kernel_view(tensor).item();
+}
+
+// torch permits `tensor.data = other` between the CPU and CUDA, and Module.to() keeps tied weights tied through it.
+inline bool can_set_data(const Tensor& tensor, const Tensor& other) {
+  auto dense = [](const Tensor& t) { return t.layout() == at::kStrided && (t.is_cpu() || on_device(t)); };
+  return tensor.key_set() == other.key_set() || (dense(tensor) && dense(other));
 }
 
 inline void record_tensor(Tensor& tensor, c10::Stream stream) { record_stream(tensor.storage().data(), stream.id()); }

@@ -22,6 +22,7 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, m) {
   m.impl("resize_", sim::resize);
   m.impl("_copy_from", sim::copy);
   m.impl("_local_scalar_dense", sim::item);
+  m.impl("_has_compatible_shallow_copy_type", can_set_data);
   m.impl("record_stream", record_tensor);
   m.impl("as_strided", at::native::as_strided_tensorimpl);
   m.impl("view", at::native::view);
@@ -36,6 +37,8 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, m) {
   for (auto name : {"native_layer_norm", "native_group_norm", "convolution", "convolution_backward"})
     m.impl(name, torch::CppFunction::makeFromBoxedFunction<&fallback>());
 }
+
+TORCH_LIBRARY_IMPL(aten, AutogradPrivateUse1, m) { m.impl("_has_compatible_shallow_copy_type", can_set_data); }
 
 TORCH_LIBRARY(simulated_gpu, m) {
   m.def("default_generator(int device) -> Generator?",
@@ -55,6 +58,24 @@ int sim_bad_fork() { return memory.bad_fork; }
 long sim_bytes_to_host() { return bytes_to_host; }
 long sim_bytes_from_host() { return bytes_from_host; }
 void* sim_accessible(void* pointer) { return accessible(pointer); }
+long sim_synchronizations(int this_thread) { return this_thread ? thread_synchronizations : synchronizations.load(); }
+void sim_set_copy_rate(long bytes_per_s) { copy_bytes_per_s = bytes_per_s; }
+
+long sim_bytes_waited_for(int stream) {
+  Lock lock(streams.mutex);
+  return streams.all[stream].bytes_waited_for;
+}
+
+long sim_memory_used(int device) {
+  Lock lock(streams.mutex);
+  return ledger.held[device];
+}
+
+int sim_charge(int device, long bytes) {
+  create_context(device);
+  Lock lock(streams.mutex);
+  return ledger.charge(device, bytes);
+}
 
 void sim_set_lag(long milliseconds) {
   Lock lock(streams.mutex);

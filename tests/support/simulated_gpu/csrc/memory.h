@@ -2,7 +2,8 @@
 //
 // Device memory is one memfd that is mapped twice. Tensors point into the mapping without access rights, so the host
 // gets a SIGSEGV if it touches them; kernels use the other mapping. New blocks hold NaN. Like CUDA's caching allocator,
-// a freed block goes to the next allocation on its stream at once, unless record_stream() holds it back.
+// a freed block goes to the next allocation on its stream at once, unless record_stream() holds it back. It counts as
+// used in the ledger until empty_cache().
 #pragma once
 
 #include <c10/core/CachingDeviceAllocator.h>
@@ -13,7 +14,7 @@
 #include <atomic>
 #include <map>
 
-#include "streams.h"
+#include "ledger.h"
 
 namespace sim {
 
@@ -27,6 +28,7 @@ struct Block {
   int stream;
   std::vector<int> recorded_streams;
   std::vector<Position> busy_until;
+  bool charged = true;
 };
 
 struct Memory {
@@ -51,9 +53,11 @@ inline void create_context(int device) {
     memory.tensor_view = (char*)mmap(nullptr, HEAP_BYTES, PROT_NONE, MAP_SHARED, file, 0);
     memory.kernel_view = (char*)mmap(nullptr, HEAP_BYTES, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
     close(file);
+    ledger.join();
     pthread_atfork([] { streams.mutex.lock(); }, [] { streams.mutex.unlock(); }, [] {
       streams.mutex.unlock();
       memory.bad_fork = true;
+      close(std::exchange(ledger.file, -1));
     });
   });
   memory.contexts |= 1 << device;
@@ -66,6 +70,21 @@ inline char* accessible(const void* pointer) {
   return on_device ? memory.kernel_view + (address - memory.tensor_view) : address;
 }
 
+// The caller holds the mutex.
+inline void empty_cache() {
+  for (auto& [key, pointer] : memory.free_blocks)
+    if (auto& block = memory.blocks[pointer]; block.stream != PINNED && std::exchange(block.charged, false))
+      ledger.charge(streams.all[block.stream].device, -block.bytes);
+}
+
+// The caller holds the mutex.
+inline void charge_block(size_t bytes, int stream) {
+  int device = streams.all[stream].device;
+  if (ledger.charge(device, bytes)) return;
+  empty_cache();
+  TORCH_CHECK_WITH(OutOfMemoryError, ledger.charge(device, bytes), "the simulated GPU is out of memory");
+}
+
 inline void* allocate_block(size_t bytes, int stream) {
   if (!bytes) return nullptr;
   bytes = (bytes + ALIGNMENT - 1) / ALIGNMENT * ALIGNMENT;
@@ -74,6 +93,8 @@ inline void* allocate_block(size_t bytes, int stream) {
     void* pointer = entry->second;
     auto& busy_until = memory.blocks[pointer].busy_until;
     if (std::all_of(busy_until.begin(), busy_until.end(), reached)) {
+      if (!memory.blocks[pointer].charged) charge_block(bytes, stream);
+      memory.blocks[pointer].charged = true;
       busy_until.clear();
       memory.free_blocks.erase(entry);
       return pointer;
@@ -85,6 +106,7 @@ inline void* allocate_block(size_t bytes, int stream) {
     memory.pinned[pointer] = bytes;
   } else {
     TORCH_CHECK_WITH(OutOfMemoryError, memory.used + bytes <= HEAP_BYTES, "the simulated GPU is out of memory");
+    charge_block(bytes, stream);
     pointer = memory.tensor_view + std::exchange(memory.used, memory.used + bytes);
   }
   memset(accessible(pointer), 0xff, bytes);
@@ -128,7 +150,10 @@ struct DeviceAllocator : c10::DeviceAllocator {
   }
   void recordStream(const c10::DataPtr& data, c10::Stream stream) override { record_stream(data.get(), stream.id()); }
   bool initialized() override { return true; }
-  void emptyCache(c10::MempoolId_t) override {}
+  void emptyCache(c10::MempoolId_t) override {
+    Lock lock(streams.mutex);
+    empty_cache();
+  }
   c10::CachingDeviceAllocator::DeviceStats getDeviceStats(c10::DeviceIndex) override { return {}; }
   void resetAccumulatedStats(c10::DeviceIndex) override {}
   void resetPeakStats(c10::DeviceIndex) override {}

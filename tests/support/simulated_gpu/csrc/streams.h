@@ -6,6 +6,7 @@
 #include <c10/core/impl/LocalDispatchKeySet.h>
 #include <c10/util/Exception.h>
 
+#include <atomic>
 #include <chrono>
 #include <condition_variable>
 #include <deque>
@@ -19,23 +20,30 @@ using Clock = std::chrono::steady_clock;
 using Lock = std::unique_lock<std::mutex>;
 constexpr int DEVICES_MAX = 8;
 
-struct Task {
-  std::function<void()> run;
-  Clock::time_point due;
-};
-
-struct Stream {
-  int device = 0;
-  std::deque<Task> tasks;
-  uint64_t launched = 0, finished = 0, awaited = 0;
-  bool has_thread = false;
-  std::condition_variable wake;
-};
-
 // The point in a stream after its first `count` tasks.
 struct Position {
   int stream = -1;
   uint64_t count = 0;
+};
+
+enum class Kind { KERNEL, EVENT, TO_HOST, FROM_HOST };
+
+struct Task {
+  std::function<void()> run;
+  Clock::time_point due;
+  uint64_t number;  // in the order of all launches
+  Kind kind;
+  long bytes;      // of a copy
+  Position after;  // that an event waits for
+};
+
+struct Stream {
+  int device = 0;
+  std::deque<Task> tasks;  // the first may be running
+  long bytes_waited_for = 0;
+  uint64_t launched = 0, finished = 0, awaited = 0;
+  bool has_thread = false;
+  std::condition_variable wake;
 };
 
 // Never destroyed, because stream threads outlive static destructors. Stream i < DEVICES_MAX is device i's default.
@@ -45,6 +53,7 @@ struct Streams {
   std::deque<Stream> all;
   std::string error;  // of the first task that failed; like a CUDA error, it is permanent
   long lag_ms = 20;
+  uint64_t launches = 0;
 
   Streams() {
     for (int device = 0; device < DEVICES_MAX; device++) all.emplace_back().device = device;
@@ -69,7 +78,6 @@ inline void run_stream(Stream* stream) {
       continue;
     }
     auto run = std::move(stream->tasks.front().run);
-    stream->tasks.pop_front();
     lock.unlock();
     std::string error;
     try {
@@ -79,16 +87,18 @@ inline void run_stream(Stream* stream) {
     }
     run = nullptr;
     lock.lock();
+    stream->tasks.pop_front();
     if (streams.error.empty()) streams.error = error;
     if (++stream->finished <= stream->awaited) streams.progress.notify_all();
   }
 }
 
-inline void launch(int id, std::function<void()> run) {
+inline void launch(int id, std::function<void()> run, Kind kind = Kind::KERNEL, long bytes = 0, Position after = {}) {
   Lock lock(streams.mutex);
   auto& stream = streams.all[id];
   if (!std::exchange(stream.has_thread, true)) std::thread(run_stream, &stream).detach();
-  stream.tasks.push_back({std::move(run), Clock::now() + std::chrono::milliseconds(streams.lag_ms)});
+  auto due = Clock::now() + std::chrono::milliseconds(streams.lag_ms);
+  stream.tasks.push_back({std::move(run), due, streams.launches++, kind, bytes, after});
   stream.launched++;
   if (stream.tasks.size() == 1) stream.wake.notify_one();
 }
@@ -112,8 +122,17 @@ inline void wait_for(Position position) {
   streams.progress.wait(lock, [&] { return reached(position); });
 }
 
+inline void launch_wait(int id, Position position) {
+  launch(id, [position] { wait_for(position); }, Kind::EVENT, 0, position);
+}
+
+inline std::atomic<long> synchronizations = 0;
+inline thread_local long thread_synchronizations = 0;
+
 // A wait of the host, which is where the error of an earlier task surfaces.
 inline void synchronize(Position position) {
+  synchronizations++;
+  thread_synchronizations++;
   wait_for(position);
   Lock lock(streams.mutex);
   if (!streams.error.empty()) throw c10::AcceleratorError({__func__, __FILE__, __LINE__}, 1, streams.error);
