@@ -1,49 +1,43 @@
 """The wire protocol for activations and their gradients between pipeline stages.
 
-    tag       (step parity, microbatch, hop, direction); messages with the same tag are matched in order
+    tag       (microbatch, hop, direction); messages with the same tag are matched in order
     header    shapes, memory layouts, dtypes and requires_grad; precedes every activation, because shapes may vary
-    room      the part that is received before the header is known: as large as this hop's largest earlier activation
-    rest      the elements that do not fit into the room; all of them in a generation's first run
+    flags     which outputs were used; gradients need no header, because both ends know the activation
 
-Both ends know the size of the room, because they have seen the same activations. A smaller tensor is padded to it,
-because a message must have exactly the size of its receive. Sizes are tracked per path, since two paths may send
-different tensors at the same hop, such as an embedding's output and a block's.
-
-Gradients need no header, because both ends know the activation. They are sent with flags for which outputs were used. A
-receive is posted into new memory one action ahead, so at most two buffers exist per direction.
+Headers, flags and a GPU job's host tensors use the sockets, so the host never reads the device. Over the sockets a
+transfer starts at once. Over torch.distributed, its tensors wait for launch(), which all ranks call in one order.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import torch
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.planning.plan import Path, Plan
+from holdfast.proto.planning.plan import Plan
 
 from .group import Group
 from .mailbox import Work
 from .tags import STEP
+from .torch_dist import DistributedPlane
 
 HEADER_TENSORS: Final = 8
 """Number of tensors that the fixed-size header describes. A second message describes any others."""
 DIMS_MAX: Final = 8
-_FIELDS: Final = 3 + 2 * DIMS_MAX
+_FIELDS: Final = 4 + 2 * DIMS_MAX
 _HEADER_SIZE: Final = 1 + HEADER_TENSORS * _FIELDS
 _DTYPES: Final = (
     *(torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.int64, torch.int32, torch.int16, torch.int8),
     *(torch.uint8, torch.bool, torch.complex64, torch.complex128),
 )
-_FORWARD, _BACKWARD, _HEADER, _REST = 0, 1, 2, 3
+_FORWARD, _BACKWARD = 0, 1
 Tensors = tuple[torch.Tensor, ...]
 Gradients = tuple[torch.Tensor | None, ...]
 """An entry is None if the corresponding output was not used."""
-Room = tuple[tuple[torch.dtype, int], ...]
 
 
 def order_in_memory(tensor: torch.Tensor) -> tuple[int, ...]:
@@ -77,192 +71,131 @@ def unpermute(straight: torch.Tensor, order: tuple[int, ...]) -> torch.Tensor:
     return straight.permute([order.index(dim) for dim in range(len(order))])
 
 
-@dataclass(frozen=True, slots=True)
-class Spec:
-    """The shape, dtype, requires_grad and memory layout of each tensor that is sent between stages."""
+class Spec(NamedTuple):
+    """What the receiver must know about a tensor."""
 
-    tensors: tuple[tuple[tuple[int, ...], torch.dtype, bool, tuple[int, ...]], ...]
-
-    @staticmethod
-    def of(tensors: Tensors) -> Spec:
-        """Describe `tensors`."""
-        return Spec(tuple((tuple(t.shape), t.dtype, t.requires_grad, order_in_memory(t)) for t in tensors))
-
-    def __str__(self) -> str:
-        return ", ".join(f"{str(dtype).removeprefix('torch.')}{list(shape)}" for shape, dtype, *_ in self.tensors)
-
-    @property
-    def room(self) -> Room:
-        """The dtype and number of elements of each tensor."""
-        return tuple((dtype, math.prod(shape)) for shape, dtype, *_ in self.tensors)
+    dtype: torch.dtype
+    requires_grad: bool
+    on_host: bool
+    shape: tuple[int, ...]
+    order: tuple[int, ...]
 
     @staticmethod
-    def unpack(message: torch.Tensor) -> Spec:
-        """Decode the output of packed()."""
-        count, *values = message.tolist()
-        rows = [values[i * _FIELDS : (i + 1) * _FIELDS] for i in range(count)]
-        dims = [[tuple(row[at : at + row[2]]) for at in (3, 3 + DIMS_MAX)] for row in rows]
-        pairs = zip(rows, dims, strict=True)
-        return Spec(tuple((shape, _DTYPES[row[0]], bool(row[1]), order) for row, (shape, order) in pairs))
+    def of(tensor: torch.Tensor) -> Spec:
+        """Describe a tensor."""
+        return Spec(tensor.dtype, tensor.requires_grad, tensor.is_cpu, tuple(tensor.shape), order_in_memory(tensor))
 
 
 @lru_cache(maxsize=256)
-def packed(spec: Spec) -> torch.Tensor:
-    """Encode a spec as a tensor. Do not modify the result: it is cached, because most microbatches repeat a shape."""
-    if any(len(shape) > DIMS_MAX for shape, *_ in spec.tensors):
-        raise ConfigError(f"a layer's outputs may have at most {DIMS_MAX} dimensions, got {spec}")
-    values = [len(spec.tensors)]
-    for shape, dtype, grad, order in spec.tensors:
+def _header(specs: tuple[Spec, ...]) -> torch.Tensor:
+    """Do not modify the result: it is cached, because most microbatches repeat a shape."""
+    values = [len(specs)]
+    for dtype, grad, on_host, shape, order in specs:
+        if len(shape) > DIMS_MAX:
+            raise ConfigError(f"a layer's outputs may have at most {DIMS_MAX} dimensions, got shape {list(shape)}")
         if dtype not in _DTYPES:
             raise ConfigError(f"a layer returns {dtype}, which cannot be sent to another rank")
         rest = [0] * (DIMS_MAX - len(shape))
-        values += [_DTYPES.index(dtype), int(grad), len(shape), *shape, *rest, *order, *rest]
+        values += [_DTYPES.index(dtype), int(grad), int(on_host), len(shape), *shape, *rest, *order, *rest]
     return torch.tensor(values + [0] * (_HEADER_SIZE - len(values)))
 
 
+def _specs(header: list[int]) -> list[Spec]:
+    rows = [header[1 + index * _FIELDS :][:_FIELDS] for index in range(header[0])]
+    return [
+        Spec(_DTYPES[dtype], bool(grad), bool(on_host), tuple(rest[:dims]), tuple(rest[DIMS_MAX:][:dims]))
+        for dtype, grad, on_host, dims, *rest in rows
+    ]
+
+
 @dataclass(slots=True)
-class Pending:
-    """Transfers in progress, and the tensors that they use."""
+class Transfer:
+    """One end of the transfer of an activation or its gradients."""
 
     works: list[Work]
-    tensors: Tensors
-
-
-@dataclass(slots=True)
-class Incoming:
-    """An activation that is being received: its header, and the part that fits into the room."""
-
-    src: int
-    step: int
-    microbatch: int
-    hop: int
-    header: Pending
-    body: Pending = field(default_factory=lambda: Pending([], ()))
+    flags: torch.Tensor | None = None
+    """For each tensor that is received: whether an activation needs a gradient, or whether a gradient exists."""
+    received: Tensors = ()
+    unlaunched: list[torch.Tensor] = field(default_factory=list)
 
 
 class Wire:
-    """Transfers of one generation."""
+    """Transfers of one generation. In every method, `hop` is the one that produces the tensors."""
 
     def __init__(self, group: Group, plan: Plan, device: torch.device) -> None:
         self._group = group
-        self._microbatches = plan.microbatches
         self._hops = max(len(path.hops) for path in plan.paths)
-        first: dict[Path, int] = {}
-        self._ways = [first.setdefault(path, microbatch) for microbatch, path in enumerate(plan.paths)]
-        """For each microbatch, the first microbatch with the same path, which serves as that path's id."""
         self._device = device
-        self._rooms: dict[tuple[int, int], Room] = {}
-        self._seen: dict[tuple[int, int], Room] = {}
+        self._ordered = group.tensors if isinstance(group.tensors, DistributedPlane) else None
 
-    def begin(self) -> None:
-        """Start a run, on all ranks. The rooms grow to the largest sizes seen in earlier runs."""
-        self._rooms = dict(self._seen)
-
-    def _tag(self, step: int, microbatch: int, hop: int, direction: int) -> int:
-        position = ((step & 1) * self._microbatches + microbatch) * self._hops + hop
-        return STEP[position * 4 + direction]
-
-    def _see(self, spec: Spec, microbatch: int, hop: int) -> None:
-        """Track the largest sizes, at both ends. Raises ConfigError if the number or dtypes of the tensors changed."""
-        way = (self._ways[microbatch], hop)
-        room = spec.room
-        known = self._seen.get(way, room)
-        if [dtype for dtype, _ in known] != [dtype for dtype, _ in room]:
-            raise ConfigError(
-                f"microbatch {microbatch} leaves hop {hop} as {spec}, but earlier microbatches had different dtypes or "
-                "a different number of tensors; only shapes may differ between microbatches"
-            )
-        self._seen[way] = tuple((dtype, max(size, old)) for (dtype, size), (_, old) in zip(room, known, strict=True))
-
-    def send_forward(self, tensors: Tensors, dst: int, step: int, microbatch: int, hop: int) -> Pending:
-        """Send the outputs of `hop` to the rank of the next hop."""
-        spec = Spec.of(tensors)
-        self._see(spec, microbatch, hop)
-        header = packed(spec)
+    def send_forward(self, tensors: Tensors, dst: int, microbatch: int, hop: int) -> Transfer:
+        """Send the outputs of a hop to the rank of the next one."""
+        specs, tag = tuple(map(Spec.of, tensors)), self._tag(microbatch, hop, _FORWARD)
+        header = _header(specs)
         parts = [part for part in (header[:_HEADER_SIZE], header[_HEADER_SIZE:]) if len(part)]
-        works: list[Work] = [self._group.isend(part, dst, self._tag(step, microbatch, hop, _HEADER)) for part in parts]
-        sizes = [size for _, size in self._rooms.get((self._ways[microbatch], hop), ())] or [0] * len(tensors)
-        payload = [header]
-        for tensor, size, (*_, order) in zip(tensors, sizes, spec.tensors, strict=True):
-            flat = tensor.detach().permute(order).contiguous().view(-1)
-            body, rest = flat[:size], flat[size:]
-            if len(body) < size:
-                body = torch.cat([body, body.new_zeros(size - len(body))])
-            for part, direction in ((body, _FORWARD), (rest, _REST)):
-                if len(part):
-                    works.append(self._group.tensors.isend(part, dst, self._tag(step, microbatch, hop, direction)))
-                    payload.append(part)
-        return Pending(works, tuple(payload))
+        transfer = Transfer([self._group.isend(part, dst, tag) for part in parts])
+        dense = [tensor.detach().permute(spec.order).contiguous() for tensor, spec in zip(tensors, specs, strict=True)]
+        return self._start(transfer, self._group.tensors.isend, dense, dst, tag)
 
-    def receive_forward(self, src: int, step: int, microbatch: int, hop: int) -> Incoming:
-        """Post the receive of the outputs of `hop` on `src`."""
-        header = torch.empty(_HEADER_SIZE, dtype=torch.int64)
-        posted = self._group.irecv(header, src, self._tag(step, microbatch, hop, _HEADER))
-        incoming = Incoming(src, step, microbatch, hop, Pending([posted], (header,)))
-        room = self._rooms.get((self._ways[microbatch], hop), ())
-        incoming.body = self._receive([(size, dtype) for dtype, size in room], incoming, _FORWARD)
-        return incoming
+    def receive_forward(self, src: int, microbatch: int, hop: int) -> Transfer:
+        """Wait for the header of an activation, and start to receive its tensors."""
+        tag = self._tag(microbatch, hop, _FORWARD)
+        header = self._read(_HEADER_SIZE, src, tag)
+        if header[0] > HEADER_TENSORS:
+            header += self._read((header[0] - HEADER_TENSORS) * _FIELDS, src, tag)
+        specs = _specs(header)
+        return self._receive(Transfer([], torch.tensor([spec.requires_grad for spec in specs])), specs, src, tag)
 
-    def wait_forward(self, incoming: Incoming) -> tuple[Tensors, list[bool]]:
-        """Wait for an activation. Returns its tensors, and for each whether the sender needs its gradient."""
-        (header,) = self.wait(incoming.header)
-        if (more := int(header[0]) - HEADER_TENSORS) > 0:
-            rest, tag = (
-                header.new_empty(more * _FIELDS),
-                self._tag(incoming.step, incoming.microbatch, incoming.hop, _HEADER),
-            )
-            self._group.wait(self._group.irecv(rest, incoming.src, tag))
-            header = torch.cat([header, rest])
-        spec = Spec.unpack(header)
-        self._see(spec, incoming.microbatch, incoming.hop)
-        bodies = incoming.body.tensors or tuple(torch.empty(0, dtype=t, device=self._device) for t, _ in spec.room)
-        beyond = [(max(0, size - len(body)), dtype) for (dtype, size), body in zip(spec.room, bodies, strict=True)]
-        rests = self.wait(self._receive(beyond, incoming, _REST))
-        self.wait(incoming.body)
-        found = []
-        for body, rest, (shape, _, _, order) in zip(bodies, rests, spec.tensors, strict=True):
-            flat = body[: math.prod(shape)] if not len(rest) else torch.cat([body, rest]) if len(body) else rest
-            found.append(unpermute(flat.view([shape[dim] for dim in order]), order))
-        return tuple(found), [grad for _, _, grad, _ in spec.tensors]
-
-    def _receive(self, sizes: Sequence[tuple[int, torch.dtype]], incoming: Incoming, direction: int) -> Pending:
-        buffers = tuple(torch.empty(size, dtype=dtype, device=self._device) for size, dtype in sizes)
-        tag = self._tag(incoming.step, incoming.microbatch, incoming.hop, direction)
-        return Pending(
-            [self._group.tensors.irecv(buffer, incoming.src, tag) for buffer in buffers if len(buffer)], buffers
-        )
-
-    def send_backward(
-        self, gradients: Gradients, like: Tensors, dst: int, step: int, microbatch: int, hop: int
-    ) -> Pending:
-        """Send the gradients of `like`, the inputs of `hop`, to the rank of the previous hop."""
+    def send_backward(self, gradients: Gradients, like: Tensors, dst: int, microbatch: int, hop: int) -> Transfer:
+        """Send the gradients of `like`, the inputs of a hop, to the rank of the previous one."""
+        flags, tag = torch.tensor([g is not None for g in gradients]), self._tag(microbatch, hop, _BACKWARD)
         filled = [torch.zeros_like(t) if g is None else g for g, t in zip(gradients, like, strict=True)]
-        payload = tuple(g.permute(order_in_memory(t)).contiguous() for g, t in zip(filled, like, strict=True))
-        tag = self._tag(step, microbatch, hop, _BACKWARD)
-        works = [self._group.tensors.isend(tensor.view(-1), dst, tag) for tensor in payload]
-        if payload:
-            works.append(self._group.isend(torch.tensor([g is not None for g in gradients]), dst, tag))
-        return Pending(works, payload)
+        dense = [g.permute(order_in_memory(t)).contiguous() for g, t in zip(filled, like, strict=True)]
+        transfer = Transfer([self._group.isend(flags, dst, tag)] if like else [])
+        return self._start(transfer, self._group.tensors.isend, dense, dst, tag)
 
-    def receive_backward(self, like: Tensors, src: int, step: int, microbatch: int, hop: int) -> Pending:
-        """Post the receive for the gradients of this rank's outputs `like`, from the rank of `hop`."""
-        orders = [order_in_memory(t) for t in like]
-        fresh = [torch.empty_like(t.permute(order)) for t, order in zip(like, orders, strict=True)]
-        used = [torch.empty(len(like), dtype=torch.bool)] if like else []
-        tag = self._tag(step, microbatch, hop, _BACKWARD)
-        works = [self._group.tensors.irecv(tensor.view(-1), src, tag) for tensor in fresh]
-        works += [self._group.irecv(flags, src, tag) for flags in used]
-        return Pending(works, (*map(unpermute, fresh, orders), *used))
+    def receive_backward(self, like: Tensors, src: int, microbatch: int, hop: int) -> Transfer:
+        """Start to receive the gradients of this rank's outputs `like`."""
+        flags, tag = torch.empty(len(like), dtype=torch.bool), self._tag(microbatch, hop, _BACKWARD)
+        transfer = Transfer([self._group.irecv(flags, src, tag)] if like else [], flags)
+        return self._receive(transfer, [*map(Spec.of, like)], src, tag)
 
-    def wait_backward(self, pending: Pending) -> Gradients:
-        """Wait for gradients."""
-        found = self.wait(pending)
-        if not found:
-            return found
-        return tuple(g if used else None for g, used in zip(found[:-1], found[-1].tolist(), strict=True))
+    def launch(self, peer: int, outgoing: Transfer | None, incoming: Transfer | None) -> None:
+        """Move the tensors of up to two opposite transfers over torch.distributed, in one operation."""
+        assert self._ordered is not None
+        outgoing, incoming = outgoing or Transfer([]), incoming or Transfer([])
+        incoming.works.append(self._ordered.exchange(peer, outgoing.unlaunched, incoming.unlaunched))
+        outgoing.unlaunched, incoming.unlaunched = [], []
 
-    def wait(self, pending: Pending) -> Tensors:
-        """Wait for all transfers of `pending`, and return its tensors."""
-        for work in pending.works:
+    def wait(self, transfer: Transfer) -> list[tuple[torch.Tensor, bool]]:
+        """Wait for a transfer. Returns each received tensor with its flag."""
+        assert not transfer.unlaunched
+        for work in transfer.works:
             self._group.wait(work)
-        return pending.tensors
+        return [] if transfer.flags is None else [*zip(transfer.received, transfer.flags.tolist(), strict=True)]
+
+    def _tag(self, microbatch: int, hop: int, direction: int) -> int:
+        return STEP[(microbatch * self._hops + hop) * 2 + direction]
+
+    def _read(self, count: int, src: int, tag: int) -> list[int]:
+        values = torch.empty(count, dtype=torch.int64)
+        self._group.wait(self._group.irecv(values, src, tag))
+        return values.tolist()
+
+    def _receive(self, transfer: Transfer, specs: list[Spec], src: int, tag: int) -> Transfer:
+        dense = [
+            torch.empty([shape[dim] for dim in order], dtype=dtype, device="cpu" if on_host else self._device)
+            for dtype, _, on_host, shape, order in specs
+        ]
+        transfer.received = tuple(unpermute(tensor, spec.order) for tensor, spec in zip(dense, specs, strict=True))
+        return self._start(transfer, self._group.tensors.irecv, dense, src, tag)
+
+    def _start(
+        self, transfer: Transfer, start: Callable[..., Work], dense: list[torch.Tensor], peer: int, tag: int
+    ) -> Transfer:
+        for flat in (tensor.view(-1) for tensor in dense if tensor.numel()):
+            if self._ordered is not None and flat.device.type == self._device.type:
+                transfer.unlaunched.append(flat.to(self._device))
+            else:
+                transfer.works.append(start(flat, peer, tag))
+        return transfer

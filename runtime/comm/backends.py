@@ -25,8 +25,8 @@ from .mailbox import WAIT_S
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-ABORT_S: Final = 10.0
-"""An abort that takes longer means that the device is stuck. The process then exits, and the agent replaces it."""
+ABORT_S: Final = 30.0
+"""An abort waits for the queued kernels. If it takes longer, the device is stuck, and the process exits."""
 SOCKETS: Final = "sockets"
 TIMEOUT: Final = timedelta(seconds=2 * WAIT_S)
 """Longer than Holdfast's own limit: the coordinator detects failures, and a backend never has to."""
@@ -70,6 +70,10 @@ class Backends(Protocol):
     def abort(self, backend: Any) -> None:
         """End the operations in progress and free the backend's resources, even without its peers. See abort_all()."""
 
+    def error_of(self, backend: Any) -> str:
+        """The error that has occurred in the background, or an empty string. Only NCCL needs to be asked."""
+        return ""
+
 
 def abort_all(abort: Callable[[T], None], communicators: Iterable[T]) -> None:
     """Abort all at once, because each abort can wait for another communicator's kernel.
@@ -88,11 +92,14 @@ def abort_all(abort: Callable[[T], None], communicators: Iterable[T]) -> None:
 
 def backends_of(name: str, address: str) -> Backends:
     """The backend of this name. `address` is the one at which other hosts reach this one."""
-    return NcclBackends() if name == "nccl" else GlooBackends(address) if name == "gloo" else PluginBackends(name)
+    plugin = dist.Backend._plugins.get(name.upper())
+    if name == "nccl" or (plugin is not None and plugin.creator_fn is getattr(dist, "ProcessGroupNCCL", None)):
+        return NcclBackends()
+    return GlooBackends(address) if name == "gloo" else PluginBackends(name)
 
 
-class NcclBackends:
-    """NCCL. This class has never run on hardware."""
+class NcclBackends(Backends):
+    """NCCL, through torch's first backend for it or, from 2.16 on, its second. It has never run on hardware."""
 
     name = "nccl"
 
@@ -101,11 +108,13 @@ class NcclBackends:
         # torchrun's default makes torch's watchdog abort a failed communicator, and end the process only later. In
         # between, an operation would appear to have completed. torch reads this when a backend is created.
         os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
+        # Otherwise the first use of each algorithm connects in the middle of a step, where a dead peer blocks it.
+        os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
 
     def create(self, store: Store, rank: int, size: int) -> Any:
         """See Backends."""
         options = dist.ProcessGroupNCCL.Options()
-        options.config.blocking = 0  # a blocking communicator cannot be aborted while it connects
+        options.config.blocking = 0  # NCCL requires this of a communicator that another thread may abort
         options.is_high_priority_stream = True  # from another pool than the streams that wait for these
         options._timeout = TIMEOUT
         return dist.ProcessGroupNCCL(store, rank, size, options)
@@ -114,8 +123,13 @@ class NcclBackends:
         """See Backends."""
         backend.abort()
 
+    def error_of(self, backend: Any) -> str:
+        """See Backends."""
+        state = backend.get_error().name
+        return "" if state == "SUCCESS" else f"NCCL reports {state}"
 
-class GlooBackends:
+
+class GlooBackends(Backends):
     """gloo, for tensors in host memory."""
 
     name = "gloo"
@@ -143,7 +157,7 @@ def abort_gloo(backend: Any) -> None:
             backend.recv([torch.empty(1)], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
 
 
-class PluginBackends:
+class PluginBackends(Backends):
     """A backend that an accelerator's package has registered with `torch.distributed.Backend.register_backend`."""
 
     def __init__(self, name: str) -> None:

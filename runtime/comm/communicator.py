@@ -4,15 +4,15 @@ Each communicator is a backend (NCCL, gloo, or a registered one) created directl
 process group is not involved. When a generation ends, the communicators with an operation in progress are aborted and
 the idle ones are kept: creating an NCCL communicator takes seconds.
 
-Invariant: an operation that was aborted never counts as complete. An aborted NCCL kernel returns without an error and
-leaves garbage in its output.
+Invariant: a communicator is not aborted while it connects, because that abort would wait for the connection. Its thread
+is abandoned instead, and aborts it if it ever returns.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from collections.abc import Callable
+from concurrent.futures import Future, wait
 from typing import Any, Final
 
 import torch
@@ -22,117 +22,116 @@ from torch.distributed import Store
 from holdfast.proto.errors import ConfigError, PeerLost
 
 from ..background import in_background
-from ..device.streams import Mark, SideStream, adopt
+from ..device.streams import Mark, adopt, mark
 from .backends import Backends, abort_all
+from .data_plane import Route
 from .mailbox import Mailbox
 
 FAILURES_MAX: Final = 5
-"""A backend that fails in this many generations, with no complete operation in between, is misconfigured."""
+"""A backend that fails in this many generations, with no confirmed operation in between, is misconfigured."""
+LAUNCH_S: Final = 1.0
+"""An abort waits this long for a launch to return. One that takes longer is blocked, and only the abort ends it."""
 Operation = Callable[[Any], dist.Work]
 """Launches one operation on a backend."""
 
 
-@dataclass(frozen=True, slots=True)
-class Route:
-    """The ranks of a communicator: (sender, receiver) for a link, or all of them in ascending order for collectives."""
-
-    ranks: tuple[int, ...]
-    is_link: bool
-
-
 class Communicator:
-    """One backend and the stream on which its operations are launched. One thread at a time runs operations."""
+    """One backend. One thread at a time launches operations."""
 
-    def __init__(self, backend: Any, store: Store, stream: SideStream, generation: int) -> None:
-        self.backend, self.stream = backend, stream
+    def __init__(self, backend: Any, route: Route, store: Store, device: torch.device, generation: int) -> None:
+        self.backend, self.route = backend, route
+        self.launching = threading.Lock()
         self._store = store  # the backend does not keep the Python object alive
-        self._generation, self._completed = generation, 0
-        self._lock = threading.Lock()
-        self._busy = self._aborted = False
+        self._device, self._generation, self._launched = device, generation, 0
+        self._in_call = True  # its first operation is launched before this object exists
+        self._last: Mark = None
 
     @property
     def history(self) -> str:
         """Equal on all ranks only if they have the same communicator and no operation is left over in it."""
-        return f"{self._generation}:{self._completed}"
+        return f"{self._generation}:{self._launched}"
 
-    def run(self, operation: Operation, ready: Mark, mailbox: Mailbox) -> None:
-        """Launch an operation once `ready` is reached, and wait until it has completed on the device.
+    def run(self, operation: Operation, mailbox: Mailbox) -> None:
+        """Launch an operation, and make the current stream wait for it. On a CPU, the caller waits.
 
         Raises:
             Fenced, PeerLost: The mailbox's generation has ended.
             RuntimeError: The backend failed.
         """
-        with self._lock:
+        with self.launching:
             mailbox.check()
-            self._busy = True
-        with self.stream.after(ready):
-            operation(self.backend).wait()
-        with self._lock:
-            if self._aborted:
-                raise PeerLost("the operation was aborted", generation=mailbox.generation)
-            self._busy = False
-            self._completed += 1
+            self._in_call = True
+            work = operation(self.backend)
+        work.wait()
+        self._last = mark(self._device)
+        self._launched += 1
+        self._in_call = False
 
-    def condemn(self, *, only_if_busy: bool = False) -> bool:
-        """Let no operation complete from now on, which must precede an abort. Returns whether that is now so."""
-        with self._lock:
-            self._aborted |= self._busy or not only_if_busy
-            return self._aborted
+    @property
+    def is_busy(self) -> bool:
+        """Whether an operation is unfinished or has failed."""
+        if (calling := self.launching.locked() or self._in_call) or self._last is None:
+            return calling
+        try:
+            with torch.accelerator.device_index(self._device.index):  # or this thread creates a context on GPU 0
+                return not self._last.query()
+        except RuntimeError:  # The device has failed, which the training thread reports.
+            return True
 
 
 class Communicators:
-    """The communicators of one rank. Any thread may call."""
+    """The communicators of one rank, and the stream that orders their operations. Any thread may call."""
 
     def __init__(self, backends: Backends, device: torch.device) -> None:
         self.device = device
+        self.stream = None if device.type == "cpu" else torch.Stream(device)
         self.created = 0
         """How many communicators this rank has created."""
         self._backends = backends
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._kept: dict[Route, Communicator] = {}
+        self._aborts: list[Future[None]] = []
         self._failures: dict[int, str] = {}  # by generation
 
     def connect(self, route: Route, rank: int, store: Store, mailbox: Mailbox) -> Communicator:
         """The communicator of a route: the kept one if all of its ranks agree, or else a new one.
 
-        All ranks of the route call this, each from a thread that then runs the communicator's operations.
+        All ranks of the route call this, each from a thread of its own: it may never return if one of them dies.
         """
-        with self._lock:
-            kept = self._kept.get(route)
-        history = kept.history if kept is not None else ""
+        adopt(self.stream)
+        self.wait_for_aborts()
+        kept = self._kept.get(route)
+        history = kept.history if kept is not None and not self.error_of(kept) else ""
         store.set(f"history/{rank}", history)
-        if {store.get(f"history/{other}").decode() for other in route.ranks} == {history} and kept is not None:
-            adopt(kept.stream.stream)
+        if {store.get(f"history/{other}").decode() for other in route} == {history} and history and kept is not None:
             return kept
-        self._discard(lambda other, communicator: communicator is kept)
-        # torch has only 32 CUDA streams of each priority. Two routes on one stream could block each other.
-        stream = kept.stream if kept is not None else SideStream(self.device)
-        adopt(stream.stream)
-        backend = self._backends.create(store, route.ranks.index(rank), len(route.ranks))
-        communicator = Communicator(backend, store, stream, mailbox.generation)
+        self.discard(lambda communicator: communicator is kept and not mailbox.over)
+        self.wait_for_aborts()
+        backend = self._backends.create(store, route.index(rank), len(route))
+        # NCCL connects two ranks at their first transfer, which blocks the host.
+        sent, received = (torch.empty(len(route), dtype=torch.uint8, device=self.device) for _ in range(2))
+        first = backend.alltoall_base(received, sent, [1] * len(route), [1] * len(route))
+        communicator = Communicator(backend, route, store, self.device, mailbox.generation)
         with self._lock:
-            if not mailbox.over:  # otherwise the next generation may have a communicator for this route already
-                self._kept[route] = communicator
-                self.created += 1
-                return communicator
-        self._abort([communicator])
-        raise PeerLost("the generation ended while a communicator was created", generation=mailbox.generation)
+            if mailbox.over:  # the next generation may have a communicator for this route already
+                self._abort([communicator])
+                raise PeerLost("the generation ended while a communicator was created", generation=mailbox.generation)
+            self._kept[route] = communicator
+            self.created += 1
+        communicator.run(lambda backend: first, mailbox)
+        return communicator
 
-    def abort_busy(self) -> None:
-        """Abort the operations of a generation whose mailbox has failed. Does not wait."""
-        self._discard(lambda route, communicator: communicator.condemn(only_if_busy=True))
-
-    def keep_only(self, ranks: Collection[int]) -> None:
-        """Destroy the communicators that have any other rank."""
-        self._discard(lambda route, communicator: not set(route.ranks) <= set(ranks))
+    def error_of(self, communicator: Communicator) -> str:
+        """The error that has occurred in the background, or an empty string."""
+        return self._backends.error_of(communicator.backend)
 
     def succeeded(self) -> None:
-        """An operation has completed."""
+        """Operations were confirmed."""
         self._failures.clear()
 
-    def failed(self, generation: int, error: Exception) -> None:
-        """The backend has raised an error in a generation that had not ended."""
-        self._failures[generation] = str(error).strip().partition("\n")[0]
+    def failed(self, generation: int, error: str) -> None:
+        """The backend has reported an error in a generation that had not ended."""
+        self._failures[generation] = error.strip().partition("\n")[0]
 
     def check_usable(self) -> None:
         """Raise ConfigError if the backend keeps failing, because further recoveries would not help."""
@@ -142,18 +141,22 @@ class Communicators:
                 "pass --transport sockets"
             )
 
-    def _discard(self, chosen: Callable[[Route, Communicator], bool]) -> None:
+    def discard(self, chosen: Callable[[Communicator], bool] = lambda communicator: True) -> None:
+        """Start to abort and destroy the chosen communicators. A generation that uses one must have ended."""
         with self._lock:
-            routes = [route for route, communicator in self._kept.items() if chosen(route, communicator)]
-            discarded = [self._kept.pop(route) for route in routes]
-        if discarded:
-            self._abort(discarded)
+            if discarded := [self._kept.pop(one.route) for one in [*self._kept.values()] if chosen(one)]:
+                self._abort(discarded)
+
+    def wait_for_aborts(self) -> None:
+        """Call it before the next launch: an abort waits for all kernels, even for one that waits for another rank."""
+        wait(self._aborts)  # abort_all() has a deadline
 
     def _abort(self, communicators: list[Communicator]) -> None:
         def abort(communicator: Communicator) -> None:
-            adopt(communicator.stream.stream)
+            adopt(self.stream)
+            if communicator.launching.acquire(timeout=LAUNCH_S):
+                communicator.launching.release()
             self._backends.abort(communicator.backend)
 
-        for communicator in communicators:
-            communicator.condemn()
-        in_background(lambda: abort_all(abort, communicators), "holdfast-abort")
+        started = in_background(lambda: abort_all(abort, communicators), "holdfast-abort")
+        self._aborts = [*(one for one in self._aborts if not one.done()), started]

@@ -1,14 +1,14 @@
 """The interface over which ranks exchange tensors, and its implementation on Holdfast's sockets.
 
-ControlSockets messages always use the sockets (`Group.isend`). Activations, gradients and weights use
-`Group.tensors`, which
-is either `SocketPlane` or the torch.distributed implementation in torch_dist.py. A data plane only moves bytes, so the
+Control messages use the sockets (`Group.isend`). A step's activations, gradients and weights use `Group.tensors`,
+which is either `SocketPlane` or the torch.distributed implementation in torch_dist.py. Transfers that have no place in
+the ranks' common order, such as those of other threads, use a `SocketPlane`. A data plane only moves bytes, so the
 results of training do not depend on it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Protocol
 
 import torch
@@ -17,6 +17,14 @@ from ..device.backend import pinned_like
 from .mailbox import Compound, Message, Work
 from .shares import ShareTransport, SocketShares
 from .tags import ALL_GATHER
+
+Route = tuple[int, ...]
+"""The ranks that take part in an operation, in ascending order."""
+
+
+def route_of(*ranks: int) -> Route:
+    """The route between these ranks."""
+    return tuple(sorted({*ranks}))
 
 
 class ControlSockets(Protocol):
@@ -37,13 +45,27 @@ class ControlSockets(Protocol):
 class DataPlane(Protocol):
     """Moves contiguous tensors between the ranks of one generation. `Group.wait` completes each operation.
 
-    Messages between two ranks are matched by their tag, in order, and a send does not wait for its receive to be
-    posted. Collectives come from one thread at a time, in the same order on all of their ranks. Starting an operation
-    raises Fenced or PeerLost if the generation has ended.
+    Collectives come from one thread at a time, in the same order on all of their ranks. Every method raises Fenced or
+    PeerLost if the generation has ended.
     """
 
     device: torch.device
     """Where a tensor can be sent from and received without a copy."""
+    ordered: bool
+    """Whether only the training thread may call, in one order on all ranks, because each operation blocks the next.
+    Otherwise messages are matched by their tag, and a send does not wait for its receive to be posted."""
+
+    def connect(self, routes: Collection[Route]) -> None:
+        """Prepare for a step on these routes, and free those of earlier plans. Collective."""
+
+    def disconnect(self, peer: int) -> None:
+        """Confirm a one-time transfer with `peer`, which does the same, and free its route."""
+
+    def confirm(self, peers: Collection[int] = ()) -> None:
+        """Wait until this rank's operations have completed without an abort, and `peers` report the same.
+
+        Received data is valid once all ranks that it depends on have confirmed. A collective of the Group shows that.
+        """
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Work:
         """Start sending a tensor."""
@@ -61,8 +83,19 @@ class DataPlane(Protocol):
 class SocketPlane:
     """A DataPlane over the sockets. Device tensors are staged in page-locked host memory."""
 
+    ordered = False
+
     def __init__(self, control: ControlSockets) -> None:
         self._control, self.device = control, torch.device("cpu")
+
+    def connect(self, routes: Collection[Route]) -> None:
+        """Nothing to do, because a socket connects at its first message."""
+
+    def disconnect(self, peer: int) -> None:
+        """Nothing to do, because an idle socket costs little."""
+
+    def confirm(self, peers: Collection[int] = ()) -> None:
+        """Nothing to do, because a message that has arrived is valid."""
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Work:
         """See DataPlane."""

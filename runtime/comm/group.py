@@ -4,7 +4,7 @@
     tensors                   the data plane (data_plane.py), for activations, gradients and weights on any device
     isend, irecv              tagged, asynchronous control messages in host memory, over the sockets
     wait(work)                complete an operation of either kind
-    allgather, reduce         collectives for control data in host memory
+    allgather, reduce         collectives for control data in host memory; they also confirm all ranks' transfers
     abort(fenced)             called by the session's thread; wakes all waiting threads immediately
     close()                   discard everything except the connections (endpoint.py) and idle communicators
 
@@ -57,9 +57,8 @@ class Group:
         self._mailbox = Mailbox(generation)
         self._before = set(links)
         self._talked: set[int] = set()
-        self._sockets = SocketPlane(self)
         self._distributed = DistributedPlane(self, self._mailbox, communicators) if communicators else None
-        self.tensors: DataPlane = self._distributed or self._sockets
+        self.tensors: DataPlane = self._distributed or SocketPlane(self)
         endpoint.begin(self._mailbox, links, ask)
 
     @property
@@ -82,10 +81,6 @@ class Group:
     def deliver(self, generation: int, addresses: Mapping[int, bytes]) -> None:
         """Record addresses of other ranks that were requested in `generation`."""
         self._endpoint.learn(generation, addresses)
-
-    def plane_for(self, device_type: str) -> DataPlane:
-        """The plane for a tensor that may be in host memory even in a GPU job, where it then uses the sockets."""
-        return self._sockets if device_type == "cpu" and self.tensors.device.type != "cpu" else self.tensors
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Message:
         """Start sending a contiguous tensor in host memory over the sockets. Raises Fenced or PeerLost."""
@@ -110,6 +105,7 @@ class Group:
 
     def allgather(self, vector: torch.Tensor) -> list[torch.Tensor]:
         """Return every rank's `vector`, in the order of `ranks`. All ranks must pass the same shape and dtype."""
+        self.tensors.confirm()
         size, place = len(self.ranks), self.ranks.index(self.rank)
         rows = torch.empty((size, *vector.shape), dtype=vector.dtype)
         rows[0] = vector
@@ -125,6 +121,7 @@ class Group:
 
     def reduce(self, vector: torch.Tensor, add: Callable[[torch.Tensor, torch.Tensor], torch.Tensor]) -> torch.Tensor:
         """All-reduce `vector`. `add` must give identical bits in any order of addition."""
+        self.tensors.confirm()
         size, place = len(self.ranks), self.ranks.index(self.rank)
         # This ends a step, so the rank has contacted all of its peers except those in this reduction.
         self._before = set()
@@ -193,12 +190,12 @@ class Group:
         """Close the rank's last group, and wait for its threads."""
         self.close()
         if self._distributed is not None:
-            self._distributed.join(CLOSE_S)
+            self._distributed.connections.shut_down(CLOSE_S)
 
     def _fail(self, why: Fenced | str) -> None:
         self._mailbox.fail(why)
         if self._distributed is not None:
-            self._distributed.abort()
+            self._distributed.connections.abort()
 
 
 def allgather_json(group: Group, value: Any) -> dict[int, Any]:

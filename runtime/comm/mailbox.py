@@ -40,9 +40,9 @@ class Message:
     """It may never be sent."""
 
     @staticmethod
-    def signal(source: int = -1) -> Message:
+    def signal() -> Message:
         """A message without data, which stands for an operation that does not use the sockets."""
-        return Message(np.empty(0, np.uint8), source)
+        return Message(np.empty(0, np.uint8))
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +75,8 @@ class Mailbox:
         self.sent: defaultdict[int, int] = defaultdict(int)
         """Peer -> the number of messages. A difference from the peer's `received` shows which transfer is stuck."""
         self.received: defaultdict[int, int] = defaultdict(int)
+        self.blocks_device = False
+        """Whether the rank's GPU waits for a transfer. It then makes no progress, but is not hung."""
         self._lock = threading.Lock()
         self._posted: dict[tuple[int, int], deque[Message]] = {}
         self._arrived: dict[tuple[int, int], deque[Bytes]] = {}

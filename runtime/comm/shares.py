@@ -29,6 +29,8 @@ class Shares:
 
     flags: torch.Tensor
     """Bytes in host memory that each replica sends to all others."""
+    on_flags: Callable[[torch.Tensor], None]
+    """Gets the flags of each peer, at the latest in wait()."""
     scatter_out: ByRank
     scatter_in: ByRank
     gather_out: Sequence[torch.Tensor]
@@ -39,8 +41,11 @@ class Shares:
 class ShareTransport(Protocol):
     """The transport for gradient reductions. Use it from one thread at a time."""
 
-    def reduce(self, shares: Shares, add: Callable[[list[torch.Tensor]], None]) -> None:
-        """Do the all-to-all, call `add` with the peers' flags, and start the all-gather. Raises Fenced or PeerLost."""
+    ordered: bool
+    """See DataPlane. If it is set, reduce() only queues its work."""
+
+    def reduce(self, shares: Shares, add: Callable[[], object]) -> None:
+        """Do the all-to-all, call `add`, and start the all-gather. Raises Fenced or PeerLost."""
 
     def wait(self) -> None:
         """Wait for every all-gather that was started. Raises Fenced or PeerLost."""
@@ -55,13 +60,15 @@ class _Messages(Protocol):
 class SocketShares:
     """A ShareTransport over the sockets of one generation."""
 
+    ordered = False
+
     def __init__(self, group: _Messages, *, eager_bytes: int = INLINE_BYTES) -> None:
         """Up to `eager_bytes` are sent without waiting until the peer has posted its receive."""
         self._group, self._eager_bytes = group, eager_bytes
         self._gathering: list[Work] = []
 
-    def reduce(self, shares: Shares, add: Callable[[list[torch.Tensor]], None]) -> None:
-        """Do the all-to-all, call `add` with the peers' flags, and start the all-gather."""
+    def reduce(self, shares: Shares, add: Callable[[], object]) -> None:
+        """Do the all-to-all, call `add`, and start the all-gather."""
         group, peers = self._group, list(shares.scatter_in)
         works = self._post(group.irecv, shares.scatter_in, EXCHANGE[0])
         self._gathering += self._post(group.irecv, shares.gather_in, EXCHANGE[1])
@@ -76,7 +83,9 @@ class SocketShares:
             works += self._post(group.isend, {peer: shares.scatter_out[peer]}, EXCHANGE[0])
         for work in (*ready.values(), *works):
             group.wait(work)
-        add(list(flags.values()))
+        for row in flags.values():
+            shares.on_flags(row)
+        add()
         self._gathering += self._post(group.isend, dict.fromkeys(peers, shares.gather_out), EXCHANGE[1])
 
     def wait(self) -> None:

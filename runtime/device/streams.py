@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import ctypes
+import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from typing import Final
 
 import torch
 
+CAPTURE_MODE_RELAXED: Final = 2
+CAPTURE_MODE_SETTERS: Final = {
+    "libcuda.so.1": "cuThreadExchangeStreamCaptureMode",
+    "libamdhip64.so": "hipThreadExchangeStreamCaptureMode",
+}
 Mark = torch.Event | None
 """A point in a stream; None on a CPU."""
 
@@ -54,17 +62,9 @@ def used_here(tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
-class SideStream:
-    """A stream for work that runs beside the training kernels."""
-
-    def __init__(self, device: torch.device) -> None:
-        self.stream = None if device.type == "cpu" else torch.Stream(device)
-
-    @contextmanager
-    def after(self, ready: Mark) -> Iterator[None]:
-        """Order the block's work after `ready`, and wait for it to finish. The thread must have adopted the stream."""
-        if self.stream is not None and ready is not None:
-            self.stream.wait_event(ready)
-        yield
-        if self.stream is not None:
-            self.stream.synchronize()
+def prepare_polling_thread(device: torch.device) -> None:
+    """Keep this thread's queries from creating a context on GPU 0, and from invalidating a CUDA graph capture."""
+    torch.accelerator.set_device_index(device)
+    for library, function in CAPTURE_MODE_SETTERS.items():
+        with suppress(OSError, AttributeError):  # this process uses another driver
+            ctypes.CDLL(library, os.RTLD_NOLOAD)[function](ctypes.byref(ctypes.c_int(CAPTURE_MODE_RELAXED)))

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 
@@ -72,7 +73,7 @@ class Exchange:
         return own * sum(len(nodes) for index, nodes in enumerate(self._holders.nodes) if index != self._me)
 
     def start(self, transport: ShareTransport, nodes: Mapping[Node, Buffer], scratch: torch.Tensor) -> Buffer:
-        """Reduce this rank's `nodes`. The result is complete after `transport.wait()`; `scratch` is free on return.
+        """Reduce this rank's `nodes`. The result is complete after `transport.wait()`; the next may reuse `scratch`.
 
         Raises:
             Fenced, PeerLost: The generation has ended.
@@ -88,20 +89,15 @@ class Exchange:
         rooms = iter(scratch[: self.scratch_elements].split([len(part) for _ in theirs for part in mine]))
         parts = {node: [next(rooms) for _ in mine] for node in theirs}
         parts |= {node: mine if buffer is total else self._cut(buffer.flat, me) for node, buffer in own.items()}
-
-        def add(flags: list[torch.Tensor]) -> None:
-            for row in flags:
-                total.include([bool(flag) for flag in row.tolist()])
-            tree_total(parts, holders.leaves, lambda left, right: _add_into(left, right, mine))
-
         shares = Shares(
             flags=torch.tensor(total.present, dtype=torch.uint8),
+            on_flags=lambda row: total.include([bool(flag) for flag in row.tolist()]),
             scatter_out={r: [p for one in own.values() for p in self._cut(one.flat, i)] for r, i in peers.items()},
             scatter_in={r: [p for node in holders.nodes[i] for p in parts[node]] for r, i in peers.items()},
             gather_out=self._cut(total.flat, me, gathered_only=True),
             gather_in={rank: self._cut(total.flat, index, gathered_only=True) for rank, index in peers.items()},
         )
-        transport.reduce(shares, add)
+        transport.reduce(shares, lambda: tree_total(parts, holders.leaves, partial(_add_into, target=mine)))
         return total
 
     def _cut(self, flat: torch.Tensor, holder: int, *, gathered_only: bool = False) -> list[torch.Tensor]:

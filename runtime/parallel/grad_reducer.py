@@ -1,7 +1,8 @@
 """Sums a rank's gradients over microbatches and replicas while the backward pass is still running.
 
 When a bucket's gradients are ready, they are added to its buffers (grad_buckets.py) and freed. After the bucket's last
-microbatch on this rank, a thread reduces it over the replicas (grad_exchange.py).
+microbatch on this rank, it is reduced over the replicas (grad_exchange.py): over the sockets by a thread, and over an
+ordered transport by the training thread, once that has launched its last transfer between stages.
 
 All ranks derive the buckets from the plan and reduce them in one order, last layer first, so they cannot deadlock.
 Invariant: memory of a failed step is never reused, because a late message may still be written to it.
@@ -16,7 +17,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import groupby
+from itertools import groupby, takewhile
 from queue import SimpleQueue
 from typing import Protocol
 
@@ -117,15 +118,16 @@ class GradientReducer:
         self._observer: Observer | None = None
         self._ready: _Ready = SimpleQueue()
         self._reducing: Future[dict[int, Buffer]] | None = None
+        self._launched: dict[int, Buffer] | None = None  # the totals so far, from may_launch() on
 
     def begin(self, transport: ShareTransport, observer: Observer | None = None) -> None:
         """Start a step. This invalidates the gradients of the previous step."""
-        self._observer = observer
+        self._observer, self._launched = observer, None
         self._transport, self._ready, self._reducing = transport, SimpleQueue(), None
         for entry in self._entries:
             entry.bucket.clear()
             entry.expected = Counter(entry.leaf_of.values())
-        if len(self._shared) > 1:
+        if len(self._shared) > 1 and not transport.ordered:
             self._reducing = in_background(
                 partial(self._reduce, transport, self._ready, self._scratch),
                 "holdfast-reduce",
@@ -190,6 +192,15 @@ class GradientReducer:
             if observer is not None:
                 observer.share(entry.number, [buffer.flat for buffer in sums])
             self._ready.put((id(entry), entry.bucket.nodes))
+            if self._launched is not None:
+                self.may_launch()
+
+    def may_launch(self) -> None:
+        """Start the reductions that are ready in this thread, and from now on each one as soon as it is ready."""
+        assert self._transport is not None
+        launched = self._launched = self._launched or {}
+        for entry in takewhile(lambda entry: not entry.expected.total(), self._shared[len(launched) :]):
+            launched[id(entry)] = _start(entry, entry.bucket.nodes, self._transport, self._scratch)
 
     def _reduce(
         self, transport: ShareTransport, ready: _Ready, scratch: dict[torch.dtype, torch.Tensor]
@@ -202,11 +213,7 @@ class GradientReducer:
                 if (item := ready.get()) is None:
                     return {}
                 complete[item[0]] = item[1]
-            assert entry.exchange is not None
-            like = next(iter(complete[id(entry)].values())).flat
-            if like.dtype not in scratch or len(scratch[like.dtype]) < entry.exchange.scratch_elements:
-                scratch[like.dtype] = allocate(entry.exchange.scratch_elements, like)
-            totals[id(entry)] = entry.exchange.start(transport, complete[id(entry)], scratch[like.dtype])
+            totals[id(entry)] = _start(entry, complete[id(entry)], transport, scratch)
         transport.wait()
         return totals
 
@@ -218,7 +225,11 @@ class GradientReducer:
         """
         assert self._transport is not None and not any(entry.expected.total() for entry in self._entries)
         reducing, self._reducing = self._reducing, None
-        reduced = reducing.result() if reducing else self._reduce(self._transport, self._ready, self._scratch)
+        if reducing is None:
+            self.may_launch()
+            self._transport.wait()
+        reduced = reducing.result() if reducing else self._launched or {}
+        self._ready, self._launched = SimpleQueue(), None
         totals: dict[int, Values] = {layer: [None] * size for layer, size in self._sizes.items()}
         for entry in self._entries:
             total = reduced.get(id(entry)) or tree_total(entry.bucket.nodes, entry.holders.leaves, Buffer.merge)
@@ -231,9 +242,22 @@ class GradientReducer:
     def abort(self) -> None:
         """Free the buckets after a failed step or the last step."""
         self._ready.put(None)
-        self._scratch, self._reducing = {}, None
+        self._ready, self._scratch = SimpleQueue(), {}
+        self._transport = self._reducing = self._launched = None
         for entry in self._entries:
             entry.bucket.release()
+            for parameter in entry.bucket.parameters:  # a launch may have interrupted a backward pass
+                parameter.grad = None
+
+
+def _start(
+    entry: _Entry, nodes: Mapping[Node, Buffer], transport: ShareTransport, scratch: dict[torch.dtype, torch.Tensor]
+) -> Buffer:
+    assert entry.exchange is not None
+    like = next(iter(nodes.values())).flat
+    if like.dtype not in scratch or len(scratch[like.dtype]) < entry.exchange.scratch_elements:
+        scratch[like.dtype] = allocate(entry.exchange.scratch_elements, like)
+    return entry.exchange.start(transport, nodes, scratch[like.dtype])
 
 
 def _with_layers(entry: _Entry, gradients: Sequence[torch.Tensor | None]) -> list[tuple[int, torch.Tensor | None]]:

@@ -126,6 +126,7 @@ class Shards:
             under_way = layer, swap
         if under_way is not None:
             _end(group, *under_way)
+        group.tensors.confirm({holder for layer in self._layers for holder in layer.holders} - {group.rank})
 
 
 @dataclass(frozen=True, slots=True)

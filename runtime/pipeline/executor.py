@@ -1,6 +1,6 @@
 """Runs one rank's actions in a step: forward passes, backward passes and the transfers between ranks.
 
-    for each action:  post the next receive ▸ wait for this one ▸ compute ▸ send
+    for each action:  start the transfers that are due ▸ wait for its inputs ▸ compute ▸ send
 
 All state of a step is local to `run`, so an error (usually the end of a generation) discards it without any cleanup.
 Each microbatch's gradients go to a GradientReducer, unscaled. schedule.py decides the order of the actions.
@@ -22,20 +22,21 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from holdfast.proto.errors import ConfigError, is_device_error
+from holdfast.proto.errors import ConfigError, PeerLost, is_device_error
 from holdfast.proto.lease import Phase
 from holdfast.proto.planning.plan import Plan
 
-from ..comm.activations import Gradients, Incoming, Pending, Tensors, Wire, as_if_transferred
+from ..comm.activations import Gradients, Tensors, Transfer, Wire, as_if_transferred
 from ..comm.group import Group
 from ..data.source import DataSource
 from ..device import rng
 from ..device.determinism import NO_KERNEL_HINT, lacks_kernel
+from ..device.placement import upload
 from ..layers.state import is_out_of_memory
 from ..model.loss_terms import StepTargets, count_targets
 from ..model.split import SplitModel
 from ..model.stage import StageSpan
-from ..parallel.metrics import Totals, totals_of
+from ..parallel.metrics import Scalar, Totals, read_scalars, scalar, totals_of
 from ..rank.fault_injection import Injector
 from ..rank.heartbeat import Lease
 from .evidence import Checked, Evidence
@@ -54,6 +55,9 @@ class Collector(Protocol):
     def collecting(self, microbatch: int, layers: Collection[int]) -> AbstractContextManager[None]:
         """Wrap one microbatch's backward pass through these layers."""
 
+    def may_launch(self) -> None:
+        """The rank's last transfer between stages is launched, so an ordered transport is free for reductions."""
+
 
 @dataclass(frozen=True, slots=True)
 class Numerics:
@@ -68,9 +72,13 @@ class Numerics:
 class Outcome:
     """This rank's results of a step, by microbatch: the loss as (value, count), the number of targets, and metrics."""
 
-    losses: dict[int, tuple[torch.Tensor, float]] = field(default_factory=dict)
-    tokens: dict[int, int] = field(default_factory=dict)
+    losses: dict[int, tuple[torch.Tensor, Scalar]] = field(default_factory=dict)
+    tokens: dict[int, Scalar] = field(default_factory=dict)
     metrics: dict[int, Totals] = field(default_factory=dict)
+
+    def on_host(self) -> Outcome:
+        """The same values, read from the device with one synchronization."""
+        return Outcome(*read_scalars((self.losses, self.tokens, self.metrics)))
 
 
 @dataclass(slots=True)
@@ -170,7 +178,7 @@ class Executor:
         evidence: Evidence | None = None,
         training_mode: bool = False,
     ) -> Outcome:
-        """Run this rank's actions. Without a `reducer`, only evaluate the `first` microbatches, in evaluation mode.
+        """Run this rank's actions for the `first` microbatches. Without a `reducer`, only evaluate them.
 
         With `training_mode`, such forward passes compute what they would in a step, and may change buffers.
 
@@ -182,7 +190,9 @@ class Executor:
         try:
             with rng.preserved(self._device), torch.set_grad_enabled(train):
                 return run.all()
-        except (RuntimeError, ConfigError) as error:
+        except Exception as error:
+            if not (isinstance(error, PeerLost) or is_device_error(error)):
+                run.confirm()  # the user's code may have failed only because a transfer was aborted
             if self._device.type != "cpu" and lacks_kernel(error):
                 raise ConfigError(f"{_one_line(error).partition(', but you set')[0]}. {NO_KERNEL_HINT}") from None
             raise
@@ -224,13 +234,12 @@ class _Run:
         self.train = reducer is not None
         self.loss_scale = loss_scale
         self.first = executor._plan.microbatches if first is None else first
-        assert executor._wire is not None
+        assert executor._wire is not None and executor._group is not None
         self.wire = executor._wire
-        self.wire.begin()
+        self.plane = executor._group.tensors
         self.held: dict[tuple[int, int], Held] = {}
-        self.arriving: dict[Action, Incoming] = {}
-        self.receives: dict[Action, Pending] = {}
-        self.sends: dict[int, Pending] = {}
+        self.receives: dict[Action, Transfer] = {}
+        self.sends: dict[int, Transfer] = {}
         self.handed: dict[tuple[int, int], Tensors] = {}  # between consecutive hops on this rank
         self.returned: dict[tuple[int, int], Gradients] = {}
         self.outcome = Outcome()
@@ -253,45 +262,76 @@ class _Run:
         x = self.x
         if x._model is not None and x._model.ignore_indices:
             self.targets = self.count_targets(x._model.ignore_indices)
-        actions = x._schedule.actions
-        if not self.train:
-            actions = tuple(a for a in actions if a.kind == "F" and a.microbatch < self.first)
+        actions, launches = x._schedule.actions, x._schedule.launches
+        last_launch = max((index for index, some in enumerate(launches) if some), default=0)
         for index, action in enumerate(actions):
-            for wanted in actions[index : index + 2]:
-                self.post(wanted)
-            if self.train:
-                for earlier in x._schedule.reap[index]:
-                    self.settle(earlier)
+            self.start_transfers(index)
+            if index == last_launch and self.plane.ordered and self.reducer is not None:
+                self.reducer.may_launch()
+            if not self.runs(action):
+                continue
+            for earlier in x._schedule.reap[index] if self.train else ():
+                self.settle(earlier)
             if action.kind == "F":
                 self.forward(index, action)
             else:
                 self.backward(index, action)
+        self.start_transfers(len(actions))
         for index in sorted(self.sends):
             self.settle(index)
-        if self.train:
-            x._read_timer()
-            x._unread = self.timer
+        if not self.train:
+            self.confirm()
+            return self.outcome.on_host()
+        x._read_timer()
+        x._unread = self.timer
         return self.outcome
+
+    def runs(self, action: Action) -> bool:
+        """Whether an action of the schedule is part of this run."""
+        return action.microbatch < self.first and (self.train or action.kind == "F")
 
     # ---- transfers ----------------------------------------------------------------------------------
 
-    def post(self, action: Action) -> None:
-        """Post the receive that `action` needs, if there is one and its size is already known."""
-        if action in self.receives or action in self.arriving:
+    def start_transfers(self, index: int) -> None:
+        """Start what is due before action `index`: the launches, or over the sockets the receives of gradients."""
+        actions = self.x._schedule.actions
+        if not self.plane.ordered:
+            for action in actions[index : index + 2]:
+                if action.kind == "B" and (action.microbatch, action.hop) in self.held:
+                    self.receive(action)
             return
-        hops = self.x._plan.paths[action.microbatch].hops
+        for launch in self.x._schedule.launches[index]:
+            self.x._lease.renew(Phase.WAITING)
+            outgoing = self.sends.get(launch.sends) if launch.sends is not None else None
+            incoming = self.receive(actions[launch.receives]) if launch.receives is not None else None
+            self.wire.launch(launch.peer, outgoing, incoming)
+
+    def receive(self, action: Action) -> Transfer | None:
+        """The transfer of an action's inputs, which starts at the first call. None if no other rank sends any."""
+        microbatch, hop = action.microbatch, action.hop + (-1 if action.kind == "F" else 1)
+        hops = self.x._plan.paths[microbatch].hops
+        if action in self.receives or not (self.runs(action) and 0 <= hop < len(hops)):
+            return self.receives.get(action)
+        if hops[hop].rank == self.x._rank:
+            return None
         if action.kind == "F":
-            if action.hop == 0 or hops[action.hop - 1].rank == self.x._rank:
-                return
-            src, hop = hops[action.hop - 1].rank, action.hop - 1
-            self.arriving[action] = self.wire.receive_forward(src, self.step, action.microbatch, hop)
-            return
-        held = self.held.get((action.microbatch, action.hop))
-        if action.hop == len(hops) - 1 or hops[action.hop + 1].rank == self.x._rank or held is None:
-            return
-        like = tuple(t for t in held.outputs if t.requires_grad)
-        src = hops[action.hop + 1].rank
-        self.receives[action] = self.wire.receive_backward(like, src, self.step, action.microbatch, action.hop + 1)
+            self.receives[action] = self.wire.receive_forward(hops[hop].rank, microbatch, hop)
+        else:
+            like = tuple(t for t in self.held[microbatch, action.hop].outputs if t.requires_grad)
+            self.receives[action] = self.wire.receive_backward(like, hops[hop].rank, microbatch, hop)
+        return self.receives[action]
+
+    def received(self, action: Action) -> list[tuple[torch.Tensor, bool]]:
+        """Wait for an action's inputs from another rank. See Wire.wait()."""
+        self.x._lease.renew(Phase.WAITING)
+        self.receive(action)
+        return self.wire.wait(self.receives.pop(action))
+
+    def confirm(self) -> None:
+        """Raise Fenced or PeerLost unless all transfers that this rank has launched complete."""
+        if self.plane.ordered:
+            self.x._lease.renew(Phase.WAITING)
+            self.plane.confirm()
 
     def settle(self, index: int) -> None:
         """Wait for the send of an earlier action, and release its tensors."""
@@ -325,7 +365,7 @@ class _Run:
             if dst == x._rank:
                 self.handed[microbatch, action.hop + 1] = outputs
             else:
-                self.sends[index] = self.wire.send_forward(outputs, dst, self.step, microbatch, action.hop)
+                self.sends[index] = self.wire.send_forward(outputs, dst, microbatch, action.hop)
 
     def inputs(self, action: Action) -> Tensors:
         """Return the inputs of a hop: the dataset's, or the previous hop's outputs as new autograd leaves."""
@@ -336,15 +376,12 @@ class _Run:
             self.x._lease.renew(Phase.USER)  # the dataset is user code, which has its own timeout
             batch = self.source.microbatch(self.step, action.microbatch)[0]
             # Copy the batch: a layer may modify its input in place, and a repeated step reuses the batch.
-            return tuple(t.to(self.x._device, copy=True) for t in _tensors(batch, "the dataset"))
+            return tuple(upload(t, self.x._device) for t in _tensors(batch, "the dataset"))
         previous = hops[action.hop - 1].rank
         if previous == self.x._rank:
-            crossing = self.handed.pop((action.microbatch, action.hop))
-            requires = [t.requires_grad for t in crossing]
+            pairs = [(t, t.requires_grad) for t in self.handed.pop((action.microbatch, action.hop))]
         else:
-            self.x._lease.renew(Phase.WAITING)
-            crossing, requires = self.wire.wait_forward(self.arriving.pop(action))
-        pairs = zip(crossing, requires, strict=True)
+            pairs = self.received(action)
         return tuple(t.detach().requires_grad_(needed and self.training_mode) for t, needed in pairs)
 
     def layers_forward(self, action: Action, tensors: Tensors) -> tuple[Tensors, torch.Tensor | None]:
@@ -418,7 +455,7 @@ class _Run:
         """Compute and record the user's loss for a microbatch. Returns the tensor to differentiate."""
         assert self.x._loss is not None
         targets = self.batch(microbatch)[1]
-        targets = targets.to(self.x._device, copy=True) if isinstance(targets, torch.Tensor) else targets
+        targets = upload(targets, self.x._device) if isinstance(targets, torch.Tensor) else targets
         before, output = _origins(outputs), outputs[0] if len(outputs) == 1 else outputs
         try:
             result = self.x._loss(output, targets)
@@ -446,8 +483,8 @@ class _Run:
             raise ConfigError("the loss does not depend on any trainable parameter: check that it is not detached")
         if self.x._metrics is not None:
             self.outcome.metrics[microbatch] = totals_of(metrics)
-        self.outcome.losses[microbatch] = (value.detach(), float(count))
-        self.outcome.tokens[microbatch] = targets.numel() if isinstance(targets, torch.Tensor) else int(count)
+        self.outcome.losses[microbatch] = (value.detach(), count := scalar(count))
+        self.outcome.tokens[microbatch] = targets.numel() if isinstance(targets, torch.Tensor) else count
         return value
 
     def backward(self, index: int, action: Action) -> None:
@@ -458,13 +495,14 @@ class _Run:
             if hops[action.hop + 1].rank == x._rank:
                 gradients = self.returned.pop((microbatch, action.hop))
             else:
-                x._lease.renew(Phase.WAITING)
-                gradients = self.wire.wait_backward(self.receives.pop(action))
+                gradients = tuple(gradient if exists else None for gradient, exists in self.received(action))
         x._lease.renew(Phase.BACKWARD)
         x._injector.at("backward", self.step, microbatch)
         held, began = self.held.pop((microbatch, action.hop)), self.timer.now()
         assert self.reducer is not None
-        with self.reducer.collecting(microbatch, hops[action.hop].layers):
+        # The reducer's hooks launch communication, which must stay in this thread.
+        one_thread = torch.autograd.set_multithreading_enabled(False) if self.plane.ordered else nullcontext()
+        with one_thread, self.reducer.collecting(microbatch, hops[action.hop].layers):
             if held.loss is None:
                 tracked = [t for t in held.outputs if t.requires_grad]
                 used = [(t, g) for t, g in zip(tracked, gradients, strict=True) if g is not None]
@@ -481,7 +519,7 @@ class _Run:
             if dst == x._rank:
                 self.returned[microbatch, action.hop - 1] = outgoing
             else:
-                self.sends[index] = self.wire.send_backward(outgoing, inputs, dst, self.step, microbatch, action.hop)
+                self.sends[index] = self.wire.send_backward(outgoing, inputs, dst, microbatch, action.hop)
 
 
 class _Crossed(torch.autograd.Function):

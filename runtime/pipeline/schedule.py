@@ -22,8 +22,7 @@ separately. The algorithm depends on the paths:
 Invariants, which tests/support/schedules.py checks for a given schedule:
 
 - All per-rank lists are consistent with one global order of actions, so blocking receives cannot deadlock.
-- For every plan, messages from one rank to another are consumed in the order in which they are sent. A transport
-  without tags, such as NCCL, requires this.
+- For every plan, messages from one rank to another are consumed in the order in which they are sent.
 - In the global order, a send in reap[i] is consumed before action i starts, so waiting for it there cannot deadlock.
 - An in-flight limit is exceeded only where respecting it would deadlock. peak_in_flight is the actual maximum.
 """
@@ -33,7 +32,7 @@ from __future__ import annotations
 import heapq
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from itertools import accumulate, groupby
 from typing import Literal
@@ -42,6 +41,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.planning.plan import Path, Plan
 from holdfast.proto.planning.planner import to_ticks
 
+from .launch_order import Launch, TimedPass, order_launches
 from .swapped_schedule import TURN, Stop, weave
 
 EXTRA_IN_FLIGHT = (0, 1, 2, 3, 4)
@@ -72,6 +72,8 @@ class RankSchedule:
     reap: tuple[tuple[int, ...], ...]
     peak_in_flight: int
     """The largest number of (microbatch, hop) pairs whose forward has run and whose backward has not."""
+    launches: tuple[tuple[Launch, ...], ...] = ()
+    """The transfers before each action, and those after the last, for a transport that needs one order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +116,11 @@ def make_schedule(
             interleaved = None if ranks & limits.keys() else _interleaved(work, len(ranks), microbatches)
             orders.update(interleaved or _least_memory(work, microbatches, limits))
     starts, ends = _replay(work, orders)
-    ranks_done = tuple(_rank_schedule(work, orders[rank], starts, ends) for rank in range(plan.world_size))
+    launches = _launches(work, orders, starts, ends)
+    ranks_done = tuple(
+        replace(_rank_schedule(work, orders[rank], starts, ends), launches=launches[rank])
+        for rank in range(plan.world_size)
+    )
     return Schedule(ranks_done, max(ends.values(), default=0) * work.tick)
 
 
@@ -419,6 +425,16 @@ def _replay(work: _Work, orders: Mapping[int, Sequence[int]]) -> tuple[dict[int,
                 ready.append(work.rank[after >> 1])
     assert all(done[rank] == len(order) for rank, order in orders.items()), "the order deadlocks"
     return starts, ends
+
+
+def _launches(
+    work: _Work, orders: Mapping[int, Sequence[int]], starts: Mapping[int, int], ends: Mapping[int, int]
+) -> dict[int, tuple[tuple[Launch, ...], ...]]:
+    """Place each rank's transfers between its actions."""
+    passes = {a: TimedPass(rank, i, starts[a], ends[a]) for rank, order in orders.items() for i, a in enumerate(order)}
+    pairs = ((one, passes[after]) for action, one in passes.items() if (after := work.after(action)) is not None)
+    found = order_launches(passes.values(), [(one, to) for one, to in pairs if one.rank != to.rank])
+    return {rank: tuple((*found.get((rank, i), ()),) for i in range(len(order) + 1)) for rank, order in orders.items()}
 
 
 def _rank_schedule(

@@ -17,6 +17,7 @@ import torch
 
 from holdfast.proto.planning.plan import Plan
 
+from ..comm.data_plane import DataPlane, SocketPlane
 from ..comm.group import Group
 from ..comm.mailbox import Work
 from ..comm.tags import SHADOWS
@@ -59,7 +60,8 @@ class Shadows:
     def start(self, group: Group) -> None:
         """Synchronise weights and buffers before the first step: the script's modules may differ between processes."""
         kept = {layer: list(self._state.modules[layer].parameters()) for layer in self.layers}
-        self._hand_tensors(group, {layer: [*kept[layer], *self._state.buffers(layer)] for layer in self.layers})
+        tensors = {layer: [*kept[layer], *self._state.buffers(layer)] for layer in self.layers}
+        self._hand_tensors(group, SocketPlane(group), tensors)  # nothing would undo an aborted transfer
 
     def hand_on(self, group: Group, gradients: Gradients) -> None:
         """Transfer the final gradients and the current buffers. Received gradients are stored in `gradients`.
@@ -80,22 +82,23 @@ class Shadows:
         for layer, (there, *values) in cross(group, self._links, crossing).items():
             flagged = zip(keys[layer], values, there.tolist(), strict=True)
             gradients.update({key: value if flag else None for key, value, flag in flagged})
-        self._hand_tensors(group, {layer: self._state.buffers(layer) for layer in self.layers})
+        self._hand_tensors(group, group.tensors, {layer: self._state.buffers(layer) for layer in self.layers})
 
-    def _hand_tensors(self, group: Group, tensors: Mapping[int, Sequence[torch.Tensor]]) -> None:
+    def _hand_tensors(self, group: Group, plane: DataPlane, tensors: Mapping[int, Sequence[torch.Tensor]]) -> None:
         with torch.no_grad():
-            for layer, values in cross(group, self._links, tensors).items():
+            for layer, values in cross(group, self._links, tensors, plane).items():
                 for tensor, value in zip(tensors[layer], values, strict=True):
                     tensor.copy_(value)
 
 
 def cross(
-    group: Group, links: Sequence[Link], tensors: Mapping[int, Sequence[torch.Tensor]]
+    group: Group, links: Sequence[Link], tensors: Mapping[int, Sequence[torch.Tensor]], plane: DataPlane | None = None
 ) -> dict[int, list[torch.Tensor]]:
     """Send this rank's side of each link, and return the received tensors by layer.
 
     Tensors are received into new memory, because a late message of a failed generation may still be written to it.
     """
+    plane = plane or group.tensors
     works: list[Work] = []
     held: list[torch.Tensor] = []
     received: dict[int, list[torch.Tensor]] = {}
@@ -105,17 +108,13 @@ def cross(
         if group.rank == link.source:
             sent = [tensor.detach().contiguous() for tensor in own]
             works += [
-                group.tensors.isend(tensor, link.target, SHADOWS[at + i])
-                for i, tensor in enumerate(sent)
-                if tensor.numel()
+                plane.isend(tensor, link.target, SHADOWS[at + i]) for i, tensor in enumerate(sent) if tensor.numel()
             ]
             held += sent
         elif group.rank == link.target and own:
             fresh = [torch.empty_like(tensor, memory_format=torch.contiguous_format) for tensor in own]
             works += [
-                group.tensors.irecv(tensor, link.source, SHADOWS[at + i])
-                for i, tensor in enumerate(fresh)
-                if tensor.numel()
+                plane.irecv(tensor, link.source, SHADOWS[at + i]) for i, tensor in enumerate(fresh) if tensor.numel()
             ]
             received[link.layer] = fresh
     for work in works:

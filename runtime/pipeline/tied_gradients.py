@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import zip_longest
+from itertools import chain, pairwise, zip_longest
 
 import torch
 from torch import nn
@@ -59,7 +59,7 @@ class TiedGradients:
         self._scratch: dict[Key, torch.Tensor] = {}
 
     def begin(self, group: Group, plan: Plan, ties: Sequence[Tie], parameters: Mapping[Key, nn.Parameter]) -> None:
-        """Post a step's receives. Later stages finish first, so their gradients arrive during this rank's backward."""
+        """Start a step. Over the sockets, the gradients of later stages then arrive during this rank's backward."""
         together: dict[tuple[int, ...], list[Tie]] = {}
         for tie in ties:
             together.setdefault(tuple(layer for layer, _ in tie.places), []).append(tie)
@@ -68,15 +68,21 @@ class TiedGradients:
             keys = [[tie.places[position] for tie in tied] for position in range(len(layers))]
             like = next(([parameters[key] for key in place] for place in keys if place[0] in parameters), [])
             route = _Route(keys, [plan.workers(layer) for layer in layers], like, {})
-            for position in reversed(range(len(layers) - 1)):
-                source = _sources(route.holders[position + 1], route.holders[position]).get(group.rank)
-                if source is not None:
-                    for key in keys[position]:
-                        if key not in self._scratch:
-                            self._scratch[key] = _like(parameters[key])
-                    room = [self._scratch[key] for key in keys[position]]
-                    route.from_below[position] = self._receive(room, source, TIES[2 * index])
+            for position in reversed(range(len(layers) - 1)) if not group.tensors.ordered else ():
+                self._from_below(route, position, TIES[2 * index])
             self._routes.append(route)
+
+    def _from_below(self, route: _Route, position: int, tag: int) -> _Receive | None:
+        """The receive for the sum of the places after `position`, which is posted at the first call."""
+        source = _sources(route.holders[position + 1], route.holders[position]).get(self._group.rank)
+        if source is not None and position not in route.from_below:
+            for key, like in zip(route.keys[position], route.like, strict=True):
+                if key not in self._scratch:
+                    self._scratch[key] = _like(like)
+            route.from_below[position] = self._receive(
+                [self._scratch[key] for key in route.keys[position]], source, tag
+            )
+        return route.from_below.get(position)
 
     def finish(self, gradients: Gradients) -> None:
         """Replace the gradients of tied parameters by their sums. Raises Fenced or PeerLost."""
@@ -85,19 +91,18 @@ class TiedGradients:
             holders, like = route.holders, route.like
             own = [[gradients[key] for key in place] if place[0] in gradients else [] for place in route.keys]
             total: Values = own[-1]
+            upward, back = plan_sums(holders)
             for position in reversed(range(len(holders) - 1)):
-                sources = _sources(holders[position + 1], holders[position])
-                below = self._pass(total, like, sources, route.from_below.get(position), TIES[2 * index])
+                coming = self._from_below(route, position, TIES[2 * index])
+                below = self._pass(total, like, upward[position], coming, TIES[2 * index])
                 total = list(map(_add, own[position], below)) if rank in holders[position] else []
-            having = set(holders[0])
             for position, place in enumerate(route.keys):
-                sources, coming = _sources(holders[0], holders[position], having), None
+                sources, coming = back[position], None
                 if rank in sources:
                     pairs = zip_longest(own[position], like)
                     room = [mine if mine is not None and mine.is_contiguous() else _like(p) for mine, p in pairs]
                     coming = self._receive(room, sources[rank], TIES[2 * index + 1])
                 total = self._pass(total, like, sources, coming, TIES[2 * index + 1])
-                having.update(holders[position])
                 if rank in holders[position]:
                     gradients.update(zip(place, map(_kept, own[position], total), strict=True))
         self._routes = []
@@ -128,6 +133,13 @@ class TiedGradients:
         if coming is None:
             return values
         return [value if flag else None for value, flag in zip(coming.tensors, coming.flags.tolist(), strict=True)]
+
+
+def plan_sums(holders: Sequence[Sequence[int]]) -> tuple[list[dict[int, int]], list[dict[int, int]]]:
+    """For each place, target -> sender: of the sum of all later places, and of the total."""
+    upward = [_sources(below, above) for above, below in pairwise(holders)]
+    back = [_sources(holders[0], ranks, [*chain(*holders[:position])]) for position, ranks in enumerate(holders)]
+    return upward, back
 
 
 def _sources(senders: Sequence[int], targets: Sequence[int], having: Collection[int] = ()) -> dict[int, int]:

@@ -11,8 +11,6 @@ is full, which is what a hung kernel leads to.
 from __future__ import annotations
 
 import contextlib
-import ctypes
-import os
 import sys
 import threading
 from collections import deque
@@ -22,14 +20,11 @@ import torch
 
 from holdfast.proto.lease import LeasePage, Phase, Word
 
+from ..device.streams import prepare_polling_thread
+
 EVENTS_MAX: Final = 1024
 LONGEST_GAP_NS: Final = 1_000_000_000
 """The most that one poll adds to a stall. A longer gap means that this process was not running."""
-CAPTURE_MODE_RELAXED: Final = 2
-CAPTURE_MODE_SETTERS: Final = {
-    "libcuda.so.1": "cuThreadExchangeStreamCaptureMode",
-    "libamdhip64.so": "hipThreadExchangeStreamCaptureMode",
-}
 
 
 class DeviceProgress:
@@ -54,14 +49,14 @@ class DeviceProgress:
             self._pending.append((stream.record_event(), self._page.get(Word.STEP), self._in_user_code))
         self._in_user_code = phase is Phase.USER
 
-    def poll(self, now_ns: int) -> None:
+    def poll(self, now_ns: int, *, awaits_peer: bool = False) -> None:
         """Publish the length of the current stall, and the newest step that the device has finished."""
         # A failed device raises. That counts as no progress, in case the training thread never sees the error.
         progressed, in_user_code = False, self._in_user_code
         with contextlib.suppress(RuntimeError):
             if not self._polled_ns:
-                _prepare_thread(self._device)
-            progressed = self._has_progressed()
+                prepare_polling_thread(self._device)
+            progressed = self._has_progressed() or awaits_peer
         self._stall_ns = 0 if progressed else self._stall_ns + min(now_ns - self._polled_ns, LONGEST_GAP_NS)
         self._polled_ns = now_ns
         in_user_code = self._pending[0][2] if self._pending else in_user_code
@@ -79,11 +74,3 @@ class DeviceProgress:
         frame = sys._current_frames().get(self._thread)
         before, self._instruction = self._instruction, (id(frame.f_code), frame.f_lasti) if frame else (0, 0)
         return self._instruction != before or self._stream.query()
-
-
-def _prepare_thread(device: torch.device) -> None:
-    """Keep this thread's queries from creating a context on GPU 0, and from invalidating a CUDA graph capture."""
-    torch.accelerator.set_device_index(device)
-    for library, function in CAPTURE_MODE_SETTERS.items():
-        with contextlib.suppress(OSError, AttributeError):  # this process uses another driver
-            ctypes.CDLL(library, os.RTLD_NOLOAD)[function](ctypes.byref(ctypes.c_int(CAPTURE_MODE_RELAXED)))

@@ -112,7 +112,7 @@ class Lease:
             self.on_hold()
         self._witness.look()
         if (device := self._device) is not None:
-            device.poll(time.monotonic_ns())
+            device.poll(time.monotonic_ns(), awaits_peer=self.locator.device_awaits_peer)
         else:
             self.page.set(Word.DEVICE_STALL_NS, 0)
         if (request := self.page.get(Word.STACK_ASKED)) not in (0, self.page.get(Word.STACK_GIVEN)):

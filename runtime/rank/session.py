@@ -492,7 +492,7 @@ class Session:
         """Reuse no connection in the next generation: an idle one may be as stuck as the one that hung the job."""
         self._links = ()
         if self._communicators is not None:
-            self._communicators.keep_only(())
+            self._communicators.discard()
 
     def _drop_group(self) -> None:
         if self._group is not None:

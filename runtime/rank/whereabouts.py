@@ -63,6 +63,11 @@ class Locator:
         self._cpu_ns = 0
         self._traffic: dict[int, tcp_traffic.Traffic] = {}
 
+    @property
+    def device_awaits_peer(self) -> bool:
+        """Whether a Trainer's GPU waits for a transfer. The host then blocks at any use of the device, and may spin."""
+        return self.mailbox is not None and self.mailbox.blocks_device
+
     def locate(self, frame: FrameType, action: int, phase: Phase) -> Whereabouts:
         """Observe the thread, whose innermost frame is `frame`. `action` counts the renewals of its lease."""
         frames = [outer for outer, _ in traceback.walk_stack(frame)]
@@ -75,8 +80,9 @@ class Locator:
         if not receives and found.stack == last.stack:
             # Reading the entire flight recorder holds the GIL for tens of milliseconds, so it is read once.
             found = replace(found, collectives=last.collectives or last_collectives(self.since_ns))
-            own_wait = phase is Phase.WAITING and self._waits_for_message(frames)
-            if used_ns < COMPUTING_NS and (own_wait or waits_in_torch(frame, found)):
+            on_device = self.device_awaits_peer
+            own_wait = on_device or (phase is Phase.WAITING and self._waits_for_message(frames))
+            if on_device or (used_ns < COMPUTING_NS and (own_wait or waits_in_torch(frame, found))):
                 found = self._with_links(replace(found, waiting_s=last.waiting_s + 1, interruptible=own_wait))
         self._last = found
         return found

@@ -19,6 +19,7 @@ import torch
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.messages.rank import Fetched, Form
 
+from ..comm.data_plane import SocketPlane
 from ..comm.group import Group
 from ..comm.mailbox import Work
 from ..comm.tags import PARCELS
@@ -41,26 +42,40 @@ def transfer_state(owner: StateOwner, group: Group, formed: Form) -> list[Fetche
     for rank, other in sorted(formed.sources.items()):
         if other.kind == "peer" and other.peer == group.rank:
             entries = [(entry.name, entry.state, entry.tensor) for entry in owner.entries()]
-            send_parcel(group, rank, owner.metadata(), entries)
+            send_parcel(group, rank, owner.metadata(), entries, direct=True)
     if source.kind != "peer":
         return []
-    parcel = receive_parcel(group, source.peer)
+    parcel = receive_parcel(group, source.peer, direct=True)
     owner.load(formed.resume_step, parcel.tensors, parcel.metadata)
     return [Fetched("peer", parcel.nbytes, len(parcel.tensors))]
 
 
-def send_parcel(group: Group, dst: int, metadata: Any, tensors: Sequence[tuple[str, str, torch.Tensor]]) -> None:
-    """Send metadata and tensors to `dst`, and return once they are in transit. Raises Fenced or PeerLost."""
+def fan_out(source: int, takers: Sequence[int]) -> list[tuple[int, int]]:
+    """(sender, receiver) pairs that pass a value on, in order. The ranks that have it double in each round."""
+    ranks = [source, *takers]
+    return [(ranks[index - (1 << index.bit_length() - 1)], ranks[index]) for index in range(1, len(ranks))]
+
+
+def send_parcel(
+    group: Group, dst: int, metadata: Any, tensors: Sequence[tuple[str, str, torch.Tensor]], *, direct: bool = False
+) -> None:
+    """Send metadata and tensors to `dst`, and return once they are in transit. Raises Fenced or PeerLost.
+
+    A parcel uses the sockets. A `direct` one uses the job's data plane, over a route that is freed afterwards.
+    """
+    plane = group.tensors if direct else SocketPlane(group)
     meta, extra = blob.encode(metadata, is_tensor=lambda value: isinstance(value, torch.Tensor))
     listed = [*tensors, *((path, "extra", tensor) for path, tensor in extra)]
     kinds = [
-        (name, state, str(t.dtype).removeprefix("torch."), list(t.shape), t.device.type) for name, state, t in listed
+        (name, state, str(t.dtype).removeprefix("torch."), list(t.shape), t.device == plane.device)
+        for name, state, t in listed
     ]
     for work in send_json(group, {"metadata": meta, "tensors": kinds}, dst, PARCELS[0]):
         group.wait(work)
     for index, (_, _, tensor) in enumerate(listed):
         if tensor.numel():
-            group.wait(group.plane_for(tensor.device.type).isend(tensor.contiguous(), dst, PARCELS[1 + index]))
+            group.wait(plane.isend(tensor.contiguous(), dst, PARCELS[1 + index]))
+    plane.disconnect(dst)
 
 
 def send_json(group: Group, value: Any, dst: int, tag: int) -> list[Work]:
@@ -78,18 +93,18 @@ def receive_json(group: Group, src: int, tag: int) -> Any:
     return json.loads(text.numpy().tobytes())
 
 
-def receive_parcel(group: Group, src: int, *, to_host: bool = False) -> Parcel:
+def receive_parcel(group: Group, src: int, *, direct: bool = False) -> Parcel:
     """Receive a parcel sent with send_parcel(). Raises Fenced or PeerLost.
 
-    Tensors stay on the device on which the data plane delivers them, unless `to_host` moves each one on arrival.
+    Tensors arrive in host memory, unless a `direct` parcel takes them from one device to another.
     """
+    plane = group.tensors if direct else SocketPlane(group)
     header = receive_json(group, src, PARCELS[0])
     received: dict[tuple[str, str], torch.Tensor] = {}
     extra: list[Any] = []
     size = 0
-    for index, (name, state, dtype, shape, device_type) in enumerate(header["tensors"]):
-        plane = group.plane_for(device_type)
-        tensor = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu" if to_host else plane.device)
+    for index, (name, state, dtype, shape, on_device) in enumerate(header["tensors"]):
+        tensor = torch.empty(shape, dtype=getattr(torch, dtype), device=plane.device if on_device else "cpu")
         if tensor.numel():
             group.wait(plane.irecv(tensor, src, PARCELS[1 + index]))
         size += tensor.numel() * tensor.element_size()
@@ -97,4 +112,5 @@ def receive_parcel(group: Group, src: int, *, to_host: bool = False) -> Parcel:
             extra.append(tensor)
         else:
             received[(name, state)] = tensor
+    plane.disconnect(src)
     return Parcel(blob.decode(header["metadata"], extra), received, size)

@@ -74,7 +74,7 @@ class Snapshots:
         self.owner = owner
         self._session = session
         self._device = device
-        self._exact = exact
+        self.exact = exact
         self._slot = identity.rank
         self.schedule = Schedule(identity.snapshot_every or every)
         self.arenas = Arenas(owner, session, device)
@@ -182,7 +182,7 @@ class Snapshots:
         """Describe this rank's copy of a state (any thread). Raises ConfigError."""
         self._session.snapshot_due = self.submitted = live.step
         with self.charged():
-            return CopyJob.of(live, self._slot, exact=self._exact)
+            return CopyJob.of(live, self._slot, exact=self.exact)
 
     def hold(self, step: int, live: LiveState | None, keep: Keep, *, recorded: bool) -> None:
         """Keep a state available for a snapshot just in time. Call it after submit(), if a snapshot is due."""

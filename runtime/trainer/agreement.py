@@ -46,7 +46,7 @@ def agree_on_start(
     layers |= {"ties": [tie.names for tie in engine.ties], "groups": settings(engine.state.groups())}
     lease.renew(Phase.WAITING)
     rows = group.allgather_bytes(json.dumps(layers).encode())
-    own = allgather_json(group, [data, holdings])
+    own = allgather_json(group, [data, holdings, engine.unrepeatable])
     lease.renew(Phase.RECOVERING)
     first = {row: rank for rank, row in reversed(rows.items())}  # the replicas of a stage send identical rows
     reports = {rank: json.loads(rows[rank]) for rank in sorted(first.values())}
@@ -56,19 +56,21 @@ def agree_on_start(
     engine.lossy.boosts.exempt(p for (layer, name), p in engine.state.trained.items() if f"{layer}.{name}" in tied)
     check_position({rank: row["position"] for rank, row in reports.items()})
     check_settings({rank: row["groups"] for rank, row in reports.items()}, ties)
-    other = engine.prefetcher.agree(engine.step, {rank: data for rank, (data, _) in own.items()})
+    other = engine.prefetcher.agree(engine.step, {rank: data for rank, (data, *_) in own.items()})
     by_hand, groups = ([one for row in stages for one in row[key]] for key in ("by_hand", "groups"))
     by_hand += [one for text in left for one in json.loads(text)]
     forgotten = ", ".join(sorted({name for row in stages for name in row["outside"]}))
+    engine.unrepeatable = max((found for *_, found in own.values() if found is not None), default=None)
+    differs = engine.unrepeatable if is_repeatable(engine.device.device) else NOT_REPEATABLE
     notes = (
         other,
         engine.adjustments.agree(engine.step, by_hand, groups),
         forgotten and f"no snapshot includes {forgotten}",
-        "" if is_repeatable(engine.device.device) or (group.generation <= 1 and not engine.step) else NOT_REPEATABLE,
+        "" if group.generation <= 1 and not engine.step else differs,
     )
     if other := "; ".join(filter(None, notes)):
         engine.lossy.began(engine.step + 1)
-    return ties, other, [Holdings(*held) for _, held in own.values()]
+    return ties, other, [Holdings(*held) for _, held, _ in own.values()]
 
 
 def settings(groups: Iterable[Mapping[str, Any]]) -> list[GroupSettings]:

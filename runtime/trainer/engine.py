@@ -19,7 +19,7 @@ from ..comm.group import Group
 from ..data.microbatch import parameters_of
 from ..device import rng
 from ..device.backend import choose_device, numerics_identity
-from ..device.determinism import make_repeatable
+from ..device.determinism import is_repeatable, make_repeatable
 from ..device.placement import on_devices, with_devices
 from ..layers.state import check_layers, kind_of
 from ..model.split import SplitModel
@@ -93,6 +93,8 @@ class Engine:
         lease.watch(self.device.device)
         if config.exact:
             make_repeatable(self.device.device)
+        self.unrepeatable: str | None = None if identity.agent and is_repeatable(self.device.device) else ""
+        """How a repeated computation differed. None until guard/repeatability.py has checked, if it has to."""
         self.model: SplitModel | None = None
         self.layout = layout or self._split_model()
         self.division = INITIAL_PARTITION
@@ -180,7 +182,9 @@ class Engine:
         self._lay_out()
         return True
 
-    def make_executor(self, plan: Plan, costs: Sequence[float] | None = None) -> Executor:
+    def make_executor(
+        self, plan: Plan, costs: Sequence[float] | None = None, injector: Injector | None = None
+    ) -> Executor:
         """Create the executor of this rank's part of `plan`."""
         if self.rank >= plan.world_size:  # this rank was just added and has no layers until follow()
             plan = replace(plan, world_size=self.rank + 1)
@@ -193,7 +197,7 @@ class Engine:
             numerics=self.numerics,
             device=self.device.device,
             lease=self._lease,
-            injector=self.injector,
+            injector=injector or self.injector,
             proven=self._proven,
             resting=self._builder.resting,
             metrics=self.config.metrics,

@@ -96,7 +96,7 @@ class WeightGatherer:
         assert group is not None
         own = self._published[1].extra
         for rank in self._ask(group, self._engine.step):
-            parcel = receive_parcel(group, rank, to_host=True)
+            parcel = receive_parcel(group, rank)
             found.tensors |= {name: tensor for (name, _), tensor in parcel.tensors.items()}
             found.extra |= {path: state for path, state in parcel.metadata.items() if path not in own}
         return found

@@ -7,7 +7,7 @@ them and is preferred as a source, because a failure or a repartition before the
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 import torch
 from torch import nn
@@ -18,7 +18,7 @@ from ..comm.group import Group, allgather_json
 from ..layers.state import ModelState
 from ..model.split import SplitModel
 from ..model.weight_residency import Weights
-from ..recovery.peer import receive_parcel, send_parcel
+from ..recovery.peer import fan_out, receive_parcel, send_parcel
 from .weight_sync import digest_of_tensors, tensors_of
 
 
@@ -55,16 +55,13 @@ def share_initial_weights(model: SplitModel, modules: Mapping[int, nn.Module], g
     agreed, having = ({rank: {*row[part]} for rank, row in rows.items()} for part in (1, 2))
     sources = choose_sources({name for row in rows.values() for name in row[0]}, agreed, having)
     own = {n: wanted.get(n) or digest_of_tensors([value(n)]) for n, rank in sources.items() if rank == group.rank}
-    differing = [[rank, [n for n in own if row[0].get(n, own[n]) != own[n]]] for rank, row in rows.items()]
-    for source, row in allgather_json(group, [one for one in differing if one[1]]).items():
-        for taker, names in row:
-            for name in names if group.rank in (source, taker) else ():
-                if group.rank == source:
-                    send_parcel(group, taker, None, [(name, "weight", value(name))])
-                else:
-                    received = receive_parcel(group, source).tensors[name, "weight"]
-                    for place in hosted[name]:
-                        place.copy_(received)
+    differing = {n: [rank for rank, row in rows.items() if row[0].get(n, own[n]) != own[n]] for n in own}
+    for source, row in allgather_json(group, {name: ranks for name, ranks in differing.items() if ranks}).items():
+        for name, takers in row.items():
+            received = _broadcast(group, source, takers, value(name) if group.rank == source else None)
+            if received is not None:
+                for place in hosted[name]:
+                    place.copy_(received)
     weights.agreed |= hosted.keys() | own.keys()
     weights.filled |= weights.hosted
     if model.mastered is not None:
@@ -94,16 +91,23 @@ def share_initial_masters(weights: Weights, state: ModelState, group: Group) -> 
     )
     sources = {name: rank for rank in sorted(rows, reverse=True) for name in rows[rank][0]}
     sources |= {name: rank for rank in sorted(rows, reverse=True) for name in rows[rank][0].keys() & rows[rank][2]}
-    for taker, (has, hosted, _) in sorted(rows.items()):
-        for name in hosted:
-            source = sources.get(name)
-            if source is None or has.get(name) == rows[source][0][name]:
-                continue
-            if group.rank == source:
-                send_parcel(group, taker, None, [(name, "weight", unrounded[name])])
-            elif group.rank == taker:
-                unrounded[name] = receive_parcel(group, source).tensors[name, "weight"]
+    for name, source in sorted(sources.items()):
+        digest = rows[source][0][name]
+        takers = [rank for rank, (has, hosted, _) in rows.items() if has.get(name) != digest and name in hosted]
+        if (received := _broadcast(group, source, takers, unrounded.get(name))) is not None:
+            unrounded[name] = received
     weights.settled |= {name for name, rank in sources.items() if rank == group.rank or name in rows[group.rank][1]}
     for key in masters:
         if key[1] in rounded:
             state.start_master(key, unrounded[key[1]] if key[1] in sources else None)
+
+
+def _broadcast(group: Group, source: int, takers: Sequence[int], value: torch.Tensor | None) -> torch.Tensor | None:
+    """Send the `value` of `source` to the `takers`, and return it on those."""
+    for sender, receiver in fan_out(source, takers):
+        if group.rank == sender:
+            assert value is not None
+            send_parcel(group, receiver, None, [("", "weight", value)])
+        elif group.rank == receiver:
+            value = receive_parcel(group, sender).tensors["", "weight"]
+    return value if group.rank in takers else None

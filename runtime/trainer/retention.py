@@ -70,11 +70,14 @@ class BarrierRetention:
         snapshots = self._snapshots
         snapshots.set_durability(Durability.of(holdings, snapshots.redundancy.placement, snapshots.durability))
 
-    def resumed(self, step: int, holdings: Sequence[Holdings], before: int = 0, partition: int = 0) -> None:
+    def resumed(
+        self, step: int, holdings: Sequence[Holdings], before: int = 0, partition: int = 0, *, repeats: bool = True
+    ) -> None:
         """Start a generation at `step`: forget newer snapshots, and snapshot this step if it is missing.
 
         `before` is the partition under which that state was snapshotted. If it is not `partition`, its snapshots
         are retained until all ranks hold a later step under the current one, so no slot ever has a step twice.
+        `repeats` means that the layers are known to compute the same bits again.
         """
         snapshots = self._snapshots
         table = self._arenas.table
@@ -85,7 +88,7 @@ class BarrierRetention:
         # Between snapshots, steps may have been computed from another rank's non-finite state, which is now undone.
         identity = self._session.identity
         each_step = snapshots.schedule.every == 1 and not snapshots.schedule.auto
-        repeats = identity.recovery == "exact" and is_repeatable(self._device) and each_step
+        repeats &= identity.recovery == "exact" and is_repeatable(self._device) and each_step
         for buffer in table.forget_after(step):
             if not repeats:
                 self._arenas.discard(buffer)  # the recomputed step may differ

@@ -34,6 +34,7 @@ from ..parallel.metrics import gather_metrics
 from ..parallel.step_barrier import BarrierResult, BarrierValues, DataRead, add, check_data, entered, exact
 from ..pipeline.evidence import Evidence
 from ..pipeline.executor import Outcome
+from ..pipeline.routes import routes_of
 from ..pipeline.tied_gradients import TiedGradients
 from ..rank.heartbeat import Lease
 from .agreement import agree_on_start
@@ -82,6 +83,11 @@ class StepRunner:
         self._trained_ties, inexact, all_holdings = agree_on_start(self.engine, self._lease, holdings, left)
         self._take_parts(tied={name for tie in self._trained_ties for name in tie.names})
         self._counted = _counted_here(self.engine.plan, self.engine.rank, self.engine.state, self._trained_ties)
+        if group.tensors.ordered:
+            ties = [tuple(layer for layer, _ in tie.places) for tie in self._trained_ties]
+            self._lease.renew(Phase.WAITING)
+            group.tensors.connect(routes_of(self.engine.plan, self.engine.rank, ties))
+            self._lease.renew(Phase.RECOVERING)
         return inexact, all_holdings
 
     def _make_reducer(self, apart: Mapping[int, Collection[int]]) -> GradientReducer:
@@ -169,7 +175,7 @@ class StepRunner:
         scale = engine.scaler.scale
         outcome = self._executor.run(step, source, self._reducer, loss_scale=scale, evidence=evidence)
         gradients = self._final = self._exchange(group, step, evidence)
-        return self._gather(group, step, outcome, gradients, ready(), evidence), gradients
+        return self._gather(group, step, outcome.on_host(), gradients, ready(), evidence), gradients
 
     def _exchange(self, group: Group, step: int, evidence: Evidence | None) -> Gradients:
         engine = self.engine
@@ -184,6 +190,7 @@ class StepRunner:
             evidence.tied((key[0], gradients.get(key)) for tie in self._trained_ties for key in tie.places)
         self._tied.finish(gradients)
         engine.shadows.hand_on(group, gradients)
+        group.tensors.confirm()
         if engine.config.master_weights:  # norms, scaling and clipping are then computed in float32
             return {key: None if gradient is None else widened(gradient) for key, gradient in gradients.items()}
         return gradients
@@ -212,7 +219,7 @@ class StepRunner:
             DataRead.of(digests, engine.plan, engine.rank, every_hop=engine.prefetcher.every_hop),
             exact(float(value) for value, _ in losses.values()),
             exact(float(count) for _, count in losses.values()),
-            exact(map(float, (outcome.tokens[microbatch] for microbatch in losses))),
+            exact(float(int(outcome.tokens[microbatch])) for microbatch in losses),
             exact(part for (key, _), own in zip(present, squares, strict=True) if key in self._counted for part in own),
         )
         self._lease.renew(Phase.WAITING)

@@ -22,10 +22,12 @@ import torch
 import xxhash
 from torch import nn
 
+from ..comm.data_plane import SocketPlane
 from ..comm.group import Group, allgather_json
 from ..layers.state import kind_of
 from ..pipeline.shadow_layers import Link, cross
 from ..recovery.memory import Memory
+from ..recovery.peer import fan_out
 from .engine import Engine
 
 log = logging.getLogger(__name__)
@@ -68,7 +70,7 @@ def sync_initial_weights(engine: Engine, group: Group) -> None:
         source = first if found[first][0] == found[worker][0] else worker
         kind, digest = found[source]
         takers = [rank for rank, other in found.items() if other[0] == kind and other[1] != digest]
-        _transfer(engine, group, [Link(index, source, taker) for taker in takers if kind], given.get(index, {}))
+        _transfer(group, source, takers if kind else [], given.get(index, {}))
     for tie in engine.ties:
         index, name = tie.places[0]
         for other, there in tie.places[1:] if index in given else ():
@@ -86,12 +88,13 @@ def digest_of_tensors(tensors: Iterable[torch.Tensor]) -> str:
     return str(digest.hexdigest())
 
 
-def _transfer(engine: Engine, group: Group, links: Sequence[Link], tensors: Mapping[str, torch.Tensor]) -> None:
-    """Copy one layer's tensors from the source to the target of each link."""
-    if engine.rank in {end for link in links for end in (link.source, link.target)}:
-        found = cross(group, links, {links[0].layer: [tensor.detach() for tensor in tensors.values()]})
-        for tensor, value in zip(tensors.values(), found.get(links[0].layer, ()), strict=False):
-            tensor.detach().copy_(value)
+def _transfer(group: Group, source: int, takers: Sequence[int], tensors: Mapping[str, torch.Tensor]) -> None:
+    """Copy one layer's tensors from `source` to the `takers`."""
+    own = [tensor.detach() for tensor in tensors.values()]
+    for sender, receiver in fan_out(source, takers):
+        found = cross(group, [Link(0, sender, receiver)], {0: own}, SocketPlane(group))
+        for tensor, value in zip(own, found.get(0, ()), strict=False):
+            tensor.copy_(value)
 
 
 def spread(engine: Engine, group: Group) -> None:
@@ -106,8 +109,7 @@ def spread(engine: Engine, group: Group) -> None:
         source = plan.workers(index)[0]
         kind = kinds[source].get(str(index))
         takers = [to for to in group.ranks if to not in plan.holders(index) and kinds[to].get(str(index)) == kind]
-        links = [Link(index, source, taker) for taker in takers if kind]
-        _transfer(engine, group, links, tensors_of(modules[index]) if index in modules else {})
+        _transfer(group, source, takers if kind else [], tensors_of(modules[index]) if index in modules else {})
 
 
 def tensors_of(module: nn.Module) -> dict[str, torch.Tensor]:

@@ -38,6 +38,7 @@ from .config import TrainerConfig
 from .engine import Engine
 from .gather_weights import WeightGatherer
 from .guard.redo import Halted
+from .guard.repeatability import check_repeatable
 from .guard.state_check import StateCheck
 from .initial_weights import share_initial_weights
 from .layer_builder import setup_of
@@ -105,8 +106,11 @@ class Worker:
     def train_step(self) -> None:
         """Compute and commit the next step. After Fenced or PeerLost, the state is unchanged or marked invalid."""
         engine, session, lease, snapshots = self.engine, self.session, self.session.lease, self.snapshots
-        started = time.monotonic()
         session.check()
+        if engine.unrepeatable is None:  # Only now, because the loop's body may prepare the layers for a step.
+            check_repeatable(engine, session)
+            snapshots.exact &= not engine.unrepeatable
+        started = time.monotonic()
         passes = itertools.count()
         try:
             gathered, gradients = self.runner.compute(lambda: self._ready(redo=next(passes) > 0))
@@ -321,7 +325,9 @@ class Worker:
         engine.begun = self._first = True
         self._pace = PaceWindow()
         session.lease.set_snapshot_pending(True)  # other ranks may already have reported this step
-        self._retention.resumed(engine.step, holdings, formed.kept.number, engine.partition)
+        snapshots.exact &= not engine.unrepeatable
+        repeats = engine.unrepeatable == ""
+        self._retention.resumed(engine.step, holdings, formed.kept.number, engine.partition, repeats=repeats)
         if snapshots.settled:
             session.lease.set_snapshot_pending(False)
         session.announced = "; ".join(filter(None, (inexact, ahead)))
@@ -333,7 +339,7 @@ class Worker:
         engine, step = self.engine, formed.resume_step
         moves = group is not None and step > 0 and formed.kept.number != formed.partition.number
         is_live = moves and (engine.step, engine.partition) == (step, formed.kept.number)
-        own = Live(engine, group.tensors) if group is not None and is_live else None
+        own = Live(engine) if is_live else None
 
         def release(staying: Collection[int]) -> None:
             if own is not None:

@@ -9,10 +9,11 @@ import torch
 
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost, ProtocolViolation
 from holdfast.runtime.comm import communicator
-from holdfast.runtime.comm.backends import backends_of, choose_transport
+from holdfast.runtime.comm.backends import NcclBackends, PluginBackends, backends_of, choose_transport
 from holdfast.runtime.comm.communicator import Communicators
 
 from support.network import Network
+from support.waiting import wait_for
 
 CPU = torch.device("cpu")
 
@@ -53,37 +54,50 @@ def on_all(groups, work):
 def ring(group, device):
     """Pass a number to the next rank."""
     size, received = len(group.ranks), torch.zeros(1, device=device)
-    works = [group.tensors.irecv(received, (group.rank - 1) % size, 0)]
-    works.append(group.tensors.isend(torch.full((1,), group.rank + 1.0, device=device), (group.rank + 1) % size, 0))
-    for work in works:
-        group.wait(work)
+    for src in range(size):
+        if group.rank == src:
+            group.tensors.isend(torch.full((1,), src + 1.0, device=device), (src + 1) % size, 0)
+        elif group.rank == (src + 1) % size:
+            group.wait(group.tensors.irecv(received, src, 0))
+    group.tensors.confirm()
     return received.item()
 
 
-def test_messages_match_by_tag_and_a_send_completes_before_its_receive_is_posted(kind):
-    def work(group, device):
-        for tag in (1, 2, 3):
-            group.wait(
-                group.tensors.isend(
-                    torch.full((tag, 1000), 10.0 * group.rank + tag, device=device), 1 - group.rank, tag
-                )
-            )
-        received = {tag: torch.zeros(tag, 1000, device=device) for tag in (3, 1, 2)}
-        for tag, tensor in received.items():
-            group.wait(group.tensors.irecv(tensor, 1 - group.rank, tag))
-        return {tag: set(tensor.flatten().tolist()) for tag, tensor in received.items()}
+def exchange(group, peer):
+    """Start to swap two tensors of odd sizes with `peer`."""
+    device = group.tensors.device
+    sent = [torch.full((3,), group.rank + 1, dtype=dtype, device=device) for dtype in (torch.int8, torch.float32)]
+    received = [torch.full_like(tensor, -1) for tensor in sent]
+    return group.tensors.exchange(peer, sent, received), received
 
+
+def exchanged(group, device):
+    work, received = exchange(group, 1 - group.rank)
+    group.wait(work)
+    group.tensors.confirm()
+    return {value for tensor in received for value in tensor.tolist()}
+
+
+def test_opposite_transfers_are_one_operation(kind):
     with network_on(kind, 2) as network:
-        assert on_all(network.form(), work) == [{tag: {first + tag} for tag in (1, 2, 3)} for first in (10, 0)]
+        assert on_all(network.form(), exchanged) == [{2}, {1}]
+
+
+def test_the_simulated_gpu_runs_the_code_for_nccl_and_also_serves_as_a_plugin(sim):
+    assert type(backends_of("simccl", "")) is NcclBackends
+    with network_on("sim", 2) as network:
+        for pool in network.pools.values():
+            pool._backends = PluginBackends("simccl")
+        assert on_all(network.form(), exchanged) == [{2}, {1}]
 
 
 def test_a_message_of_another_size_is_an_error_and_not_a_hang(kind):
     with network_on(kind, 2) as network:
-        first, second = network.form()
-        work = second.tensors.irecv(torch.zeros(3, device=second.tensors.device), 0, 0)
-        first.wait(first.tensors.isend(torch.zeros(2, device=first.tensors.device), 1, 0))
+        first, second = groups = network.form()
+        on_all(groups, ring)
+        first.tensors.isend(torch.zeros(2, device=first.tensors.device), 1, 0)
         with pytest.raises(ProtocolViolation, match="sent 8 bytes where 12 were expected"):
-            second.wait(work)
+            second.tensors.irecv(torch.zeros(3, device=second.tensors.device), 0, 0)
 
 
 def test_all_gather_takes_parts_of_different_sizes(kind):
@@ -104,60 +118,81 @@ def test_idle_links_between_survivors_are_kept(kind):
         assert [pool.created for pool in network.pools.values()] == [3, 3, 2]  # all but the link from 0 to 1 are new
 
 
-@pytest.mark.parametrize("end", ["fence", "close"])
-def test_an_aborted_collective_raises_and_delivers_nothing(kind, end, monkeypatch):
-    def gather(group, device):
-        theirs = torch.zeros(4, device=device)
-        return group.tensors.all_gather(torch.ones(4, device=device), {1 - group.rank: theirs}), theirs
-
-    def completed(group, device):
-        work, theirs = gather(group, device)
-        group.wait(work)
-        return theirs.tolist()
+def test_routes_of_one_time_transfers_and_of_earlier_plans_are_freed(kind):
+    def once(group, device):
+        found = exchanged(group, device)
+        group.tensors.disconnect(1 - group.rank)
+        return found
 
     with network_on(kind, 2) as network:
         groups = network.form()
-        assert on_all(groups, completed) == [[1] * 4] * 2
-        launched, run = threading.Event(), communicator.Communicator.run
-        monkeypatch.setattr(
-            communicator.Communicator,
-            "run",
-            lambda self, operation, *rest: run(self, lambda backend: (operation(backend), launched.set())[0], *rest),
-        )
-        work, theirs = gather(groups[0], groups[0].tensors.device)  # rank 1 never joins it
-        assert launched.wait(30)
+        assert on_all(groups, once) == [{2}, {1}]
+        assert not network.pools[0]._kept
+        assert on_all(groups, exchanged) == [{2}, {1}]
+        on_all(network.form(), lambda group, device: group.tensors.connect([]))
+        assert not network.pools[0]._kept
+
+
+@pytest.mark.parametrize("end", ["fence", "close"])
+def test_an_aborted_operation_is_never_confirmed_and_delivers_no_garbage(kind, end):
+    with network_on(kind, 3) as network:
+        first, *_ = groups = network.form()
+        on_all(groups, ring)
+        work, received = exchange(first, 1)  # The peers never join these, so each abort waits for the other kernel.
+        exchange(first, 2)
         if end == "fence":
-            groups[0].abort(Fenced(2, "a rank was lost"))
-        groups[0].shut_down()
-        assert not any(channel.thread.is_alive() for channel in groups[0].tensors._channels.values())
+            first.abort(Fenced(2, "a rank was lost"))
+        first.shut_down()
+        assert not any(thread.is_alive() for thread in first.tensors.connections._threads)
+        if kind != "cpu":
+            first.wait(work)  # only the stream waits
         with pytest.raises(Fenced if end == "fence" else PeerLost):
-            groups[0].wait(work)
-        assert theirs.tolist() == [0] * 4
-        if kind != "cpu":  # it has confirmed only the first collective, so no peer trusts the aborted one
-            (channel,) = groups[0].tensors._channels.values()
-            assert channel.store.get("completed/0") == b"1"
-        assert on_all(network.form(), completed) == [[1] * 4] * 2
+            first.tensors.confirm()
+        assert [tensor.tolist() for tensor in received] == [[-1 if kind == "cpu" else 0] * 3] * 2
+        assert on_all(network.form(), ring) == [3, 1, 2]
 
 
-def test_data_is_not_delivered_if_the_senders_part_was_aborted(device_type, monkeypatch):
+def test_data_is_not_confirmed_if_the_senders_part_was_aborted(kind):
     """With NCCL, the receiver's kernel can then complete without an error."""
-    with network_on(device_type, 2) as network:
-        sender, receiver = network.form()
-        received, run = threading.Event(), communicator.Communicator.run
-
-        def aborted_on_the_sender(self, operation, ready, mailbox):
-            run(self, operation, ready, mailbox)
-            if mailbox is sender._mailbox:
-                raise PeerLost("the operation was aborted")
-            received.set()
-
-        monkeypatch.setattr(communicator.Communicator, "run", aborted_on_the_sender)
-        work = receiver.tensors.irecv(torch.zeros(1, device=receiver.tensors.device), 0, 0)
+    with network_on(kind, 2) as network, ThreadPoolExecutor(1) as thread:
+        sender, receiver = groups = network.form()
+        on_all(groups, ring)
         sender.tensors.isend(torch.ones(1, device=sender.tensors.device), 1, 0)
-        assert received.wait(30)
-        receiver.shut_down()
+        receiver.wait(receiver.tensors.irecv(torch.zeros(1, device=receiver.tensors.device), 0, 0))
+        receiver.tensors.confirm()
+        confirmed = thread.submit(receiver.tensors.confirm, [0])
+        sender.abort(Fenced(2, "a rank was lost"))
+        with pytest.raises(Fenced):
+            sender.tensors.confirm([1])
+        wait_for(lambda: receiver.mailbox.is_awaited, 30.0)
+        receiver.close()
         with pytest.raises(PeerLost):
-            receiver.wait(work)
+            confirmed.result(30)
+
+
+def test_a_failed_link_ends_a_wait_for_the_device_while_the_sockets_stay_up(sim):
+    with network_on("sim", 2) as network:
+        groups = network.form()
+        on_all(groups, ring)
+        network.pools[0]._kept[0, 1].backend.drop_link()
+        with pytest.raises(PeerLost, match=r"between ranks \[0, 1\]: NCCL reports COMM_ERROR"):
+            on_all(groups, ring)
+        assert on_all(network.form(), ring) == [2, 1]
+
+
+def test_a_communicator_that_is_connecting_is_abandoned_and_freed_later(sim, monkeypatch):
+    from support.simulated_gpu import process_group
+
+    stuck, released = [], threading.Event()
+    with network_on("sim", 2) as network, ThreadPoolExecutor(1) as thread:
+        with monkeypatch.context() as patch:
+            patch.setattr(process_group.hooks, "connect", lambda backend: (stuck.append(backend), released.wait()))
+            first = thread.submit(on_all, network.form(), ring)
+            wait_for(lambda: len(stuck) == 2, 30.0)
+        assert on_all(network.form(), ring) == [2, 1]
+        assert isinstance(first.exception(30), PeerLost)
+        released.set()
+    wait_for(lambda: not process_group.connected & {*stuck}, 30.0)
 
 
 def test_a_transfer_follows_the_kernels_that_were_queued_before_it(sim):
@@ -169,8 +204,9 @@ def test_a_transfer_follows_the_kernels_that_were_queued_before_it(sim):
         with sim.lag(60_000):
             sent.add_(5)
             received.fill_(-1)
-            works = second.tensors.irecv(received, 0, 0), first.tensors.isend(sent, 1, 0)
-            second.wait(works[0])
+            first.tensors.isend(sent, 1, 0)
+            second.wait(second.tensors.irecv(received, 0, 0))
+            on_all(groups, lambda group, device: group.tensors.confirm())
             assert (received.item(), sent.item()) == (5, 5)
 
 
@@ -182,9 +218,8 @@ def test_a_backend_that_always_fails_ends_in_one_error(kind, monkeypatch):
         for pool in network.pools.values():
             monkeypatch.setattr(pool._backends, "create", refuse)
         for _ in range(communicator.FAILURES_MAX):
-            first, _ = network.form()
             with pytest.raises(PeerLost, match="no usable network interface"):
-                first.wait(first.tensors.isend(torch.zeros(1, device=first.tensors.device), 1, 0))
+                on_all(network.form(), ring)
         with pytest.raises(ConfigError, match=r"interface; correct its settings, or pass --transport sockets"):
             network.form()
 

@@ -17,7 +17,7 @@ from holdfast.runtime.pipeline.schedule import Action, Schedule, make_schedule
 from holdfast.runtime.pipeline.swapped_plan import swap_costs, swapped_plan
 from holdfast.runtime.pipeline.swapped_schedule import Stop, weave
 
-from support.schedules import check, consumer, receives, send_order, sends
+from support.schedules import check, check_launches, consumer, programs_of, receives, send_order, sends
 
 thorough = settings(derandomize=True, deadline=None, max_examples=120)
 
@@ -132,6 +132,7 @@ def test_no_schedule_can_deadlock_even_if_receives_are_posted_no_action_ahead(
     plan, schedule = case
     check(plan, schedule)
     check(plan, schedule, lookahead=0)
+    check_launches(programs_of(plan, schedule, [(0, plan.layers - 1)]))
 
 
 @thorough

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from itertools import accumulate
 
 from holdfast.proto.planning.plan import Plan
+from holdfast.runtime.pipeline.routes import closing_routes
 from holdfast.runtime.pipeline.schedule import Action, Schedule
 
 
@@ -105,3 +106,50 @@ def _run_dry(plan: Plan, schedule: Schedule, place: Mapping[Action, tuple[int, i
         f"rank {r} at {mine.actions[done[r]]}" for r, mine in enumerate(schedule.ranks) if done[r] < len(mine.actions)
     ]
     assert not stuck, "deadlock: " + ", ".join(stuck)
+
+
+def programs_of(plan, schedule, ties=()):
+    """Each rank's operations in a step, in the order of their launch, as (route, what it carries).
+
+    Asserts that each result is sent once after it is computed, and each input received once before it is needed.
+    """
+    zero = [plan.workers(layer) for layer in range(plan.layers) if len(plan.workers(layer)) > 1]
+    closing, programs = [*enumerate([*closing_routes(plan, ties), *zero])], {}
+    for rank, mine in enumerate(schedule.ranks):
+        unsent = {i: peer for i, a in enumerate(mine.actions) if (peer := sends(plan, rank, a)) is not None}
+        missing = {i: peer for i, a in enumerate(mine.actions) if (peer := receives(plan, rank, a)) is not None}
+        program = programs[rank] = []
+        for done, launches in enumerate(mine.launches):
+            for launch in launches:
+                carried = set()
+                if launch.sends is not None:
+                    assert launch.sends == done - 1
+                    assert unsent.pop(launch.sends) == launch.peer
+                    carried.add(consumer(mine.actions[launch.sends]))
+                if launch.receives is not None:
+                    assert launch.receives >= done
+                    assert missing.pop(launch.receives) == launch.peer
+                    carried.add(action := mine.actions[launch.receives])
+                    assert action.kind == "F" or Action("F", action.microbatch, action.hop) in mine.actions[:done]
+                program.append((tuple(sorted((rank, launch.peer))), carried))
+        assert not unsent
+        assert not missing
+        program += [(route, number) for number, route in closing if rank in route]
+    return programs
+
+
+def check_launches(programs):
+    """Raise AssertionError unless all operations end when each one blocks until all of its ranks have reached it.
+
+    An operation that can run stays so until it does, so one order of execution decides for all. Weaker blocking only
+    allows more orders.
+    """
+    left = {rank: program[::-1] for rank, program in programs.items()}
+    ready = [*left]
+    while ready:
+        if (head := left[ready.pop()][-1:]) and all(left[rank][-1:] == head for rank in head[0][0]):
+            for rank in head[0][0]:
+                left[rank].pop()
+                ready.append(rank)
+    stuck = {rank: program[-1] for rank, program in left.items() if program}
+    assert not stuck, f"deadlock: {stuck}"

@@ -80,9 +80,6 @@ class FakeGroup:
         self.sent = 0
         self.tensors = SocketPlane(self)
 
-    def plane_for(self, device_type: str) -> SocketPlane:
-        return self.tensors
-
     def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Callable[[], None]:
         self.sent += tensor.numel() * tensor.element_size()
         with self._post.changed:

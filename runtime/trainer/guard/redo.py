@@ -15,13 +15,10 @@ process that replaces its rank.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
-
-from torch import nn
 
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.bad_steps import StepRedone
@@ -35,6 +32,7 @@ from ..engine import Engine
 from ..recovery.roll_forward import Gradients
 from ..rollback import Undo
 from .diagnosis import Culprit, faulty_device, first_difference, rotated, suspect
+from .repeatability import Discarded
 
 REDOS: Final = 3
 """A step that is suspicious in this many redos, each time with other bits, counts as repeating."""
@@ -79,7 +77,7 @@ class Redo:
     def run(self, trigger: str, evidence: Evidence) -> tuple[BarrierResult, Gradients]:
         """Redo the step whose first pass left `evidence`, and return the pass to commit. Raises Halted."""
         engine = self._engine
-        repeatable = is_repeatable(engine.device.device)
+        repeatable = is_repeatable(engine.device.device) and not engine.unrepeatable
         passes = [self._gather(trigger, evidence)]
         while True:
             gathered, gradients = self._attempt(evidence := self._rewind())
@@ -119,7 +117,7 @@ class Redo:
         executor.attach(engine.group)
         try:
             evidence = self._rewind(wanted(plan, engine.rank, every_hop=engine.prefetcher.every_hop))
-            sink = _Discarded(engine.state.by_layer, evidence)
+            sink = Discarded(engine.state.by_layer, evidence.weight_gradients)
             executor.run(self._step, engine.prefetcher.source, sink, loss_scale=engine.scaler.scale, evidence=evidence)
         finally:
             after.restore()
@@ -150,20 +148,3 @@ class Redo:
         return StepRedone(
             engine.group.generation, step, trigger, cause, action, at.rank, at.microbatch, at.layer, samples
         )
-
-
-class _Discarded:
-    """Takes the place of the GradientReducer: it shows each microbatch's gradients to `evidence` and drops them."""
-
-    def __init__(self, parameters: Mapping[int, Sequence[nn.Parameter]], evidence: Evidence) -> None:
-        self._parameters = parameters
-        self._evidence = evidence
-
-    @contextmanager
-    def collecting(self, microbatch: int, layers: Collection[int]) -> Iterator[None]:
-        """Wrap one microbatch's backward pass through these layers."""
-        yield
-        own = [(layer, parameter) for layer in layers for parameter in self._parameters[layer]]
-        self._evidence.weight_gradients(microbatch, [(layer, parameter.grad) for layer, parameter in own])
-        for _, parameter in own:
-            parameter.grad = None

@@ -7,6 +7,7 @@
 This is non-blocking migration, as in ElasWave (arXiv 2510.00606). Layers that stay on a rank are not copied. State that
 no live rank has is read from snapshots. The coordinator has checked that the snapshots are complete, so a failure at
 any point simply starts the next generation (docs/adr/0016-layers-move-behind-a-step.md).
+Layers travel over the sockets, because these threads have no place in the order of a step's NCCL operations.
 
 In the code, a `giver` sends, a `taker` receives, and `moments` are optimizer state. Invariants:
 
@@ -34,9 +35,8 @@ from holdfast.proto.messages.rank import Fetched, Form
 from holdfast.proto.planning.plan import Plan
 
 from ...background import in_background
-from ...comm.data_plane import DataPlane
 from ...comm.group import Group
-from ...comm.mailbox import Work
+from ...comm.mailbox import Message
 from ...comm.tags import MOVES
 from ...rank.heartbeat import Lease
 from ...recovery.assemble import Keeper, Pieces, old_of
@@ -75,8 +75,7 @@ def givers(
 class Live(Keeper):
     """This rank's own state from before the repartition."""
 
-    def __init__(self, engine: Engine, plane: DataPlane) -> None:
-        self._send_from = plane.device
+    def __init__(self, engine: Engine) -> None:
         encoded, extra = blob.encode(engine.metadata(), is_tensor=lambda value: isinstance(value, torch.Tensor))
         tied = {name for tie in engine.ties for name in tie.names}
         # The script's modules may share memory with incoming layers, which are first set to their initial values.
@@ -94,12 +93,10 @@ class Live(Keeper):
         self._checksums: dict[Piece, int] = {}
 
     def set_aside(self, staying: Collection[int]) -> None:
-        """Before the engine builds new layers, checksum the remaining weights and put outgoing layers where they
-        are sent from: in host memory for the sockets, which frees the device, and on the device for NCCL.
-        """
+        """Before the engine builds new layers, checksum the remaining weights and move the others to the host."""
         for piece, tensor in self._tensors.items():
             if piece.state != "extra" and _layer(piece.name) not in staying:
-                self._tensors[piece] = tensor.cpu() if self._send_from.type == "cpu" else tensor
+                self._tensors[piece] = tensor.cpu()
             elif piece.state == "weight":
                 self._checksums[piece] = _checksum(tensor)
 
@@ -130,10 +127,9 @@ class _Remote(Keeper):
         self.asked: dict[Piece, tuple[Piece, torch.Tensor]] = {}
         """The sender's piece -> the requested part, and its receive buffer."""
 
-    def ask(self, piece: Piece, part: Piece, device: torch.device) -> None:
-        """Add `part` to the request, and allocate its receive buffer. Metadata and scalars belong on the host."""
-        where = device if part.shape and part.state != "extra" else "cpu"
-        self.asked[piece] = part, torch.empty(part.stop - part.start, dtype=TORCH[part.dtype], device=where)
+    def ask(self, piece: Piece, part: Piece) -> None:
+        """Add `part` to the request, and allocate its receive buffer."""
+        self.asked[piece] = part, torch.empty(part.stop - part.start, dtype=TORCH[part.dtype], device="cpu")
 
     def elements(self, piece: Piece, part: Piece) -> torch.Tensor:
         """Return the receive buffer of `piece`."""
@@ -146,17 +142,11 @@ class _Shipment:
     def __init__(self, group: Group, incoming: Mapping[int, Sequence[torch.Tensor]]) -> None:
         self._group = group
         self.outgoing: dict[int, list[torch.Tensor]] = {}
-        self._incoming: dict[int, tuple[list[torch.Tensor], torch.Tensor, list[Work]]] = {}
+        self._incoming: dict[int, tuple[list[torch.Tensor], torch.Tensor, list[Message]]] = {}
         for giver, tensors in incoming.items():
             chunks, digest = _chunks(tensors), torch.empty(DIGEST_BYTES, dtype=torch.uint8)
-            works = [group.tensors.irecv(chunk, giver, MOVES[_DATA]) for chunk in chunks]
+            works = [group.irecv(chunk, giver, MOVES[_DATA]) for chunk in chunks]
             self._incoming[giver] = chunks, digest, [*works, group.irecv(digest, giver, MOVES[_DIGEST])]
-
-    def _digest(self, chunk: torch.Tensor) -> bytes:
-        """A hash in host memory. Between GPUs it is the sum of the bytes, which the device can compute itself."""
-        if self._group.tensors.device.type == "cpu":
-            return digest_of(bytes_of(chunk).data)
-        return int(chunk.sum(dtype=torch.int64)).to_bytes(8)
 
     def send(self) -> None:
         """Send all outgoing tensors. Raises Fenced or PeerLost."""
@@ -164,11 +154,9 @@ class _Shipment:
         while self.outgoing:
             taker, tensors = self.outgoing.popitem()
             digests = []
-            for chunk in (
-                chunk for tensor in tensors for chunk in _chunks([tensor.to(group.tensors.device).contiguous()])
-            ):
-                work = group.tensors.isend(chunk, taker, MOVES[_DATA])
-                digests.append(self._digest(chunk))
+            for chunk in (chunk for tensor in tensors for chunk in _chunks([tensor.cpu().contiguous()])):
+                work = group.isend(chunk, taker, MOVES[_DATA])
+                digests.append(digest_of(bytes_of(chunk).data))
                 group.wait(work)
             group.wait(group.isend(_joined(digests), taker, MOVES[_DIGEST]))
 
@@ -179,7 +167,7 @@ class _Shipment:
             digests = []
             for chunk, work in zip(chunks, works, strict=False):
                 group.wait(work)
-                digests.append(self._digest(chunk))
+                digests.append(digest_of(bytes_of(chunk).data))
             group.wait(works[-1])
             if not digest.equal(_joined(digests)):
                 raise PeerLost(f"checksum mismatch in the layers received from rank {giver}", rank=group.rank)
@@ -222,7 +210,7 @@ class Migration:
         parts = self._choose(keepers, sources) if self.takes else []
         for keeper, piece, part in parts:
             if isinstance(keeper, _Remote):
-                keeper.ask(piece, part, group.tensors.device)
+                keeper.ask(piece, part)
         weights, self._moments = (_Shipment(group, _coming(others, late=late)) for late in (False, True))
         asked = {one.slot: [(astuple(p), astuple(part)) for p, (part, _) in one.asked.items()] for one in others}
         requests = [send_json(group, rows, giver, MOVES[_REQUEST]) for giver, rows in asked.items()]

@@ -36,7 +36,7 @@ def trial_loss(engine: Engine, lease: Lease, plan: Plan | None = None, counted: 
     finally:
         before.restore()
         prefetcher.source.rewind(wanted(engine.plan, engine.rank, every_hop=prefetcher.every_hop))
-    own = [(microbatch, float(value), count) for microbatch, (value, count) in outcome.losses.items()]
+    own = [(microbatch, float(value), float(count)) for microbatch, (value, count) in outcome.losses.items()]
     lease.renew(Phase.WAITING)
     rows = allgather_json(engine.group, own)
     losses = sorted(one for row in rows.values() for one in row)[counted]

@@ -3,16 +3,22 @@
 - It takes only contiguous device tensors, and refuses two ranks on the same device of a host.
 - An operation is a kernel on the communicator's own stream. `wait()` makes the current stream wait, not the host.
 - Tags are ignored: operations match in the order of their launch, and a send blocks until it is matched.
+- A device runs the kernels of all its communicators one at a time, in the order of their launch.
 - A dead peer, or an operation that does not match the peer's, causes no error. The kernel just never ends.
-- `abort()` ends the running kernels without an error, and leaves finite garbage in their outputs.
+- A link can fail. Its kernels then never end either, and only `get_error()` on one side shows it.
+- The first operation connects, and takes device memory. If a peer dies meanwhile, that call never returns.
+- `abort()` ends the running kernels without an error, and leaves finite garbage in their outputs. It blocks while the
+  communicator connects, and until the kernels of the device's other communicators have ended too.
+
+It takes the place of `torch.distributed.ProcessGroupNCCL`, so that Holdfast uses the same code as for NCCL.
 """
 
-import contextlib
 import os
 import select
 import socket
 import struct
 import threading
+import types
 from collections import defaultdict
 
 import torch
@@ -22,6 +28,15 @@ from . import device
 
 BACKEND = "simccl"
 POLL_MS = 5
+PEER_BYTES = 1 << 20
+"""The device memory that a communicator takes for each peer."""
+ErrorType = torch._C._distributed_c10d.ErrorType
+
+connected = set()
+"""This process's communicators that hold memory."""
+hooks = types.SimpleNamespace(connect=lambda group: None, launch=lambda group: None)
+"""Where tests observe and inject faults. If `launch` returns a function, the kernel calls it when it starts."""
+_launching, _last_kernels = threading.Lock(), {}
 
 
 class Work(dist.Work):
@@ -44,11 +59,18 @@ class Work(dist.Work):
 
 
 class NcclRulesGroup(dist.ProcessGroup):
-    def __init__(self, store, rank, size, timeout=None):
+    class Options:
+        __slots__ = ("_timeout", "config", "is_high_priority_stream")
+
+        def __init__(self):
+            self.config = types.SimpleNamespace(blocking=1)
+
+    def __init__(self, store, rank, size, options=None):
         super().__init__(rank, size)
-        self._store, self._rank, self._size = store, rank, size
-        self._aborted = threading.Event()
+        self._store, self._rank, self._size, self.created_with = store, rank, size, options
+        self._aborted, self._connecting = threading.Event(), threading.Lock()
         self._stream, self._sockets = None, {}
+        self._dropped, self._error = False, ErrorType.SUCCESS
 
     def getBackendName(self):
         return BACKEND
@@ -58,10 +80,23 @@ class NcclRulesGroup(dist.ProcessGroup):
         return dist.distributed_c10d._world.pg_names[self]
 
     def abort(self):
-        self._aborted.set()
+        with self._connecting:
+            self.shutdown()
+        if self._stream is not None and (last := _last_kernels.get(self._stream.device)) is not None:
+            last.synchronize()
 
     def shutdown(self):
-        self.abort()
+        self._aborted.set()
+        if self in connected:
+            connected.discard(self)
+            self._memory.release()
+
+    def get_error(self):
+        return self._error
+
+    def drop_link(self, silently=False):
+        """Transfer nothing from now on."""
+        self._dropped, self._error = True, ErrorType.SUCCESS if silently else ErrorType.COMM_ERROR
 
     # ---- connections and kernels
 
@@ -70,6 +105,7 @@ class NcclRulesGroup(dist.ProcessGroup):
         place = f"{os.readlink('/proc/self/ns/net')} {os.environ.get('HOLDFAST_HOST')} {on.index}"
         with socket.create_server((_own_address(), 0)) as listener:
             self._store.set(f"rank/{self._rank}", f"{_own_address()},{listener.getsockname()[1]},{place}")
+            hooks.connect(self)
             for peer in range(self._size):
                 host, port, theirs = self._store.get(f"rank/{peer}").decode().split(",")
                 if peer != self._rank and theirs == place:
@@ -77,16 +113,14 @@ class NcclRulesGroup(dist.ProcessGroup):
                 if peer < self._rank:
                     self._sockets[peer] = socket.create_connection((host, int(port)))
                     self._sockets[peer].sendall(struct.pack("i", self._rank))
-            listener.settimeout(POLL_MS / 1000)
             while len(self._sockets) < self._size - 1:
-                self._refuse_if_aborted()
-                with contextlib.suppress(TimeoutError):
-                    connection, _ = listener.accept()
-                    self._sockets[struct.unpack("i", connection.recv(4, socket.MSG_WAITALL))[0]] = connection
+                connection, _ = listener.accept()
+                self._sockets[struct.unpack("i", connection.recv(4, socket.MSG_WAITALL))[0]] = connection
         for connection in self._sockets.values():
             connection.setblocking(False)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._stream = torch.Stream(on)
+        self._stream, self._memory = torch.Stream(on), device.reserve(PEER_BYTES * (self._size - 1), on)
+        connected.add(self)
 
     def _refuse_if_aborted(self):
         if self._aborted.is_set():
@@ -99,15 +133,25 @@ class NcclRulesGroup(dist.ProcessGroup):
             raise ValueError("Tensors must be on the device and contiguous")
         self._refuse_if_aborted()
         if self._stream is None:
-            self._connect(tensors[0].device)
+            with self._connecting:
+                self._connect(tensors[0].device)
         self._stream.wait_stream(torch.accelerator.current_stream(self._stream.device))
         for tensor in tensors:
             tensor.record_stream(self._stream)
         outgoing, incoming = _views_by_peer(sends), _views_by_peer(receives)
-        device.launch(lambda: self._kernel(outgoing, incoming), self._stream)
-        return Work(self._stream.record_event(), result)
+        on_start = hooks.launch(self)
+        with _launching:
+            if (last := _last_kernels.get(self._stream.device)) is not None:
+                self._stream.wait_event(last)
+            device.launch(lambda: self._kernel(outgoing, incoming, on_start), self._stream)
+            done = _last_kernels[self._stream.device] = self._stream.record_event()
+        return Work(done, result)
 
-    def _kernel(self, outgoing, incoming):
+    def _kernel(self, outgoing, incoming, on_start):
+        if on_start is not None:
+            on_start()
+        if self._dropped:
+            self._aborted.wait()
         outputs = [view for views in incoming.values() for view in views]
         for source, target in zip(outgoing.pop(self._rank, []), incoming.pop(self._rank, []), strict=True):
             target[:] = source
@@ -205,6 +249,10 @@ class NcclRulesGroup(dist.ProcessGroup):
         work = self.allreduce([torch.zeros(1, device=self._stream.device if self._stream else device.NAME)])
         torch.accelerator.synchronize(self._stream.device)
         return work
+
+
+dist.ProcessGroupNCCL = NcclRulesGroup
+torch._C._distributed_c10d._dump_nccl_trace_json = lambda *arguments: b"{}"
 
 
 def _views_by_peer(pairs):

@@ -215,6 +215,8 @@ def test_accumulated_groups_are_added_in_order_and_then_by_the_tree_in_every_dea
 class Recorded:
     """A transport that only records when it is used."""
 
+    ordered = False
+
     def __init__(self) -> None:
         self.used = threading.Event()
 

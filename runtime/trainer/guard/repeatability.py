@@ -1,0 +1,137 @@
+"""Finds out whether a recomputed step has the same bits, by computing one microbatch twice before the first step.
+
+torch's deterministic mode does not cover kernels from other packages. Equal gradients do not prove that a kernel is
+deterministic, but a race over thousands of additions rarely ends the same way twice.
+
+Invariant: the two passes leave no trace in the data position, the generators, the modules or the user's objects.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import nn
+
+from holdfast.proto.lease import Phase
+
+from ...comm.group import allgather_json
+from ...rank.fault_injection import Injector
+from ...rank.session import Session
+from ...state.tensor_views import flat_bytes
+from ..engine import Engine
+from ..rollback import Undo
+from ..weight_sync import digest_of_tensors
+
+log = logging.getLogger(__name__)
+
+CONSTANT_BYTES: Final = 1 << 20
+"""A frozen parameter above this size is not copied, because a large model would no longer fit."""
+Digests = dict[int, str]
+
+
+class Discarded:
+    """Takes the place of the GradientReducer: it shows each microbatch's gradients to `observe` and drops them."""
+
+    def __init__(
+        self,
+        parameters: Mapping[int, Sequence[nn.Parameter]],
+        observe: Callable[[int, Sequence[tuple[int, torch.Tensor | None]]], None],
+    ) -> None:
+        self._parameters = parameters
+        self._observe = observe
+
+    @contextmanager
+    def collecting(self, microbatch: int, layers: Collection[int]) -> Iterator[None]:
+        """Wrap one microbatch's backward pass through these layers."""
+        own = [(layer, parameter) for layer in layers for parameter in self._parameters[layer]]
+        try:
+            yield
+            self._observe(microbatch, [(layer, parameter.grad) for layer, parameter in own])
+        finally:
+            for _, parameter in own:
+                parameter.grad = None
+
+    def may_launch(self) -> None:
+        """Nothing is reduced."""
+
+
+def check_repeatable(engine: Engine, session: Session) -> None:
+    """Set `engine.unrepeatable`, and report a difference. Collective. Raises Fenced or PeerLost."""
+    first, second = (_gradients(engine, session) for _ in range(2))
+    session.lease.renew(Phase.WAITING)
+    rows = allgather_json(engine.group, [layer for layer in first if first[layer] != second[layer]])
+    if (layer := max((layer for row in rows.values() for layer in row), default=None)) is None:
+        engine.unrepeatable = ""
+        return
+    engine.unrepeatable = why = f"computing one microbatch twice gave different gradients in layer {layer}"
+    if engine.step:  # This is a resume, or a recovery in which every rank was replaced.
+        engine.lossy.began(engine.step + 1)
+    if engine.rank == engine.group.ranks[0]:
+        log.warning("%s, so no recovery will be exact: look for a nondeterministic operator there or after it", why)
+        if engine.step:
+            session.inexact(engine.step, why)
+
+
+def _gradients(engine: Engine, session: Session) -> Digests:
+    """The digest of each local layer's gradients for the next step's first microbatch."""
+    digests: Digests = {}
+
+    def observe(microbatch: int, gradients: Sequence[tuple[int, torch.Tensor | None]]) -> None:
+        for layer in {layer for layer, _ in gradients}:
+            own = (gradient for at, gradient in gradients if at == layer and gradient is not None)
+            digests[layer] = digest_of_tensors(gradient.to_dense().resolve_conj() for gradient in own)
+
+    step, source = engine.step + 1, engine.prefetcher.source
+    session.lease.renew(Phase.USER)  # reading data runs user code
+    engine.prefetcher.begin(step, engine.group)
+    executor = engine.make_executor(engine.plan, injector=Injector(engine.rank, (), session.lease.page))
+    executor.attach(engine.group)
+    roots = [*engine.state.modules.values(), engine.config.loss, engine.config.metrics]
+    with ExitStack() as undo:
+        undo.callback(source.rewind)
+        undo.callback(Undo(engine.state, engine.device.device).restore)
+        for weight in {weight for module in engine.state.modules.values() for weight in module.parameters()}:
+            if weight.requires_grad or weight.nbytes <= CONSTANT_BYTES:
+                undo.callback(_put_back, weight.detach(), weight.detach().clone())
+        for restore in _attributes([*roots, engine.model.module] if engine.model is not None else roots):
+            undo.callback(restore)
+        executor.run(step, source, Discarded(engine.state.by_layer, observe), first=1)
+    return digests
+
+
+def _attributes(roots: Iterable[Any]) -> Iterator[Callable[[], object]]:
+    """Functions that restore the modules' plain attributes, such as counters and caches, which Undo leaves alone."""
+    for module in {part for root in roots if isinstance(root, nn.Module) for part in root.modules()}:
+        unsaved = (module._buffers.get(name) for name in module._non_persistent_buffers_set)
+        for value in (vars(module), *vars(module).values(), *unsaved):
+            if isinstance(value, (dict, set, list)):
+                yield partial(_refill, value, dict(value) if isinstance(value, dict) else list(value))
+            elif type(value) is torch.Tensor and value.layout == torch.strided and not value.is_meta:
+                yield partial(_put_back, value.detach(), value.detach().clone())
+            elif isinstance(value, torch.Generator):
+                yield partial(value.set_state, value.get_state())
+            elif isinstance(value, np.random.Generator):
+                yield partial(setattr, value.bit_generator, "state", value.bit_generator.state)
+            elif type(value) is random.Random:
+                yield partial(value.setstate, value.getstate())
+
+
+def _refill(container: Any, before: Any) -> None:
+    """Undo changes to a dictionary, set or list. An unchanged one is not written to, because it may be immutable."""
+    now, then = ([*one, *(one.values() if isinstance(one, dict) else ())] for one in (container, before))
+    if [*map(id, now)] != [*map(id, then)]:
+        container.clear()
+        (container.extend if isinstance(container, list) else container.update)(before)
+
+
+def _put_back(tensor: torch.Tensor, before: torch.Tensor) -> None:
+    """Undo changes to a tensor. An unchanged one is not written to, because a snapshot may be reading it."""
+    if not flat_bytes(tensor.resolve_conj().contiguous()).equal(flat_bytes(before.resolve_conj().contiguous())):
+        tensor.copy_(before)

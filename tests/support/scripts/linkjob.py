@@ -1,0 +1,131 @@
+"""A Trainer on the simulated GPU that records its communication, and fails inside chosen communication kernels.
+
+Its stages pass on indices, so garbage from an aborted transfer would be a device error on a healthy rank.
+"""
+
+import argparse
+import json
+import os
+import signal
+import threading
+from pathlib import Path
+
+import torch
+from safetensors.torch import save_file
+from torch import nn
+
+import holdfast
+from holdfast.runtime.comm.communicator import Communicator
+from holdfast.runtime.parallel import grad_exchange, grad_reducer
+
+from support.simulated_gpu import device, process_group
+
+WORDS, WIDTH = 16, 16
+RANK = int(os.environ.get("RANK", "0"))
+
+
+class Embed(nn.Embedding):
+    def forward(self, words):
+        return super().forward(words), words
+
+
+class Block(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.linear, self.values = nn.Linear(WIDTH, WIDTH), nn.Embedding(WORDS, WIDTH)
+
+    def forward(self, hidden, words):
+        return hidden + nn.functional.dropout(
+            self.linear(hidden).tanh() * self.values(words), 0.1, self.training
+        ), words
+
+
+class Head(nn.Linear):
+    holdfast_ties = {"weight": (0, "weight")}  # noqa: RUF012
+
+    def forward(self, hidden, words):
+        return super().forward(hidden)
+
+
+def loss(logits, target):
+    return nn.functional.cross_entropy(logits.flatten(0, 1), target.flatten(), reduction="sum"), (target >= 0).sum()
+
+
+def kill():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+class Observer:
+    """Each fault is [rank, step, the number of the launch in that step or "connect", kind], and fires once."""
+
+    def __init__(self, faults, folder):
+        self.faults, self.folder = faults, folder
+        self.step, self.routes, self.threads, self.most, self.connects = 0, [], set(), 0, 0
+        process_group.hooks.launch, process_group.hooks.connect = self.launch, self.connect
+        run = Communicator.run
+
+        def recorded(communicator, *arguments):
+            if communicator._launched:
+                self.routes.append(communicator.route)
+                self.threads.add(threading.current_thread().name)
+            run(communicator, *arguments)
+
+        Communicator.run = recorded
+
+    def due(self, point):
+        for number, (*where, kind) in enumerate(self.faults):
+            if where == [RANK, self.step, point] and not (marker := self.folder / f"fired-{number}").exists():
+                marker.touch()
+                return kind
+        return None
+
+    def connect(self, group):
+        self.connects += bool(self.step)
+        if self.due("connect"):
+            kill()
+
+    def launch(self, group):
+        self.most = max(self.most, len(process_group.connected))
+        faults = {"kill": kill, "drop": group.drop_link, "stall": lambda: group.drop_link(silently=True)}
+        return faults.get(self.due(len(self.routes) - 1))
+
+
+def main():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--steps", type=int, default=6)
+    parser.add_argument("--blocks", type=int, default=2)
+    parser.add_argument("--config", type=json.loads, default={})
+    parser.add_argument("--failures", type=json.loads, default=[])
+    parser.add_argument("--unseeded", action="store_true")
+    parser.add_argument("--out", type=Path, required=True)
+    arguments = parser.parse_args()
+    arguments.out.mkdir(parents=True, exist_ok=True)
+    grad_reducer.BUCKET_BYTES, grad_exchange.ONE_HOP_BYTES = 2048, 0  # two buckets a stage, and both collectives
+    seen = Observer(arguments.failures, arguments.out)
+    words = (torch.arange(5) * torch.arange(1, 65)[:, None] + 3) % WORDS
+    data = torch.utils.data.TensorDataset(words[:, :-1], words[:, 1:])
+    layers = [lambda: Embed(WORDS, WIDTH), *[Block] * arguments.blocks, lambda: Head(WIDTH, WORDS)]
+    torch.manual_seed(RANK)
+    trainer = holdfast.Trainer(
+        layers=[make() for make in layers] if arguments.unseeded else layers,
+        loss=loss,
+        metrics=lambda logits, target: {"right": (logits.argmax(-1) == target).float().mean()},
+        optimizer=lambda parameters: torch.optim.AdamW(parameters, lr=1e-2),
+        data=data,
+        validation=data if "validate_every" in arguments.config else None,
+        **{"microbatch_size": 2, "microbatches": 4, "clip_norm": 0.1, **arguments.config},
+    )
+    told = {}
+    for step in trainer.steps(until=arguments.steps):
+        seen.step, seen.routes, before = step.number, [], device.host_synchronizations(this_thread=True)
+        step.run()
+        told = {"routes": [*seen.routes], "synchronizations": device.host_synchronizations(this_thread=True) - before}
+    told |= {"threads": sorted(seen.threads), "communicators": seen.most, "late_connects": seen.connects}
+    told["left_open"] = len(process_group.connected)
+    state = {name: tensor.detach().cpu().clone() for name, tensor in trainer.final_state().items()}
+    save_file(state, arguments.out / f"rank-{RANK}.safetensors")
+    (arguments.out / f"rank-{RANK}.json").write_text(json.dumps(told))
+
+
+if __name__ == "__main__":
+    main()
