@@ -83,12 +83,16 @@ class StepRunner:
         self._trained_ties, inexact, all_holdings = agree_on_start(self.engine, self._lease, holdings, left)
         self._take_parts(tied={name for tie in self._trained_ties for name in tie.names})
         self._counted = _counted_here(self.engine.plan, self.engine.rank, self.engine.state, self._trained_ties)
-        if group.tensors.ordered:
+        return inexact, all_holdings
+
+    def connect(self) -> None:
+        """Create the communicators that the steps need. Collective. Raises Fenced or PeerLost."""
+        engine = self.engine
+        if engine.group.tensors.ordered:
             ties = [tuple(layer for layer, _ in tie.places) for tie in self._trained_ties]
             self._lease.renew(Phase.WAITING)
-            group.tensors.connect(routes_of(self.engine.plan, self.engine.rank, ties))
+            engine.group.tensors.connect(routes_of(engine.plan, engine.rank, ties))
             self._lease.renew(Phase.RECOVERING)
-        return inexact, all_holdings
 
     def _make_reducer(self, apart: Mapping[int, Collection[int]]) -> GradientReducer:
         engine = self.engine

@@ -330,6 +330,7 @@ class Worker:
         self._retention.resumed(engine.step, holdings, formed.kept.number, engine.partition, repeats=repeats)
         if snapshots.settled:
             session.lease.set_snapshot_pending(False)
+        self.runner.connect()  # last, because it takes seconds in which the state should have a snapshot
         session.announced = "; ".join(filter(None, (inexact, ahead)))
         note = "; ".join(filter(None, (restored.note, ahead)))
         return replace(restored, note=note, inexact_since=engine.lossy.since)

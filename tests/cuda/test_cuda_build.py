@@ -5,19 +5,19 @@ installs that build.
 """
 
 import inspect
+import re
 import subprocess
 import sys
 
 import pytest
 import torch
-import torch.distributed as dist
 
 from holdfast.runtime.comm.backends import NcclBackends, backends_of, choose_transport
-from holdfast.runtime.comm.channel import RouteStore
 from holdfast.runtime.device import backend
 
 pytestmark = pytest.mark.skipif(torch.version.cuda is None, reason="needs the CUDA build of torch: run make long-cuda")
 GPU = torch.device("cuda", 0)
+NCCL_CLASSES = [name for name in ("ProcessGroupNCCL", "ProcessGroupNCCL2") if hasattr(torch._C._distributed_c10d, name)]
 
 
 @pytest.mark.parametrize(
@@ -42,15 +42,34 @@ def test_nccl_is_the_default_transport_of_a_gpu(monkeypatch):
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="make gpu covers this on hardware")
-def test_nccl_accepts_our_store_and_options_and_then_looks_for_a_gpu(monkeypatch):
-    monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
-    with pytest.raises((ValueError, RuntimeError), match=r"no GPUs found|driver"):
-        NcclBackends().create(RouteStore(lambda key, value: None), 0, 2)
+@pytest.mark.parametrize("kind", NCCL_CLASSES)
+def test_nccl_accepts_our_store_options_and_arguments_and_then_looks_for_a_gpu(kind):
+    """Without a driver the second backend can be created, but destroying it ends the process."""
+    code = f"""
+import os, torch, torch.distributed as dist
+from holdfast.runtime.comm.backends import NcclBackends
+from holdfast.runtime.comm.route_store import RouteStore
+dist.ProcessGroupNCCL = torch._C._distributed_c10d.{kind}
+backends, store = NcclBackends(), RouteStore(lambda key, value: None)
+prefixed = dist.PrefixStore("nccl2", store)
+prefixed.set("id", b"1")
+assert prefixed.multi_get(["id"]) == [b"1"]
+try:
+    backend = backends.create(store, 0, 2)
+    assert backends.error_of(backend) == ""
+    backend.alltoall_base(torch.empty(2), torch.empty(2), [1, 1], [1, 1])
+except (ValueError, RuntimeError) as error:
+    print(error, flush=True)
+os._exit(0)
+"""
+    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300)
+    assert re.search("no GPUs found|driver|CUDA tensors", ended.stdout), ended.stdout + ended.stderr
 
 
-@pytest.mark.parametrize("name", ["send", "recv", "alltoall_base", "_allgather_base", "abort"])
-def test_nccl_has_the_methods_that_the_data_plane_calls(name):
-    assert inspect.isroutine(getattr(dist.ProcessGroupNCCL, name))
+@pytest.mark.parametrize("kind", NCCL_CLASSES)
+@pytest.mark.parametrize("name", ["alltoall_base", "_allgather_base", "abort", "get_error"])
+def test_nccl_has_the_methods_that_the_data_plane_calls(kind, name):
+    assert inspect.isroutine(getattr(getattr(torch._C._distributed_c10d, kind), name))
 
 
 def test_the_gpu_benchmark_can_ask_for_contexts():

@@ -86,8 +86,8 @@ def test_a_failure_in_each_communication_kernel_of_a_step(run, rank, kinds, opti
 
 def test_a_death_while_connecting_and_a_link_that_stalls_without_an_error(run):
     failures = ((1, 0, "connect", "kill"), (2, 3, 1, "stall"))
-    ended = run(3, "--unseeded", options=("--lease-device", "5"), failures=failures, stages=3)
-    assert bits(ended) == bits(run(1, "--unseeded"))
+    ended = run(3, options=("--lease-device", "5"), failures=failures, stages=3)
+    assert bits(ended) == bits(run(4, options=ZERO, stages=2))
 
 
 @long

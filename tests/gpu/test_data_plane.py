@@ -91,6 +91,27 @@ def test_the_simulated_gpu_runs_the_code_for_nccl_and_also_serves_as_a_plugin(si
         assert on_all(network.form(), exchanged) == [{2}, {1}]
 
 
+def test_the_simulated_gpu_deadlocks_on_crossed_orders_and_blocks_serial_aborts(sim):
+    from support.simulated_gpu.process_group import PEER_BYTES
+
+    with network_on("sim", 3) as network, ThreadPoolExecutor(1) as thread:
+        on_all(network.form(), ring)
+        tensors, works = [torch.zeros(1, device=f"sim:{rank}") for rank in range(3)], []
+        for rank, pool in network.pools.items():  # Every rank sends first, on another communicator than it receives.
+            for name, peer in (("send", (rank + 1) % 3), ("recv", (rank - 1) % 3)):
+                backend = pool._kept[min(rank, peer), max(rank, peer)].backend
+                works.append(getattr(backend, name)([tensors[rank]], int(peer > rank)))
+        before = sim.memory_used(0)
+        aborted = thread.submit(network.pools[0]._kept[0, 2].backend.abort)
+        try:
+            with pytest.raises(TimeoutError):
+                aborted.result(0.5)
+            assert not any(work.is_completed() for work in works)
+        finally:
+            network.close()
+        assert before - sim.memory_used(0) == 2 * PEER_BYTES
+
+
 def test_a_message_of_another_size_is_an_error_and_not_a_hang(kind):
     with network_on(kind, 2) as network:
         first, second = groups = network.form()
