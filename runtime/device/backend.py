@@ -35,6 +35,8 @@ log = logging.getLogger(__name__)
 Devices = torch.device | Sequence[torch.device]
 """One device, or all devices of a rank whose state is on several."""
 PCI_DEVICES: Final = Path("/sys/bus/pci/devices")
+PIECE_BYTES: Final = 32 << 20
+"""The most of a snapshot that one of training's own reads from the device has to wait for."""
 _REGISTER_PORTABLE: Final = 1  # cudaHostRegisterPortable: the memory is page-locked for every device
 
 
@@ -72,6 +74,8 @@ class GpuDevice:
         self.device, self.devices = devices[0], devices
         self._streams = {device: torch.Stream(device) for device in devices}
         self._locked: set[int] = set()
+        # This also loads the fill kernel. A kernel's first launch may wait for a collective whose peer is lost.
+        self._scratch = {device: torch.ones(1, device=device) for device in devices}
 
     def lock(self, memory: memoryview) -> None:
         """Page-lock an arena before the first copy into it. If that fails, copies are slower but still correct."""
@@ -122,8 +126,7 @@ class GpuDevice:
                 copies.callback(stream.synchronize)
                 with streams.using(stream):
                     stream.wait_event(mark[device])
-                    for destination, source in pairs.pop(device):
-                        destination.copy_(source, non_blocking=True)
+                    _queue_copies(pairs.pop(device), self._scratch[device])
             for device, unmarked in pairs.items():  # Host tensors, and any that have moved to another device.
                 if device.type != "cpu":
                     torch.accelerator.synchronize(device)
@@ -132,6 +135,27 @@ class GpuDevice:
 
 
 Device = CpuDevice | GpuDevice
+
+
+def pieces_of(tensor: torch.Tensor) -> list[torch.Tensor]:
+    """Views of at most PIECE_BYTES that cover a tensor in row-major order, whatever its strides are."""
+    if tensor.nbytes <= PIECE_BYTES:
+        return [tensor]
+    if rows := PIECE_BYTES * len(tensor) // tensor.nbytes:
+        return [tensor[first : first + rows] for first in range(0, len(tensor), rows)]
+    return [piece for row in tensor for piece in pieces_of(row)]
+
+
+def _queue_copies(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]], scratch: torch.Tensor) -> None:
+    """A copy engine serves one stream until that has no copy ready, so a tiny kernel between pieces lets others in."""
+    queued_bytes = 0
+    for destination, source in pairs:
+        for target, piece in zip(pieces_of(destination), pieces_of(source), strict=True):
+            if queued_bytes + piece.nbytes > PIECE_BYTES:
+                scratch.fill_(1)
+                queued_bytes = 0
+            target.copy_(piece, non_blocking=True)
+            queued_bytes += piece.nbytes
 
 
 def _address(memory: memoryview) -> int:

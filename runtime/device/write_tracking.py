@@ -1,4 +1,4 @@
-"""Detects whether tensors in host memory were written to, without reading them.
+"""Detects whether tensors were written to, without copying them.
 
 Torch's version counter misses writes through `.data`, numpy and raw pointers, so this asks the kernel:
 
@@ -9,8 +9,10 @@ Torch's version counter misses writes through `.data`, numpy and raw pointers, s
 * A file mapping also changes when the file does, so the file's size and change time are compared.
 * Small tensors, and the partial pages at the ends of large ones, are compared with a copy of their bytes.
 
-Invariant: a tensor is reported as unchanged only if one of these proves it. Device, pinned and shared memory can change
-without this process's page tables showing it, and is never tracked.
+A GPU offers nothing like that, but reads its memory far faster than it copies it, so it computes checksums instead.
+
+Invariant: a tensor is reported as unchanged only if one of these shows it. Pinned and shared memory can change without
+this process's page tables showing it, and is never tracked.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ import struct
 import weakref
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import takewhile
@@ -36,6 +38,7 @@ import numpy as np
 import torch
 
 from .backend import host_memory
+from .checksums import checksums
 
 COMPARED_BYTES: Final = 64 << 10
 """Smaller tensors are compared instead of protected."""
@@ -51,7 +54,7 @@ _API, _WP_UNPOPULATED, _WP_ASYNC, _REGISTER_WP, _MODE_WP = 0xAA, 1 << 13, 1 << 1
 _PRESENT, _SWAPPED, _FILE, _PROTECTED = (np.uint64(1 << bit) for bit in (63, 62, 61, 57))
 
 _Key = tuple[int, int, torch.Size, tuple[int, ...], torch.dtype]
-"""Address, bytes, shape, strides and type."""
+"""Address, bytes, shape, strides and type. A tensor on a GPU has a negative number in place of its address."""
 _Stamp = tuple[int, int, int]
 """A file's inode, size and change time."""
 
@@ -80,11 +83,22 @@ class _Baseline:
     files: tuple[tuple[str, _Stamp | None], ...]
 
 
+@dataclass(frozen=True, slots=True)
+class _Checksum:
+    """The baseline of a tensor on a GPU."""
+
+    position: int
+    device: torch.device
+    value: int
+
+
 class WriteTracker:
     """Tracks the tensors of the latest call to look(). One thread at a time."""
 
-    def __init__(self) -> None:
-        self._baselines: dict[_Key, _Baseline | None] = {}
+    def __init__(self, devices: Collection[torch.device] = ()) -> None:
+        """Tensors on a GPU are tracked only if it is among `devices`."""
+        self._devices = devices
+        self._baselines: dict[_Key, _Baseline | _Checksum | None] = {}
         self._changes: Counter[_Key] = Counter()
         self._version = 0
 
@@ -92,26 +106,38 @@ class WriteTracker:
         """Return how many of the leading `tensors` are tracked, and a version of their content.
 
         If two calls return the same pair, nothing wrote to those tensors between the end of the first call and the
-        start of the second.
+        start of the second. Those on a GPU are read on its current stream, and are only known to have had the same
+        content in both calls: check a copy of them with matches().
         """
-        keyed = list(takewhile(bool, map(_key, tensors)))
+        keyed = list(takewhile(bool, (_key(tensor, at, self._devices) for at, tensor in enumerate(tensors))))
         wanted = {key: tensor for key, tensor in zip(keyed, tensors, strict=False) if key is not None}
         known = self._baselines
+        summed = [(~key[0], one.device) for key, one in wanted.items() if key[0] < 0 and known.get(key, True)]
+        sums = {keyed[found.position]: found for found in _checksums(tensors, summed)}
         # All are checked before any is protected again, because tensors may overlap.
-        changed = {key for key in wanted if (baseline := known.get(key)) and not self._is_unchanged(baseline)}
+        changed = {key for key in wanted if (old := known.get(key)) and not self._is_unchanged(old, sums.get(key))}
         self._changes = Counter({key: self._changes[key] + 1 for key in changed})
         fresh = changed | wanted.keys() - known.keys()
         self._version += bool(fresh) or list(wanted) != list(known)
         areas = _areas() if fresh else []
         self._baselines = {}
         for key, tensor in wanted.items():
-            self._baselines[key] = self._track(key, tensor, areas) if key in fresh else known[key]
+            if key not in fresh:
+                self._baselines[key] = known[key]
+            elif self._changes[key] >= CHANGES_MAX:
+                self._baselines[key] = None
+            else:
+                self._baselines[key] = sums.get(key) if key[0] < 0 else self._track(key, tensor, areas)
         return len(list(takewhile(lambda key: key and self._baselines[key], keyed))), self._version
+
+    def matches(self, copies: Sequence[torch.Tensor]) -> bool | None:
+        """Whether host copies of the leading tensors have the latest look()'s checksums. None for lack of memory."""
+        seen = [one for one in self._baselines.values() if isinstance(one, _Checksum) and one.position < len(copies)]
+        found = _checksums(copies, [(one.position, one.device) for one in seen])
+        return found == set(seen) if len(found) == len(seen) else None
 
     def _track(self, key: _Key, tensor: torch.Tensor, areas: list[_Area]) -> _Baseline | None:
         start, stop = key[0], key[0] + key[1]
-        if self._changes[key] >= CHANGES_MAX:
-            return None
         if stop - start < COMPARED_BYTES:
             return _Baseline(tensor, range(0), False, _contents((start, stop)), ())
         first = bisect_right(areas, start, key=lambda area: area.stop)
@@ -129,7 +155,9 @@ class WriteTracker:
         baseline = _Baseline(tensor, pages, protected, edges, tuple(files.items()))
         return baseline if protected or self._is_unchanged(baseline) else None
 
-    def _is_unchanged(self, baseline: _Baseline) -> bool:
+    def _is_unchanged(self, baseline: _Baseline | _Checksum, now: _Checksum | None = None) -> bool:
+        if isinstance(baseline, _Checksum):
+            return baseline == now
         if any(ctypes.string_at(address, len(content)) != content for address, content in baseline.edges):
             return False
         if any(_stamp(path) != stamp for path, stamp in baseline.files):
@@ -182,13 +210,26 @@ class WriteTracker:
         return descriptor
 
 
-def _key(tensor: torch.Tensor) -> _Key | None:
+def _checksums(tensors: Sequence[torch.Tensor], wanted: Sequence[tuple[int, torch.device]]) -> set[_Checksum]:
+    """The checksums of the tensors at these positions, each computed by its device unless that is out of memory."""
+    found: set[_Checksum] = set()
+    for device in {device for _, device in wanted}:
+        positions = [position for position, where in wanted if where == device]
+        with contextlib.suppress(torch.OutOfMemoryError):
+            values = checksums([tensors[position] for position in positions], device)
+            found.update(_Checksum(position, device, value) for position, value in zip(positions, values, strict=True))
+    return found
+
+
+def _key(tensor: torch.Tensor, position: int, devices: Collection[torch.device]) -> _Key | None:
     span = host_memory(tensor) if tensor.numel() else (0, 0)
+    if span is None and type(tensor) is torch.Tensor and tensor.device in devices:
+        span = ~position, tensor.nbytes
     return None if span is None else (*span, tensor.shape, tensor.stride(), tensor.dtype)
 
 
-def _is_protected(baseline: _Baseline | None) -> bool:
-    return baseline is not None and baseline.protected
+def _is_protected(baseline: _Baseline | _Checksum | None) -> bool:
+    return isinstance(baseline, _Baseline) and baseline.protected
 
 
 def _contents(*spans: tuple[int, int]) -> tuple[tuple[int, bytes], ...]:

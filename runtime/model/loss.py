@@ -13,6 +13,7 @@ from torch import nn
 from holdfast.proto.errors import ConfigError
 
 from ..data.microbatch import TARGETS
+from ..device.placement import upload
 from .nested_tensors import replace_tensors
 
 
@@ -45,7 +46,7 @@ class Objective:
         inputs, target = batch
         inputs, target = replace_tensors(
             (dict(inputs) if isinstance(inputs, Mapping) else inputs, target),
-            lambda tensor: tensor.to(device, copy=True),
+            lambda tensor: upload(tensor, device),
             in_place=False,
         )
         args: tuple[Any, ...] = tuple(inputs) if isinstance(inputs, (tuple, list)) else (inputs,)

@@ -5,6 +5,8 @@ A mean cross-entropy must be weighted by its number of targets, and any other te
     the loss is            how it is weighted
     one cross-entropy      it is returned as (sum, count), and the step divides by the total count afterwards
     several terms          each cross-entropy is scaled by its share of the step's targets, which are counted beforehand
+
+Invariant: counts stay on the device, because reading one would make the host wait in every microbatch.
 """
 
 from __future__ import annotations
@@ -18,6 +20,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from ..device.placement import upload
+
 
 @dataclass(frozen=True, slots=True)
 class MeanEntropy:
@@ -26,6 +30,7 @@ class MeanEntropy:
     value: torch.Tensor
     node: Any
     """The value's `grad_fn`, before the model adds another term to it in place."""
+    scores: torch.Tensor
     target: torch.Tensor
     ignore_index: int
     class_weights: torch.Tensor | None
@@ -40,13 +45,18 @@ class MeanEntropy:
         given = bound.arguments
         if given["reduction"] != "mean" or given["target"].is_floating_point():
             return None
-        return MeanEntropy(result, result.grad_fn, given["target"], given["ignore_index"], given["weight"])
+        return MeanEntropy(
+            result, result.grad_fn, given["input"], given["target"], given["ignore_index"], given["weight"]
+        )
 
     @property
-    def count(self) -> float:
+    def count(self) -> torch.Tensor:
         """The denominator of the mean."""
         counted = self.target != self.ignore_index
-        return float((counted if self.class_weights is None else self.class_weights[self.target[counted]]).sum().cpu())
+        if self.class_weights is None:
+            return counted.sum()
+        weights = self.class_weights[self.target.long() * counted]
+        return (weights[counted] if weights.is_cpu else weights * counted).sum()  # On a GPU, selecting would wait.
 
 
 def is_only_term(entropies: Sequence[MeanEntropy], loss: torch.Tensor) -> bool:
@@ -64,10 +74,14 @@ def is_only_term(entropies: Sequence[MeanEntropy], loss: torch.Tensor) -> bool:
     return True
 
 
-def as_sum(loss: torch.Tensor, entropy: MeanEntropy) -> tuple[torch.Tensor, float]:
+def as_sum(loss: torch.Tensor, entropy: MeanEntropy) -> tuple[torch.Tensor, torch.Tensor]:
     """Convert a loss whose only term is `entropy` to (sum, count)."""
     count = entropy.count
-    return (loss.float() * count if count else loss.new_zeros(())), count
+    if count.is_cpu:
+        return (loss.float() * float(count) if count else loss.new_zeros(())), count
+    if entropy.class_weights is not None and entropy.scores.requires_grad:  # Targets of weight 0 get a gradient of 0/0.
+        entropy.scores.register_hook(lambda gradient: gradient.masked_fill(count == 0, 0))  # type: ignore[no-untyped-call]
+    return loss.float().masked_fill(count == 0, 0) * count.float(), count
 
 
 def count_targets(batches: Iterable[Any], ignore_indices: Collection[int]) -> Counter[str]:
@@ -88,12 +102,16 @@ class StepTargets:
 
     def scaled(self, entropy: MeanEntropy, batch: Any) -> torch.Tensor:
         """Scale a cross-entropy of `batch` so that its mean over the microbatches is its mean over all targets."""
-        if not (count := entropy.count):
-            return entropy.value.nan_to_num() * 0
-        total = self.counts.get(f"{_field_of(entropy, batch)} {entropy.ignore_index}")
-        if not total or entropy.class_weights is not None:
-            return entropy.value
-        return entropy.value * (count * self.microbatches / total)
+        count = entropy.count.double()
+        factor = torch.ones_like(count)  # for targets that the model has computed
+        fields = [*_candidates(batch)] if entropy.class_weights is None else []
+        for name, shifted, values in reversed(fields):  # The first field that holds the targets decides.
+            total = self.counts.get(f"{name} {entropy.ignore_index}")
+            share = count * self.microbatches / total if total else torch.ones_like(count)
+            factor = share.where(_holds_targets(values, entropy, shifted=shifted), factor)
+        value = entropy.value.masked_fill(count == 0, 0)
+        precise = torch.promote_types(value.dtype, torch.float32)
+        return (value.to(precise) * factor.to(precise)).to(value.dtype)
 
 
 def _candidates(batch: Any) -> Iterator[tuple[str, bool, torch.Tensor]]:
@@ -107,14 +125,19 @@ def _candidates(batch: Any) -> Iterator[tuple[str, bool, torch.Tensor]]:
                 yield f"{name}[1:]", True, value[..., 1:]
 
 
-def _field_of(entropy: MeanEntropy, batch: Any) -> str:
-    """The name of the candidate that holds the cross-entropy's targets. Empty if the model computed them."""
-    target = entropy.target.flatten().cpu().long()
-    counted = target[target != entropy.ignore_index]
-    for name, shifted, values in _candidates(batch):
-        labels = values.flatten().cpu().long()
-        # A causal model drops the first position, and may pad the end. A masked one may select the counted positions.
-        same_targets = counted.equal(labels[labels != entropy.ignore_index])
-        if target.equal(labels) or (same_targets and (shifted or len(counted) == len(target))):
-            return name
-    return ""
+def _holds_targets(values: torch.Tensor, entropy: MeanEntropy, *, shifted: bool) -> torch.Tensor:
+    """Whether a candidate holds the cross-entropy's targets, as a scalar on their device."""
+    target, ignored = entropy.target.flatten().long(), entropy.ignore_index
+    labels = upload(values, target.device).flatten().long()
+    # A causal model drops the first position, and may pad the end. A masked one may select the counted positions.
+    same = (_counted(target, ignored, len(target)) == _counted(labels, ignored, len(target))).all()
+    same &= (target != ignored).sum() == (labels != ignored).sum()
+    if not shifted:
+        same &= (target != ignored).all()
+    return same | (target == labels).all() if len(target) == len(labels) else same
+
+
+def _counted(labels: torch.Tensor, ignored: int, length: int) -> torch.Tensor:
+    """The labels that count, in their order, cut or padded to a length that does not depend on their values."""
+    order = (labels == ignored).byte().argsort(stable=True)[:length]
+    return nn.functional.pad(labels[order], (0, length - len(order)), value=ignored)

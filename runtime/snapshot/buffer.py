@@ -64,6 +64,16 @@ class CopyJob:
             live.step, entries, meta, live.mark, live.plan, replicas, changed=live.changed, all_entries=live.entries
         )
 
+    @property
+    def delivers_parity(self) -> bool:
+        """Whether this rank computes parity from its replica, which reads all of it.
+
+        If that is mostly frozen weights on a GPU, the parity service does better by fetching only what has changed.
+        """
+        entries = [entry for share in self.replicas.values() for entry in share]
+        frozen_bytes = sum(entry.tensor.nbytes for entry in entries if entry.frozen and not entry.tensor.is_cpu)
+        return bool(self.replicas) and (not frozen_bytes or 2 * frozen_bytes <= sum(e.tensor.nbytes for e in entries))
+
 
 @dataclass(frozen=True, slots=True)
 class _FrozenCopy:
@@ -109,7 +119,8 @@ class SnapshotBuffer:
             self._device.lock(buffer.memory)
             self._locked = True
         intact = buffer.peek()[2] == self._fill and not buffer.judged(self._fill, BufferState.CORRUPT)
-        count, version = tracker.look(_frozen_tensors(job.entries))
+        with self._device.after(job.mark):
+            count, version = tracker.look(_frozen_tensors(job.entries))
         placed = buffer.begin(job.step, job.plan, incarnation, [arena_entry(one) for one in job.entries], job.metadata)
         fill, frozen = buffer.peek()[2], self._frozen
         same = intact and frozen is not None and (frozen.entries, frozen.version) == (placed[:count], version)
@@ -127,10 +138,18 @@ class SnapshotBuffer:
         self._require_unchanged(job)
         if frozen:
             buffer.data()[frozen.prefix.blocks * DIGEST_BLOCK_BYTES :][: len(frozen.rest)] = frozen.rest
-        elif count:
+        elif count and self._is_reusable(targets[:count], job, tracker):
             frozen = self._digested(placed[:count], version, fill)
         buffer.finish(frozen.prefix if frozen else NO_PREFIX)
         self._frozen, self._fill = frozen, fill
+
+    def _is_reusable(self, copies: Sequence[torch.Tensor], job: CopyJob, tracker: WriteTracker) -> bool:
+        """Check new copies of frozen weights. A write that is undone later would otherwise stay in the buffer."""
+        with self._device.after(job.mark):
+            matches = tracker.matches(copies)
+        if matches is False:
+            raise SnapshotError(f"a frozen weight changed while step {job.step} was copied")
+        return bool(matches)
 
     def _require_unchanged(self, job: CopyJob) -> None:
         with self._device.after(job.mark):

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterable
+from itertools import compress
 from typing import Any, Final
 
 import torch
@@ -48,7 +49,10 @@ class Watch:
         now = [tensor._version for tensor in self._tensors]
         pairs = zip(self._named, now, self._versions, strict=True) if now != self._versions else ()
         counted = {name for (name, _), version, before in pairs if version != before}
-        return counted | {name for name, weight, before in self._sums if not torch.equal(checksum(weight), before)}
+        for device in {weight.device for _, weight, _ in self._sums}:  # One read for each device, not for each weight.
+            flags = [(name, checksum(one) != before) for name, one, before in self._sums if one.device == device]
+            counted.update(compress((name for name, _ in flags), torch.stack([flag for _, flag in flags]).tolist()))
+        return counted
 
 
 def refill(there: Any, kept: Any, *, inner: bool = False) -> Any:

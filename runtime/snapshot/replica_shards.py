@@ -15,7 +15,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Final
 
 import torch
 
@@ -28,6 +28,9 @@ from holdfast.proto.errors import ConfigError
 from ..device.backend import Device
 from ..state.owner import Entry, StateOwner, mark_of
 from ..state.tensor_views import DTYPES, arena_entry, as_cpu
+
+CLONED_BYTES: Final = 16 << 20
+"""The most GPU memory for copies of the metadata's tensors. If they need more, the commit waits for host copies."""
 
 
 def shares(entries: Sequence[Entry], holders: Sequence[int]) -> dict[int, list[Entry]]:
@@ -67,12 +70,17 @@ class LiveState:
     """Returns the entries modified since the commit, for owners that cannot rule that out."""
 
     @staticmethod
-    def of(owner: StateOwner, step: int, *, clone: bool = False) -> LiveState:
-        """Describe the owner's state. With `clone`, copy the tensors that may change before the next update."""
+    def of(owner: StateOwner, step: int, *, clone: bool = False, devices: Collection[torch.device] = ()) -> LiveState:
+        """Describe the owner's state. With `clone`, copy the tensors that may change before the next update.
+
+        The metadata's tensors are always copied. Those on `devices` stay there if they are small, which needs no wait.
+        """
         stored = (entry for entry in owner.entries() if not entry.shared)
         entries = [replace(e, tensor=e.tensor.clone()) if clone and e.early else e for e in stored]
         meta, tensors = blob.encode(owner.metadata(), is_tensor=lambda v: isinstance(v, torch.Tensor))
-        extra = [Entry(path, "extra", as_cpu(tensor)) for path, tensor in tensors]
+        if sum(one.numel() * one.element_size() for _, one in tensors if not one.is_cpu) > CLONED_BYTES:
+            devices = ()
+        extra = [Entry(path, "extra", t.detach().clone() if t.device in devices else as_cpu(t)) for path, t in tensors]
         _require_supported(extra)
         return LiveState(step, entries, meta, extra, owner.peers(), mark_of(owner))
 

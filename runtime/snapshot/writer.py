@@ -87,7 +87,7 @@ class Snapshots:
         self.has_spare = False
         """Whether a spare buffer has taken the last submitted job."""
         self._table = self.arenas.table
-        self._tracker = WriteTracker()
+        self._tracker = WriteTracker(device.devices)
         self._jobs: SimpleQueue[CopyJob | None] = SimpleQueue()
         self._lock = threading.RLock()  # makes the choice of a buffer and the start of its copy atomic
         self._waiting: CopyJob | None = None
@@ -172,7 +172,8 @@ class Snapshots:
     def capture(self, step: int) -> LiveState:
         """Describe the live state after `step`. Tensors that may change soon are cloned now."""
         with self.charged():
-            live = replace(LiveState.of(self.owner, step, clone=True), mark=self._device.mark())
+            live = LiveState.of(self.owner, step, clone=True, devices=self._device.devices)
+            live = replace(live, mark=self._device.mark())
         if self.schedule.auto:
             copied = (*live.extra, *(entry for entry in live.entries if entry.early))
             self.holds_steps = sum(entry.tensor.nbytes for entry in copied) <= HELD_BYTES
@@ -355,7 +356,9 @@ class Snapshots:
             work = None
             began_s = time.thread_time()
             try:
-                work = self._copy(job) if self.admits(job) and job.buffer >= 0 else None
+                with self._device.after(job.mark):
+                    admitted = self.admits(job)
+                work = self._copy(job) if admitted and job.buffer >= 0 else None
             except Exception as error:  # after any error, training continues unprotected, with a warning
                 self.skipped += 1
                 log.warning("snapshot skipped: %s", error)
@@ -384,7 +387,7 @@ class Snapshots:
     def _copy(self, job: CopyJob) -> ParityWork | None:
         """Fill a main buffer or a spare. Returns the parity to compute next."""
         delivered = job.buffer in BUFFERS and self.redundancy.keep(job.protected)
-        work = self.redundancy.announce(self._slot, job.step) if delivered and job.replicas else None
+        work = self.redundancy.announce(self._slot, job.step) if delivered and job.delivers_parity else None
         for spare, step in list(self._table.spares.items()):
             if NO_STEP < step <= job.sealed:
                 self.arenas.buffer(spare, 1)

@@ -14,6 +14,7 @@ from holdfast.launcher.coordinator_client import ControlClient
 from support import jobs
 from support.hosts import wait_for
 from support.loopback import LoopbackJob
+from support.variants import long_except
 
 TOKEN = "5ec2e7" * 6  # a secret of this form is the token itself, which ControlClient needs
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "gpujob.py"
@@ -67,7 +68,7 @@ def test_kills_in_forward_backward_collective_and_optimizer(kind, uninterrupted,
     assert_same(ended.state(), uninterrupted(kind))
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", long_except(KINDS, "trainer", "ddp"))
 def test_a_hung_kernel(kind, uninterrupted, tmp_path, sim):
     ranks, options, arguments = KINDS[kind]
     ended = run(tmp_path, ranks, (*options, "--lease-device", "3"), (*arguments, "--hang", "1:4"))
@@ -76,7 +77,7 @@ def test_a_hung_kernel(kind, uninterrupted, tmp_path, sim):
     assert_same(ended.state(), uninterrupted(kind))
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", long_except(KINDS, "trainer", "fsdp"))
 def test_a_lost_host(kind, uninterrupted, tmp_path, sim, monkeypatch):
     monkeypatch.setenv("HOLDFAST_TOKEN", TOKEN)
     ranks, options, arguments = KINDS[kind]

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 import torch.distributed as dist
+
 from support.simulated_gpu import ledger
 
 pytestmark = pytest.mark.usefixtures("sim")

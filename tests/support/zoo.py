@@ -80,6 +80,7 @@ def build(name, dropout=0.1):
     drops = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), dropout)
     return {
         "llama": lambda: hf.LlamaForCausalLM(hf.LlamaConfig(**decoder, tie_word_embeddings=True)),
+        "distilgpt2": lambda: hf.AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2"),  # a download
         "qwen3": lambda: hf.Qwen3ForCausalLM(hf.Qwen3Config(**decoder)),
         "gemma3": lambda: hf.Gemma3ForCausalLM(hf.Gemma3TextConfig(**decoder, sliding_window=3, layer_types=windows)),
         "gpt2": lambda: hf.GPT2LMHeadModel(hf.GPT2Config(**tokens, **drops, n_embd=16, n_layer=4, n_head=2)),

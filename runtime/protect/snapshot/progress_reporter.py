@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import replace
 from typing import Any
 
@@ -32,7 +32,7 @@ def verification_mode() -> str:
 
 
 class Reporter:
-    """Reports one rank's snapshots and fingerprints. Main thread only."""
+    """Reports one rank's snapshots and fingerprints. Main thread only, unless noted."""
 
     def __init__(
         self, state: ScriptState, session: Session, device: Device, send: Callable[[Holds], None], *, passive: bool
@@ -46,6 +46,11 @@ class Reporter:
         self._updates = 0  # Since the last snapshot.
         waits = self._enabled and device.mark() is not None
         self._thread = ThreadPoolExecutor(1, "holdfast-reporter") if waits else None
+        self._latest: Future[None] | None = None
+
+    def has_sent(self, timeout_s: float) -> bool:
+        """Wait up to `timeout_s` for the reports that await the device, and return whether all are out (any thread)."""
+        return self._latest is None or bool(wait([self._latest], timeout_s).done)
 
     def note_batch(self, batch: Any) -> None:
         """Include `batch` in the next fingerprint."""
@@ -97,4 +102,4 @@ class Reporter:
         if self._thread is None:
             send()
         else:
-            self._thread.submit(send)
+            self._latest = self._thread.submit(send)

@@ -168,6 +168,8 @@ class ScriptRetention:
     def copied(self, patience_s: float) -> bool:
         """Wait `patience_s` plus a size allowance for the last committed step's copy (any thread). True if done."""
         self.snapshots.rescue(wait=True)
+        if self.snapshots.waiting is not None and not self.reporter.has_sent(patience_s):
+            return False
         with self._decisions:
             self._decisions.wait_for(lambda: self.snapshots.waiting is None, SOON_S)
         return self.snapshots.wait_for_copy(patience_s + allowance_s(self.snapshots.arenas.host_bytes))
@@ -212,6 +214,9 @@ class ScriptRetention:
             snapshots.wait_for_copy()
             snapshots.discard(NO_STEP, among=self._superseded)
             self._superseded = []
+        # No decision can come before this rank's report, which follows the step on the device. The host may be ahead.
+        while snapshots.waiting and not (self._late or self.interrupted() or self.reporter.has_sent(PAUSE_S)):
+            pass
         until = time.monotonic() + (REDO_S if self._state.step < self.suspect_step else SOON_S)
         with snapshots.charged(), self._decisions:
             while (job := snapshots.waiting) and not self._late:
