@@ -81,7 +81,7 @@ try: links  ## run selected tests without reinstalling: make try ARGS=tests/unit
 # Tests that find rare bugs. Each part has two sizes: `make test-long` runs a sample of every part, and `make long-PART`
 # runs one part at full size. SIZE=full or SIZE=sample overrides either. A part that fails, or exceeds its time limit,
 # does not keep the others from running.
-LONG := planted seeds variants models jobs kills checkpoints resumes hosts chaos soak goodput patience interop cluster install cuda
+LONG := planted seeds variants devices models jobs kills checkpoints resumes hosts chaos soak goodput patience interop cluster install cuda
 SIZE ?= $(if $(filter test-long,$(MAKECMDGOALS)),sample,full)
 # $(call SIZED,sample,full)
 SIZED = $(if $(filter sample,$(SIZE)),$(1),$(if $(filter full,$(SIZE)),$(2),$(error SIZE is sample or full)))
@@ -99,6 +99,8 @@ LONG_seeds = HOLDFAST_LONG=$(call SIZED,2,20) $(call WITHIN,20,180) $(BIN)/pytho
 # Nothing else runs the tests marked `long`, so both sizes run all of them.
 LONG_variants = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,90,240) $(BIN)/python $(PYTEST_LONG) -n 3 --dist loadfile \
 	-m long $(addprefix --ignore=,$(CHAOS_TESTS)) $(TESTS)
+LONG_devices = HOLDFAST_LONG=1 PYTHONPATH=$(CURDIR)/tests $(call WITHIN,30,30) $(BIN)/python -m support.simulated_gpu \
+	$(BIN)/python $(PYTEST_LONG) -n 2 -m long tests/gpu
 LONG_models = HOLDFAST_LONG=1 $(call WITHIN,10,60) $(BIN)/python $(PYTEST_LONG) -n 2 $(call SIZED,--sample 4) tests/models
 LONG_jobs = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,25,240) $(BIN)/python $(PYTEST_LONG) \
 	-m 'not long' $(call SIZED,-n 3 --dist loadfile --sample 4) $(call GROWING,tests/multiprocess)

@@ -80,7 +80,7 @@ def as_sum(loss: torch.Tensor, entropy: MeanEntropy) -> tuple[torch.Tensor, torc
     if count.is_cpu:
         return (loss.float() * float(count) if count else loss.new_zeros(())), count
     if entropy.class_weights is not None and entropy.scores.requires_grad:  # Targets of weight 0 get a gradient of 0/0.
-        entropy.scores.register_hook(lambda gradient: gradient.masked_fill(count == 0, 0))  # type: ignore[no-untyped-call]
+        entropy.scores.register_hook(lambda gradient: gradient.masked_fill(count == 0, 0))
     return loss.float().masked_fill(count == 0, 0) * count.float(), count
 
 

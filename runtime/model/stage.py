@@ -98,7 +98,9 @@ class StageForward(Recording):
             notes = torch.frombuffer(
                 bytearray(json.dumps(self.notes, separators=(",", ":")), "ascii"), dtype=torch.uint8
             )
-            return (notes, *(self.values[key].to(self.device) for key in self.trace.live[self.layer + 1])), None
+            # Host tensors travel as such, like the notes, so that neither stage waits for its device.
+            live = (self.values[key] for key in self.trace.live[self.layer + 1])
+            return (notes, *(value.to(self.device) if value.requires_grad else value for value in live)), None
         if self.layer != self.trace.layers - 1:
             self.refuse(f"it returned before calling block {self.trace.calls[self.layer]}; {_ADVICE}")
         self._stop_clock()
