@@ -47,6 +47,8 @@ class PlanOrigin(TypedDict):
     """The Trainer's `exact` setting."""
     accumulate: NotRequired[int]
     """The Trainer's `accumulate` setting, if it is above 1."""
+    tensor_slices: NotRequired[int]
+    gradient_dtype: NotRequired[str]
     master_weights: NotRequired[bool]
     """The Trainer's `master_weights` setting, if it is true."""
     settings: NotRequired[str]

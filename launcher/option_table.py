@@ -152,7 +152,12 @@ GROUPS: Final = {
             f"with --recovery stale: steps between snapshots of a stage (default {STALE_EVERY})",
             None,
         ),
-        Option("--zero", ("0", "1"), "1 shards the optimizer state across replicas (ZeRO-1)", variable=env.ZERO),
+        Option(
+            "--zero",
+            ("0", "1", "2", "3"),
+            "shard across replicas: 1 the optimizer state, 2 also the gradients, 3 also the weights",
+            variable=env.ZERO,
+        ),
         Option(
             "--transport",
             ("auto", "nccl", "gloo", "sockets"),

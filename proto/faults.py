@@ -11,6 +11,8 @@ Points (`at=`):
     optimizer               gradients are final on all ranks, and the update is about to run
     applied                 after the update, before the snapshot starts
     gather                  ZeRO-1: the updated weights of one layer have arrived, but not those of another
+    gather:M, scatter:M     ZeRO-3: a layer's weights are on their way; ZeRO-2 and ZeRO-3: its gradients are
+    slices-forward:M        tensor parallelism: inside the sum over the slices in that pass; also slices-backward:M
     snapshot                the first half of the state has been copied
     user                    between steps
     move                    layers have moved, but their optimizer state has not
@@ -47,6 +49,9 @@ POINTS: Final = (
     "move",
     "loading",
     "evaluation",
+    "scatter",
+    "slices-forward",
+    "slices-backward",
 )
 
 

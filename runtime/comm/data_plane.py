@@ -8,15 +8,15 @@ results of training do not depend on it.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Sequence
 from typing import Protocol
 
 import torch
 
 from ..device.backend import pinned_like
 from .mailbox import Compound, Message, Work
-from .shares import ShareTransport, SocketShares
-from .tags import ALL_GATHER
+from .shares import ByRank, ShareTransport, SocketShares, post
+from .tags import SHARDS
 
 Route = tuple[int, ...]
 """The ranks that take part in an operation, in ascending order."""
@@ -73,8 +73,11 @@ class DataPlane(Protocol):
     def irecv(self, tensor: torch.Tensor, src: int, tag: int) -> Work:
         """Start receiving into a tensor of exactly the sent size."""
 
-    def all_gather(self, outgoing: torch.Tensor, incoming: Mapping[int, torch.Tensor]) -> Work:
-        """Start sending `outgoing` to each rank in `incoming`, and receiving that rank's tensor, which may be empty."""
+    def all_gather(self, outgoing: Sequence[torch.Tensor], incoming: ByRank) -> Work:
+        """Start sending `outgoing` to each rank in `incoming`, and receiving that rank's tensors."""
+
+    def all_to_all(self, outgoing: ByRank, incoming: ByRank) -> Work:
+        """Start sending each peer its own tensors. Both tables list the same peers, and tensors may be empty."""
 
     def shares(self) -> ShareTransport:
         """The transport for the gradient reductions of one step."""
@@ -108,13 +111,16 @@ class SocketPlane:
         staged = pinned_like(tensor)
         return Compound([self._control.irecv(staged, src, tag)], lambda: tensor.copy_(staged, non_blocking=True))
 
-    def all_gather(self, outgoing: torch.Tensor, incoming: Mapping[int, torch.Tensor]) -> Work:
+    def all_gather(self, outgoing: Sequence[torch.Tensor], incoming: ByRank) -> Work:
         """See DataPlane."""
-        works = [self.irecv(tensor, peer, ALL_GATHER[0]) for peer, tensor in incoming.items() if tensor.numel()]
-        if outgoing.numel():
-            staged = _on_host(outgoing)
-            works += [self._control.isend(staged, peer, ALL_GATHER[0]) for peer in incoming]
-        return Compound(works)
+        return self._swap(dict.fromkeys(incoming, tuple(map(_on_host, outgoing))), incoming, SHARDS[0])
+
+    def all_to_all(self, outgoing: ByRank, incoming: ByRank) -> Work:
+        """See DataPlane."""
+        return self._swap(outgoing, incoming, SHARDS[1])
+
+    def _swap(self, outgoing: ByRank, incoming: ByRank, tag: int) -> Work:
+        return Compound([*post(self.irecv, incoming, tag), *post(self.isend, outgoing, tag)])
 
     def shares(self) -> ShareTransport:
         """See DataPlane."""

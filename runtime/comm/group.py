@@ -28,6 +28,7 @@ from ..state.tensor_views import bytes_of
 from .communicator import Communicators
 from .data_plane import DataPlane, SocketPlane
 from .endpoint import CLOSE_S, Endpoint
+from .launch_queue import StreamQueue
 from .mailbox import Mailbox, Message, Work, complete
 from .tags import GATHER, REDUCE
 from .torch_dist import DistributedPlane
@@ -185,6 +186,8 @@ class Group:
         """Cancel all transfers in progress."""
         self._fail("the group is closed")
         self._endpoint.leave()
+        if self._distributed is not None and isinstance(queue := self._distributed.connections.queue, StreamQueue):
+            queue.release()
 
     def shut_down(self) -> None:
         """Close the rank's last group, and wait for its threads."""

@@ -23,23 +23,34 @@ class StreamQueue:
     def __init__(self, stream: torch.Stream) -> None:
         self._stream = stream
         self._waits: deque[tuple[torch.Event, torch.Event]] = deque()
+        # With record_stream(), a host that runs ahead could reuse none of this memory until the device caught up.
+        self._in_use: deque[Sequence[torch.Tensor]] = deque()
+        self._submitted = 0
 
     def submit(self, launch: Callable[[], object], used: Sequence[torch.Tensor] = ()) -> Work:
         """Queue the kernels of `launch`. They follow the current stream only if they access tensors of it, `used`."""
         stream = self._stream
         if used:
             stream.wait_stream(torch.accelerator.current_stream(stream.device))
-        for tensor in used:
-            tensor.record_stream(stream)
+        self._in_use.append(used)
+        number = self._submitted = self._submitted + 1
         with using(stream):
             launch()
         done = stream.record_event()
-        return Compound((), lambda: self._wait(done))
+        return Compound((), lambda: self._wait(done, number))
 
-    def _wait(self, done: torch.Event) -> None:
+    def _wait(self, done: torch.Event, number: int) -> None:
         current = torch.accelerator.current_stream(self._stream.device)
         self._waits.append((current.record_event(), done))
         current.wait_event(done)
+        while len(self._in_use) > self._submitted - number:
+            self._in_use.popleft()
+
+    def release(self) -> None:
+        """After an abort, free the tensors of the entries that nothing has waited for."""
+        while self._in_use:
+            for tensor in self._in_use.popleft():
+                tensor.record_stream(self._stream)
 
     def blocks_device(self) -> bool:
         """Whether the computation has reached a wait for an entry that is unfinished. Call it from one thread."""

@@ -70,8 +70,8 @@ class SocketShares:
     def reduce(self, shares: Shares, add: Callable[[], object]) -> None:
         """Do the all-to-all, call `add`, and start the all-gather."""
         group, peers = self._group, list(shares.scatter_in)
-        works = self._post(group.irecv, shares.scatter_in, EXCHANGE[0])
-        self._gathering += self._post(group.irecv, shares.gather_in, EXCHANGE[1])
+        works = post(group.irecv, shares.scatter_in, EXCHANGE[0])
+        self._gathering += post(group.irecv, shares.gather_in, EXCHANGE[1])
         flags = {peer: torch.empty_like(shares.flags) for peer in peers}
         ready = {peer: group.irecv(flags[peer], peer, EXCHANGE[2]) for peer in peers}
         works += [group.isend(shares.flags, peer, EXCHANGE[2]) for peer in peers]
@@ -80,13 +80,13 @@ class SocketShares:
             # memory and copied once more.
             if sum(tensor.nbytes for tensor in shares.scatter_out[peer]) > self._eager_bytes:
                 group.wait(ready.pop(peer))
-            works += self._post(group.isend, {peer: shares.scatter_out[peer]}, EXCHANGE[0])
+            works += post(group.isend, {peer: shares.scatter_out[peer]}, EXCHANGE[0])
         for work in (*ready.values(), *works):
             group.wait(work)
         for row in flags.values():
             shares.on_flags(row)
         add()
-        self._gathering += self._post(group.isend, dict.fromkeys(peers, shares.gather_out), EXCHANGE[1])
+        self._gathering += post(group.isend, dict.fromkeys(peers, shares.gather_out), EXCHANGE[1])
 
     def wait(self) -> None:
         """Wait for every all-gather that was started."""
@@ -94,6 +94,7 @@ class SocketShares:
         for work in works:
             self._group.wait(work)
 
-    @staticmethod
-    def _post(start: Callable[[torch.Tensor, int, int], Work], tensors: ByRank, tag: int) -> list[Work]:
-        return [start(tensor, peer, tag) for peer, listed in tensors.items() for tensor in listed if tensor.numel()]
+
+def post(start: Callable[[torch.Tensor, int, int], Work], tensors: ByRank, tag: int) -> list[Work]:
+    """Start to send or receive each tensor that has elements."""
+    return [start(tensor, peer, tag) for peer, listed in tensors.items() for tensor in listed if tensor.numel()]

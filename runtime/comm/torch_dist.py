@@ -131,10 +131,14 @@ class DistributedPlane:
 
     # ---- between replicas
 
-    def all_gather(self, outgoing: torch.Tensor, incoming: Mapping[int, torch.Tensor]) -> Work:
+    def all_gather(self, outgoing: Sequence[torch.Tensor], incoming: ByRank) -> Work:
         """See DataPlane."""
-        lists = {peer: [tensor] for peer, tensor in incoming.items()}
-        return self._submit(lists, lambda one: self._all_gather(one, [outgoing], lists), [outgoing, *incoming.values()])
+        used = [*outgoing, *_listed(incoming)]
+        return self._submit(incoming, lambda one: self._all_gather(one, outgoing, incoming), used)
+
+    def all_to_all(self, outgoing: ByRank, incoming: ByRank) -> Work:
+        """See DataPlane."""
+        return self._submit(incoming, lambda one: self._scatter(one, outgoing, incoming), _listed(outgoing, incoming))
 
     def shares(self) -> ShareTransport:
         """See DataPlane."""
@@ -142,24 +146,21 @@ class DistributedPlane:
 
     def reduce(self, shares: Shares, add: Callable[[], object]) -> Work:
         """Queue the all-to-all, the additions and the all-gather of one reduction."""
-        outgoing = [tensor for peer in sorted(shares.scatter_out) for tensor in shares.scatter_out[peer]]
-        incoming = [tensor for peer in sorted(shares.scatter_in) for tensor in shares.scatter_in[peer]]
-        sizes = [{peer: _size(one[peer]) for peer in one} for one in (shares.scatter_in, shares.scatter_out)]
 
         def launch(communicator: Communicator) -> None:
-            rows = self._empty(_size(incoming))
-            self._all_to_all(communicator, rows, self._pack(outgoing, _size(outgoing)), *sizes)
-            _unpack(rows, incoming)
+            self._scatter(communicator, shares.scatter_out, shares.scatter_in)
             add()
             self._all_gather(communicator, shares.gather_out, shares.gather_in)
 
-        return self._submit(shares.scatter_in, launch, [*outgoing, *incoming])
+        return self._submit(shares.scatter_in, launch, _listed(shares.scatter_out, shares.scatter_in))
 
     # ---- entries of the queue
 
     def _submit(
-        self, peers: Iterable[int], launch: Callable[[Communicator], None], used: Sequence[torch.Tensor]
+        self, peers: Collection[int], launch: Callable[[Communicator], None], used: Sequence[torch.Tensor]
     ) -> Work:
+        if not peers:
+            return Compound(())
         communicator = self.connections.get(route_of(self._control.rank, *peers))
         self._unconfirmed = self.connections.queue.submit(lambda: launch(communicator), used)
         return self._unconfirmed
@@ -170,6 +171,13 @@ class DistributedPlane:
         """`sizes` are the bytes from each peer, and those to each peer."""
         splits = [[table.get(rank, 0) for rank in communicator.route] for table in sizes]
         self.connections.run(communicator, lambda backend: backend.alltoall_base(received, sent, *splits))
+
+    def _scatter(self, communicator: Communicator, outgoing: ByRank, incoming: ByRank) -> None:
+        sent, targets = _listed(outgoing), _listed(incoming)
+        rows = self._empty(_size(targets))
+        sizes = [{peer: _size(table[peer]) for peer in table} for table in (incoming, outgoing)]
+        self._all_to_all(communicator, rows, self._pack(sent, _size(sent)), *sizes)
+        _unpack(rows, targets)
 
     def _all_gather(self, communicator: Communicator, outgoing: Sequence[torch.Tensor], incoming: ByRank) -> None:
         """Each rank's tensors are padded to the size of the largest."""
@@ -220,6 +228,10 @@ class CollectiveShares:
 
 def _bytes(tensor: torch.Tensor) -> torch.Tensor:
     return flat_bytes(tensor.resolve_conj())
+
+
+def _listed(*tables: ByRank) -> list[torch.Tensor]:
+    return [tensor for table in tables for peer in sorted(table) for tensor in table[peer]]
 
 
 def _size(tensors: Iterable[torch.Tensor]) -> int:

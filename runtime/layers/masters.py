@@ -21,6 +21,8 @@ from torch import nn
 
 from holdfast.ckpt.snapshot_metadata import MASTER
 
+from ..state.placeholders import is_absent, stand_in
+
 LOW_PRECISION: Final = (torch.bfloat16, torch.float16)
 
 
@@ -47,9 +49,12 @@ def in_float32(
     weights = {parameter: parameter.data for parameter in parameters if parameter.dtype in LOW_PRECISION}
     try:
         for parameter, weight in weights.items():
-            parameter.data = masters[parameter] if parameter in masters else weight.float()
+            if is_absent(parameter):
+                parameter.data = stand_in(weight.shape, torch.float32, weight.device)
+            else:
+                parameter.data = masters[parameter] if parameter in masters else weight.float()
         yield
-        for parameter, weight in weights.items():
+        for parameter, weight in ((one, weight) for one, weight in weights.items() if not is_absent(one)):
             masters[parameter] = parameter.data  # some optimizers replace a parameter's storage
             weight.copy_(parameter.data)
     finally:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
@@ -22,10 +22,14 @@ from holdfast.proto.errors import ConfigError, is_device_error
 from holdfast.proto.planning.plan import Plan
 
 from ..device import rng
+from ..parallel.grad_buckets import sum_dtype
 from ..parallel.zero1 import Shards, make_shards
+from ..parallel.zero1_check import prove
 from ..state.optimizer import OptimizerState
-from ..state.owner import Entry, Tensors, needed
+from ..state.owner import Entry, Region, Tensors, is_selection, needed, view_of
+from ..state.placeholders import is_absent, stand_in
 from ..state.script import SCHEDULER, InitialSettings
+from ..state.slicing import slicing_of
 from . import masters
 from .skip_init import unfilled
 
@@ -120,6 +124,7 @@ class ModelState:
         same: Mapping[Key, Key] | None = None,
         *,
         master_weights: bool = False,
+        gradient_dtype: torch.dtype | None = None,
     ) -> None:
         """`same` maps a tied parameter to the local one whose memory it shares. Only the latter is optimised."""
         self._master_weights = master_weights
@@ -133,12 +138,24 @@ class ModelState:
             if type(part).get_extra_state is not nn.Module.get_extra_state
         }
         """Modules that define get_extra_state()."""
-        self.parameters: dict[Key, nn.Parameter] = {
-            (layer, name): parameter
+        self.weights: dict[Key, nn.Parameter] = {
+            (layer, name): weight
             for layer, module in self.modules.items()
-            for name, parameter in module.named_parameters()
-            if parameter.requires_grad
+            for name, weight in module.named_parameters()
         }
+        self.parameters = {key: weight for key, weight in self.weights.items() if weight.requires_grad}
+        self.gradient_like = {
+            key: one if gradient_dtype is None else stand_in(one.shape, sum_dtype(one, gradient_dtype), one.device)
+            for key, one in self.parameters.items()
+        }
+        """Tensors with the shape and dtype of each summed gradient."""
+        self._slicings = {f"{u}.{name}": cut for (u, name), one in self.weights.items() if (cut := slicing_of(one))}
+        self._shapes = {f"{layer}.{name}": tuple(one.shape) for (layer, name), one in self.weights.items()}
+        self._shapes |= {name: slicing.whole for name, slicing in self._slicings.items()}
+        self._elementwise: frozenset[str] = frozenset()
+        self._tied = dict(same or {})
+        self.filled = False
+        """Whether the weights were loaded, or set by start_weight()."""
         self.by_layer: dict[int, list[nn.Parameter]] = {
             layer: [p for (u, _), p in self.parameters.items() if u == layer] for layer in self.modules
         }
@@ -168,18 +185,20 @@ class ModelState:
         objects = self.user if self.scheduler is None else {**self.user, SCHEDULER: self.scheduler}
         self.initial = InitialSettings(self.optimizer.param_groups if self.optimizer is not None else (), objects)
 
-    def shard(self, plan: Plan, rank: int, *, proven: bool) -> None:
-        """Shard the optimizer over the replicas of each layer (ZeRO-1).
+    def shard(self, plan: Plan, rank: int, *, proven: bool, stage: int = 1) -> None:
+        """Shard the state over the replicas of each layer, unless the ZeRO `stage` is 0, and prepare for slices.
 
         `proven` means that this rank's previous process already tested the optimizer. Raises ConfigError if sharding
         would change its results.
         """
-        self.shards = make_shards(plan, rank, self.parameters)
+        self.shards = make_shards(plan, rank, self.weights, self._tied, stage) if stage else None
         if self.shards is not None and self.optimizer is not None:
             self.trained = self.shards.take_over(
-                self.optimizer, self.parameters, proven=proven, masters=self._master_weights
+                self.optimizer, self.trained, proven=proven, masters=self._master_weights
             )
-            self._kept = self._optimizer_state()
+            self._kept, self._elementwise = self._optimizer_state(), self.shards.elementwise
+        elif self._slicings and self.optimizer is not None:
+            self._elementwise = prove(self.optimizer, again=proven, masters=self._master_weights) | {MASTER}
 
     def _optimizer_state(self) -> OptimizerState | None:
         if self.optimizer is None:
@@ -188,29 +207,38 @@ class ModelState:
 
     # ---- capture ------------------------------------------------------------------------------------
 
-    def entries(self) -> list[Entry]:
-        """Return every tensor of the state, in a fixed order."""
-        found = []
+    def entries(self, *, gathered: bool = False) -> list[Entry]:
+        """Return every tensor of the state in a fixed order. `gathered` asks for the full weights of ZeRO-1 and 2."""
+        found, sharded = [], self.shards is not None and (self.shards.stage == 3 or not gathered)
         for layer, module in self.modules.items():
             for name, parameter in module.named_parameters():
                 full, frozen = f"{layer}.{name}", not parameter.requires_grad
-                found.append(Entry(full, "weight", parameter.detach(), frozen=frozen, shared=full in self.shared))
+                owned = self._owned((layer, name), parameter) if sharded else parameter.detach()
+                found.append(self._entry(full, "weight", owned, frozen=frozen, sharded=sharded))
                 if not frozen and self._kept is not None:
                     found += self._kept.entries(full)
             found += [Entry(f"{layer}.{name}", "buffer", buffer, early=True) for name, buffer in _persistent(module)]
         return found
 
-    def _entry(self, name: str, state: str, tensor: torch.Tensor) -> Entry:
-        """Return the entry for one optimizer state tensor of a parameter, or of this rank's shard of it."""
-        region = self.region(name, state)
-        if region is None:
-            return Entry(name, state, tensor, shared=name in self.shared)
-        layer, _, path = name.partition(".")
-        return Entry(name, state, tensor, whole=tuple(self.parameters[int(layer), path].shape), start=region[0])
+    def _owned(self, key: Key, parameter: nn.Parameter) -> torch.Tensor:
+        return self.shards.shard(key) if self.shards is not None and key in self.shards.cuts else parameter.detach()
 
-    def region(self, name: str, state: str) -> tuple[int, int] | None:
-        """Return this rank's element range of an optimizer state tensor, or None if it is not sharded."""
-        return self.shards.region(name, state) if self.shards is not None else None
+    def _entry(
+        self, name: str, state: str, tensor: torch.Tensor, *, frozen: bool = False, sharded: bool = True
+    ) -> Entry:
+        """Return the entry for this rank's part of a weight, or of one of its optimizer states."""
+        region, shared = self.region(name, state, sharded=sharded), name in self.shared
+        if region is None:
+            return Entry(name, state, tensor, frozen=frozen, shared=shared)
+        start, selection = (0, region) if is_selection(region) else (region[0], None)
+        return Entry(name, state, tensor, False, self._shapes[name], start, frozen, selection, shared)
+
+    def region(self, name: str, state: str, *, sharded: bool = True) -> Region:
+        """Return this rank's elements of a weight or of one of its optimizer states, or None if it has all."""
+        shard = self.shards.region(name, state) if self.shards is not None and sharded else None
+        if name in self._slicings and (state == "weight" or state in self._elementwise):
+            return self._slicings[name].region(shard)
+        return shard
 
     def future_entries(self, *, at_most: bool = False) -> list[Entry]:
         """Return the entries that the optimizer will have after its first step (state/optimizer.py)."""
@@ -265,11 +293,14 @@ class ModelState:
 
         Raises ConfigError if a tensor is missing, which means that the snapshot comes from a different model.
         """
+        self.filled, shaped = True, _Shaped(tensors, self)
+        if self.shards is not None:
+            self.shards.stale = True
         with torch.no_grad():
             for layer, module in self.modules.items():
                 for name, parameter in module.named_parameters():
                     if f"{layer}.{name}" not in self.shared:
-                        parameter.copy_(needed(tensors, f"{layer}.{name}", "weight"))
+                        self._owned((layer, name), parameter).copy_(needed(shaped, f"{layer}.{name}", "weight"))
                 for name, buffer in _persistent(module):
                     kept = needed(tensors, f"{layer}.{name}", "buffer")
                     if buffer.shape != kept.shape:  # observers of quantization-aware training resize theirs
@@ -289,7 +320,7 @@ class ModelState:
     def load_moments(self, tensors: Tensors, metadata: Mapping[str, Any], *, keep: bool = False) -> None:
         """Load the per-parameter optimizer state. With `keep`, the optimizer may use these tensors without copying."""
         if self._kept is not None:
-            self._kept.load_moments(tensors, metadata.get("scalars", {}), keep=keep)
+            self._kept.load_moments(_Shaped(tensors, self), metadata.get("scalars", {}), keep=keep)
 
     def apply_gradients(self, gradients: Mapping[tuple[int, str], torch.Tensor | None]) -> None:
         """Set the gradients, step the optimizer and the scheduler, clear the gradients."""
@@ -299,8 +330,10 @@ class ModelState:
             for key, gradient in gradients.items():
                 part = self.shards.part(key, gradient) if self.shards is not None else gradient
                 # A 16-bit parameter that the optimizer omits has no master, and cannot take a float32 gradient.
-                if part is None or not self._master_weights or part.dtype == self.trained[key].dtype:
-                    self.trained[key].grad = part
+                if part is not None and (not self._master_weights or part.dtype == self.trained[key].dtype):
+                    self.trained[key].grad = part.to(self.trained[key].dtype)
+                elif part is None:
+                    self.trained[key].grad = None
             self.optimizer.step()
             for parameter in self.trained.values():
                 parameter.grad = None
@@ -323,9 +356,16 @@ class ModelState:
     def start_master(self, key: Key, value: torch.Tensor | None) -> None:
         """Set a master, or this rank's shard of it, from a complete unrounded `value`. None stands for the weight."""
         assert self.optimizer is not None
-        if value is not None and (region := self.region(f"{key[0]}.{key[1]}", MASTER)) is not None:
-            value = value.reshape(-1)[slice(*region)]
+        if value is not None:
+            value = view_of(value, self.region(f"{key[0]}.{key[1]}", MASTER)).reshape(self.trained[key].shape)
         masters.start_master(self.optimizer, self.trained[key], value)
+
+    def start_weight(self, key: Key, value: torch.Tensor) -> None:
+        """Set all that this rank has of a weight from its complete value."""
+        weight = self.weights[key]
+        target = self._owned(key, weight) if is_absent(weight) else weight.detach()
+        region = self.region(f"{key[0]}.{key[1]}", "weight", sharded=is_absent(weight))
+        target.copy_(view_of(value, region).reshape(target.shape))
 
     def buffers(self, layer: int) -> list[torch.Tensor]:
         """Return a layer's persistent buffers, which a forward pass may modify."""
@@ -340,6 +380,27 @@ class ModelState:
     def learning_rate(self) -> float:
         """The learning rate of the first group, or NaN if this rank has no trainable parameters."""
         return float(self.optimizer.param_groups[0]["lr"]) if self.optimizer is not None else float("nan")
+
+
+class _Shaped(Mapping[tuple[str, str], torch.Tensor]):
+    """Gives each region the shape that it has in a ModelState. Snapshots read a tensor only when it is looked up."""
+
+    def __init__(self, tensors: Tensors, state: ModelState) -> None:
+        self._tensors, self._state = tensors, state
+
+    def __getitem__(self, key: tuple[str, str]) -> torch.Tensor:
+        tensor, state = self._tensors[key], self._state
+        if state.region(*key) is None:
+            return tensor
+        layer, _, path = key[0].partition(".")
+        is_flat = state.shards is not None and (int(layer), path) in state.shards.cuts
+        return tensor.flatten() if is_flat else tensor.reshape(state.weights[int(layer), path].shape)
+
+    def __iter__(self) -> Iterator[tuple[str, str]]:
+        return iter(self._tensors)
+
+    def __len__(self) -> int:
+        return len(self._tensors)
 
 
 def _check_trainable(layer: int, module: nn.Module) -> None:
@@ -374,7 +435,7 @@ def _make_optimizer(
         ours = [id(parameter) in given for parameter in group["params"]]
         for key in ("params", "param_names") if "param_names" in group else ("params",):
             group[key] = list(itertools.compress(group[key], ours))
-    # With ZeRO-1, each copy of a tied weight is updated separately, but the script can refer to only one of them.
+    # With ZeRO-1 and shadows, each copy of a tied weight is updated separately, but the script knows only one.
     grouped = {id(parameter) for group in made.param_groups for parameter in group["params"]}
     for copy in (one for one in parameters if id(one) not in grouped and SAME in vars(one)):
         for group in made.param_groups:

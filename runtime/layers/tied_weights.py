@@ -25,6 +25,7 @@ from torch import nn
 
 from holdfast.proto.errors import ConfigError
 
+from ..state.placeholders import is_absent, set_data
 from .state import SAME, Key, LayerSpec, build_layer, make_layer, one_line
 
 
@@ -238,7 +239,7 @@ def equalise(
                 if parameter.data_ptr() != value.data_ptr():
                     parameter.data.copy_(value)
             elif one_memory:
-                parameter.data = owner.data
+                set_data(parameter, None if is_absent(owner) else owner.data)
                 same[place] = here[0]
             else:
                 parameter.data = value.to(device, copy=True)

@@ -26,10 +26,10 @@ from torch.overrides import TorchFunctionMode
 
 from holdfast.proto.errors import ConfigError
 
+from ..state.placeholders import stand_in
 from . import side_effects as effects
 from .nested_tensors import Description, describe, rebuild, replace_tensors, tensors_in
 from .traced_layout import Key, ModelParts, Trace
-from .weight_residency import stand_in
 
 _METADATA: Final = frozenset(
     "size dim ndimension numel nelement element_size is_floating_point is_complex get_device shape dtype device ndim "  # noqa: SIM905

@@ -14,7 +14,7 @@ from holdfast.proto.errors import ConfigError
 
 from .partial_forward import Recording
 from .traced_layout import ModelParts
-from .weight_residency import is_absent
+from .weight_residency import is_partial
 
 _ATTRIBUTE: Final = "_holdfast_guard"
 
@@ -72,7 +72,7 @@ def _before_calling(module: nn.Module, args: object) -> None:
 
 
 def _refuse_absent(parameters: Iterable[tuple[str, nn.Parameter]]) -> None:
-    for name in (name for name, parameter in parameters if is_absent(parameter)):
+    for name in (name for name, parameter in parameters if is_partial(parameter)):
         raise ConfigError(
             f"this rank holds only its own part of the model, without {name}: use trainer.state_dict() or "
             "trainer.save_pretrained(), or use the model on rank 0 after the loop"

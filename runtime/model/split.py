@@ -17,6 +17,7 @@ from holdfast.proto.errors import ConfigError, is_device_error
 
 from ..comm.activations import Tensors
 from ..layers.state import ModelState, is_out_of_memory, one_line
+from ..parallel.tensor_group import TensorGroup
 from ..state.model_configs import configs_of
 from .blocks import SplitAt, find_blocks
 from .layers import make_layers
@@ -26,7 +27,7 @@ from .partial_model_guard import install_guard, remove_hooks, take_over
 from .stage import StageForward, StageSpan
 from .traced_layout import ModelParts, Trace, join
 from .tracing import trace_model
-from .weight_residency import Weights, is_absent
+from .weight_residency import Weights, is_partial
 
 Batch = tuple[Any, Any]
 _OTHER_TERMS: Final = (
@@ -65,6 +66,12 @@ class ModelOptions(Protocol):
     @property
     def validation(self) -> Any: ...
 
+    @property
+    def zero(self) -> int | None: ...
+
+    @property
+    def tensor_plan(self) -> Mapping[str, str] | None: ...
+
 
 @dataclass(slots=True)
 class Collected:
@@ -77,7 +84,9 @@ class Collected:
 class SplitModel:
     """The script's model on one rank. Its parameters are placeholders until host() is called."""
 
-    def __init__(self, config: ModelOptions, device: torch.device, sample: Batch) -> None:
+    def __init__(
+        self, config: ModelOptions, device: torch.device, sample: Batch, group: TensorGroup | None = None
+    ) -> None:
         """Trace the model on `sample`, its first microbatch. Raises ConfigError if it cannot be split."""
         assert config.model is not None
         self.module = model = config.model
@@ -97,6 +106,8 @@ class SplitModel:
         self.trace = trace = self._traces[True]
         if any(other.calls != trace.calls for other in self._traces.values()):
             raise ConfigError(f"cannot split {type(model).__name__}: it calls different blocks in evaluation mode")
+        self.sliced = None
+        self.weights.divide(self.sliced.slicings if self.sliced is not None else {}, on_demand=config.zero == 3)
         self.layers = make_layers(self.parts, self._traces.values())
         self.digest = hashlib.sha256(repr((trace.operations, trace.live)).encode()).hexdigest()[:12]
         """Equal on ranks that split the model in the same way."""
@@ -173,7 +184,7 @@ class SplitModel:
 
     def check_complete(self) -> None:
         """Raise ConfigError unless this rank has every weight."""
-        for name in (name for name, parameter in self.parts.parameters.items() if is_absent(parameter)):
+        for name in (name for name, parameter in self.parts.parameters.items() if is_partial(parameter)):
             raise ConfigError(
                 f"this process replaced rank 0 after the last step, and {name} was trained on another host: take the "
                 "weights from the last checkpoint, with `holdfast ckpt export`"
@@ -182,8 +193,8 @@ class SplitModel:
     def finish(self, collected: Collected) -> None:
         """After training, install the other ranks' tensors permanently, and move a complete model to the CPU."""
         self._install_buffers(collected)
-        self.weights.install({name: t for name, t in collected.tensors.items() if name not in self.weights.hosted})
-        if not any(map(is_absent, self.parts.parameters.values())):
+        self.weights.install(collected.tensors)
+        if not any(map(is_partial, self.parts.parameters.values())):
             self.module.cpu()
             remove_hooks(self.parts)
 

@@ -41,6 +41,8 @@ class StageSpan:
     """Checkpoint the activations of every block."""
     watch: Callable[[int, Tensors], None] | None = None
     """Receives each layer's index and the tensors that later layers use."""
+    enter: Callable[[int, Tensors], None] | None = None
+    """Receives each layer's index and the tensors that earlier layers have left, before its weights are used."""
 
 
 class StageForward(Recording):
@@ -136,6 +138,8 @@ class StageForward(Recording):
             raise LeaveForward
         self.layer, self._began = position, time.perf_counter()
         if position >= self.first:
+            if self.span.enter is not None:
+                self.span.enter(self.active_layer, tuple(self.values.values()))
             own = self._owned[self.active_layer]
             for registered, key, parameter in self._places:
                 registered[key] = own.get(id(parameter), parameter)

@@ -1,14 +1,11 @@
 """Tracks which of a model's parameters have memory on this rank. All others are placeholders (stand-ins).
 
-A placeholder is one NaN expanded to the parameter's shape. It takes no memory, reports the right dtype and device
-(unlike a meta tensor), and makes accidental use obvious. The script's initial values are retained until the first
-update, because an earlier repartition needs them. Memory-mapped weights are read, and weights on the meta device are
-initialised, only on the ranks that host them.
+The script's initial values are retained until the first update, because an earlier repartition needs them.
+Memory-mapped weights are read, and weights on the meta device are initialised, only on the ranks that host them.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -20,22 +17,17 @@ from torch import nn
 from holdfast.proto.errors import ConfigError
 
 from ..device import rng
+from ..parallel.zero1 import can_shard
+from ..state.placeholders import ABSENT, is_absent, set_data, stand_in
+from ..state.slicing import SLICING, Slicing, slicing_of
 from .traced_layout import ModelParts, join
 
-_ABSENT: Final = "_holdfast_absent"
-"""Marks a Parameter as a placeholder. It is an attribute so that the script's next Trainer also sees it."""
 _INIT: Final = 0x1417
 
 
-def stand_in(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-    """Return a placeholder tensor that uses one element of memory."""
-    value = math.nan if dtype.is_floating_point or dtype.is_complex else 0
-    return torch.full((), value, dtype=dtype, device=device).expand(tuple(shape))
-
-
-def is_absent(parameter: nn.Parameter) -> bool:
-    """Whether the parameter is a placeholder."""
-    return _ABSENT in vars(parameter)
+def is_partial(parameter: nn.Parameter) -> bool:
+    """Whether the parameter is a placeholder, or has only some of its slices."""
+    return is_absent(parameter) or ((slicing := slicing_of(parameter)) is not None and parameter.shape != slicing.whole)
 
 
 class Weights:
@@ -47,6 +39,11 @@ class Weights:
         """`dtype` applies to floating-point parameters; None leaves them unchanged. Raises ConfigError."""
         self._parts, self._device, self._seed = parts, device, seed
         _check(parts.parameters)
+        for parameter in parts.parameters.values():  # an earlier Trainer may have sliced them
+            if (slicing := vars(parameter).pop(SLICING, None)) is not None and parameter.shape != slicing.whole:
+                self._remove(parameter, parameter.dtype, slicing.whole)
+        self.shapes = {name: parameter.shape for name, parameter in parts.parameters.items()}
+        self.divided = self._on_demand = False
         self._meta = {name for name, parameter in parts.parameters.items() if parameter.is_meta}
         self._initial = {
             name: parameter.data
@@ -83,13 +80,25 @@ class Weights:
         for module in parts.modules.values():
             self._place_buffers(module)
 
-    def _remove(self, parameter: nn.Parameter, dtype: torch.dtype) -> None:
-        parameter.grad, parameter.data = None, stand_in(parameter.shape, dtype, self._device)
-        vars(parameter)[_ABSENT] = True
+    def divide(self, slicings: Mapping[str, Slicing], *, on_demand: bool) -> None:
+        """Keep only the local slices of these parameters. With `on_demand`, for ZeRO-3, hosted ones get no memory.
 
-    def _empty(self, name: str) -> torch.Tensor:
-        like = self._parts.parameters[name]
-        return torch.empty_strided(like.shape, self._strides[name], dtype=like.dtype, device=self._device)
+        If a rank then has only a part of some weights, they are `divided`, and host() leaves all of them unfilled.
+        """
+        for name, slicing in slicings.items():
+            parameter = self._parts.parameters[name]
+            self._remove(parameter, parameter.dtype, slicing.shape)
+            vars(parameter)[SLICING] = slicing
+        self._on_demand = on_demand
+        self.divided = on_demand or any(one.count < one.slices for one in slicings.values())
+
+    def _remove(self, parameter: nn.Parameter, dtype: torch.dtype, shape: Sequence[int] | None = None) -> None:
+        parameter.grad, parameter.data = None, stand_in(shape or parameter.shape, dtype, self._device)
+        vars(parameter)[ABSENT] = True
+
+    def _empty(self, name: str, device: str | None = None) -> torch.Tensor:
+        dtype = self._parts.parameters[name].dtype
+        return torch.empty_strided(self.shapes[name], self._strides[name], dtype=dtype, device=device or self._device)
 
     def host(self, names: Collection[str], *, filled: bool) -> None:
         """Allocate exactly these parameters. If `filled` is false, a restore provides their values."""
@@ -99,16 +108,24 @@ class Weights:
                 self._initial[name] = parameters[name].data.cpu()
             self._remove(parameters[name], parameters[name].dtype)
         for name in {*names} - self.hosted:
-            parameters[name].data = self._empty(name)
-            del vars(parameters[name])[_ABSENT]
+            parameter, sliced = parameters[name], slicing_of(parameters[name]) is not None
+            if not (self._on_demand and (sliced or can_shard(self._empty(name, "meta")))):
+                set_data(parameter, parameter.new_empty(parameter.shape) if sliced else self._empty(name))
         self.hosted, self.filled = {*names}, self.filled & {*names}
-        if not filled:
+        if not filled or self.divided:
             return
         # Always copy: a tensor mapped from a file may be unaligned, which can change a kernel's rounding.
         for name in (self.hosted - self.filled) & self._initial.keys():
             parameters[name].data.copy_(self._initial.pop(name))
             self.filled.add(name)
-        self._initialise((self.hosted - self.filled) & self._meta)
+        for name, value in self._initialised((self.hosted - self.filled) & self._meta):
+            parameters[name].data = value
+            self.filled.add(name)
+
+    def complete_values(self, names: Collection[str]) -> dict[str, torch.Tensor]:
+        """Return the unrounded initial values that this rank has of these parameters of a `divided` model."""
+        given = {name: self._initial[name] for name in names if name in self._initial}
+        return given | dict(self._initialised(self._meta & self.hosted & {*names}))
 
     def initial(self, name: str) -> torch.Tensor | None:
         """Return this rank's initial value of a parameter in the training dtype, or None if it has none."""
@@ -128,7 +145,7 @@ class Weights:
 
     def restored(self, step: int) -> None:
         """Record that the hosted parameters are about to be restored to their values after `step`."""
-        self.filled, self.agreed = {*self.hosted}, self.agreed | self.hosted
+        self.filled, self.agreed = set() if self.divided else {*self.hosted}, self.agreed | self.hosted
         if step:
             self.release()
 
@@ -139,19 +156,22 @@ class Weights:
     @contextmanager
     def completed(self, tensors: Mapping[str, torch.Tensor]) -> Iterator[None]:
         """Temporarily replace the placeholders named in `tensors` with those values."""
-        absent = [name for name in tensors if name in self._parts.parameters and name not in self.hosted]
+        parameters = [self._parts.parameters[name] for name in tensors.keys() & self._parts.parameters.keys()]
+        before = [(parameter, parameter.data, is_absent(parameter)) for parameter in parameters]
         try:
-            self.install({name: tensors[name] for name in absent})
+            self.install(tensors)
             yield
         finally:
-            for name in absent:
-                self._remove(self._parts.parameters[name], tensors[name].dtype)
+            for parameter, data, absent in before:
+                parameter.data = data
+                if absent:
+                    vars(parameter)[ABSENT] = True
 
     def install(self, tensors: Mapping[str, torch.Tensor]) -> None:
-        """Use these tensors as the data of the parameters with the same names."""
+        """Use these tensors as the data of the parameters with the same names that this rank does not have in full."""
         for name in tensors.keys() & self._parts.parameters.keys():
-            self._parts.parameters[name].data = tensors[name]
-            vars(self._parts.parameters[name]).pop(_ABSENT, None)
+            if is_partial(parameter := self._parts.parameters[name]):
+                set_data(parameter, tensors[name])
 
     # ---- models on the meta device ------------------------------------------------------------------
 
@@ -171,7 +191,7 @@ class Weights:
                 untouched = buffer is blank[key] and buffer._version == versions[key] and not buffer.is_floating_point()
                 _check_initialised(join(path, key), buffer, untouched=untouched)
 
-    def _initialise(self, names: set[str]) -> None:
+    def _initialised(self, names: set[str]) -> Iterator[tuple[str, torch.Tensor]]:
         """Initialise each block completely and with its own seed, so that the values do not depend on the layout."""
         parts = self._parts
         owners = [module for module in parts.outer if module._parameters]
@@ -182,8 +202,7 @@ class Weights:
                 values = self._run_initialisers(modules, label)
                 for name in mine:
                     _check_initialised(name, values[name], untouched=not values[name].is_floating_point())
-                    parts.parameters[name].data = values[name]
-                self.filled |= mine
+                    yield name, values[name]
 
     def _group_of(self, name: str) -> str:
         return next((path for path in self._parts.blocks if name.startswith(f"{path}.")), "")

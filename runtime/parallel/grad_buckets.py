@@ -72,8 +72,9 @@ class Buffer:
 class Bucket:
     """Parameters of one dtype, and the nodes of their gradient tree that this rank has summed so far."""
 
-    def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
+    def __init__(self, parameters: Sequence[nn.Parameter], dtype: torch.dtype | None = None) -> None:
         self.parameters = tuple(parameters)
+        self._dtype = sum_dtype(parameters[0], dtype)
         self.nodes: dict[Node, Buffer] = {}
         self._open: dict[int, Buffer] = {}  # leaves that expect further microbatches
         self._free: list[Buffer] = []
@@ -115,7 +116,7 @@ class Bucket:
         self._free, self._open, self.nodes = [], {}, {}
 
     def _allocate(self) -> Buffer:
-        memory = allocate(self.offsets[-1], self.parameters[0].detach()).zero_()
+        memory = allocate(self.offsets[-1], self.parameters[0].new_empty(0, dtype=self._dtype)).zero_()
         views = [
             memory.as_strided(parameter.shape, _gradient_strides(parameter), offset)
             for parameter, offset in zip(self.parameters, self.offsets, strict=False)
@@ -124,10 +125,15 @@ class Bucket:
         return Buffer(flat, views, [False] * len(views), _references(flat))
 
 
+def sum_dtype(parameter: torch.Tensor, least: torch.dtype | None) -> torch.dtype:
+    """The dtype in which a parameter's gradients are summed."""
+    return parameter.dtype if least is None else torch.promote_types(parameter.dtype, least)
+
+
 def allocate(elements: int, like: torch.Tensor) -> torch.Tensor:
     """Allocate with the dtype and device of `like`. CPU memory uses huge pages, which speed up the first access."""
     memory = like.new_empty(elements)
-    if memory.device.type == "cpu":
+    if memory.device.type == "cpu" and elements:
         enlarge(bytes_of(memory).data)
     return memory
 

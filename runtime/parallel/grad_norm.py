@@ -29,29 +29,32 @@ MATRIX_ROWS: Final = 256
 """Limits on the matrix of blocks that an accelerator reduces at once. Changing them changes the norms' last bits."""
 
 
-def squared_norms(gradients: Sequence[tuple[torch.Tensor, int]]) -> list[tuple[float, ...]]:
+def squared_norms(gradients: Sequence[tuple[torch.Tensor, int]], given: Sequence[int] = ()) -> list[tuple[float, ...]]:
     """Return the squared norm of each gradient or block-aligned shard, as SUMS floats whose sum is the value.
 
-    Each tensor is paired with the number of elements in its complete parameter.
+    Each tensor is paired with the number of elements in its complete parameter. `given` replaces the size of its
+    blocks wherever it is not 0, for the slices of tensor parallelism.
     """
+    sizes = [grain_of(elements) if elements >= BLOCKED else 0 for _, elements in gradients]
+    sizes = [other or size for size, other in itertools.zip_longest(sizes, given)]
     if gradients and gradients[0][0].device.type != "cpu":
-        return _on_accelerator(gradients)
+        return _on_accelerator(gradients, sizes)
     blocks: list[torch.Tensor] = []
     counts = []
-    small = [gradient for gradient, elements in gradients if elements < BLOCKED]
+    small = [gradient for (gradient, _), size in zip(gradients, sizes, strict=True) if not size]
     norms = iter(torch._foreach_norm(small) if small else ())
-    for gradient, elements in gradients:
-        found = [next(norms).view(1)] if elements < BLOCKED else _block_norms(gradient.reshape(-1), grain_of(elements))
+    for (gradient, _), size in zip(gradients, sizes, strict=True):
+        found = _block_norms(gradient.reshape(-1), size) if size else [next(norms).view(1)]
         counts.append(sum(norm.numel() for norm in found))
         blocks += found
     values = iter(torch.cat([block.double() for block in blocks]).tolist() if blocks else ())
     return [exact_sum([value * value for value in itertools.islice(values, count)]) for count in counts]
 
 
-def _on_accelerator(gradients: Sequence[tuple[torch.Tensor, int]]) -> list[tuple[float, ...]]:
+def _on_accelerator(gradients: Sequence[tuple[torch.Tensor, int]], sizes: Sequence[int]) -> list[tuple[float, ...]]:
     alike: dict[tuple[int, torch.dtype], list[int]] = {}
     for index, (gradient, elements) in enumerate(gradients):
-        width = grain_of(elements) if elements >= BLOCKED else 1 << (max(elements, GRAIN) - 1).bit_length()
+        width = sizes[index] or 1 << (max(elements, GRAIN) - 1).bit_length()
         alike.setdefault((width, torch.promote_types(gradient.dtype, torch.float32)), []).append(index)
     norms = [
         block.double()

@@ -32,7 +32,8 @@ from ..comm.shares import ShareTransport
 from .grad_buckets import Bucket, Buffer, Values, allocate
 from .grad_exchange import Exchange, Holders
 from .tree_sum import Node, maximal_nodes, tree_total
-from .zero1_ranges import Range, shard_layer
+from .zero1 import cut_layer
+from .zero1_ranges import Range
 
 BUCKET_BYTES = 8 << 20
 """A bucket is closed when it has this size. Its gradients are then still in the CPU's cache when they are added."""
@@ -91,6 +92,7 @@ class GradientReducer:
         exact: bool = True,
         accumulate: int = 1,
         apart: Mapping[int, Collection[int]] | None = None,
+        dtype: torch.dtype | None = None,
     ) -> None:
         """Plan the buckets. Their memory is allocated in the first step.
 
@@ -99,6 +101,7 @@ class GradientReducer:
             exact: False makes all microbatches of a rank one leaf, so that rounding depends on the layout.
             accumulate: Number of consecutive microbatches that form one leaf.
             apart: By layer, the indices of parameters for which each replica needs only its ZeRO-1 shard.
+            dtype: The least precision of the sums.
         """
         self._sizes = {layer: len(parameters[layer]) for layer in plan.worked(rank)}
         self._entries: list[_Entry] = []
@@ -107,7 +110,7 @@ class GradientReducer:
             cuts = _parts(parameters, layers, len(holders.ranks), apart or {})
             for slots in _buckets(parameters, layers):
                 slots.sort(key=cuts.__contains__)
-                bucket = Bucket([parameters[layer][place] for layer, place in slots])
+                bucket = Bucket([parameters[layer][place] for layer, place in slots], dtype)
                 ranges = {slot: cuts[slot] for slot in slots if slot in cuts}
                 exchange = Exchange(bucket, holders, rank, [*ranges.values()]) if len(holders.ranks) > 1 else None
                 own = {slot: parts[holders.ranks.index(rank)] for slot, parts in ranges.items()}
@@ -306,7 +309,6 @@ def _parts(
     """Return each holder's shard of the parameters in `apart`, matching zero1.py."""
     found: dict[Slot, tuple[Range, ...]] = {}
     for layer in (layer for layer in layers if apart.get(layer)):
-        places = [place for place, parameter in enumerate(parameters[layer]) if parameter.is_contiguous()]
-        cuts = shard_layer([parameters[layer][place].numel() for place in places], holders, layer)
-        found |= {(layer, place): cut for place, cut in zip(places, cuts, strict=True) if place in apart[layer]}
+        cuts = cut_layer(parameters[layer], holders, layer)
+        found |= {(layer, place): cut for place, cut in cuts.items() if place in apart[layer]}
     return found

@@ -70,6 +70,11 @@ class DataRead:
             least[1] = most[1] = float(sum(_mixed(*one) for one in digests.items()) & _HASHED)
         return DataRead(balance & _HASHED, whole & _HASHED, (least[0], least[1]), (most[0], most[1]))
 
+    def in_group(self, index: int, degree: int) -> DataRead:
+        """The contribution of a tensor-parallel rank: member 0 stands for its group, and the others must agree."""
+        balance = self.balance + self.whole * (-1 if index else degree - 1)
+        return DataRead(balance & _HASHED, 0 if index else self.whole, self.least, self.most)
+
     def __add__(self, other: DataRead) -> DataRead:
         least = min(self.least[0], other.least[0]), min(self.least[1], other.least[1])
         most = max(self.most[0], other.most[0]), max(self.most[1], other.most[1])

@@ -190,5 +190,5 @@ def _line(optimizer: torch.optim.Optimizer, what: str) -> str:
     kind = f"{type(optimizer).__module__}.{type(optimizer).__qualname__}"
     return (
         f"ZeRO-1 shards parameters, but {kind} (torch with {torch.get_num_threads()} threads) {what}: "
-        "choose an optimizer that updates each element independently, or remove zero=1 (--zero 1)"
+        "choose an optimizer that updates each element independently, or train without zero= (--zero) and tensor slices"
     )

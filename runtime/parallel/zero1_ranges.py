@@ -19,6 +19,7 @@ with the fewest elements so far. Invariants:
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import zip_longest
 from typing import Final
 
 from holdfast.ckpt.universal.chunks import chunk_bytes_for
@@ -37,16 +38,19 @@ def grain_of(elements: int) -> int:
     return chunk_bytes_for(elements * _ITEM_BYTES) // _ITEM_BYTES if elements >= BLOCKED else GRAIN
 
 
-def shard_layer(sizes: Sequence[int], holders: int, first: int = 0) -> tuple[tuple[Range, ...], ...]:
+def shard_layer(
+    sizes: Sequence[int], holders: int, first: int = 0, grains: Sequence[int] = ()
+) -> tuple[tuple[Range, ...], ...]:
     """Return each holder's element range of each parameter of a layer, given the parameters' sizes.
 
     `first` is the holder that wins ties. Vary it by layer, so that the small parameters do not all land on one holder.
+    `grains` replaces grain_of() wherever it is not 0.
     """
     loads = [0] * holders
     order = [(first + index) % holders for index in range(holders)]
     found: list[tuple[Range, ...]] = []
-    for elements in sizes:
-        grain = grain_of(elements)
+    for elements, given in zip_longest(sizes, grains):
+        grain = given or grain_of(elements)
         each, left = divmod(-(-elements // grain), holders)
         more = set(sorted(order, key=lambda holder: loads[holder])[:left])
         parts: list[Range] = []

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
@@ -36,7 +36,11 @@ from ..layers.state import is_out_of_memory
 from ..model.loss_terms import StepTargets, count_targets
 from ..model.split import SplitModel
 from ..model.stage import StageSpan
+from ..parallel.collectives import InPass
+from ..parallel.layer_walk import LayerWalk
 from ..parallel.metrics import Scalar, Totals, read_scalars, scalar, totals_of
+from ..parallel.tensor_group import TensorGroup
+from ..parallel.zero1 import Shards
 from ..rank.fault_injection import Injector
 from ..rank.heartbeat import Lease
 from .evidence import Checked, Evidence
@@ -98,6 +102,7 @@ class Executor:
             configuration error.
         resting: Submodules that stay in evaluation mode.
         model: The split model that runs the layers and the loss, if `modules` are its layers.
+        shards: With ZeRO-2 and ZeRO-3, the shards of the weights. The replicas then move through the layers together.
     """
 
     def __init__(
@@ -116,7 +121,11 @@ class Executor:
         resting: Collection[nn.Module] = (),
         metrics: LossFn | None = None,
         model: SplitModel | None = None,
+        shards: Shards | None = None,
+        tensor_group: TensorGroup | None = None,
     ) -> None:
+        self._shards = shards
+        self._tensor_group = tensor_group or TensorGroup()
         self._plan = plan
         self._schedule = schedule
         self._rank = rank
@@ -188,8 +197,9 @@ class Executor:
         run = _Run(self, step, source, reducer, loss_scale, first, evidence, training_mode=train)
         self._set_mode(train)
         try:
-            with rng.preserved(self._device), torch.set_grad_enabled(train):
-                return run.all()
+            with rng.preserved(self._device), torch.set_grad_enabled(train), run.collectives():
+                outcome = run.all()
+            return Outcome() if self._tensor_group.index else outcome
         except Exception as error:
             if not (isinstance(error, PeerLost) or is_device_error(error)):
                 run.confirm()  # the user's code may have failed only because a transfer was aborted
@@ -246,6 +256,24 @@ class _Run:
         self.timer = LayerTimer(executor._device)
         self.read_early: dict[int, tuple[Any, Any]] = {}
         self.targets: StepTargets | None = None
+        self.running = InPass(executor._group, executor._lease, executor._injector if self.train else None, step)
+        self.walk: LayerWalk | None = None
+
+    @contextmanager
+    def collectives(self) -> Iterator[None]:
+        """Prepare for communication inside the passes, which must all come from this thread."""
+        x = self.x
+        with ExitStack() as stack:
+            if self.plane.ordered or x._shards is not None or x._tensor_group.degree > 1:
+                stack.enter_context(torch.autograd.set_multithreading_enabled(False))
+            if x._model is not None and x._model.sliced is not None:
+                x._tensor_group.running = self.running
+                stack.enter_context(x._model.sliced.active())
+            if x._shards is not None:
+                reduce = None if self.reducer is None else partial(_collect, self.reducer, self.running)
+                self.walk = LayerWalk(x._shards, x._plan.layers, self.running, reduce)
+                stack.enter_context(self.walk.running())
+            yield
 
     def count_targets(self, ignore_indices: Collection[int]) -> StepTargets:
         """Count the targets of all microbatches. Each is counted by the rank that computes its loss."""
@@ -253,7 +281,9 @@ class _Run:
         assert x._group is not None
         ending = [at for at, path in enumerate(x._plan.paths[: self.first]) if path.hops[-1].rank == x._rank]
         self.read_early = {microbatch: self.batch(microbatch) for microbatch in ending}
-        own = count_targets((inputs for inputs, _ in self.read_early.values()), ignore_indices)
+        own = count_targets(
+            (inputs for inputs, _ in self.read_early.values() if not x._tensor_group.index), ignore_indices
+        )
         x._lease.renew(Phase.WAITING)
         counts = (Counter(json.loads(text)) for text in x._group.allgather_bytes(json.dumps(own).encode()).values())
         return StepTargets(sum(counts, Counter()), self.first)
@@ -272,10 +302,14 @@ class _Run:
                 continue
             for earlier in x._schedule.reap[index] if self.train else ():
                 self.settle(earlier)
+            self.running.microbatch = action.microbatch
             if action.kind == "F":
                 self.forward(index, action)
             else:
                 self.backward(index, action)
+            if self.walk is not None and (action.kind == "B" or not self.train):
+                self.walk.end_round()
+        self.idle_rounds()
         self.start_transfers(len(actions))
         for index in sorted(self.sends):
             self.settle(index)
@@ -285,6 +319,14 @@ class _Run:
         x._read_timer()
         x._unread = self.timer
         return self.outcome
+
+    def idle_rounds(self) -> None:
+        """Take part in the collectives of the rounds in which only other replicas have a microbatch."""
+        if self.walk is not None:
+            self.running.microbatch = -1
+            counts = Counter(path.hops[0].rank for path in self.x._plan.paths[: self.first])
+            for _ in range(max(counts.values()) - counts[self.x._rank]):
+                self.walk.end_round()
 
     def runs(self, action: Action) -> bool:
         """Whether an action of the schedule is part of this run."""
@@ -351,7 +393,7 @@ class _Run:
             x._injector.at("forward", self.step, microbatch)
         dtype = x._numerics.autocast
         cast = torch.autocast(x._device.type, dtype=dtype) if dtype is not None else nullcontext()
-        with cast:
+        with cast, self.walk.forward() if self.walk is not None else nullcontext():
             crossed = tuple(_crossed(t) if t.requires_grad else t for t in inputs)
             outputs, loss = (self.layers_forward if x._model is None else self.model_forward)(action, crossed)
         if self.watcher is not None and loss is not None:
@@ -388,6 +430,8 @@ class _Run:
         """Run a hop of a list of layers. Returns its outputs, and the loss if it is the last hop."""
         hops = self.x._plan.paths[action.microbatch].hops
         for layer in hops[action.hop].layers:
+            if self.walk is not None:
+                self.walk.enter(layer, tensors)
             tensors = tuple(map(as_if_transferred, self.layer_forward(layer, tensors, action.microbatch)))
             if self.watcher is not None:
                 self.watcher.layer_output(action.microbatch, layer, tensors)
@@ -402,7 +446,8 @@ class _Run:
         seed = partial(_seed, x._device, x._numerics.seed, self.step, microbatch)
         order, last = [layer for hop in hops for layer in hop.layers], first + len(hops[action.hop].layers) - 1
         watch = partial(self.watcher.layer_output, microbatch) if self.watcher is not None else None
-        span = StageSpan(order, first, last, seed, x._numerics.checkpoint_activations, watch)
+        enter = self.walk.enter if self.walk is not None else None
+        span = StageSpan(order, first, last, seed, x._numerics.checkpoint_activations, watch, enter)
         batch, began = self.batch(microbatch), self.timer.now()
         outputs, scored, seconds = x._model.forward(span, batch, inputs, train=self.training_mode, targets=self.targets)
         if x._device.type == "cpu":
@@ -500,9 +545,7 @@ class _Run:
         x._injector.at("backward", self.step, microbatch)
         held, began = self.held.pop((microbatch, action.hop)), self.timer.now()
         assert self.reducer is not None
-        # The reducer's hooks launch communication, which must stay in this thread.
-        one_thread = torch.autograd.set_multithreading_enabled(False) if self.plane.ordered else nullcontext()
-        with one_thread, self.reducer.collecting(microbatch, hops[action.hop].layers):
+        with self.reducer.collecting(microbatch, hops[action.hop].layers) if self.walk is None else nullcontext():
             if held.loss is None:
                 tracked = [t for t in held.outputs if t.requires_grad]
                 used = [(t, g) for t, g in zip(tracked, gradients, strict=True) if g is not None]
@@ -537,6 +580,12 @@ class _Crossed(torch.autograd.Function):
 def _crossed(tensor: torch.Tensor) -> torch.Tensor:
     found: torch.Tensor = _Crossed.apply(tensor)  # type: ignore[no-untyped-call]
     return found
+
+
+def _collect(collector: Collector, running: InPass, layer: int) -> None:
+    """Hand over the gradients of a layer whose backward pass has ended."""
+    with torch.no_grad(), collector.collecting(running.microbatch, [layer]):
+        pass
 
 
 def _is_device_error(error: Exception) -> bool:

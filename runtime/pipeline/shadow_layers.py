@@ -74,7 +74,9 @@ class Shadows:
         crossing: dict[int, list[torch.Tensor]] = {}
         keys = {layer: [key for key in gradients if key[0] == layer] for layer in self.layers}
         for layer in self.layers:
-            given = [(parameter, gradients[key]) for key in keys[layer] for parameter in [self._state.parameters[key]]]
+            given = [
+                (parameter, gradients[key]) for key in keys[layer] for parameter in [self._state.gradient_like[key]]
+            ]
             if given:
                 there = torch.tensor([g is not None for _, g in given], dtype=torch.uint8)
                 values = [torch.zeros_like(parameter) if g is None else g for parameter, g in given]

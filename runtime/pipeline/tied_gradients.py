@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from itertools import chain, pairwise, zip_longest
 
 import torch
-from torch import nn
 
 from holdfast.proto.planning.plan import Plan
 
@@ -46,7 +45,7 @@ class _Route:
     keys: list[list[Key]]
     holders: list[tuple[int, ...]]
     """`keys` and `holders` are both indexed by place."""
-    like: list[nn.Parameter]
+    like: list[torch.Tensor]
     from_below: dict[int, _Receive]
     """Place -> the receive for the sum of all later places, if another rank computes that sum."""
 
@@ -58,7 +57,7 @@ class TiedGradients:
         self._routes: list[_Route] = []
         self._scratch: dict[Key, torch.Tensor] = {}
 
-    def begin(self, group: Group, plan: Plan, ties: Sequence[Tie], parameters: Mapping[Key, nn.Parameter]) -> None:
+    def begin(self, group: Group, plan: Plan, ties: Sequence[Tie], parameters: Mapping[Key, torch.Tensor]) -> None:
         """Start a step. Over the sockets, the gradients of later stages then arrive during this rank's backward."""
         together: dict[tuple[int, ...], list[Tie]] = {}
         for tie in ties:

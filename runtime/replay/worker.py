@@ -103,6 +103,7 @@ class Replay:
 def on_one_rank(config: TrainerConfig, request: ReplayRequest) -> TrainerConfig:
     """Return the configuration with which one rank computes the job's results. Raises ConfigError."""
     plus = request.recovery == "neighbours+"
+    config = replace(config, tensor_parallel=1, tensor_slices=config.slices)
     if not (config.swap or plus):
         return replace(config, stages=1, replicas=1, split=None, interleave=1, schedule="1f1b", zero=0)
     # The order of the layers depends on the stages, which a single rank then emulates.

@@ -55,6 +55,18 @@ class Entry:
     shared: bool = False
     """An earlier entry of a tied weight has the same memory. Snapshots store only that one."""
 
+    @property
+    def region(self) -> Region:
+        """The elements of the logical tensor that `tensor` holds."""
+        return None if self.whole is None else self.selection or (self.start, self.start + self.tensor.numel())
+
+
+def view_of(complete: torch.Tensor, region: Region) -> torch.Tensor:
+    """Return a region of a tensor, as a view if that is contiguous. A selection must have one range in each dim."""
+    if is_selection(region):
+        return complete[tuple(slice(*span) for (span,) in region)]
+    return complete if region is None else complete.reshape(-1)[slice(*region)]
+
 
 def is_selection(region: Region) -> TypeIs[Selection]:
     """Whether a region is a selection, and neither a flat range nor the entire tensor."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import math
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -16,18 +18,20 @@ def read_state(folder: Path) -> dict[str, Any]:
 
 
 def put_together(named: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-    """Assemble tensors by name. Duplicates must be equal, and shards are named `name[start:stop]`."""
-    whole: dict[str, Any] = {}
-    parts: dict[str, list[tuple[int, Any]]] = {}
+    """Assemble tensors by name. Duplicates must be equal, and shards are named as in final_state()."""
+    found: dict[str, Any] = {}
     for name, tensor in named:
-        base, _, region = name.partition("[")
-        if region:
-            parts.setdefault(base, []).append((int(region.partition(":")[0]), tensor))
-        else:
-            assert torch.equal(whole.setdefault(name, tensor), tensor), f"replicas differ in {name}"
-    for name, found in parts.items():
-        shape = whole[name.partition("@")[0]].shape
-        whole[name] = torch.cat([tensor for _, tensor in sorted(found, key=lambda part: part[0])]).view(shape)
+        assert torch.equal(found.setdefault(name, tensor), tensor), f"replicas differ in {name}"
+    whole = {name: tensor for name, tensor in found.items() if "[" not in name}
+    for name in found.keys() - whole.keys():
+        base, _, place = name.partition("[")
+        region, _, shape = place.partition("]")
+        if base not in whole:  # A gap remains NaN, which is equal to nothing.
+            size = json.loads(shape.removeprefix("of")) if shape else whole[base.partition("@")[0]].shape
+            whole[base] = found[name].new_full(size, math.nan if found[name].is_floating_point() else 0)
+        spans = tuple(slice(*map(int, span.split(":"))) for span in region.split(","))
+        target = (whole[base] if len(spans) > 1 else whole[base].view(-1))[spans]
+        target.copy_(found[name].view(target.shape))
     return whole
 
 

@@ -37,7 +37,7 @@ from ..model.split import Collected
 from ..rank.session import Session
 from ..replay.worker import Replay, ReplayWorker
 from ..requirements import require
-from ..state.owner import Entry
+from ..state.owner import Entry, is_selection
 from .config import TrainerConfig
 from .gather_weights import WeightGatherer
 from .worker import Worker
@@ -211,9 +211,16 @@ class Trainer:
             the layout.
         exact: Sum gradients in a fixed tree order. False uses a plain running sum, whose rounding depends on the
             layout. On a GPU, True also turns on torch's deterministic algorithms.
-        zero: 1 shards the optimizer state over the replicas of each layer (ZeRO-1), with identical results. The
-            optimizer must update each element independently, which is tested at startup. Defaults to the value of
-            `holdfast run --zero`, or 0.
+        zero: What to shard over the replicas of each layer, with identical results: 1 the optimizer state, 2 also the
+            gradients, 3 also the weights. 2 and 3 need a single stage, which is then the default. The optimizer must
+            update each element independently, which is tested at startup. Defaults to `holdfast run --zero`, or 0.
+        gradient_dtype: `torch.float32` sums 16-bit gradients in float32. By default, sums have the parameter's dtype.
+        tensor_parallel: Divide the attention heads, MLPs and experts of `model` over groups of this many consecutive
+            ranks. A group then takes the place of one rank in `stages` and `replicas`.
+        tensor_slices: Into how many slices those weights are divided: a multiple of `tensor_parallel`, which is the
+            default. Rounding and dropout depend on this number, but not on `tensor_parallel`.
+        tensor_plan: Module paths, with `*` for an index, and how to slice each: "colwise" or "rowwise". Defaults to
+            the `tp_plan` and `ep_plan` of a transformers model.
         snapshot_every: Steps between in-memory snapshots. A recovery repeats the steps since the last snapshot,
             unless a replica has the state. "auto" chooses the interval with the best expected goodput.
             `holdfast run --snapshot-every` overrides it.
@@ -268,6 +275,10 @@ class Trainer:
         accumulate: int = 1,
         exact: bool = True,
         zero: int | None = None,
+        gradient_dtype: torch.dtype | None = None,
+        tensor_parallel: int = 1,
+        tensor_slices: int | None = None,
+        tensor_plan: Mapping[str, str] | None = None,
         snapshot_every: int | Literal["auto"] = 1,
         seed: int = 0,
         shuffle: bool = True,
@@ -420,7 +431,7 @@ class Trainer:
             if collected is None or not worker.gatherer.asks:
                 yield None
                 return
-            with model.completed(collected):
+            with worker.gatherer.reading(), model.completed(collected):
                 model.check_complete()
                 yield model.module
         except ConfigError as error:
@@ -432,7 +443,8 @@ class Trainer:
         Returns:
             Tensors by name: "LAYER.NAME" for weights and buffers, and "LAYER.NAME@STATE" for optimizer state, where
             LAYER is the layer's index. With ZeRO-1, "LAYER.NAME@STATE[START:STOP]" contains this rank's elements in
-            row-major order.
+            row-major order. With ZeRO-3 or tensor parallelism, weights have parts too, a part may have a range for
+            each dim, and the complete shape follows: "LAYER.NAME[0:8,16:32]of[8,32]".
         """
         worker, step = self._worker, self.step
 
@@ -443,7 +455,10 @@ class Trainer:
         if worker.is_moving:
             self._session.guarded(lambda: worker.survive(settle))
             self._session.lease.renew(Phase.USER)
-        return {_label(entry): entry.tensor.clone() for entry in worker.engine.entries()}
+        config = worker.engine.config
+        divided = config.zero == 3 or config.tensor_parallel > 1
+        entries = worker.final_entries or worker.engine.state.entries(gathered=True)
+        return {_label(entry, divided=divided): entry.tensor.clone() for entry in entries}
 
     # ---- internals ----------------------------------------------------------------------------------
 
@@ -530,9 +545,13 @@ def _linger(gatherer: Callable[[], WeightGatherer | None], process: int) -> None
         alive.linger()
 
 
-def _label(entry: Entry) -> str:
-    part = "" if entry.whole is None else f"[{entry.start}:{entry.start + entry.tensor.numel()}]"
-    return entry.name if entry.state in ("weight", "buffer") else f"{entry.name}@{entry.state}{part}"
+def _label(entry: Entry, *, divided: bool) -> str:
+    name = entry.name if entry.state in ("weight", "buffer") else f"{entry.name}@{entry.state}"
+    if (region := entry.region) is None:
+        return name
+    spans = [span for (span,) in region] if is_selection(region) else [region]
+    part = ",".join(f"{start}:{stop}" for start, stop in spans)
+    return f"{name}[{part}]of[{','.join(map(str, entry.whole or ()))}]" if divided else f"{name}[{part}]"
 
 
 def _make_config(arguments: Mapping[str, Any]) -> TrainerConfig:

@@ -57,6 +57,10 @@ class TrainerConfig:
     state: Mapping[str, Any] = field(default_factory=dict)
     device: str | None = None
     zero: int | None = None
+    gradient_dtype: torch.dtype | None = None
+    tensor_parallel: int = 1
+    tensor_slices: int | None = None
+    tensor_plan: Mapping[str, str] | None = None
     neighbours: NeighbourOptions = field(default_factory=NeighbourOptions)
 
     def __post_init__(self) -> None:
@@ -64,9 +68,9 @@ class TrainerConfig:
         self._check_spikes()
         if self.snapshot_every != AUTO:
             _positive("snapshot_every", self.snapshot_every, ' or "auto"')
-        for name in ("microbatch_size", "interleave", "accumulate"):
+        for name in ("microbatch_size", "interleave", "accumulate", "tensor_parallel"):
             _positive(name, getattr(self, name))
-        for name in ("microbatches", "batch_size", "stages", "replicas", "validation_microbatches"):
+        for name in ("microbatches", "batch_size", "stages", "replicas", "validation_microbatches", "tensor_slices"):
             if getattr(self, name) is not None:
                 _positive(name, getattr(self, name))
         if (self.microbatches is None) == (self.batch_size is None):
@@ -79,8 +83,7 @@ class TrainerConfig:
             raise ConfigError(
                 f"{self.step_microbatches} microbatches do not divide into groups of accumulate={self.accumulate}"
             )
-        if self.zero not in (None, 0, 1) or isinstance(self.zero, bool):
-            raise ConfigError(f"zero must be 0 or 1 (optimizer state sharded over replicas), got {self.zero!r}")
+        self._check_sharding()
         if self.schedule not in ("1f1b", "gpipe"):
             raise ConfigError(f"schedule must be '1f1b' or 'gpipe', got {self.schedule!r}")
         if self.shadows and not self.swap:
@@ -105,6 +108,37 @@ class TrainerConfig:
         if _has_own_buffers(self.loss) and all(kept is not self.loss for kept in self.state.values()):
             name = "loss" if "loss" not in self.state else "loss function"
             object.__setattr__(self, "state", {**self.state, name: self.loss})
+
+    def _check_sharding(self) -> None:
+        if self.zero not in (None, 0, 1, 2, 3) or isinstance(self.zero, bool):
+            raise ConfigError(f"zero must be 0, 1, 2 or 3, got {self.zero!r}")
+        if self.gradient_dtype not in (None, torch.float32):
+            raise ConfigError(f"gradient_dtype must be torch.float32 or None, got {self.gradient_dtype!r}")
+        pipelined = (self.stages or 1) > 1 or self.interleave > 1 or self.swap or self.schedule == "gpipe"
+        if self.in_rounds and pipelined:
+            raise ConfigError(
+                f"ZeRO-{self.zero} needs a single stage: remove stages, interleave, swap and schedule, or use ZeRO-1"
+            )
+        if self.slices % self.tensor_parallel:
+            raise ConfigError(
+                f"tensor_slices={self.slices} is not a multiple of tensor_parallel={self.tensor_parallel}"
+            )
+        if self.slices > 1 and (self.model is None or self.swap):
+            raise ConfigError("tensor_parallel and tensor_slices need model=, and cannot be combined with swap")
+        if self.tensor_plan is not None and not isinstance(self.tensor_plan, Mapping):
+            raise ConfigError(
+                'tensor_plan must be a dict such as {"blocks.*.up": "colwise", "blocks.*.down": "rowwise"}'
+            )
+
+    @property
+    def slices(self) -> int:
+        """Into how many slices tensor parallelism divides a weight."""
+        return self.tensor_slices or self.tensor_parallel
+
+    @property
+    def in_rounds(self) -> bool:
+        """Whether the replicas compute their microbatches together, layer by layer: ZeRO-2 and ZeRO-3."""
+        return (self.zero or 0) > 1
 
     def _check_spikes(self) -> None:
         factor = self.spike_factor
@@ -139,15 +173,17 @@ class TrainerConfig:
     def with_zero(self, option: str, recovery: str) -> TrainerConfig:
         """Return this configuration merged with the `--zero` option (empty if it was not passed). Raises ConfigError.
 
-        ZeRO-1 requires the "exact" `recovery` mode, because no other rank's memory has a lost rank's optimizer state.
+        ZeRO requires the "exact" `recovery` mode, because no other rank's memory has a lost rank's optimizer state.
         """
-        if option not in ("", "0", "1"):
-            raise ConfigError(f"--zero must be 0 or 1, got {option!r}")
+        if option not in ("", "0", "1", "2", "3"):
+            raise ConfigError(f"--zero must be 0, 1, 2 or 3, got {option!r}")
         if option and self.zero not in (None, int(option)):
             raise ConfigError(f"zero={self.zero} in the script conflicts with --zero {option}: remove one of them")
         zero = int(option) if option else self.zero or 0
         if zero and recovery != "exact":
-            raise ConfigError(f"--recovery {recovery} is incompatible with ZeRO-1: remove one of them")
+            raise ConfigError(f"--recovery {recovery} is incompatible with ZeRO-{zero}: remove one of them")
+        if self.slices > 1 and recovery != "exact":
+            raise ConfigError(f"--recovery {recovery} is incompatible with tensor parallelism: remove one of them")
         return replace(self, zero=zero)
 
     @property

@@ -13,7 +13,7 @@ import torch
 
 from holdfast.ckpt.snapshot_metadata import PlanOrigin, SnapshotMetadata
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Plan, Stage, stages_of
+from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Plan, Stage
 
 from ..comm.group import Group
 from ..data.microbatch import parameters_of
@@ -24,13 +24,14 @@ from ..device.placement import on_devices, with_devices
 from ..layers.state import check_layers, kind_of
 from ..model.split import SplitModel
 from ..parallel.step_barrier import BarrierResult
+from ..parallel.tensor_group import TensorGroup
 from ..pipeline.executor import LOSS, Executor, Numerics
 from ..pipeline.schedule import make_schedule
 from ..pipeline.shadow_layers import Shadows
 from ..rank.config import Identity
 from ..rank.fault_injection import Injector
 from ..rank.heartbeat import Lease
-from ..state.owner import Entry, Tensors
+from ..state.owner import Entry, Region, Tensors
 from ..state.untracked import UntrackedState
 from .config import TrainerConfig
 from .guard.suspicion import Judgement, judge
@@ -76,6 +77,7 @@ class Engine:
     def __init__(self, config: TrainerConfig, identity: Identity, lease: Lease, injector: Injector) -> None:
         self.config = config = config.with_zero(identity.zero, identity.recovery)
         self.rank = identity.rank
+        self.tensor_group = TensorGroup(self.rank, config.tensor_parallel, config.slices)
         self.step = 0
         self.born = 0  # generation that committed the state in memory
         self.begun = False  # whether this process has ever had the job's state, and not only the script's initial one
@@ -99,7 +101,7 @@ class Engine:
         self.layout = layout or self._split_model()
         self.division = INITIAL_PARTITION
         self.plan = self.layout.training()
-        self._home = self.plan.digest()
+        self._home = replace(self.layout, group=TensorGroup()).training().digest()
         self.scaler = LossScaler(config.loss_scale)
         self.roll_forward = RollForward()
         self.adjustments = OptimizerOverrides()
@@ -119,9 +121,11 @@ class Engine:
     def _split_model(self) -> Layout:
         identity = self.identity
         with self.prefetcher.sample() as sample:
-            self.model = model = SplitModel(self.config, self.device.device, sample)
+            self.model = model = SplitModel(self.config, self.device.device, sample, self.tensor_group)
         self.layers = [*model.layers]
-        layout = Layout.of(self.config, self.layers, identity.world_size, identity.recovery, model.trace.costs)
+        layout = Layout.of(
+            self.config, self.layers, identity.world_size, identity.recovery, model.trace.costs, self.tensor_group
+        )
         if layout.swap:
             model.check_swap()
         return layout
@@ -133,8 +137,7 @@ class Engine:
         self.state = self._builder.build(self.plan.hosted(self.rank), filled=filled, first=first)
         self.ties, self._filled = self._builder.ties, filled
         self.outside = UntrackedState(self.state.modules if self.model is None else {"the model": self.model.module})
-        if config.zero:
-            self.state.shard(self.plan, self.rank, proven=identity.incarnation > 0)
+        self.state.shard(self.plan, self.rank, proven=identity.incarnation > 0, stage=config.zero or 0)
         self.adjustments.watch(self.state)
         boosts = Boosts(self.state.optimizer, self.state.by_layer, config.neighbours, lambda: self.step)
         self.lossy = Lossy(identity.recovery, boosts, clipped=config.neighbours.clip == "after")
@@ -151,7 +154,8 @@ class Engine:
         origin = origin_of(self.config, self.plan, self.rank, self.state, self.ties, self.compute_identity)
         self._origin = cast("PlanOrigin", origin)
         if self.partition:
-            self._origin["ranks"] = [rank for rank in range(self.plan.world_size) if self.plan.worked(rank)]
+            working = (rank for rank in range(self.plan.world_size) if self.plan.worked(rank))
+            self._origin["ranks"] = [member for rank in working for member in self.tensor_group.members(rank)]
 
     def follow(
         self, division: Partition, step: int = 0, release: Callable[[Collection[int]], None] | None = None
@@ -202,6 +206,8 @@ class Engine:
             resting=self._builder.resting,
             metrics=self.config.metrics,
             model=self.model,
+            shards=self.state.shards if self.config.in_rounds else None,
+            tensor_group=self.tensor_group,
         )
 
     def signature(self) -> str:
@@ -211,6 +217,8 @@ class Engine:
         parts += [config.validate_every, config.snapshot_every, config.zero]
         parts += [f"accumulate={config.accumulate}"] if config.accumulate > 1 else []
         parts += ["master_weights"] if config.master_weights else []
+        parts += [f"gradient_dtype={config.gradient_dtype}"] if config.gradient_dtype else []
+        parts += [f"tensor_parallel={config.tensor_parallel}/{config.slices}"] if config.slices > 1 else []
         parts += [self.model.digest] if self.model is not None else []
         # The recovery settings matter only to jobs that may recover inexactly.
         parts += [self.lossy.mode, config.neighbours, identity.snapshot_every] if self.lossy.allowed else []
@@ -285,7 +293,7 @@ class Engine:
 
     def stages(self) -> tuple[Stage, ...]:
         """Return the stages of the script's own plan if the coordinator may repartition them, else nothing."""
-        return stages_of(self.layout.of_groups()) if self.lossy.mode == "exact" else ()
+        return self.layout.initial_stages() if self.lossy.mode == "exact" else ()
 
     def keepers(self, before: Partition) -> tuple[int, ...]:
         """Return the ranks that held any of this rank's layers under partition `before`."""
@@ -302,8 +310,8 @@ class Engine:
         """Predict the entries that the optimizer's first step will add."""
         return self.state.future_entries(at_most=at_most)
 
-    def region(self, name: str, state: str, shape: tuple[int, ...]) -> tuple[int, int] | None:
-        """Return the range of local elements, or None for the full tensor."""
+    def region(self, name: str, state: str, shape: tuple[int, ...]) -> Region:
+        """Return the local elements, or None for the full tensor."""
         return self.state.region(name, state)
 
     def metadata(self) -> SnapshotMetadata:

@@ -13,8 +13,8 @@ from __future__ import annotations
 import contextlib
 import copy
 import threading
-from collections.abc import Iterator
 from concurrent.futures import Future
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
 
@@ -50,14 +50,25 @@ class WeightGatherer:
         """Whether this rank is the one that collects."""
         self._names: dict[int, list[str]] = {}
         """Rank -> names of the tensors that it provides."""
+        self._layer_of: dict[str, int] = {}
+        for index, layer in enumerate(model.layers):
+            for name in layer.state_dict(keep_vars=True):
+                self._layer_of.setdefault(name, index)
+
+    def _providers(self, layer: int) -> list[int]:
+        return [self._engine.plan.workers(layer)[0]]
+
+    def reading(self) -> AbstractContextManager[None]:
+        """Wrap the use of the collected weights."""
+        return contextlib.nullcontext()
 
     def attach(self, group: Group) -> None:
         """Start serving a new generation. Call it after this rank's state is restored."""
-        plan, source = self._engine.plan, dict[str, int]()
-        for index, layer in enumerate(self._model.layers):
-            for name in layer.state_dict(keep_vars=True):
-                source.setdefault(name, plan.workers(index)[0])
-        self._names = {rank: [name for name in source if source[name] == rank] for rank in sorted({*source.values()})}
+        providers = [self._providers(layer) for layer in range(len(self._model.layers))]
+        self._names = {}
+        for name, layer in self._layer_of.items():
+            for rank in providers[layer]:
+                self._names.setdefault(rank, []).append(name)
         with self._changed:
             self._group, self._serving, self.asks = group, None, group.rank == group.ranks[0]
             self.publish()
@@ -68,43 +79,48 @@ class WeightGatherer:
         """Make the state after the engine's current step available to requests."""
         state, names = self._engine.state, {*self._names.get(self._engine.rank, ())}
         found = Collected(extra={name.partition(".")[2]: copy.deepcopy(one) for name, one in state.extra().items()})
-        for entry in state.entries() if names and not self.asks else ():
+        for entry in state.entries(gathered=True) if names and not self.asks else ():
             if entry.state in ("weight", "buffer") and (name := entry.name.partition(".")[2]) in names:
                 found.tensors[name] = entry.tensor.clone() if entry.early else entry.tensor
+        self._offer(found)
+
+    def _offer(self, found: Collected) -> None:
         with self._changed:
             self._published = self._engine.step, found
             self._changed.notify_all()
 
     def _serve(self, group: Group) -> None:
-        asker, request = group.ranks[0], torch.zeros(1, dtype=torch.int64)
+        asker, request = group.ranks[0], torch.zeros(2, dtype=torch.int64)
         with contextlib.suppress(Fenced, PeerLost):
             while True:
                 group.wait(group.irecv(request, asker, WEIGHTS[0]), forever=True)
-                if int(request) == NO_STEP:
+                if int(request[0]) == NO_STEP:
                     return
                 with self._changed:
-                    self._changed.wait_for(lambda: self._group is not group or self._published[0] == int(request))
+                    self._changed.wait_for(lambda: self._group is not group or self._published[0] == int(request[0]))
                     current, found = self._group is group, self._published[1]
                 if not current:
                     return
                 with self._sending:
-                    send_parcel(group, asker, found.extra, [(name, "weight", t) for name, t in found.tensors.items()])
+                    self._send(group, found, int(request[1]))
+
+    def _send(self, group: Group, found: Collected, layer: int) -> None:
+        send_parcel(group, group.ranks[0], found.extra, [(name, "weight", t) for name, t in found.tensors.items()])
 
     def collect(self) -> Collected:
         """Fetch the other ranks' tensors after the current step. Lowest rank only. Raises Fenced or PeerLost."""
         group, found = self._group, Collected()
         assert group is not None
         own = self._published[1].extra
-        for rank in self._ask(group, self._engine.step):
+        for rank in self._names.keys() - {group.rank}:
+            self._ask(group, rank, self._engine.step)
             parcel = receive_parcel(group, rank)
             found.tensors |= {name: tensor for (name, _), tensor in parcel.tensors.items()}
             found.extra |= {path: state for path, state in parcel.metadata.items() if path not in own}
         return found
 
-    def _ask(self, group: Group, step: int) -> Iterator[int]:
-        for rank in self._names.keys() - {group.rank}:
-            group.wait(group.isend(torch.tensor([step]), rank, WEIGHTS[0]))
-            yield rank
+    def _ask(self, group: Group, rank: int, step: int, layer: int = 0) -> None:
+        group.wait(group.isend(torch.tensor([step, layer]), rank, WEIGHTS[0]))
 
     def recall(self, memory: Memory) -> Collected:
         """Like collect(), after the other ranks have exited: read whatever the snapshots on this host contain."""
@@ -129,7 +145,8 @@ class WeightGatherer:
         """Wait at exit if the loop did not finish: the script may have broken out of it in order to save the model."""
         if self._group is not None and self.asks:
             with contextlib.suppress(Fenced, PeerLost):
-                list(self._ask(self._group, NO_STEP))
+                for rank in self._names.keys() - {self._group.rank}:
+                    self._ask(self._group, rank, NO_STEP)
         elif self._group is not None and self._serving is not None:
             with contextlib.suppress(TimeoutError):
                 self._serving.result(LINGER_S)

@@ -68,6 +68,32 @@ def share_initial_weights(model: SplitModel, modules: Mapping[int, nn.Module], g
         share_initial_masters(weights, model.mastered, group)
 
 
+def fill_divided(model: SplitModel, state: ModelState, group: Group) -> None:
+    """Like share_initial_weights(), if ranks have only parts of the weights. One layer at a time is complete."""
+    if all(allgather_json(group, state.filled).values()):
+        return
+    state.filled, masters, done = False, state.masters(), set[str]()
+    buffers = {name for module in state.modules.values() for name in tensors_of(module)} & model.parts.buffers.keys()
+    for layer in model.layers:
+        names = tensors_of(layer).keys() - done
+        done |= names
+        wanted = names & (model.weights.hosted | buffers)
+        offered = names if group.rank == group.ranks[0] else wanted
+        values = model.weights.complete_values(offered)
+        values |= {name: model.module.get_buffer(name) for name in offered & model.parts.buffers.keys()}
+        rows = allgather_json(group, [sorted(wanted), {n: digest_of_tensors([t]) for n, t in sorted(values.items())}])
+        needed, known = {name for row in rows.values() for name in row[0]}, {rank: row[1] for rank, row in rows.items()}
+        for name, source in choose_sources(needed, {}, known).items():
+            takers = [rank for rank, row in rows.items() if name in row[0] and row[1].get(name) != known[source][name]]
+            if (received := _broadcast(group, source, takers, values.get(name))) is not None:
+                values[name] = values[name].copy_(received) if name in buffers else received
+        for key in (key for key in state.weights if key[1] in wanted):
+            state.start_weight(key, value := values[key[1]])
+            if key in masters:
+                state.start_master(key, value if value.itemsize > state.weights[key].itemsize else None)
+    state.filled = True
+
+
 def share_initial_masters(weights: Weights, state: ModelState, group: Group) -> None:
     """Create the masters that any rank lacks, on all ranks that host them. Collective. Raises Fenced or PeerLost.
 

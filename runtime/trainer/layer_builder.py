@@ -13,7 +13,7 @@ from holdfast.proto.planning.plan import Plan
 from ..layers.state import LayerSpec, ModelState, build_layer, resting
 from ..layers.tied_weights import Tie, equalise, find_ties, living, reject_hidden_ties, reunite, separate
 from ..model.split import SplitModel
-from ..state.owner import Entry
+from ..state.owner import Entry, view_of
 from ..state.script import ScriptSetup
 from .config import TrainerConfig
 
@@ -51,12 +51,20 @@ class LayerBuilder:
         self.ties, self._kept = find_ties(layers, modules), {}
         separate(layers, modules)
         self.resting = resting(layers, modules) if self._model is None else []
-        # ZeRO-1 shards each layer over its own replicas, so the occurrences of a tied weight cannot share memory.
-        same = equalise(self.ties, layers, modules, config.seed, device, one_memory=not config.zero, filled=filled)
+        one_memory = not (
+            config.zero and config.shadows
+        )  # ZeRO does not shard a shadow, unlike the weight's other places.
+        same = equalise(self.ties, layers, modules, config.seed, device, one_memory=one_memory, filled=filled)
         if self._model is not None:
             self._model.bind(modules)
         state = ModelState(
-            modules, config.optimizer, config.scheduler, config.state, same, master_weights=config.master_weights
+            modules,
+            config.optimizer,
+            config.scheduler,
+            config.state,
+            same,
+            master_weights=config.master_weights,
+            gradient_dtype=config.gradient_dtype,
         )
         if self._model is not None and config.master_weights:
             self._model.mastered = state
@@ -67,6 +75,8 @@ class LayerBuilder:
         tied = {layer for tie in self.ties for layer, _ in tie.places}  # may share memory with a layer that leaves
         if state.optimizer is not None:
             state.optimizer.state.clear()
+        if state.shards is not None:
+            state.shards.restore_initial()
         reunite(self.ties, state.modules)
         for layer in state.modules.keys() - staying if self._model is None else ():
             # the script may own the module, even if a function returned it, and the layer may return to this rank
@@ -79,7 +89,8 @@ def setup_of(state: ModelState, model: SplitModel | None) -> ScriptSetup:
     """Describe the script for a restore from disk. A resumed rank does not initialize a list of layers."""
 
     def initial_weight(entry: Entry) -> torch.Tensor | None:
-        return None if model is None else model.weights.initial(entry.name.partition(".")[2])
+        complete = None if model is None else model.weights.initial(entry.name.partition(".")[2])
+        return None if complete is None else view_of(complete, entry.region)
 
     return ScriptSetup(state.initial, state.user, initial_weight)
 
@@ -112,5 +123,7 @@ def origin_of(
         "validates": config.validation is not None and config.validate_every > 0,
         **({"shared": state.shared} if state.shared else {}),
         **({"accumulate": config.accumulate} if config.accumulate > 1 else {}),
+        **({"gradient_dtype": str(config.gradient_dtype)} if config.gradient_dtype else {}),
+        **({"tensor_slices": config.slices} if config.slices > 1 else {}),
         **({"master_weights": True} if config.master_weights else {}),
     }

@@ -15,17 +15,18 @@ shapes, without initialising weights. (The meta device would also work, but an a
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Plan, longest_run, staged_plan
+from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Plan, Stage, longest_run, staged_plan, stages_of
 from holdfast.proto.planning.planner import choose_grid, grid_plan, share
 from holdfast.proto.recovery.fallback import Mode
 
 from ..layers.state import LayerSpec, build_layer, kind_of
+from ..parallel.tensor_group import TensorGroup
 from ..pipeline.swapped_plan import alone, swap_costs, swap_split, swapped_plan
 from .config import TrainerConfig
 
@@ -46,6 +47,8 @@ class Layout:
     """Indices of the identically shaped layers. Set only if stages are swapped."""
     balance: tuple[float, ...] | None = None
     """Layer costs for balancing the stages if the script passes no split; None means equal costs."""
+    group: TensorGroup = field(default_factory=TensorGroup)
+    """With tensor parallelism, the stages and replicas are made of groups of ranks."""
 
     @staticmethod
     def of(
@@ -54,17 +57,22 @@ class Layout:
         world_size: int,
         recovery: Mode,
         balance: tuple[float, ...] | None = None,
+        group: TensorGroup | None = None,
     ) -> Layout:
         """Choose the layout. Raises ConfigError if the arguments do not allow one."""
         plus = recovery == "neighbours+"
         if not (config.swap or plus):
-            stages, replicas = choose_grid(world_size, config.stages, config.replicas)
-            if config.accumulate > 1 and config.step_microbatches < replicas * config.accumulate:
+            stages, replicas = _grid(config, world_size)
+            if (
+                not config.in_rounds
+                and config.accumulate > 1
+                and config.step_microbatches < replicas * config.accumulate
+            ):
                 raise ConfigError(
                     f"{replicas} replicas need {replicas * config.accumulate} microbatches per step with accumulate="
                     f"{config.accumulate}, got {config.step_microbatches}: each replica runs complete groups"
                 )
-            return Layout(config, len(layers), stages, replicas, balance=balance)
+            return Layout(config, len(layers), stages, replicas, balance=balance, group=group or TensorGroup())
         if config.accumulate > 1:
             raise ConfigError(
                 "accumulate is incompatible with swapped stages, which alternate microbatches: remove one"
@@ -80,15 +88,18 @@ class Layout:
     def training(self, division: Partition = INITIAL_PARTITION) -> Plan:
         """Return the plan of a training step."""
         plan, size = self.of_groups(division), self.config.accumulate
+        if self.config.in_rounds:
+            ways = sorted({*plan.paths}, key=lambda path: path.hops[0].rank)
+            return replace(plan, paths=tuple(ways[at % len(ways)] for at in range(plan.microbatches)))
         return replace(plan, paths=tuple(path for path in plan.paths for _ in range(size))) if size > 1 else plan
 
     def of_groups(self, division: Partition = INITIAL_PARTITION) -> Plan:
         """Return the plan with one path per group of `accumulate` microbatches. The coordinator assigns such groups."""
         if division.stages:
-            last = max(rank for stage in division.stages for rank in stage.ranks)
-            return staged_plan(max(self.stages * self.replicas, last + 1), division.stages, self.config.schedule)
+            return self._staged(self._of_whole_groups(division))
         if not self.swap:
-            return self._chain(self.config.step_microbatches // self.config.accumulate, self.config.split)
+            size = 1 if self.config.in_rounds else self.config.accumulate
+            return self._chain(self.config.step_microbatches // size, self.config.split)
         plan = swapped_plan(
             layers=self.layers,
             blocks=self.blocks,
@@ -106,11 +117,10 @@ class Layout:
 
         The plan has at least one microbatch per replica. The executor skips any beyond the requested number.
         """
-        if division.stages:
-            microbatches = max(microbatches, *(len(stage.ranks) for stage in division.stages))
-            dealt = [tuple(map(len, share(microbatches, len(stage.ranks)))) for stage in division.stages]
-            stages = tuple(replace(s, microbatches=each) for s, each in zip(division.stages, dealt, strict=True))
-            return self.of_groups(replace(division, stages=stages))
+        if stages := self._of_whole_groups(division):
+            microbatches = max(microbatches, *(len(stage.ranks) for stage in stages))
+            dealt = [tuple(map(len, share(microbatches, len(stage.ranks)))) for stage in stages]
+            return self._staged([replace(s, microbatches=each) for s, each in zip(stages, dealt, strict=True)])
         microbatches = max(microbatches, self.replicas)
         if not self.swap:
             return self._chain(microbatches, self.config.split)
@@ -122,8 +132,31 @@ class Layout:
         """Layer costs for scheduling the training plan; None means equal costs."""
         return swap_costs(self.layers, self.blocks) if self.swap and not self.single else None
 
+    def initial_stages(self) -> tuple[Stage, ...]:
+        """The stages of the script's own plan, as in a Partition: with every member of each tensor-parallel group."""
+        members = self.group.members
+        return tuple(
+            Stage(
+                stage.layers,
+                tuple(member for rank in stage.ranks for member in members(rank)),
+                tuple(count for count in stage.microbatches for _ in range(self.group.degree)),
+            )
+            for stage in stages_of(self.of_groups())
+        )
+
+    def _of_whole_groups(self, division: Partition) -> list[Stage]:
+        size = self.group.degree
+        return [
+            Stage(stage.layers, tuple(rank // size for rank in stage.ranks[::size]), stage.microbatches[::size])
+            for stage in division.stages
+        ]
+
+    def _staged(self, stages: Sequence[Stage]) -> Plan:
+        size = max(self.stages * self.replicas, *(rank + 1 for stage in stages for rank in stage.ranks))
+        return self.group.own_view(staged_plan(size, stages, self.config.schedule))
+
     def _chain(self, microbatches: int, split: Sequence[int] | None) -> Plan:
-        return grid_plan(
+        plan = grid_plan(
             layers=self.layers,
             stages=self.stages,
             replicas=self.replicas,
@@ -133,6 +166,23 @@ class Layout:
             costs=self.balance if split is None else None,
             split=split,
         )
+        return self.group.own_view(plan)
+
+
+def _grid(config: TrainerConfig, world_size: int) -> tuple[int, int]:
+    """Return the stages and replicas. Raises ConfigError."""
+    groups, left = divmod(world_size, config.tensor_parallel)
+    if left:
+        raise ConfigError(
+            f"{world_size} ranks do not divide into groups of tensor_parallel={config.tensor_parallel}: fewer ranks "
+            f"get the same results with tensor_slices={config.slices} and a smaller tensor_parallel"
+        )
+    try:
+        return choose_grid(groups, 1 if config.in_rounds else config.stages, config.replicas)
+    except ConfigError as error:
+        if groups == world_size:
+            raise
+        raise ConfigError(f"{error.message}, counting each tensor-parallel group as one rank") from None
 
 
 def _given(blocks: tuple[int, int], layers: int) -> tuple[int, ...]:

@@ -28,15 +28,18 @@ from ..device import rng
 from ..layers.masters import widened
 from ..layers.state import ModelState
 from ..layers.tied_weights import Tie
+from ..parallel.collectives import InPass
 from ..parallel.grad_norm import assign_norm_ranks, squared_norms
 from ..parallel.grad_reducer import GradientReducer
 from ..parallel.metrics import gather_metrics
+from ..parallel.shard_reducer import ShardReducer
 from ..parallel.step_barrier import BarrierResult, BarrierValues, DataRead, add, check_data, entered, exact
 from ..pipeline.evidence import Evidence
 from ..pipeline.executor import Outcome
 from ..pipeline.routes import routes_of
 from ..pipeline.tied_gradients import TiedGradients
 from ..rank.heartbeat import Lease
+from ..state.slicing import slicing_of
 from .agreement import agree_on_start
 from .engine import Engine, StepReport
 from .guard.redo import Halted, Redo
@@ -65,7 +68,7 @@ class StepRunner:
     def lay_out(self) -> None:
         """Follow the engine's current plan."""
         engine = self.engine
-        self._reducer = self._make_reducer({})
+        self._reducer: GradientReducer | ShardReducer = self._make_reducer({})
         # Repartitioned stages differ in length, and a schedule that ignores this makes them wait.
         costs = engine.layout.costs if not engine.division.stages else (1.0,) * engine.plan.layers
         self._executor = engine.make_executor(engine.plan, costs)
@@ -83,6 +86,8 @@ class StepRunner:
         self._trained_ties, inexact, all_holdings = agree_on_start(self.engine, self._lease, holdings, left)
         self._take_parts(tied={name for tie in self._trained_ties for name in tie.names})
         self._counted = _counted_here(self.engine.plan, self.engine.rank, self.engine.state, self._trained_ties)
+        if self.engine.tensor_group.index:  # Member 0 counts the parameters that the group has in common.
+            self._counted = {key for key in self._counted if slicing_of(self.engine.state.parameters[key])}
         return inexact, all_holdings
 
     def connect(self) -> None:
@@ -91,7 +96,8 @@ class StepRunner:
         if engine.group.tensors.ordered:
             ties = [tuple(layer for layer, _ in tie.places) for tie in self._trained_ties]
             self._lease.renew(Phase.WAITING)
-            engine.group.tensors.connect(routes_of(engine.plan, engine.rank, ties))
+            members = engine.tensor_group.members(engine.rank)
+            engine.group.tensors.connect({*routes_of(engine.plan, engine.rank, ties), members} - {(engine.rank,)})
             self._lease.renew(Phase.RECOVERING)
 
     def _make_reducer(self, apart: Mapping[int, Collection[int]]) -> GradientReducer:
@@ -103,14 +109,20 @@ class StepRunner:
             apart=apart,
             exact=engine.config.exact,
             accumulate=engine.config.accumulate,
+            dtype=engine.config.gradient_dtype,
         )
 
     def _take_parts(self, tied: Collection[str]) -> None:
-        """With ZeRO-1, receive only this rank's shards of large gradients, except for those named in `tied`."""
+        """With ZeRO, receive only this rank's shards of large gradients; in stage 1, not of those named in `tied`."""
         engine = self.engine
         shards = engine.state.shards
         state = engine.state
         if shards is None:
+            return
+        if (config := engine.config).in_rounds:  # All places of a tied weight are local, and have the same shards.
+            shards.take_parts(engine.worked)
+            accumulate = config.accumulate if config.exact else engine.plan.microbatches
+            self._reducer = ShardReducer(engine.plan, shards, accumulate=accumulate, dtype=config.gradient_dtype)
             return
         keys = [
             key for key in engine.worked if key[0] not in engine.shadows.layers and f"{key[0]}.{key[1]}" not in tied
@@ -173,8 +185,11 @@ class StepRunner:
         group = engine.group
         step = engine.step + 1
         self._final = None
-        self._reducer.begin(group.tensors.shares(), evidence)
-        self._tied.begin(group, engine.plan, self._trained_ties, engine.state.parameters)
+        if isinstance(self._reducer, ShardReducer):
+            self._reducer.begin(InPass(group, self._lease, engine.injector, step), evidence)
+        else:
+            self._reducer.begin(group.tensors.shares(), evidence)
+        self._tied.begin(group, engine.plan, self._trained_ties, engine.state.gradient_like)
         source = engine.prefetcher.source
         scale = engine.scaler.scale
         outcome = self._executor.run(step, source, self._reducer, loss_scale=scale, evidence=evidence)
@@ -199,6 +214,22 @@ class StepRunner:
             return {key: None if gradient is None else widened(gradient) for key, gradient in gradients.items()}
         return gradients
 
+    def _squares(self, gradients: Gradients, evidence: Evidence | None) -> list[float]:
+        """Return this rank's terms of the squared gradient norm."""
+        engine = self.engine
+        # A shadow's norm may differ from its worker's in the last bits, because strides set the order of the sum.
+        # Each member of a tensor-parallel group computes the common gradients itself, so each looks for faults in them.
+        everything = engine.lossy.allowed or engine.tensor_group.index
+        measured = [key for key in engine.worked if everything or key in self._counted]
+        present = {key: (g, engine.state.parameters[key]) for key in measured if (g := gradients[key]) is not None}
+        blocks = [slicing.block if (slicing := slicing_of(weight)) else 0 for _, weight in present.values()]
+        found = squared_norms([(gradient, weight.numel()) for gradient, weight in present.values()], blocks)
+        squares = dict(zip(present, found, strict=True))
+        engine.lossy.measured({key: math.sqrt(own[0]) for key, own in squares.items()})
+        if evidence is not None:
+            evidence.final((key[0], own[0]) for key, own in squares.items())
+        return [part for key, own in squares.items() if key in self._counted or math.isinf(own[0]) for part in own]
+
     def _gather(
         self, group: Group, step: int, outcome: Outcome, gradients: Gradients, held: Holdings, evidence: Evidence | None
     ) -> BarrierResult:
@@ -207,24 +238,19 @@ class StepRunner:
         self._lease.renew(Phase.EXCHANGE)
         losses = outcome.losses
         digests = engine.prefetcher.source.digests(step)
-        # A shadow's norm may differ from its worker's in the last bits, because strides set the order of the sum.
-        measured = [key for key in engine.worked if engine.lossy.allowed or key in self._counted]
-        present = [(key, g) for key in measured if (g := gradients[key]) is not None]
-        squares = squared_norms([(g, engine.state.parameters[key].numel()) for key, g in present])
-        engine.lossy.measured({key: math.sqrt(own[0]) for (key, _), own in zip(present, squares, strict=True)})
-        if evidence is not None:
-            evidence.final((key[0], own[0]) for (key, _), own in zip(present, squares, strict=True))
+        squares, tensor_group = self._squares(gradients, evidence), engine.tensor_group
+        read = DataRead.of(digests, engine.plan, engine.rank, every_hop=engine.prefetcher.every_hop)
         rate = engine.state.learning_rate
         mine = BarrierValues(
             (held,),
             engine.rank,
             rate,
             math.inf if math.isnan(rate) else engine.rank,
-            DataRead.of(digests, engine.plan, engine.rank, every_hop=engine.prefetcher.every_hop),
+            read.in_group(tensor_group.index, tensor_group.degree),
             exact(float(value) for value, _ in losses.values()),
             exact(float(count) for _, count in losses.values()),
             exact(float(int(outcome.tokens[microbatch])) for microbatch in losses),
-            exact(part for (key, _), own in zip(present, squares, strict=True) if key in self._counted for part in own),
+            exact(squares),
         )
         self._lease.renew(Phase.WAITING)
         metrics = gather_metrics(group, outcome.metrics) if engine.config.metrics is not None else {}
@@ -245,6 +271,8 @@ class StepRunner:
         lease.renew(Phase.OPTIMIZER)
         if engine.model is not None:
             engine.model.weights.release()
+        if engine.state.shards is not None:
+            engine.state.shards.drop_complete(initial=False)
         mean, norm = engine.unscaled(gathered)
         before = self._before
         self._before = None
@@ -304,4 +332,4 @@ def _counted_here(plan: Plan, rank: int, state: ModelState, ties: Sequence[Tie])
     workers = {layer: plan.workers(layer) for layer in plan.worked(rank)}
     unsharded = [key for key in state.keys(workers) if key not in later and key not in parts]
     measurers = assign_norm_ranks([(workers[key[0]], state.parameters[key].numel()) for key in unsharded])
-    return {*parts, *(key for key, measurer in zip(unsharded, measurers, strict=True) if measurer == rank)}
+    return {*(parts - later), *(key for key, measurer in zip(unsharded, measurers, strict=True) if measurer == rank)}

@@ -32,15 +32,17 @@ from ..rank.session import Session
 from ..recovery.disk import Checkpoints
 from ..recovery.memory import Memory
 from ..snapshot.writer import Snapshots
+from ..state.owner import Entry
 from ..state.skipped_updates import NEVER_UPDATED, collapse, skip_warning
 from ..trace.writer import Tracer
 from .config import TrainerConfig
 from .engine import Engine
+from .gather_shards import ShardGatherer
 from .gather_weights import WeightGatherer
 from .guard.redo import Halted
 from .guard.repeatability import check_repeatable
 from .guard.state_check import StateCheck
-from .initial_weights import share_initial_weights
+from .initial_weights import fill_divided, share_initial_weights
 from .layer_builder import setup_of
 from .recovery.candidates import Candidates
 from .recovery.migration import Live, Migration
@@ -49,7 +51,7 @@ from .recovery.trial import check_swap
 from .retention import BarrierRetention
 from .step import StepRunner
 from .step_timing import PaceWindow
-from .weight_sync import recall, spread, sync_initial_weights
+from .weight_sync import ends_complete, recall, refresh_alone, refresh_weights, spread, sync_initial_weights
 
 log = logging.getLogger(__name__)
 
@@ -74,7 +76,11 @@ class Worker:
         self._state_check = StateCheck(engine, self.snapshots, session)
         self.memory = Memory(engine, self.snapshots, session)
         self._candidates = Candidates(engine, self.checkpoints, session.lease)
-        self.gatherer = WeightGatherer(engine, engine.model) if engine.model is not None else None
+        self.gatherer: WeightGatherer | None = None
+        if engine.model is not None:
+            self.gatherer = (ShardGatherer if engine.model.weights.divided else WeightGatherer)(engine, engine.model)
+        self.final_entries: list[Entry] | None = None
+        """The state after the loop, if the model's parameters then no longer hold it."""
         self.tracer = Tracer.from_environment(engine, self.snapshots, session.trainer)
         self._divisions: tuple[Partition, ...] = (INITIAL_PARTITION,)
         self._migration: Migration | None = None
@@ -302,6 +308,7 @@ class Worker:
         session.lease.page.give_numerics(session.trainer, engine.compute_identity)
         self._record_values()  # this rank may not have committed the restored step itself
         if group is None:
+            refresh_alone(engine, self.memory, formed)
             return replace(restored, inexact_since=engine.lossy.since)
         ahead, holdings = self.runner.attach(group, snapshots.holdings(), formed.by_hand)
         if self._migration is not None:
@@ -309,15 +316,7 @@ class Worker:
         restored, inexact = choose_weights(engine, candidates, formed, restored)
         if from_disk := any(source.kind == "disk" for source in formed.sources.values()):
             self.checkpoints.log_report(group)
-        if engine.step == 0:
-            if engine.model is None:
-                sync_initial_weights(engine, group)
-            else:
-                share_initial_weights(engine.model, engine.state.modules, group)
-            engine.shadows.start(group)
-            if engine.lossy.mode == "neighbours+":
-                is_first = not (engine.begun or session.identity.incarnation or engine.rank)
-                check_swap(engine, session.lease, warns=is_first)
+        self._prepare_weights(group)
         if engine.step == 0 or from_disk:
             self._state_check.starts(group, from_disk=formed.sources[engine.rank].kind == "disk")
         if self.gatherer is not None:
@@ -334,6 +333,26 @@ class Worker:
         session.announced = "; ".join(filter(None, (inexact, ahead)))
         note = "; ".join(filter(None, (restored.note, ahead)))
         return replace(restored, note=note, inexact_since=engine.lossy.since)
+
+    def _prepare_weights(self, group: Group) -> None:
+        """Gather restored shards, and before the first step give all ranks the job's initial weights. Collective."""
+        engine, session = self.engine, self.session
+        session.lease.renew(Phase.WAITING)
+        refresh_weights(engine, group)
+        session.lease.renew(Phase.RECOVERING)
+        if engine.step == 0:
+            if engine.model is None:
+                sync_initial_weights(engine, group)
+            elif engine.model.weights.divided:
+                fill_divided(engine.model, engine.state, group)
+            else:
+                share_initial_weights(engine.model, engine.state.modules, group)
+            engine.shadows.start(group)
+            if engine.lossy.mode == "neighbours+":
+                is_first = not (engine.begun or session.identity.incarnation or engine.rank)
+                check_swap(engine, session.lease, warns=is_first)
+        if engine.state.shards is not None:
+            engine.state.shards.drop_complete(initial=not engine.step)
 
     def _follow(self, formed: Form, group: Group | None) -> list[Fetched] | None:
         """Switch to the generation's partition. Returns the sources of this rank's state if it was migrated."""
@@ -374,6 +393,9 @@ class Worker:
                 collected = self._collect(gatherer)
             elif session.solo:
                 recall(engine, self.memory)
+            elif engine.config.zero == 3:
+                if ends_complete(engine) and engine.state.shards is not None:
+                    engine.state.shards.refresh(engine.group)
             elif session.managed:
                 spread(engine, engine.group)
             if session.managed and not session.solo:
@@ -387,6 +409,8 @@ class Worker:
         self.runner.abort()
         engine.leave()
         self.snapshots.leave()
+        if isinstance(gatherer, ShardGatherer):
+            self.final_entries = engine.state.entries(gathered=True)
         if gatherer is not None:
             gatherer.detach(collected)
         return recovered

@@ -124,7 +124,7 @@ def test_a_message_of_another_size_is_an_error_and_not_a_hang(kind):
 def test_all_gather_takes_parts_of_different_sizes(kind):
     def work(group, device):
         parts = {rank: torch.full((2 * rank,), float(rank == group.rank) * rank, device=device) for rank in group.ranks}
-        group.wait(group.tensors.all_gather(parts[group.rank], {r: t for r, t in parts.items() if r != group.rank}))
+        group.wait(group.tensors.all_gather([parts[group.rank]], {r: [t] for r, t in parts.items() if r != group.rank}))
         return [part.tolist() for part in parts.values()]
 
     with network_on(kind, 3) as network:

@@ -50,7 +50,9 @@ def first_difference(
     ]
     if not found:
         return None
-    _, rank, (what, microbatch, place, _) = min(found)
+    first, rank, (what, microbatch, place, _) = min(found)
+    if what <= Checked.BACKWARD and any(order == first and other != rank for order, other, _ in found):
+        rank = -1  # The sum over the slices has spread the value through a tensor-parallel group.
     if what <= Checked.BACKWARD:
         layer_ids = plan.paths[microbatch].hops[place].layers
         return Culprit(rank, microbatch, layer_ids[0] if len(layer_ids) == 1 else -1)

@@ -138,7 +138,9 @@ class Redo:
         self._lease.renew(Phase.WAITING)
         rows = {rank: json.loads(row) for rank, row in self._engine.group.allgather_bytes(text.encode()).items()}
         checksums = {rank: {tuple(key): value for key, value in row[0]} for rank, row in rows.items()}
-        return _Pass(trigger, checksums, {tuple(key): value for row in rows.values() for key, value in row[1]})
+        # The members of a tensor-parallel group have the same keys, and the largest value remains.
+        details = sorted((one for row in rows.values() for one in row[1]), key=lambda one: one[1])
+        return _Pass(trigger, checksums, {tuple(key): value for key, value in details})
 
     def _report(self, trigger: str, cause: str, action: str, at: Culprit) -> StepRedone:
         engine, step = self._engine, self._step

@@ -24,6 +24,7 @@ from holdfast.proto.lease import Phase
 from ...comm.group import allgather_json
 from ...rank.fault_injection import Injector
 from ...rank.session import Session
+from ...state.placeholders import is_absent
 from ...state.tensor_views import flat_bytes
 from ..engine import Engine
 from ..rollback import Undo
@@ -98,7 +99,7 @@ def _gradients(engine: Engine, session: Session) -> Digests:
         undo.callback(source.rewind)
         undo.callback(Undo(engine.state, engine.device.device).restore)
         for weight in {weight for module in engine.state.modules.values() for weight in module.parameters()}:
-            if weight.requires_grad or weight.nbytes <= CONSTANT_BYTES:
+            if not is_absent(weight) and (weight.requires_grad or weight.nbytes <= CONSTANT_BYTES):
                 undo.callback(_put_back, weight.detach(), weight.detach().clone())
         for restore in _attributes([*roots, engine.model.module] if engine.model is not None else roots):
             undo.callback(restore)

@@ -16,7 +16,7 @@ from torch.utils.data import default_collate
 
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.model.blocks import find_blocks
-from holdfast.runtime.model.weight_residency import is_absent
+from holdfast.runtime.state.placeholders import is_absent
 
 from support import zoo
 from support.staging import assert_same_as_plain, plain, split, staged

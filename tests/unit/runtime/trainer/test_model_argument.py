@@ -14,7 +14,7 @@ from holdfast import ConfigError, Trainer
 from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.proto.recovery.neighbours import NeighbourOptions
-from holdfast.runtime.model.weight_residency import is_absent
+from holdfast.runtime.state.placeholders import is_absent
 from holdfast.runtime.trainer.initial_weights import choose_sources
 
 from support import zoo

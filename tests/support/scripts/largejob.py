@@ -1,0 +1,77 @@
+"""A small transformers model with dropout, clipping and tied weights, in any layout. Ranks are seeded differently."""
+
+import argparse
+import json
+import os
+import time
+from pathlib import Path
+
+import torch
+import transformers
+from safetensors.torch import save_file
+
+import holdfast
+
+WORDS = 1024
+
+
+def make_model(name):
+    if "/" in name:
+        return transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32, attention_dropout=0.1)
+    sizes = {"vocab_size": WORDS, "hidden_size": 64, "num_hidden_layers": 2, "intermediate_size": 1024, "head_dim": 16}
+    sizes |= {"num_attention_heads": 4, "num_key_value_heads": 4, "attention_dropout": 0.1, "tie_word_embeddings": True}
+    if name == "qwen3_moe":
+        sizes |= {
+            "num_experts": 8,
+            "num_experts_per_tok": 2,
+            "moe_intermediate_size": 128,
+            "output_router_logits": True,
+        }
+    return transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.for_model(name, **sizes))
+
+
+def main():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--model", default="llama")
+    parser.add_argument("--steps", type=int, default=8)
+    parser.add_argument("--config", type=json.loads, default={})
+    parser.add_argument("--lora", action="store_true")
+    parser.add_argument("--meta", action="store_true")
+    parser.add_argument("--gates", type=Path, help="a step waits while a file with its number is in this folder")
+    parser.add_argument("--out", type=Path, required=True)
+    arguments = parser.parse_args()
+    torch.manual_seed(int(os.environ.get("RANK", "0")))
+    with torch.device("meta" if arguments.meta else "cpu"):
+        model = make_model(arguments.model)
+    if arguments.lora:
+        import peft
+
+        model = peft.get_peft_model(model, peft.LoraConfig(r=4, lora_dropout=0.1, target_modules="all-linear"))
+    rows = torch.randint(WORDS, (64, 8), generator=torch.Generator().manual_seed(0))
+    data = [{"input_ids": row, "labels": row} for row in rows]
+    config = {name: getattr(torch, one) if "float" in str(one) else one for name, one in arguments.config.items()}
+    trainer = holdfast.Trainer(
+        model=model,
+        optimizer=lambda parameters: torch.optim.AdamW(parameters, lr=1e-3),
+        data=data,
+        validation=data,
+        metrics=lambda output, target: {"largest": output.logits.max()},
+        **{"microbatch_size": 2, "microbatches": 4, "clip_norm": 0.5, "validate_every": 4, **config},
+    )
+    told = []
+    for step in trainer.steps(until=arguments.steps):
+        while arguments.gates is not None and (arguments.gates / str(step.number)).exists():
+            time.sleep(0.05)
+        one = step.run()
+        told.append([one.step, one.loss, one.grad_norm, one.validation_loss, one.tokens, one.ledger, one.metrics])
+        if step.number == 2:
+            trainer.save_pretrained(arguments.out / "early")
+    trainer.save_pretrained(arguments.out / "model")
+    state = {name: tensor.cpu() for name, tensor in trainer.final_state().items()}
+    arguments.out.mkdir(parents=True, exist_ok=True)
+    save_file(state, arguments.out / f"rank-{trainer.rank}.safetensors")
+    (arguments.out / f"rank-{trainer.rank}.json").write_text(json.dumps(told))
+
+
+if __name__ == "__main__":
+    main()
