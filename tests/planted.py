@@ -215,7 +215,7 @@ blind, TCP transport: connections keep the 30 s timeout of their handshake
     sock.settimeout(None)  # override any default that the script has set ─▶ pass
 blind, in-memory snapshots: buffers are copied during the next step without being cloned first
     runtime/snapshot/writer.py ─▶ unit/runtime/state/test_owner.py
-    step, clone=True) ─▶ step)
+    step, clone=True, ─▶ step,
 blind, environment: an unseeded script's random numbers are keyed by LOCAL_RANK instead of RANK
     launcher/agent/forkserver/run_script.py ─▶ unit/launcher/agent/forkserver/test_run_script.py
     (env.JOB, "RANK") ─▶ (env.JOB, "LOCAL_RANK")

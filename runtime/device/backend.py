@@ -182,6 +182,12 @@ def pinned_like(tensor: torch.Tensor) -> torch.Tensor:
         return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
 
 
+def pinned_copy(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """A page-locked copy of a host tensor that is bound for `device`."""
+    with torch.accelerator.device_index(device.index):  # Pinning creates a context on the current device.
+        return torch.empty_like(tensor, pin_memory=True).copy_(tensor)
+
+
 def device_count() -> int:
     """The number of accelerators that this process can see. It creates no context."""
     return torch.accelerator.device_count()

@@ -15,7 +15,7 @@ import torch
 from holdfast.ckpt.memory.metadata import DEPTH_MAX
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 
-from .backend import uses_gpu, visible_devices
+from .backend import host_memory, pinned_copy, uses_gpu, visible_devices
 
 
 def upload(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
@@ -23,10 +23,9 @@ def upload(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
 
     The caller may overwrite `tensor` at once. Even a pinned one is therefore staged in a pinned buffer of its own.
     """
-    if device.type == "cpu" or type(tensor) is not torch.Tensor or not tensor.is_cpu or tensor.layout != torch.strided:
+    if device.type == "cpu" or tensor.layout != torch.strided or tensor.is_nested or host_memory(tensor) is None:
         return tensor.to(device, copy=True)
-    with torch.accelerator.device_index(device.index):  # Pinning creates a context on the current device.
-        return torch.empty_like(tensor, pin_memory=True).copy_(tensor).to(device, non_blocking=True)
+    return pinned_copy(tensor, device).to(device, non_blocking=True)
 
 
 def with_devices(metadata: SnapshotMetadata, devices: Sequence[torch.device]) -> SnapshotMetadata:

@@ -56,7 +56,8 @@ class MeanEntropy:
         if self.class_weights is None:
             return counted.sum()
         weights = self.class_weights[self.target.long() * counted]
-        return (weights[counted] if weights.is_cpu else weights * counted).sum()  # On a GPU, selecting would wait.
+        # On a GPU, selecting elements would wait for their number.
+        return (weights[counted] if weights.device.type == "cpu" else weights * counted).sum()
 
 
 def is_only_term(entropies: Sequence[MeanEntropy], loss: torch.Tensor) -> bool:
@@ -77,7 +78,7 @@ def is_only_term(entropies: Sequence[MeanEntropy], loss: torch.Tensor) -> bool:
 def as_sum(loss: torch.Tensor, entropy: MeanEntropy) -> tuple[torch.Tensor, torch.Tensor]:
     """Convert a loss whose only term is `entropy` to (sum, count)."""
     count = entropy.count
-    if count.is_cpu:
+    if count.device.type == "cpu":
         return (loss.float() * float(count) if count else loss.new_zeros(())), count
     if entropy.class_weights is not None and entropy.scores.requires_grad:  # Targets of weight 0 get a gradient of 0/0.
         entropy.scores.register_hook(lambda gradient: gradient.masked_fill(count == 0, 0))

@@ -79,7 +79,7 @@ class StageForward(Recording):
             if id(parameter) in self._tied
         ]
         if span.first:
-            self.notes = json.loads(inputs[0].cpu().numpy().tobytes())
+            self.notes = json.loads(inputs[0].numpy().tobytes())
             self.received = dict(zip(trace.live[span.first], inputs[1:], strict=True))
 
     @property

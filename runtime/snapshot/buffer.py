@@ -71,7 +71,9 @@ class CopyJob:
         If that is mostly frozen weights on a GPU, the parity service does better by fetching only what has changed.
         """
         entries = [entry for share in self.replicas.values() for entry in share]
-        frozen_bytes = sum(entry.tensor.nbytes for entry in entries if entry.frozen and not entry.tensor.is_cpu)
+        frozen_bytes = sum(
+            entry.tensor.nbytes for entry in entries if entry.frozen and entry.tensor.device.type != "cpu"
+        )
         return bool(self.replicas) and (not frozen_bytes or 2 * frozen_bytes <= sum(e.tensor.nbytes for e in entries))
 
 

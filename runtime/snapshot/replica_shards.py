@@ -78,7 +78,7 @@ class LiveState:
         stored = (entry for entry in owner.entries() if not entry.shared)
         entries = [replace(e, tensor=e.tensor.clone()) if clone and e.early else e for e in stored]
         meta, tensors = blob.encode(owner.metadata(), is_tensor=lambda v: isinstance(v, torch.Tensor))
-        if sum(one.numel() * one.element_size() for _, one in tensors if not one.is_cpu) > CLONED_BYTES:
+        if sum(one.numel() * one.element_size() for _, one in tensors if one.device.type != "cpu") > CLONED_BYTES:
             devices = ()
         extra = [Entry(path, "extra", t.detach().clone() if t.device in devices else as_cpu(t)) for path, t in tensors]
         _require_supported(extra)

@@ -48,8 +48,19 @@ def test_the_forward_of_a_stage_never_waits_for_the_device(sim, terms, monkeypat
         return result
 
     monkeypatch.setattr(SplitModel, "forward", counted)
-    one_step(Net(terms), samples(), 1, stages=1)
+    one_step(Net(terms), samples(), 2, stages=2)
     assert set(waits) == {0}
+
+
+@pytest.mark.parametrize("terms", ["one term", "two entropies"])
+def test_the_host_synchronizations_of_a_step_do_not_grow_with_the_microbatches(sim, terms):
+    counts = []
+    for size in (4, 8):
+        job = one_step(Net(terms), samples()[:size], 1)
+        before = sim.host_synchronizations()
+        job.train(2)
+        counts.append(sim.host_synchronizations() - before)
+    assert counts[0] == counts[1]
 
 
 @pytest.mark.slow("imports transformers, and may download a model")
