@@ -83,7 +83,8 @@ class Spec(NamedTuple):
     @staticmethod
     def of(tensor: torch.Tensor) -> Spec:
         """Describe a tensor."""
-        return Spec(tensor.dtype, tensor.requires_grad, tensor.is_cpu, tuple(tensor.shape), order_in_memory(tensor))
+        on_host = tensor.device.type == "cpu"
+        return Spec(tensor.dtype, tensor.requires_grad, on_host, tuple(tensor.shape), order_in_memory(tensor))
 
 
 @lru_cache(maxsize=256)

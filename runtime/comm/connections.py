@@ -10,8 +10,7 @@ import json
 import threading
 import time
 from collections import Counter
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Collection
 from functools import partial
 from typing import Final
 
@@ -81,8 +80,13 @@ class Connections:
 
     def run(self, communicator: Communicator, operation: Operation) -> None:
         """Launch an operation from an entry of the queue. Raises Fenced or PeerLost."""
-        with self._reporting(communicator.route):
+        try:
             communicator.run(operation, self._mailbox)
+        except Exception as error:  # backends raise many types
+            self.fail(f"between ranks {list(communicator.route)}: {error}")
+            if not is_device_error(error):
+                self._mailbox.check()
+            raise
 
     def check(self, *, only_busy: bool = False) -> None:
         """Raise Fenced or PeerLost if the generation has ended or a communicator has failed."""
@@ -118,21 +122,13 @@ class Connections:
             thread.join(max(0.0, deadline_s - time.monotonic()))
         self._pool.wait_for_aborts()
 
-    @contextmanager
-    def _reporting(self, route: Route) -> Iterator[None]:
-        try:
-            yield
-        except Exception as error:  # backends raise many types
-            self.fail(f"between ranks {list(route)}: {error}")
-            if not is_device_error(error):
-                self._mailbox.check()
-            raise
-
     def _connect(self, route: Route, done: Message) -> None:
-        with suppress(BaseException), self._reporting(route):  # The mailbox passes it on to the training thread.
+        try:
             store = self._store(route, self._closings[route])
             self._open[route] = self._pool.connect(route, self._control.rank, store, self._mailbox)
             self._mailbox.finish(done)
+        except BaseException as error:  # The mailbox passes it on to the training thread.
+            self.fail(f"between ranks {list(route)}: {error}")
 
     def _watch(self, queue: StreamQueue) -> None:
         prepare_polling_thread(self._pool.device)

@@ -23,7 +23,8 @@ def scalar(value: Any) -> Scalar:
     """Convert a number or a tensor of one element, without waiting for an accelerator."""
     if not isinstance(value, torch.Tensor):
         return float(value)
-    return float(value.detach()) if value.is_cpu else value.detach().reshape(()).to(torch.float64, copy=True)
+    own = value.detach()
+    return float(own) if own.device.type == "cpu" else own.reshape(()).to(torch.float64, copy=True)
 
 
 def read_scalars(values: Any) -> Any:
@@ -41,7 +42,7 @@ def _on_device(values: Any, replace: Callable[[torch.Tensor], Any]) -> Any:
         return {key: _on_device(value, replace) for key, value in values.items()}
     if isinstance(values, tuple):
         return tuple(_on_device(value, replace) for value in values)
-    return replace(values) if isinstance(values, torch.Tensor) and not values.is_cpu else values
+    return replace(values) if isinstance(values, torch.Tensor) and values.device.type != "cpu" else values
 
 
 def totals_of(metrics: Any) -> Totals:
