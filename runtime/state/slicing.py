@@ -67,8 +67,10 @@ class Slicing:
             return shard
         row, begin = math.prod(self.shape[1:]), self.first * self.width
         start, stop = shard or (0, self.shape[0] * row)
-        if not self.dim or start == stop:
-            return (begin * row + start, begin * row + stop) if start < stop else (0, 0)
+        if not self.dim:
+            return begin * row + start, begin * row + stop
+        if start == stop:  # a selection cannot be empty
+            return 0, 0
         spans = [(start // row, stop // row), *((0, size) for size in self.whole[1:])]
         spans[self.dim] = begin, begin + self.count * self.width
         return tuple((span,) for span in spans)

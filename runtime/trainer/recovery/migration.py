@@ -29,6 +29,7 @@ import torch
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.ckpt.memory.digest import DIGEST_BYTES, digest_of
 from holdfast.ckpt.pieces import Piece
+from holdfast.ckpt.selection import from_json
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotError
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.rank import Fetched, Form
@@ -86,7 +87,7 @@ class Live(Keeper):
             for entry in engine.entries()
         ]
         entries += [Entry(path, "extra", as_cpu(tensor)) for path, tensor in extra]
-        pieces = [Piece(*astuple(arena_entry(entry))[:6]) for entry in entries]
+        pieces = [_piece(astuple(arena_entry(entry))) for entry in entries]
         super().__init__(engine.rank, pieces, encoded)
         self.alike = engine.replicates()
         self._tensors = {piece: entry.tensor for piece, entry in zip(pieces, entries, strict=True)}
@@ -367,7 +368,7 @@ def _fetched(parts: Iterable[tuple[Keeper, Piece, Piece]], source_kinds: Mapping
 
 
 def _piece(row: Sequence[Any]) -> Piece:
-    return Piece(row[0], row[1], row[2], tuple(row[3]), row[4], row[5])
+    return Piece(row[0], row[1], row[2], tuple(row[3]), row[4], row[5], selection=from_json([row[6]] if row[6] else []))
 
 
 def _layer(name: str) -> int:
