@@ -12,6 +12,9 @@ from safetensors.torch import save_file
 
 import holdfast
 
+from support.pacing import report_no_timings
+from support.scripts.elastic import obey
+
 WORDS = 1024
 
 
@@ -30,6 +33,12 @@ def make_model(name):
     return transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.for_model(name, **sizes))
 
 
+def once(marker):
+    first = not marker.exists()
+    marker.touch()
+    return first
+
+
 def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("--model", default="llama")
@@ -37,9 +46,13 @@ def main():
     parser.add_argument("--config", type=json.loads, default={})
     parser.add_argument("--lora", action="store_true")
     parser.add_argument("--meta", action="store_true")
-    parser.add_argument("--gates", type=Path, help="a step waits while a file with its number is in this folder")
+    parser.add_argument("--orders", type=json.loads, default={}, help="by step, as in elastic.py")
+    parser.add_argument("--slow-until", type=Path, metavar="FILE")
+    parser.add_argument("--die-after-the-loop", type=int, metavar="RANK")
     parser.add_argument("--out", type=Path, required=True)
     arguments = parser.parse_args()
+    arguments.out.mkdir(parents=True, exist_ok=True)
+    report_no_timings()
     torch.manual_seed(int(os.environ.get("RANK", "0")))
     with torch.device("meta" if arguments.meta else "cpu"):
         model = make_model(arguments.model)
@@ -60,15 +73,20 @@ def main():
     )
     told = []
     for step in trainer.steps(until=arguments.steps):
-        while arguments.gates is not None and (arguments.gates / str(step.number)).exists():
-            time.sleep(0.05)
+        if not trainer.rank and str(step.number) in arguments.orders and once(arguments.out / str(step.number)):
+            obey(arguments.orders[str(step.number)])
+        while arguments.slow_until is not None and not arguments.slow_until.exists():
+            time.sleep(0.5)
+            if step.number < arguments.steps:
+                break
         one = step.run()
         told.append([one.step, one.loss, one.grad_norm, one.validation_loss, one.tokens, one.ledger, one.metrics])
         if step.number == 2:
             trainer.save_pretrained(arguments.out / "early")
+    if trainer.rank == arguments.die_after_the_loop and once(arguments.out / "died"):
+        os.kill(os.getpid(), 9)
     trainer.save_pretrained(arguments.out / "model")
     state = {name: tensor.cpu() for name, tensor in trainer.final_state().items()}
-    arguments.out.mkdir(parents=True, exist_ok=True)
     save_file(state, arguments.out / f"rank-{trainer.rank}.safetensors")
     (arguments.out / f"rank-{trainer.rank}.json").write_text(json.dumps(told))
 

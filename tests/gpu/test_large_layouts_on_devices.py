@@ -1,0 +1,26 @@
+"""Collectives inside the passes follow NCCL's rules too: a kill in each kind costs no bit and no healthy rank."""
+
+import pytest
+import torch
+
+from support import warm
+from support.large_jobs import LAYOUTS, MODULES, SLICES, assert_same, kills, lost, run
+
+pytestmark = pytest.mark.slow("jobs of four ranks with several failures")
+LONG = [pytest.param(layout, marks=pytest.mark.long) for layout in ("TP2xPP2", "TP2xZeRO1", "TP4")]
+
+
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory):
+    if torch.accelerator.device_count() < 4:
+        pytest.skip("needs 4 GPUs")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(warm.MODULES, MODULES)
+        yield run(tmp_path_factory.mktemp("alone"), 1, SLICES, "--steps", "6")
+
+
+@pytest.mark.parametrize("layout", ["TP2xZeRO3", *LONG])
+def test_a_kill_inside_each_kind_of_collective(layout, alone, tmp_path):
+    ended = run(tmp_path, 4, LAYOUTS[layout], "--steps", "6", faults=kills(layout))
+    assert lost(ended) == [3, 2, 1, 0][: len(kills(layout))], ended.err
+    assert_same(ended, alone)
