@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, Protocol
@@ -24,6 +24,7 @@ from .layers import make_layers
 from .loss import Objective, Scored
 from .loss_terms import StepTargets, as_sum, is_only_term
 from .partial_model_guard import install_guard, remove_hooks, take_over
+from .slices.model import SlicedModel
 from .stage import StageForward, StageSpan
 from .traced_layout import ModelParts, Trace, join
 from .tracing import trace_model
@@ -70,7 +71,7 @@ class ModelOptions(Protocol):
     def zero(self) -> int | None: ...
 
     @property
-    def tensor_plan(self) -> Mapping[str, str] | None: ...
+    def tensor_plan(self) -> Mapping[str, Any] | None: ...
 
 
 @dataclass(slots=True)
@@ -101,15 +102,19 @@ class SplitModel:
         self._device, self._objective = device, Objective(model, config.loss, config.metrics)
         self._training = [module for module in model.modules() if module.training]
         self._owned: dict[int, dict[int, nn.Parameter]] = {}
-        self._traces = {train: self._trace(config, sample, train) for train in {True, config.validation is None}}
+        self.sliced = SlicedModel(self.parts, config.tensor_plan, group, device) if group and group.slices > 1 else None
+        modes = (True,) if config.validation is None else (True, False)
+        self._traces = {train: self._trace(config, sample, train) for train in modes}
         self.set_mode(train=True)
         self.trace = trace = self._traces[True]
         if any(other.calls != trace.calls for other in self._traces.values()):
             raise ConfigError(f"cannot split {type(model).__name__}: it calls different blocks in evaluation mode")
-        self.sliced = None
+        if self.sliced is not None:
+            self.sliced.decide(config.autocast)
         self.weights.divide(self.sliced.slicings if self.sliced is not None else {}, on_demand=config.zero == 3)
         self.layers = make_layers(self.parts, self._traces.values())
-        self.digest = hashlib.sha256(repr((trace.operations, trace.live)).encode()).hexdigest()[:12]
+        regions = [region.path for region in self.sliced.regions] if self.sliced is not None else []
+        self.digest = hashlib.sha256(repr((trace.operations, trace.live, *regions)).encode()).hexdigest()[:12]
         """Equal on ranks that split the model in the same way."""
         self.description = _describe(self.parts)
         """Metadata that lets a checkpoint be exported under the model's own tensor names."""
@@ -119,9 +124,10 @@ class SplitModel:
         self.set_mode(train=train)
         cast = torch.autocast(self._device.type, dtype=config.autocast, enabled=config.autocast is not None)
         forward = self._objective.prepare(sample, self._device)
+        flow = None if self.sliced is None else self.sliced.dataflow
         try:
-            with torch.set_grad_enabled(train), cast:
-                return trace_model(self.parts, forward, self._device)
+            with torch.set_grad_enabled(train), cast, flow.watching() if flow else nullcontext():
+                return trace_model(self.parts, forward, self._device, flow.operation if flow else None)
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
             if is_out_of_memory(error) or is_device_error(error):
                 raise

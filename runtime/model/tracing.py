@@ -8,8 +8,8 @@ from __future__ import annotations
 import copy
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from itertools import combinations
 from typing import Any, Final
@@ -26,21 +26,28 @@ from .nested_tensors import SCALARS, tensors_in
 from .partial_forward import Recording, checkpoint_region, operands, operation_name, version
 from .traced_layout import Key, ModelParts, Trace
 
+Watch = Callable[[str, list[torch.Tensor], list[torch.Tensor]], None]
+"""Receives each operation's name, the tensors whose values it read, and inside a block those that it made or modified."""
 _WEIGHT: Final = 0.01
 _SEED: Final = 0x7ACE
 _LOOKUP_COST: Final = 0.05
 """Cost of an embedding table relative to a matrix of its size: only summing its gradient and updating it take time."""
 
 
-def trace_model(parts: ModelParts, forward: Callable[[], Any], device: torch.device) -> Trace:
+def trace_model(parts: ModelParts, forward: Callable[[], Any], device: torch.device, watch: Watch | None = None) -> Trace:
     """Trace `forward`, which calls the model and the loss on the first microbatch.
 
     Raises:
         ConfigError: The forward cannot be split; the message names the reason.
     """
-    eager = torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
-    with _unchanged(parts), _constant_weights(parts, device), rng.seeded(device, _SEED), eager, _saving_nothing():
-        return _Tracer(parts, device).run(forward)
+    restoring = left_unchanged(parts.modules.values())
+    with restoring, _constant_weights(parts, device), rng.seeded(device, _SEED), uncompiled(), _saving_nothing():
+        return _Tracer(parts, device, watch).run(forward)
+
+
+def uncompiled() -> AbstractContextManager[Any]:
+    """Run compiled modules eagerly, without importing the compiler."""
+    return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
 
 
 def _saving_nothing() -> saved_tensors_hooks:
@@ -65,9 +72,9 @@ def _constant_weights(parts: ModelParts, device: torch.device) -> Iterator[None]
 
 
 @contextmanager
-def _unchanged(parts: ModelParts) -> Iterator[None]:
+def left_unchanged(modules: Iterable[nn.Module]) -> Iterator[None]:
     """Restore attributes, hooks and buffers: caches and statistics of constant weights must not reach training."""
-    modules = list(parts.modules.values())
+    modules = list(modules)
     attributes = [dict(vars(module)) for module in modules]
     mutable = [value for held in attributes for value in held.values() if isinstance(value, (dict, list, set))]
     contents = [copy.copy(value) for value in mutable]
@@ -103,7 +110,8 @@ class _InsideBlock(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         tracer, keywords = self._tracer, kwargs or {}
         passed = list(tensors_in((args, keywords)))
-        for tensor in operands(operation_name(func), args, keywords):
+        read = operands(name := operation_name(func), args, keywords)
+        for tensor in read:
             tracer.use(tensor)
         for tensor in passed:
             tracer.check_visible(tensor)
@@ -111,8 +119,10 @@ class _InsideBlock(TorchFunctionMode):
         result = _cheaply(func, args, keywords)
         tracer.note_writes(passed, versions)
         untouched = {id(tensor) for tensor, old in zip(passed, versions, strict=True) if version(tensor) == old}
-        for tensor in (*tensors_in(result), *passed):
-            if id(tensor) not in untouched and not tracer.is_tracked(tensor):
+        made = [tensor for tensor in (*tensors_in(result), *passed) if id(tensor) not in untouched]
+        tracer.watch(name, read, made)
+        for tensor in made:
+            if not tracer.is_tracked(tensor):
                 tracer.hidden[tensor] = tracer.phase
         return result
 
@@ -129,7 +139,8 @@ def _cheaply(func: Any, args: Any, keywords: Any) -> Any:
 class _Tracer(Recording):
     """Positions are counted in phases: 2k during the k-th call of a block, and 2k + 1 after it."""
 
-    def __init__(self, parts: ModelParts, device: torch.device) -> None:
+    def __init__(self, parts: ModelParts, device: torch.device, watch: Watch | None) -> None:
+        self.watch: Watch = watch or (lambda name, read, made: None)
         self._attributes: dict[int, tuple[tuple[str, str], ...]] = {}
         super().__init__(parts, Trace(attributes=self._attributes), device)
         self.phase = 1
@@ -287,6 +298,7 @@ class _Tracer(Recording):
         versions = [version(tensor) for tensor in passed]
         result = super().__torch_function__(func, types, args, kwargs)
         self.note_writes(passed, versions)
+        self.watch(name := operation_name(func), operands(name, args, kwargs or {}), [])
         if entropy := MeanEntropy.of(func, args, kwargs, result):
             self._entropies.append(entropy)
         return result

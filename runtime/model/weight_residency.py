@@ -93,6 +93,8 @@ class Weights:
         self.divided = on_demand or any(one.count < one.slices for one in slicings.values())
 
     def _remove(self, parameter: nn.Parameter, dtype: torch.dtype, shape: Sequence[int] | None = None) -> None:
+        if shape is not None:  # Autograd expects the old shape while any graph is alive, unless the dtype changes.
+            parameter.data = stand_in((), torch.float16 if dtype == torch.float32 else torch.float32, self._device)
         parameter.grad, parameter.data = None, stand_in(shape or parameter.shape, dtype, self._device)
         vars(parameter)[ABSENT] = True
 
