@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from ..model.side_effects import ObservingHook
 from ..state.owner import Entry
 
 
@@ -65,7 +66,7 @@ class NonFiniteSearch:
         with ExitStack() as stack:
             for module, paths in places.items():
                 stack.enter_context(module.register_forward_pre_hook(partial(self._before, paths), with_kwargs=True))
-                stack.enter_context(module.register_forward_hook(self._after, always_call=True))
+                stack.enter_context(module.register_forward_hook(ObservingHook(self._after), always_call=True))
             self._watching, self._model = True, model
             stack.callback(setattr, self, "_watching", False)
             yield

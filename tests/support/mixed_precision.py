@@ -59,11 +59,13 @@ def state_of(threaded: ThreadedJob) -> dict[str, torch.Tensor]:
     """Return all tensors on the CPU as "NAME" and "NAME@STATE", with the shards of ZeRO-1 put together."""
     return put_together(
         (
-            entry.name + f"@{entry.state}" * (entry.state != "weight") + f"[{entry.start}:]" * bool(entry.whole),
+            entry.name
+            + f"@{entry.state}" * (entry.state != "weight")
+            + f"[{entry.start}:{entry.start + entry.tensor.numel()}]" * bool(entry.whole),
             entry.tensor.cpu(),
         )
         for engine in threaded.engines
-        for entry in engine.entries()
+        for entry in engine.state.entries(gathered=True)
     )
 
 

@@ -283,7 +283,7 @@ def test_engines_that_receive_only_their_gradient_shards_train_and_clip_like_one
     expected = {entry.name: entry.tensor for entry in alone.engines[0].state.entries() if entry.state == "weight"}
     for engine in sharded.engines:
         assert engine.report == alone.engines[0].report
-        weights = {entry.name: entry.tensor for entry in engine.state.entries() if entry.state == "weight"}
+        weights = {entry.name: entry.tensor for entry in engine.state.entries(gathered=True) if entry.state == "weight"}
         assert [name for name in expected if not torch.equal(weights[name], expected[name])] == []
 
 
@@ -401,8 +401,8 @@ def test_zero1_is_rejected_with_inexact_recovery_modes(mode: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(f"--recovery {mode} is incompatible with ZeRO-1")):
         config(zero=1).with_zero("", mode)
     assert config().with_zero("", mode).zero == 0
-    with pytest.raises(ConfigError, match="zero must be 0 or 1"):
-        config(zero=2)
+    with pytest.raises(ConfigError, match="zero must be 0, 1, 2 or 3"):
+        config(zero=4)
 
 
 # ---- failures ---------------------------------------------------------------------------------------------------
@@ -422,6 +422,8 @@ class Broken:
 
     def region(self, name: str, state: str) -> None:
         return None
+
+    def drop_complete(self, initial: bool) -> None: ...
 
     def gather(self, group: Any, between: Any) -> None:
         raise PeerLost("a holder is gone")
