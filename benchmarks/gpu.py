@@ -2,15 +2,15 @@
 
 Run it on a host with at least two GPUs; four also cover a pipeline with replicas. In a checkout, it first runs
 tests/gpu: NCCL with killed ranks under a Trainer, DDP and FSDP2, and attention. It measures the time to page-lock
-memory, copy rates, the time to create a communicator and to free a killed process's memory, and looks for contexts on
-other GPUs. The results go to gpu.jsonl in a checkout's benchmarks/results, and otherwise in holdfast-runs. The exit
-code is 1 if anything fails, and 0 on a machine without a GPU.
+memory, copy rates, the time to create a communicator and to free a killed process's memory, and what deterministic
+kernels cost in attention, and looks for contexts on other GPUs. The results go to gpu.jsonl in a checkout's
+benchmarks/results, and otherwise in holdfast-runs. The exit code is 1 if anything fails, and 0 without a GPU.
 """
 
 from __future__ import annotations
 
 import argparse
-import mmap
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -26,12 +26,17 @@ import torch
 import torch.distributed as dist
 
 from holdfast.benchmarks.harness.publish import destination
+from holdfast.examples.model import Attention, DecoderConfig
+from holdfast.launcher.cli.values import at_least
 from holdfast.runtime.comm.backends import backends_of, choose_transport
 from holdfast.runtime.device.backend import choose_device
+from holdfast.runtime.device.determinism import make_repeatable
+from holdfast.runtime.device.survey import copy_rates
 from holdfast.runtime.testing.report import BenchmarkReport, find_checkout
 
 TESTS_S = 1800.0
-COPIES = 5
+ROUNDS = 7
+HEAD_DIM = 128
 FREED_S = 60.0
 ALLOCATE = """
 import sys, torch
@@ -61,26 +66,8 @@ def run_tests(checkout: Path, selection: str) -> dict[str, Any]:
 def copies(nbytes: int) -> dict[str, Any]:
     """Measure page-locking and snapshot copies on the last GPU, and list the other GPUs that got a context from it."""
     index = torch.accelerator.device_count() - 1
-    device, memory = choose_device(None, index), memoryview(mmap.mmap(-1, nbytes))
-    source, target = (
-        torch.ones(nbytes, dtype=torch.uint8, device=device.device),
-        torch.frombuffer(memory, dtype=torch.uint8),
-    )
-    results: dict[str, Any] = {"bytes": nbytes}
-    with ThreadPoolExecutor(1) as copy_thread:  # like the snapshot thread, it starts on GPU 0
-
-        def seconds(work: Callable[[], None], times: int = 1) -> float:
-            started = time.perf_counter()
-            for _ in range(times):
-                copy_thread.submit(work).result()
-            return (time.perf_counter() - started) / times
-
-        copy = partial(device.copy_to_host, [target], [source], device.mark())
-        seconds(copy)
-        results["pageable_gb_per_s"] = nbytes / seconds(copy, COPIES) / 1e9
-        results["page_lock_s"] = seconds(partial(device.lock, memory))
-        results["page_locked_gb_per_s"] = nbytes / seconds(copy, COPIES) / 1e9
-        seconds(partial(device.unlock, memory))
+    device = choose_device(None, index)
+    results: dict[str, Any] = {"bytes": nbytes, **copy_rates(device, nbytes)}
     if device.device.type == "cuda":
         results["stray_contexts"] = [other for other in range(index) if torch._C._cuda_hasPrimaryContext(other)]
     return results
@@ -107,6 +94,38 @@ def communicator() -> dict[str, Any]:
         return {"first_message_s": max(threads.map(connect, range(2)))}
 
 
+def determinism(tokens: int, heads: int) -> dict[str, Any]:
+    """Measure an attention block's forward and backward in bfloat16 with deterministic kernels, relative to without.
+
+    The settings alternate, so that a drifting clock rate affects both. The first round only warms up.
+    """
+    device = choose_device(None, 0).device
+    make_repeatable(device)
+    with device:
+        block = Attention(DecoderConfig(dim=heads * HEAD_DIM, layers=1, heads=heads, context=tokens))
+        inputs = torch.randn(1, tokens, heads * HEAD_DIM, requires_grad=True)
+
+    def seconds(*, deterministic: bool) -> float:
+        torch.use_deterministic_algorithms(deterministic)
+        torch.accelerator.synchronize(device)
+        started = time.perf_counter()
+        with torch.autocast(device.type, torch.bfloat16):
+            output = block(inputs)
+        torch.autograd.grad(output.sum(), [inputs, *block.parameters()])
+        torch.accelerator.synchronize(device)
+        return time.perf_counter() - started
+
+    pairs = [(seconds(deterministic=True), seconds(deterministic=False)) for _ in range(1 + ROUNDS)][1:]
+    ratios = [on / off for on, off in pairs]
+    return {
+        "tokens": tokens,
+        "heads": heads,
+        "default_s": statistics.median(off for _, off in pairs),
+        "ratio": statistics.median(ratios),
+        "ratio_range": [min(ratios), max(ratios)],
+    }
+
+
 def freeing(nbytes: int) -> dict[str, Any]:
     """Measure the time from SIGKILL until the driver has freed the process's memory."""
     if not torch.cuda.is_available():
@@ -131,6 +150,8 @@ def main(argv: Sequence[str] = ()) -> int:
         "-k", default="", metavar="EXPRESSION", help="run only these tests, as pytest's -k selects them"
     )
     parser.add_argument("--mib", type=int, default=1024, help="memory to page-lock, copy and free (1024)")
+    parser.add_argument("--tokens", type=at_least(1), default=8192, help="sequence length of the attention (8192)")
+    parser.add_argument("--heads", type=at_least(1), default=32, help="its heads, of 128 dimensions each (32)")
     parser.add_argument("--results", type=Path, metavar="FILE", help="write the results here instead")
     arguments = parser.parse_args(argv)
     if not torch.accelerator.is_available():
@@ -146,6 +167,7 @@ def main(argv: Sequence[str] = ()) -> int:
         "copies": partial(copies, nbytes),  # before this process uses any other GPU
         "communicator": communicator,
         "freeing": partial(freeing, nbytes),
+        "determinism": partial(determinism, arguments.tokens, arguments.heads),
         "machine": machine,
     }
     for name, measure in parts.items():

@@ -8,7 +8,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from subprocess import DEVNULL, STDOUT, Popen, TimeoutExpired
@@ -20,6 +20,7 @@ from holdfast.proto.trace import TraceRecord
 
 from ..options import MANAGED_BUDGET
 
+HOLDFAST_RUN: Final = (sys.executable, "-m", "holdfast.launcher.cli", "run")
 POLL_S: Final = 0.5
 STOP_S: Final = 30.0
 TAIL_LINES: Final = 25
@@ -63,30 +64,19 @@ class TracedJob:
         own = [*ISOLATED, f"--log-dir={folder}", f"--events={folder / 'events.jsonl'}"]
         # A run that recovers from the script's own failure would not be uninterrupted.
         own += [f"--max-restarts={MANAGED_BUDGET if kills else 0}", f"--faults={';'.join(map(str, kills))}"]
-        return [sys.executable, "-m", "holdfast.launcher.cli", "run", *self.options, *own, *self.program]
+        return [*HOLDFAST_RUN, *self.options, *own, *self.program]
 
     def run(self, folder: Path, kills: Sequence[ScriptedFault] = ()) -> TracedRun:
         """Run the job to completion. An exception such as KeyboardInterrupt stops the job before it propagates."""
         traces, log = folder / "trace", folder / "log.txt"
         traces.mkdir(parents=True)
         environment = {**os.environ, env.TRACE: f"{self.steps}:{traces}", env.REPORT: "0"}
-        with log.open("wb") as output:
-            process = Popen(
-                self.command(folder, kills),
-                env=environment,
-                stdin=DEVNULL,
-                stdout=output,
-                stderr=STDOUT,
-                start_new_session=True,
-            )
-        try:
+        with started(self.command(folder, kills), log, environment) as process:
             code = self._wait(process, traces)
-        finally:
-            _stop(process)
         files = sorted(traces.iterdir())
-        trace = [TraceRecord.decode(line) for path in files for line in _complete_lines(path)]
-        events = [json.loads(line) for line in _complete_lines(folder / "events.jsonl") if line.endswith("}\n")]
-        return TracedRun(code, bool(files), trace, events, _tail(log))
+        trace = [TraceRecord.decode(line) for path in files for line in complete_lines(path)]
+        events = [json.loads(line) for line in complete_lines(folder / "events.jsonl") if line.endswith("}\n")]
+        return TracedRun(code, bool(files), trace, events, log_tail(log))
 
     def _wait(self, process: Popen[bytes], traces: Path) -> int | None:
         """Return the exit code, or None if no step is committed in time: tracing never stops such a script."""
@@ -97,6 +87,17 @@ class TracedJob:
             if time.monotonic() > deadline:
                 return None
         return process.wait()
+
+
+@contextlib.contextmanager
+def started(command: Sequence[str], log: Path, environment: Mapping[str, str]) -> Iterator[Popen[bytes]]:
+    """Start a command with its output in `log`, and stop it when the block ends."""
+    with log.open("wb") as output:
+        process = Popen(command, env=environment, stdin=DEVNULL, stdout=output, stderr=STDOUT, start_new_session=True)
+    try:
+        yield process
+    finally:
+        _stop(process)
 
 
 def _stop(process: Popen[bytes]) -> None:
@@ -110,13 +111,14 @@ def _stop(process: Popen[bytes]) -> None:
         process.wait()
 
 
-def _complete_lines(path: Path) -> Iterator[str]:
+def complete_lines(path: Path) -> Iterator[str]:
     """Yield the complete lines. A process that is killed while it writes leaves a partial last line."""
     with contextlib.suppress(FileNotFoundError), path.open(encoding="utf-8", errors="replace") as file:
         yield from (line for line in file if line.endswith("\n"))
 
 
-def _tail(log: Path) -> str:
+def log_tail(log: Path) -> str:
+    """The last lines of a log that are not blank."""
     with log.open("rb") as file:
         file.seek(max(0, log.stat().st_size - TAIL_BYTES))
         lines = file.read().decode(errors="replace").splitlines()

@@ -22,6 +22,7 @@ from holdfast.proto.log import terminal
 
 COMMANDS: Final = {
     "run": ("holdfast.launcher.cli.run", "run a training script (accepts torchrun's arguments)"),
+    "doctor": ("holdfast.launcher.cli.doctor", "check that this host or a cluster can run and recover jobs"),
     "check": ("holdfast.launcher.cli.check", "test that a script is deterministic, and that recovery reproduces it"),
     "replay": ("holdfast.launcher.cli.replay", "run one step of a Trainer job again in a single process"),
     "status": ("holdfast.launcher.cli.status", "show the current state of a running job"),
@@ -41,6 +42,7 @@ COMMANDS: Final = {
 EXAMPLES: Final = """\
 examples:
   holdfast demo
+  holdfast doctor
   holdfast run --nproc-per-node 4 train.py --config llama.toml
   holdfast status
   holdfast plan --layers 32 --stages 4 --replicas 2 --lost 3

@@ -13,20 +13,19 @@ import contextlib
 import os
 import shlex
 import subprocess
-import sys
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from rich.console import Console
 from rich.live import Live
 from rich.text import Text
-from safetensors import deserialize
 
 from holdfast.proto.errors import ConfigError, PeerLost
 
 from .. import job_registry as registry
+from ..check import survival
+from ..check.runs import HOLDFAST_RUN
 from ..coordinator_client import client_of
 from ..event_log import claim
 from ..observe.model import RunModel
@@ -38,13 +37,11 @@ from .drain import ANSWER_S
 from .values import OneLineParser
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "pretrain.py"
-HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli"]
 GONE = 3
 """The rank that loses its device and is not replaced."""
 FAULTS = ((0.10, 2, "kill"), (0.22, GONE, "gone"), (0.65, 0, "segv"), (0.85, 1, "hang"))
 """(fraction of the run, rank, kind). Faults are tied to steps, so that all of them fire on a machine of any speed."""
 RANKS = 4
-SHOWN_AS = {"kill": "killed", "segv": "crashed", "hang": "hung", "gone": "device gone"}
 BACK = 0.34
 """The fraction of the run at which that rank returns. It is early, so that a fast machine has not finished by then."""
 REFRESH_S = 0.25
@@ -55,7 +52,7 @@ def train(arguments: argparse.Namespace, out: Path, *options: str) -> Iterator[R
     fails."""
     job = f"{out.name}-{os.getpid()}"
     command = [
-        *HOLDFAST, "run", "--nproc-per-node", str(RANKS), "--job-id", job, "--log-dir", str(out), *options,
+        *HOLDFAST_RUN, "--nproc-per-node", str(RANKS), "--job-id", job, "--log-dir", str(out), *options,
         str(SCRIPT), "--preset", arguments.preset, "--steps", str(arguments.steps),
         "--microbatches", "4", "--microbatch-size", "2", "--context", "64", "--out", str(out / "state"),
     ]  # fmt: skip
@@ -124,29 +121,9 @@ def undisturbed(arguments: argparse.Namespace, out: Path, console: Console) -> R
     return model
 
 
-def compare(broken: Path, unbroken: Path) -> tuple[bool, str]:
-    """Whether the final states are equal in every dtype, shape and byte, and a line that says so."""
-    left, right = (
-        {name: tensor for path in out.glob("state/*.safetensors") for name, tensor in deserialize(path.read_bytes())}  # type: ignore[no-untyped-call]
-        for out in (broken, unbroken)
-    )
-    different = [name for name in sorted(left.keys() | right.keys()) if left.get(name) != right.get(name)]
-    if different or not left:
-        return False, f"NOT EQUAL: {len(different)} of {len(left)} tensors differ: {', '.join(different[:3])}"
-    return True, f"BIT-IDENTICAL: all {len(left)} tensors of weights and optimizer state"
-
-
 def survived(model: RunModel) -> tuple[bool, str]:
-    """Whether every planned fault was recorded and followed by a committed step, and a line that says so."""
-    planned = Counter((rank, SHOWN_AS[kind]) for _, rank, kind in FAULTS)
-    resumed = max((outage.generation for outage in model.outages), default=0)
-    fired = Counter((rank, one.kind) for one in model.incidents for rank in one.ranks)
-    outlived = Counter((rank, one.kind) for one in model.incidents if one.generation < resumed for rank in one.ranks)
-    counted = planned & outlived
-    text = f"{counted.total()} of {len(FAULTS)} survived: {', '.join(kind for _, kind in counted) or 'none'}"
-    if missing := planned - fired:
-        text += f"; DID NOT fire: {', '.join(kind for _, kind in missing)}"
-    return counted == planned, text
+    """Whether the job survived all of FAULTS, and a line that says so."""
+    return survival.survived(model, [(rank, kind) for _, rank, kind in FAULTS])
 
 
 def resized(model: RunModel) -> tuple[bool, str]:
@@ -203,7 +180,7 @@ def _demonstrate(argv: Sequence[str]) -> int:
     broken = with_faults(arguments, folders[0], console)
     console.print("\n[bold]2/2  The same job, undisturbed")
     unbroken = undisturbed(arguments, folders[1], console)
-    lines = verdict(broken, unbroken, compare(*folders))
+    lines = verdict(broken, unbroken, survival.compare(*folders))
     console.print()
     for name, (good, text) in lines.items():
         mark = (" ✓ ", GREEN) if good else (" ✗ ", RED)

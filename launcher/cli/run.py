@@ -120,7 +120,7 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     options = job_options(arguments)
     _check_versions(arguments)
     os.environ.update(tls_variables(arguments, os.environ))
-    least, most, processes = _check_torchrun(arguments)
+    least, most, processes = check_torchrun(arguments)
     if most == 1 and options.min_ranks > processes:  # in a multi-host job, other hosts may have more ranks
         raise ConfigError(f"--min-ranks {options.min_ranks} is more than the job's {processes} ranks")
     if most > 1 and options.redundancy != "none":
@@ -157,7 +157,7 @@ def _check_versions(arguments: argparse.Namespace) -> None:
         job_log.warning(f"warning: {warning}")
 
 
-def _check_torchrun(arguments: argparse.Namespace) -> tuple[int, int, int]:
+def check_torchrun(arguments: argparse.Namespace) -> tuple[int, int, int]:
     """Check torchrun's options, so that a mistake gives one line instead of torch's traceback.
 
     It also sets torchrun's default for OMP_NUM_THREADS, which avoids torchrun's banner about it.

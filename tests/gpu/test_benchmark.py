@@ -9,10 +9,11 @@ from pathlib import Path
 def test_the_gpu_benchmark_writes_one_result_file(tmp_path, sim):
     results = tmp_path / "gpu.jsonl"
     command = [sys.executable, "-m", "holdfast.benchmarks.gpu", "--mib", "1", "--results", results]
-    command += ["-k", "test_the_transport_follows_the_device"]
+    command += ["--tokens", "8", "--heads", "1", "-k", "test_the_transport_follows_the_device"]
     subprocess.run(command, cwd=Path(__file__).parents[2], check=True, timeout=300)
     found = {key: value for line in results.read_text().splitlines() for key, value in json.loads(line).items()}
     assert [test["outcome"] for test in found["tests"].values()] == ["passed"]
     assert found["copies"]["page_lock_s"] > 0
     assert found["communicator"]["first_message_s"] > 0
     assert found["machine"]["gpu"] == "simulated GPU"
+    assert found["determinism"]["ratio"] > 0

@@ -1,0 +1,1 @@
+"""`holdfast doctor`: measures the hosts of a cluster, runs small jobs on them, and judges the results."""

@@ -1,0 +1,68 @@
+"""Reads one host's versions, limits and load, and has its devices measured."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.metadata
+import json
+import os
+import platform
+import sys
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from holdfast.proto.compat import features
+from holdfast.proto.compat.framework_tables import ACCELERATE, DEEPSPEED, LIGHTNING, TRANSFORMERS, TRL
+from holdfast.proto.compat.library import untested
+from holdfast.proto.compat.torch_table import PYTHON, TORCH
+from holdfast.proto.errors import ConfigError
+
+from ..agent import gpus, memlock
+from .jobs import run_to_end
+from .verdicts import Result
+
+DEVICE_FILES: Final = Path("/dev")
+BUSY_PERCENT: Final = 50
+
+
+def versions() -> Result:
+    """The versions of Python and the libraries, and what is wrong with them. No framework is imported."""
+    libraries = TORCH, TRANSFORMERS, ACCELERATE, TRL, LIGHTNING, DEEPSPEED
+    tested = {"Python": PYTHON} | {one.name: (one.oldest, one.newest) for one in libraries}
+    found = {"Python": platform.python_version(), "torch": TORCH.installed}
+    for name in ("holdfast", *(one.name for one in libraries[1:])):
+        with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+            found[name] = importlib.metadata.version(name)
+    problems = [untested(name, found[name], *tested[name]).partition(";")[0] for name in tested if name in found]
+    try:
+        for feature in (features.RUN, features.TRAINER, features.PROTECT):
+            TORCH.require(feature)
+    except ConfigError as error:
+        problems.append(str(error))
+    return {"versions": found, "problems": list(filter(None, problems)), "platform": platform.platform()}
+
+
+def locked_memory() -> Result:
+    """The limit on locked memory, and whether it matters here."""
+    return {"limit_bytes": memlock.limit_bytes(), "rdma": memlock.uses_rdma(), "problem": memlock.problem()}
+
+
+def is_busy() -> bool:
+    """Whether other work keeps the CPUs busy, so that a low rate says nothing about the hardware."""
+    allowed = os.sched_getaffinity(0)
+    percents = psutil.cpu_percent(0.3, percpu=True)
+    return sum(percent for cpu, percent in enumerate(percents) if cpu in allowed) > BUSY_PERCENT * len(allowed)
+
+
+def devices(folder: Path, timeout_s: float) -> Result:
+    """The devices and their lowest copy rate. Another process measures them, because a broken GPU may hang it."""
+    out = folder / "devices.json"
+    busy = is_busy()
+    command = [sys.executable, "-m", "holdfast.runtime.device.survey", str(out)]
+    if failed := run_to_end("the test of the devices", command, folder / "devices.log", timeout_s):
+        return failed
+    hidden = os.environ.get(gpus.VISIBLE) in ("", "-1")
+    has_gpu = not hidden and any(os.access(path, os.W_OK) for path in DEVICE_FILES.glob("nvidia[0-9]*"))
+    return {**json.loads(out.read_text()), "has_gpu": has_gpu, "busy": busy or is_busy()}
