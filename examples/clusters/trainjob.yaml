@@ -40,6 +40,8 @@ spec:
                   containers:
                     - name: node
                       image: your-image-with-holdfast
+                      securityContext: # RDMA locks memory; for a user other than root, raise the runtime's LimitMEMLOCK
+                        capabilities: {add: [IPC_LOCK]}
                       command:
                         - holdfast
                         - run

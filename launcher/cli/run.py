@@ -40,7 +40,7 @@ from holdfast.proto.inputs.terminal import discard, printable
 from holdfast.proto.log import LEVELS, apply_level, job_log
 
 from .. import job_registry, scheduler_env
-from ..agent import torch_compat
+from ..agent import memlock, torch_compat
 from ..agent.exit_code import JobInterrupted, after_finish, after_interruption, after_stop
 from ..agent.forkserver.import_env import Settings, settings_of_program
 from ..agent.forkserver.standby_pool import begin_early
@@ -139,6 +139,8 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     end_time = scheduler_env.end_time(os.environ)
     local = is_local_job(arguments, most)
     admission = plan_admission(arguments, os.environ, several=most > 1 and not local)
+    if problem := memlock.problem():
+        job_log.warning(f"warning: {problem}; {memlock.REMEDY}")
     if unused:
         job_log.warning(f"warning: {'; '.join(unused)}")
     return arguments, LocalRun(
