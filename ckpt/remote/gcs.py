@@ -16,10 +16,11 @@ import fsspec.asyn
 from gcsfs import core, retry
 from google.auth.exceptions import GoogleAuthError
 
-from .retry import UnavailableError, timeout_s
+from .retry import CredentialsError, RenewingClient, UnavailableError, timeout_s
 from .store import PAGE_KEYS, ListedObject
 
 _BINARY: Final = "application/octet-stream"
+_ERRORS: Final = (OSError, ValueError, retry.HttpError, retry.NonRetryableError, GoogleAuthError, aiohttp.ClientError)
 
 
 def translated(error: Exception) -> OSError:
@@ -30,34 +31,45 @@ def translated(error: Exception) -> OSError:
     status = getattr(error, "code", None)
     if isinstance(error, TimeoutError | aiohttp.ClientError) or (status != 401 and retry.is_retriable(error)):
         return UnavailableError(str(error) or "no answer in time")
-    return OSError(errno.ERANGE if status == 416 else errno.EIO, str(error).partition("\n")[0])
+    reason = str(error).partition("\n")[0]
+    # gcsfs reports 403 only in words, and raises NonRetryableError for a token that it cannot refresh.
+    if status == 401 or reason.startswith("Forbidden") or isinstance(error, GoogleAuthError | retry.NonRetryableError):
+        return CredentialsError(reason)
+    return OSError(errno.ERANGE if status == 416 else errno.EIO, reason)
+
+
+def _connect() -> Any:
+    try:
+        return core.GCSFileSystem(skip_instance_cache=True, use_listings_cache=False)
+    except (ValueError, GoogleAuthError) as error:
+        raise translated(error) from error
 
 
 class GcsStore:
     """See `Store`."""
 
     def __init__(self) -> None:
-        try:
-            self._fs = core.GCSFileSystem(skip_instance_cache=True, use_listings_cache=False)
-        except (ValueError, GoogleAuthError) as error:
-            raise translated(error) from error
+        self._client = RenewingClient(_connect)
 
-    def _run(self, request: Callable[[], Any], nbytes: int = 0) -> Any:
-        limit = timeout_s(nbytes)
-        try:
-            return fsspec.asyn.sync(self._fs.loop, request, timeout=limit)
-        except (OSError, ValueError, retry.HttpError, GoogleAuthError, aiohttp.ClientError) as error:
-            raise translated(error) from error
+    def _run(self, request: Callable[[Any], Any], nbytes: int = 0) -> Any:
+        def once(fs: Any) -> Any:
+            limit = timeout_s(nbytes)
+            try:
+                return fsspec.asyn.sync(fs.loop, request, fs, timeout=limit)
+            except _ERRORS as error:
+                raise translated(error) from error
+
+        return self._client.call(once)
 
     def _json(self, path: str, *names: str, **query: Any) -> Any:
-        return self._run(lambda: self._fs._call("GET", path, *names, json_out=True, **query))
+        return self._run(lambda fs: fs._call("GET", path, *names, json_out=True, **query))
 
     def get(self, bucket: str, key: str, span: tuple[int, int] | None) -> bytes:
         start, stop = span or (0, 0)
         headers = {"Range": f"bytes={start}-{stop - 1}"} if span else {}
-        url = self._fs.url(f"{bucket}/{key}")
+        path = f"{bucket}/{key}"
         try:
-            return bytes(self._run(lambda: self._fs._call("GET", url, headers=headers), stop - start)[1])
+            return bytes(self._run(lambda fs: fs._call("GET", fs.url(path), headers=headers), stop - start)[1])
         except OSError as error:
             if error.errno == errno.ERANGE:
                 return b""
@@ -82,17 +94,18 @@ class GcsStore:
 
     def put(self, bucket: str, key: str, data: bytes, *, exclusive: bool) -> None:
         mode = "create" if exclusive else "overwrite"
-        self._run(lambda: core.simple_upload(self._fs, bucket, key, data, mode=mode), len(data))
+        self._run(lambda fs: core.simple_upload(fs, bucket, key, data, mode=mode), len(data))
 
     def put_parts(self, bucket: str, key: str, parts: Iterable[bytes], nbytes: int) -> None:
-        session, offset = self._run(lambda: core.initiate_upload(self._fs, bucket, key)), 0
+        session, offset = self._run(lambda fs: core.initiate_upload(fs, bucket, key)), 0
+        send = functools.partial(core.upload_chunk, location=session, size=nbytes, content_type=_BINARY)
         for part in parts:
-            self._run(functools.partial(core.upload_chunk, self._fs, session, part, offset, nbytes, _BINARY), len(part))
+            self._run(functools.partial(send, data=part, offset=offset), len(part))
             offset += len(part)
 
     def delete(self, bucket: str, key: str) -> None:
         with contextlib.suppress(FileNotFoundError):
-            self._run(lambda: self._fs._call("DELETE", "b/{}/o/{}", bucket, key))
+            self._run(lambda fs: fs._call("DELETE", "b/{}/o/{}", bucket, key))
 
     def uploads(self, bucket: str, prefix: str) -> Iterator[tuple[str, str]]:
         return iter(())

@@ -14,7 +14,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
 
@@ -24,6 +24,8 @@ PAUSE_MAX_S: Final = 20.0
 REQUEST_S: Final = 60.0
 """The time limit of a request without payload."""
 SLOWEST_BYTES_PER_S: Final = 256 << 10
+RENEW_S: Final = 5.0
+"""The shortest time between two replacements of a client, each of which may ask an identity service."""
 
 _limits: Final = threading.local()
 _jitter: Final = random.SystemRandom()  # the global generator is training state, and forks would pause in step
@@ -34,6 +36,37 @@ class UnavailableError(OSError):
 
     def __init__(self, reason: str) -> None:
         super().__init__(errno.EIO, f"the object store is unavailable ({reason})")
+
+
+class CredentialsError(PermissionError):
+    """The credentials are missing, or the store refused them. The request had no effect."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(errno.EACCES, reason)
+
+
+class RenewingClient:
+    """A library's client that is replaced when its credentials are refused, because it reads their files only once."""
+
+    def __init__(self, connect: Callable[[], Any]) -> None:
+        self._connect = connect
+        self._client = connect()
+        self._renewed_at = -math.inf
+        self._lock = threading.Lock()
+
+    def call(self, request: Callable[[Any], T]) -> T:
+        """Call `request` with the client, and once more if that is refused and there is a newer one. Any thread."""
+        client = self._client
+        try:
+            return request(client)
+        except CredentialsError:
+            with self._lock:
+                if self._client is client:
+                    if time.monotonic() - self._renewed_at < RENEW_S:
+                        raise
+                    self._renewed_at = time.monotonic()
+                    self._client = self._connect()
+        return request(self._client)
 
 
 @contextlib.contextmanager

@@ -14,8 +14,8 @@ import fsspec.asyn
 import fsspec.config
 import s3fs
 
-from .retry import REQUEST_S, UnavailableError, retried, timeout_s
-from .store import PAGE_KEYS, ListedObject
+from .retry import REQUEST_S, CredentialsError, RenewingClient, UnavailableError, retried, timeout_s
+from .store import PAGE_KEYS, STREAMS_MAX, ListedObject
 
 _TRANSIENT_STATUS: Final = frozenset({408, 429, 500, 502, 503, 504})
 _TRANSIENT_CODES: Final = frozenset(
@@ -26,11 +26,18 @@ _BROKEN: Final = (
     *(boto.ConnectionError, boto.HTTPClientError, boto.IncompleteReadError),
     *(aiohttp.ClientError, ConnectionError, TimeoutError),
 )
-_CONNECTIONS: Final = 32
+_REFUSED_CODES: Final = (
+    *("ExpiredToken", "InvalidToken", "TokenRefreshRequired", "InvalidAccessKeyId", "SignatureDoesNotMatch"),
+    *("AccessDenied", "400", "401", "403"),
+)
+"""The answer to a HEAD request has no body, so its code is only the status."""
+_CONNECTIONS: Final = STREAMS_MAX + 8  # the savers' own messages must not queue behind the uploads
 
 
 def translated(error: BaseException) -> OSError:
     """Classify an error of botocore or aiohttp."""
+    if isinstance(error, boto.NoCredentialsError):
+        return CredentialsError(str(error))
     if not isinstance(error, boto.ClientError):
         if isinstance(error, _BROKEN):
             reason = re.sub(r'(https?://[^/"]+)[^"]*', r"\1", str(error))  # the same for all objects, so reported once
@@ -41,46 +48,53 @@ def translated(error: BaseException) -> OSError:
     reason = f"{code}: {details.get('Message', '')}".rstrip(".: ")
     if status in _TRANSIENT_STATUS or code in _TRANSIENT_CODES:
         return UnavailableError(reason)
+    if code in _REFUSED_CODES:
+        return CredentialsError(reason)
     if code == "NoSuchBucket":  # not FileNotFoundError, which callers take for a checkpoint that is not there yet
         return OSError(errno.ENXIO, "the bucket does not exist")
     numbers = {401: errno.EACCES, 403: errno.EACCES, 404: errno.ENOENT, 412: errno.EEXIST, 416: errno.ERANGE}
     return OSError(numbers.get(status, errno.EIO), reason)
 
 
+def _connect() -> Any:
+    config = {
+        "max_pool_connections": _CONNECTIONS,
+        **fsspec.config.conf.get("s3", {}).get("config_kwargs", {}),
+        "retries": {"total_max_attempts": 1},
+    }
+    fs = s3fs.S3FileSystem(skip_instance_cache=True, use_listings_cache=False, config_kwargs=config)
+    fs.retries = 1
+    fs.read_timeout = REQUEST_S
+    try:
+        fs.connect()
+    except (ValueError, boto.BotoCoreError, boto.ClientError) as error:
+        raise translated(error) from error
+    return fs
+
+
 class S3Store:
     """See `Store`."""
 
     def __init__(self) -> None:
-        config = {
-            "max_pool_connections": _CONNECTIONS,
-            **fsspec.config.conf.get("s3", {}).get("config_kwargs", {}),
-            "retries": {"total_max_attempts": 1},
-        }
-        self._fs = s3fs.S3FileSystem(skip_instance_cache=True, use_listings_cache=False, config_kwargs=config)
-        self._fs.retries = 1
-        self._fs.read_timeout = REQUEST_S
-        try:
-            self._fs.connect()
-        except (ValueError, boto.BotoCoreError, boto.ClientError) as error:
-            raise translated(error) from error
+        self._client = RenewingClient(_connect)
 
     def _call(self, method: str, nbytes: int = 0, **arguments: Any) -> Any:
-        async def request() -> Any:
-            response = await self._fs._call_s3(method, **arguments)
+        async def request(fs: Any) -> Any:
+            response = await fs._call_s3(method, **arguments)
             if method != "get_object":
                 return response
             async with response["Body"]:
                 return await response["Body"].read()
 
-        def once() -> Any:
+        def once(fs: Any) -> Any:
             limit = timeout_s(nbytes)
             try:
-                return fsspec.asyn.sync(self._fs.loop, request, timeout=limit)
+                return fsspec.asyn.sync(fs.loop, request, fs, timeout=limit)
             except (OSError, ValueError, boto.BotoCoreError, boto.ClientError, aiohttp.ClientError) as error:
                 cause = error.__cause__  # s3fs wraps the service's answer in an OSError
                 raise translated(cause if isinstance(cause, boto.ClientError) else error) from error
 
-        return retried(once)
+        return retried(lambda: self._client.call(once))
 
     def get(self, bucket: str, key: str, span: tuple[int, int] | None) -> bytes:
         if span is None:

@@ -15,6 +15,8 @@ PART_BYTES: Final = 16 << 20
 """The size of an upload's parts. S3 needs at least 5 MiB, and Google Cloud Storage a multiple of 256 KiB."""
 PARTS_MAX: Final = 10_000
 PAGE_KEYS: Final = 1000
+STREAMS_MAX: Final = 64
+"""The most uploads that one process runs at once."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ import threading
 import time
 import urllib.request
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -72,6 +72,7 @@ class Request:
     path: str
     query: str
     range: str
+    authorization: str = field(default="", compare=False)
 
 
 class Moto:
@@ -93,7 +94,8 @@ class Moto:
         self._app.test_client().put(f"{self.endpoint}/{self.root.bucket}")
 
     def _answer(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
-        request = Request(*(environ.get(k, "") for k in ("REQUEST_METHOD", "PATH_INFO", "QUERY_STRING", "HTTP_RANGE")))
+        names = "REQUEST_METHOD", "PATH_INFO", "QUERY_STRING", "HTTP_RANGE", "HTTP_AUTHORIZATION"
+        request = Request(*(environ.get(name, "") for name in names))
         self.requests.append(request)
         if (fault := self.intercept(request)) is None:
             with self._one_at_a_time:

@@ -1,6 +1,6 @@
 """Uploads tensors from memory to object storage, as the payload files of a checkpoint. Nothing is staged on disk.
 
-    parts ──▶ layout ──▶ for each file, on one of JOBS threads: header ▸ chunks ▸ digests ──▶ one streaming upload
+    parts ──▶ layout ──▶ for each file, on one of many threads: header ▸ chunks ▸ digests ──▶ one streaming upload
 
 The name of every file contains the checkpoint's id, so two attempts at one checkpoint never write the same object.
 object_commit.py makes the files a checkpoint. Each thread holds a few upload parts, and with compression at most one
@@ -17,7 +17,9 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
+from ...memory.memfd import room
 from ...remote.location import Location
+from ...remote.store import STREAMS_MAX
 from ..chunks import Buffer, Codec, chunk_bytes_for, digest
 from ..disk import explained
 from ..layout import PlannedFile, make_layout
@@ -27,6 +29,7 @@ from .journal import Packed
 from .save import Chosen, Part, bytes_of, choose_parts
 
 JOBS: Final = 8
+"""The fewest streams."""
 FILE_BYTES_MAX: Final = 256 << 20
 """Files are the unit of parallelism. A larger tensor gets a file of its own."""
 COMPRESSED_FILE_BYTES_MAX: Final = 32 << 20
@@ -35,6 +38,14 @@ COMPRESSED_FILE_BYTES_MAX: Final = 32 << 20
 _Source = Callable[[int], Iterator[Buffer]]
 """Yields the bytes of a tensor in chunks of a given size."""
 _Written = tuple[list[Slab], FileFacts]
+
+
+def stream_count(nbytes: int, available_bytes: int) -> int:
+    """The number of files to upload at once. A store limits each connection's rate, so it grows with the data.
+
+    Each stream gets about two full files, and must have the size of one in free memory, which covers its buffers.
+    """
+    return max(JOBS, min(STREAMS_MAX, nbytes // (2 * FILE_BYTES_MAX), available_bytes // FILE_BYTES_MAX))
 
 
 def upload_payload(
@@ -82,7 +93,8 @@ def upload_payload(
             facts[path] = written
             states.update({one.key: replace(one, slabs=(slab,)) for one, slab in zip(tensors, slabs, strict=True)})
 
-    with ThreadPoolExecutor(JOBS, thread_name_prefix="checkpoint-upload") as pool:
+    streams = stream_count(sum(plan.nbytes for plan in chosen), room().available_bytes)
+    with ThreadPoolExecutor(streams, thread_name_prefix="checkpoint-upload") as pool:
         list(pool.map(upload, sorted(layout.files, key=lambda file: -file.nbytes)))
     return Checkpoint(target, "holdfast", dict(sorted(states.items())), id=checkpoint_id, files=facts)
 

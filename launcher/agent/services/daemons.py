@@ -341,6 +341,7 @@ class SaverProcess(Service):
         self._lost = self._finished = False
         self._last_failed = self._write_failed = self._saved = False
         self._unsaved_trainer = 0
+        self._warned_of_grace = False
 
     def arguments(self) -> Sequence[str]:
         """See ckpt/saver/__main__.py. The job's starting checkpoint applies only to the script's first trainer."""
@@ -375,6 +376,13 @@ class SaverProcess(Service):
             how = "the same command" if self._saving.by_script else f"--resume {again}"
             advice = "" if self._finished else f"; resume with {how}"
             job_log.info(f"step {news['step']} saved in {took_s:.1f} s: {news['path']}{advice}")
+        elif news["seconds"] > self._saving.grace_s and not self._warned_of_grace:
+            self._warned_of_grace = True
+            job_log.warning(
+                f"warning: saving step {news['step']} took {news['seconds']:.1f} s, longer than --checkpoint-grace "
+                f"({self._saving.grace_s:g} s), so a stopped job may lose the steps since its last checkpoint; raise "
+                "that option and the scheduler's grace period"
+            )
 
     def on_end(self, code: int) -> bool:
         """Whether the process exited because its trainer is finished. The next process saves the next trainer."""

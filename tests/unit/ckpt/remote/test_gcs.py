@@ -23,12 +23,16 @@ class Bucket:
         self.objects: dict[str, bytes] = {}
         self.unfinished: dict[str, bytes] = {}
         self.faults: list[int] = []
+        self.token = ""
+        self.refusal = 401
 
     def answer(self, method: str, url: str, headers: Any, body: bytes) -> Answer:
         path, query = urlsplit(url).path, dict(parse_qsl(urlsplit(url).query))
         key = unquote(path.partition("/o/")[2])
         if self.faults:
             return self.faults.pop(), None, {}
+        if self.token and headers.get("Authorization") != f"Bearer {self.token}":
+            return self.refusal, None, {}
         if method == "POST":
             return self._upload(query, headers, body)
         if not key:
@@ -132,6 +136,21 @@ def test_objects_are_written_read_by_range_listed_in_pages_and_removed(
     for _ in range(2):
         (run / "a@b").unlink()
     assert not (run / "a@b").exists()
-    bucket.faults = [403]
+    bucket.faults = [403, 403]  # a new client tries once more
     with pytest.raises(OSError, match="Forbidden"):
         (run / "c/d").is_file()
+
+
+@pytest.mark.parametrize("refusal", [401, 403])
+def test_a_client_that_found_no_credentials_is_replaced_once_there_are_some(
+    bucket: Bucket, monkeypatch: pytest.MonkeyPatch, refusal: int
+) -> None:
+    from gcsfs.core import GCSFileSystem
+    from google.oauth2.credentials import Credentials
+
+    place = Location("gs", "bucket", "a")
+    place.connect()
+    bucket.token, bucket.refusal = "renewed", refusal
+    monkeypatch.setattr(GCSFileSystem, "__init__", partialmethod(GCSFileSystem.__init__, token=Credentials("renewed")))
+    place.write_bytes(b"a")
+    assert bucket.objects == {"a": b"a"}

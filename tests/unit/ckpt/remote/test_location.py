@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +13,8 @@ import pytest
 from holdfast.ckpt.remote import retry
 from holdfast.ckpt.remote.location import Location, locate
 from holdfast.ckpt.remote.store import PART_BYTES
+from holdfast.ckpt.universal.write import upload as uploading
+from holdfast.ckpt.universal.write.save import Part
 from holdfast.proto.inputs.limits import InputError
 
 from support import object_store
@@ -103,3 +106,61 @@ def test_only_transient_errors_are_retried_and_by_one_layer(s3: Moto, monkeypatc
         assert len(s3.requests) == tries
     with retry.within(0), pytest.raises(retry.UnavailableError, match="in time"):
         (s3.root / "a").read_bytes()
+
+
+@pytest.mark.parametrize(("refusal", "first"), [((400, "ExpiredToken"), "HEAD"), ((403, "InvalidAccessKeyId"), "PUT")])
+def test_renewed_credentials_are_read_when_the_store_refuses_the_old_ones(
+    s3: Moto, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, refusal: tuple[int, str], first: str
+) -> None:
+    def rotate(key: str) -> None:
+        (tmp_path / "keys").write_text(f"[default]\naws_access_key_id = {key}\naws_secret_access_key = secret\n")
+        s3.intercept = lambda request: None if f"={key}/" in request.authorization else refusal
+
+    def blocks() -> Iterator[bytes]:
+        rotate("second")  # the multipart upload has begun
+        yield bytes(PART_BYTES + 1)
+
+    rotate("first")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "keys"))
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    (s3.root / "a").write_bytes(b"a")
+    if first == "HEAD":  # its answer has no error code
+        rotate("second")
+    else:
+        (s3.root / "a").upload(blocks(), PART_BYTES + 1)
+    assert (s3.root / "a").size() == (1 if first == "HEAD" else PART_BYTES + 1)
+
+
+def test_a_store_that_keeps_refusing_does_not_get_a_new_client_for_every_request(
+    s3: Moto, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retry, "RENEW_S", 3600.0)
+    s3.intercept = lambda _: (400, "ExpiredToken")
+    for _ in range(3):
+        with pytest.raises(PermissionError, match="ExpiredToken"):
+            (s3.root / "a").read_bytes()
+    assert len(s3.requests) == 4
+
+
+def test_a_large_checkpoint_is_uploaded_on_more_connections(s3: Moto, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(uploading, "FILE_BYTES_MAX", 1024)
+    together = threading.Barrier(40, timeout=30)
+
+    def answer_together(request: object) -> tuple[int, str] | None:
+        try:
+            together.wait()
+        except threading.BrokenBarrierError:
+            return 400, "TooFewConnections"
+        return None
+
+    s3.intercept = answer_together
+    parts = [Part(f"w{index}", "weight", "U8", (1024,), 0, 1024, bytes(1024)) for index in range(80)]
+    assert len(uploading.upload_payload(s3.root / "run", parts, checkpoint_id="0").files) == 80
+
+
+@pytest.mark.parametrize(
+    ("gib", "free_gib", "streams"), [(1, 99, 8), (16, 99, 32), (48, 99, 64), (48, 5, 20), (9, 0, 8)]
+)
+def test_upload_streams_follow_the_size_and_the_free_memory(gib: int, free_gib: int, streams: int) -> None:
+    assert uploading.stream_count(gib << 30, free_gib << 30) == streams

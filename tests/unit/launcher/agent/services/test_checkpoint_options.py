@@ -155,7 +155,7 @@ def test_the_event_log_gets_all_saver_reports_and_the_terminal_only_the_first_fa
     process = SaverProcess(LocalJob("j", "t", tmp_path), saving, manager_socket="s", world_size=1, events=events)  # type: ignore[arg-type]
     for first in (True, False):
         process.on_news({"event": "checkpoint_failed", "step": 5, "reason": "no space left", "first": first})
-    process.on_news({"event": "checkpoint_written", "step": 6, "path": ""})
+    process.on_news({"event": "checkpoint_written", "step": 6, "path": "", "seconds": 1.0})
     said = capsys.readouterr().err
     assert said.count("could not save step 5: no space left; training continues") == 1
     assert "step 6" not in said

@@ -57,3 +57,13 @@ def test_a_job_that_ends_during_an_outage_still_knows_its_newest_checkpoint(
     s3.intercept = lambda _: (500, "InternalError")
     found = saver.on_disk(trained=20)
     assert (found.step, found.missing) == (20, "")
+
+
+def test_the_first_save_that_outlasts_the_grace_period_is_reported(
+    daemons: HostDaemons, capsys: pytest.CaptureFixture[str]
+) -> None:
+    saver = daemons.make_saver(daemons.saving)
+    for step, seconds in enumerate((19.0, 70.0, 71.0)):
+        saver.on_news({"event": "checkpoint_written", "step": step, "path": "run", "seconds": seconds})
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "saving step 1 took 70.0 s, longer than --checkpoint-grace (20 s)" in line
