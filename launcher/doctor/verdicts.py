@@ -146,7 +146,8 @@ def recovery(name: str, hosts: Results) -> Check:
     """The job must have survived its faults, which the first host records, with the same bits on every host."""
     remedy = "test the devices (dcgmi diag -r 3), set NCCL_ALGO and NCCL_PROTO, or report it with the output of --json"
     return (
-        failure(name, hosts, JOB_REMEDY, lambda one: one is hosts[0] and not one["survived"] and one["faults"])
+        failure(name, hosts, JOB_REMEDY)
+        or failure(name, hosts, JOB_REMEDY, lambda one: one is hosts[0] and not one["survived"] and one["faults"])
         or failure(name, hosts, remedy, lambda one: not one["identical"] and one["state"])
         or Check(name, "pass", f"{hosts[0]['faults']}; bit-identical to the run without faults", hosts=hosts)
     )

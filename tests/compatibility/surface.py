@@ -240,11 +240,13 @@ def json_fields():
             "plan": ["--layers", 8, "--stages", 2, "--replicas", 2, "--lost", 1],
             "advise": ["--hosts", 4, "--state", "8G", "--step", "2s", "--host-failures", 3],
             "report": [STORED / "run"],
+            "doctor": ["--no-jobs"],
         }
         facts = {}
         for command, arguments in commands.items():
             _, output = call(*command.split(), *arguments, "--json")
             facts |= json_facts(f"{command}: ", json.loads(output)) if output else {}
+        facts = {key: fact for key, fact in facts.items() if ".checks[].hosts[]." not in key}  # these vary by machine
         if call("export", STORED / "run", "--csv", out / "steps.csv")[0] == 0:
             columns = (out / "steps.csv").read_text().splitlines()[0].split(",")
             facts |= {f"export --csv: column {index}": column for index, column in enumerate(columns)}

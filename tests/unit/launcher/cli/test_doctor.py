@@ -1,0 +1,138 @@
+"""`holdfast doctor` names each fault of a host, and changes nothing in a checkpoint location."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+
+from holdfast.ckpt.memory.memfd import Room
+from holdfast.launcher.agent.rendezvous.loopback import LOOPBACK, bound_store
+from holdfast.launcher.cli import main
+from holdfast.launcher.doctor import checks, machine, storage, verdicts
+from holdfast.launcher.doctor.peers import Peers
+from holdfast.launcher.doctor.settings import Settings
+
+from support import doctor as doctor_support
+from support import object_store
+from support.doctor import failures
+
+doctor = doctor_support.doctor
+s3 = object_store.s3
+SOUND = {"devices": ["CPU"], "has_gpu": False, "gb_per_s": 5.0, "path": "from cpu", "busy": False}
+
+
+@pytest.fixture(autouse=True)
+def survey(monkeypatch):
+    """Replaces the process that measures the devices."""
+    found = dict(SOUND)
+    monkeypatch.setattr(machine, "devices", lambda *_: found)
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    return found
+
+
+def hosts(*results):
+    return [{"host": f"host {index}", **result} for index, result in enumerate(results)]
+
+
+def test_each_fault_gets_one_line_with_its_remedy(survey, monkeypatch, tmp_path, capsys):
+    monkeypatch.setattr(torch, "__version__", "3.0.0")
+    monkeypatch.setattr(checks, "room", lambda: Room(1 << 30, "cgroup memory.max"))
+    survey["gb_per_s"] = 0.2
+    (tmp_path / "file").write_text("kept")
+    assert main(["doctor", "--no-jobs", "--checkpoint-dir", str(tmp_path / "file")]) == 1
+    lines = [line for line in capsys.readouterr().out.splitlines() if line.startswith("FAIL")]
+    expected = "torch 3.0.0 is newer", "1.0 GiB is available (cgroup", "0.2 GB/s from cpu, below 1", "Not a directory"
+    for line, text in zip(lines, expected, strict=True):
+        assert text in line
+        assert "Remedy: " in line
+    assert (tmp_path / "file").read_text() == "kept"
+
+
+def test_a_gpu_that_torch_cannot_use_fails_instead_of_passing_on_the_cpu(doctor, survey):
+    survey["has_gpu"] = True
+    found = doctor()
+    assert list(failures(found)) == ["devices"]
+    assert found["Trainer"]["status"] == "skip"
+
+
+def test_hosts_that_differ_are_named():
+    versions = hosts(*({"versions": {"torch": one}, "problems": []} for one in ("2.13", "2.13", "2.12")))
+    assert verdicts.versions(versions).detail == "host 2: torch is 2.12, but 2.13 on host 0"
+    devices = hosts(*(SOUND | {"devices": [one]} for one in ("H100", "A100")))
+    assert verdicts.devices(devices).detail == "host 1: A100 and H100 compute different bits"
+
+
+@pytest.mark.parametrize(("count", "most_gib"), [(1, 10), (2, 12), (8, 65)])
+def test_the_memory_must_hold_snapshots_parity_and_a_checkpoints_copy(count, most_gib):
+    found = hosts(*[{"available_bytes": 31 << 30, "limit": "host", "ranks": 1}] * count)
+    assert [verdicts.memory(found, gib << 30).status for gib in (most_gib, most_gib + 1)] == ["pass", "fail"]
+
+
+@pytest.mark.parametrize("name", verdicts.RATES)
+@pytest.mark.parametrize(("busy", "least", "status"), [(False, 0, "fail"), (True, 0, "skip"), (True, 1, "fail")])
+def test_a_busy_host_fails_only_a_minimum_rate_that_the_user_gave(name, busy, least, status):
+    assert verdicts.rate(name, hosts(SOUND, SOUND | {"gb_per_s": 0.01, "busy": busy}), least).status == status
+
+
+def test_a_job_passes_only_if_its_faults_fired_and_every_hosts_bits_are_equal():
+    good = {"survived": True, "faults": "faults", "identical": True, "state": "state"}
+    assert verdicts.recovery("job", hosts(good, good)).status == "pass"
+    assert verdicts.recovery("job", hosts(good | {"survived": False}, good)).detail == "host 0: faults"
+    assert verdicts.recovery("job", hosts(good, good | {"identical": False})).detail == "host 1: state"
+    assert verdicts.recovery("job", hosts({}, {"error": "exit 1"})).detail == "host 1: exit 1"
+
+
+@pytest.mark.parametrize("below", ["", "new/folder"])
+def test_a_folder_is_left_as_it_was(doctor, tmp_path, below):
+    (tmp_path / "step-00000000").mkdir()
+    (tmp_path / "latest").write_text("kept")
+    assert doctor("--no-jobs", "--checkpoint-dir", tmp_path / below)["checkpoints"]["status"] == "pass"
+    assert sorted(path.name for path in tmp_path.rglob("*")) == ["latest", "step-00000000"]
+    assert (tmp_path / "latest").read_text() == "kept"
+
+
+@pytest.mark.parametrize("refused", [None, "partNumber=2"])
+def test_a_bucket_is_left_as_it_was_and_its_refusal_is_named(doctor, s3, refused):
+    (s3.root / "run/latest").write_bytes(b"kept")
+    s3.intercept = lambda request: (403, "AccessDenied") if refused and refused in request.query else None
+    check = doctor("--no-jobs", "--checkpoint-dir", s3.root / "run")["checkpoints"]
+    assert (check["status"], "AccessDenied" in check["detail"]) == (("fail", True) if refused else ("pass", False))
+    assert (s3.root.files(), s3.root.uploads()) == ({"run/latest": 4}, [])
+
+
+def test_both_hosts_name_a_slow_network_and_a_folder_that_they_do_not_share(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOLDFAST_TOKEN", "secret")
+    monkeypatch.setenv("HOLDFAST_ADDRESS", LOOPBACK)
+    monkeypatch.setattr(storage, "SEEN_S", 0.0)
+    server = bound_store(LOOPBACK, 0, is_master=True, wait_for_workers=False)
+    common = {"ranks": 1, "state_bytes": 0, "copy_gb_per_s": 0, "jobs": False, "timeout_s": 120}
+
+    def examine(index):
+        peers = Peers(bound_store(LOOPBACK, server.port), index, 2, wait_s=120)
+        settings = Settings(checkpoint_dir=str(tmp_path / str(index)), network_gb_per_s=1e5, **common)
+        return {one.name: one.detail for one in checks.examine(peers, settings, tmp_path) if one.status == "fail"}
+
+    machine.versions()  # its imports are not safe in two threads at once
+    with ThreadPoolExecutor(2) as threads:
+        first, second = threads.map(examine, range(2))
+    assert first == second
+    assert "GB/s to host 1" in first["network rate"]
+    assert "does not show the checkpoint that host 1 wrote" in first["checkpoints"]
+    assert not list(tmp_path.iterdir())
+
+
+def test_errors_are_reported_without_secrets(doctor, survey, monkeypatch):
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "hidden-1")
+    survey.update(error="key hidden-1", log=["http://user:hidden-2@store/a?signature=hidden-3 failed"])
+    (host,) = doctor()["devices"]["hosts"]
+    assert (host["error"], host["log"]) == ("key ***", ["http://***@store/a?*** failed"])
+
+
+@pytest.mark.parametrize(
+    "options",
+    ["--nnodes 2:4", "--nnodes 2 --standalone", "--nproc-per-node 0", "--node-rank x", "--checkpoint-dir ftp://a/b"],
+)
+def test_a_wrong_option_is_one_error_and_no_report(options, capsys):
+    assert main(["doctor", "--json", *options.split()]) == 2
+    out, err = capsys.readouterr()
+    assert (out, len(err.splitlines())) == ("", 1)
