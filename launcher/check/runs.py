@@ -90,22 +90,24 @@ class TracedJob:
 
 
 @contextlib.contextmanager
-def started(command: Sequence[str], log: Path, environment: Mapping[str, str]) -> Iterator[Popen[bytes]]:
+def started(
+    command: Sequence[str], log: Path, environment: Mapping[str, str], stop_s: float = STOP_S
+) -> Iterator[Popen[bytes]]:
     """Start a command with its output in `log`, and stop it when the block ends."""
     with log.open("wb") as output:
         process = Popen(command, env=environment, stdin=DEVNULL, stdout=output, stderr=STDOUT, start_new_session=True)
     try:
         yield process
     finally:
-        _stop(process)
+        _stop(process, stop_s)
 
 
-def _stop(process: Popen[bytes]) -> None:
-    """Send SIGTERM to the agent, then kill it after STOP_S or on a second Ctrl-C. Its ranks exit with it."""
+def _stop(process: Popen[bytes], stop_s: float) -> None:
+    """Send SIGTERM to the agent, then kill it after `stop_s` or on a second Ctrl-C. Its ranks exit with it."""
     try:
         process.send_signal(signal.SIGTERM)
         with contextlib.suppress(TimeoutExpired):
-            process.wait(STOP_S)
+            process.wait(stop_s)
     finally:
         process.kill()
         process.wait()

@@ -1,7 +1,8 @@
 """The checks that every host runs, in order.
 
 Several hosts meet through an ordinary `holdfast run` of this module, with one rank on each. The module reads
-FOLDER/settings.json, and appends a line to FOLDER/checks.jsonl for each check.
+FOLDER/settings.json, and appends a line to FOLDER/checks.jsonl for each check. If it stops because a host is lost, it
+writes the reason to FOLDER/lost.txt.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Final
 from holdfast.ckpt.memory.memfd import room
 
 from ..agent import memlock
-from ..check.runs import HOLDFAST_RUN, STOP_S, complete_lines, started
+from ..check.runs import HOLDFAST_RUN, complete_lines, started
 from . import jobs, machine, network, storage, verdicts
 from .peers import POLL_S, Peers
 from .settings import Settings
@@ -28,6 +29,7 @@ from .verdicts import Check, Result
 
 SETTINGS: Final = "settings.json"
 CHECKS: Final = "checks.jsonl"
+LOST: Final = "lost.txt"
 START_S: Final = 120.0
 """Allowed beyond --host-wait for a host's processes to start."""
 HOSTS_REMEDY: Final = (
@@ -93,6 +95,8 @@ def examine_with_others(options: Sequence[str], wait_s: float, settings: Setting
         if code != 0 or not count:
             what = "a host left before the checks were complete" if count else "not all hosts arrived (--host-wait)"
             result = verdicts.redacted(jobs.failed(what, log), os.environ)
+            if (folder / LOST).exists():
+                result["error"] = f"{what}: {(folder / LOST).read_text()}"
             yield Check("hosts", "fail", result["error"], HOSTS_REMEDY, [result])
 
 
@@ -120,11 +124,15 @@ def main(folder: Path) -> None:
     from torch.distributed import rendezvous
 
     settings = Settings(**json.loads((folder / SETTINGS).read_text()))
-    peers = Peers(*next(rendezvous("env://")), wait_s=settings.timeout_s + STOP_S + START_S)
-    with interrupt_on_stop_signals(), (folder / CHECKS).open("w") as file:
+    peers = Peers(*next(rendezvous("env://")), wait_s=settings.timeout_s + START_S)
+
+    def stop(reason: str) -> None:
+        (folder / LOST).write_text(reason)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    with interrupt_on_stop_signals(), peers.together(stop), (folder / CHECKS).open("w") as file:
         for check in examine(peers, settings, folder):
             print(json.dumps(asdict(check)), file=file, flush=True)
-    peers.leave()
 
 
 if __name__ == "__main__":

@@ -23,6 +23,8 @@ from .verdicts import Result
 SCRIPT: Final = Path(__file__).parents[2] / "examples" / "both_apis.py"
 STEPS: Final = 12
 FAULT_STEPS: Final = {"kill": 4, "hang": 8}
+STOP_S: Final = 10.0
+"""Shorter than the time that a rank gets to exit, so that a job never outlives the rank that started it."""
 PATIENT: Final = "--host-lease=60"
 """No host is lost on purpose, and a busy one must not be taken for lost."""
 
@@ -46,7 +48,7 @@ def failed(what: str, log: Path) -> Result:
 
 def run_to_end(what: str, command: Sequence[str], log: Path, timeout_s: float) -> Result:
     """Run a command. The result is empty if it succeeds."""
-    with started(command, log, environment_in(log.parent)) as process:
+    with started(command, log, environment_in(log.parent), STOP_S) as process:
         try:
             code = process.wait(timeout_s)
         except subprocess.TimeoutExpired:

@@ -1,5 +1,6 @@
 """`holdfast doctor` names each fault of a host, and changes nothing in a checkpoint location."""
 
+import queue
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -119,6 +120,16 @@ def test_both_hosts_name_a_slow_network_and_a_folder_that_they_do_not_share(tmp_
     assert "GB/s to host 1" in first["network rate"]
     assert "does not show the checkpoint that host 1 wrote" in first["checkpoints"]
     assert not list(tmp_path.iterdir())
+
+
+def test_a_host_that_is_stopped_ends_the_checks_of_the_others():
+    server = bound_store(LOOPBACK, 0, is_master=True, wait_for_workers=False)
+    stopped, other = (Peers(bound_store(LOOPBACK, server.port), index, 3) for index in (1, 2))
+    reasons = queue.SimpleQueue()
+    with other.together(reasons.put):
+        with pytest.raises(KeyboardInterrupt), stopped.together(reasons.put):
+            raise KeyboardInterrupt
+        assert reasons.get(timeout=120).startswith("host 1 (")
 
 
 def test_errors_are_reported_without_secrets(doctor, survey, monkeypatch):
