@@ -1,4 +1,4 @@
-"""Returns the tensors in a snapshot's metadata to the devices that they came from.
+"""Puts host tensors on devices: a step's inputs, and the tensors in a snapshot's metadata.
 
 Snapshots, checkpoints and peers deliver host tensors. The metadata therefore lists the path of each tensor that was on
 an accelerator, under "devices". One of the rank's own devices is stored by its position, because a restarted rank may
@@ -15,7 +15,17 @@ import torch
 from holdfast.ckpt.memory.metadata import DEPTH_MAX
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
 
-from .backend import uses_gpu, visible_devices
+from .backend import host_memory, pinned_copy, uses_gpu, visible_devices
+
+
+def upload(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """Return a private copy of `tensor` on `device`, without waiting for the device.
+
+    The caller may overwrite `tensor` at once. Even a pinned one is therefore staged in a pinned buffer of its own.
+    """
+    if device.type == "cpu" or tensor.layout != torch.strided or tensor.is_nested or host_memory(tensor) is None:
+        return tensor.to(device, copy=True)
+    return pinned_copy(tensor, device).to(device, non_blocking=True)
 
 
 def with_devices(metadata: SnapshotMetadata, devices: Sequence[torch.device]) -> SnapshotMetadata:
