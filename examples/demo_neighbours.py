@@ -22,7 +22,7 @@ import tempfile
 from pathlib import Path
 
 from holdfast.examples.curve import Line, svg
-from holdfast.launcher.check.runs import HOLDFAST_RUN
+from holdfast.launcher.check.runs import RUN_COMMAND
 from holdfast.launcher.cli.demo import SCRIPT
 
 RANKS = 4
@@ -40,7 +40,7 @@ def plan_kills(seed: int, mode: str, steps: int, count: int) -> list[tuple[int, 
 def job(arguments: argparse.Namespace, out: Path, *options: str) -> list[str]:
     """The command both runs have in common."""
     return [
-        *HOLDFAST_RUN, "--nproc-per-node", str(RANKS), "--standbys", "1", "--events", str(out / "events.jsonl"),
+        *RUN_COMMAND, "--nproc-per-node", str(RANKS), "--standbys", "1", "--events", str(out / "events.jsonl"),
         *options, str(SCRIPT), "--preset", arguments.preset, "--steps", str(arguments.steps),
         "--log-every", str(max(1, arguments.steps // 12)), "--microbatch-size", "2",
         "--step-log", str(out / "steps.jsonl"),

@@ -20,7 +20,7 @@ from holdfast.proto.trace import TraceRecord
 
 from ..options import MANAGED_BUDGET
 
-HOLDFAST_RUN: Final = (sys.executable, "-m", "holdfast.launcher.cli", "run")
+RUN_COMMAND: Final = (sys.executable, "-m", "holdfast.launcher.cli", "run")
 POLL_S: Final = 0.5
 STOP_S: Final = 30.0
 TAIL_LINES: Final = 25
@@ -64,7 +64,7 @@ class TracedJob:
         own = [*ISOLATED, f"--log-dir={folder}", f"--events={folder / 'events.jsonl'}"]
         # A run that recovers from the script's own failure would not be uninterrupted.
         own += [f"--max-restarts={MANAGED_BUDGET if kills else 0}", f"--faults={';'.join(map(str, kills))}"]
-        return [*HOLDFAST_RUN, *self.options, *own, *self.program]
+        return [*RUN_COMMAND, *self.options, *own, *self.program]
 
     def run(self, folder: Path, kills: Sequence[ScriptedFault] = ()) -> TracedRun:
         """Run the job to completion. An exception such as KeyboardInterrupt stops the job before it propagates."""

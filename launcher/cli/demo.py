@@ -25,7 +25,7 @@ from holdfast.proto.errors import ConfigError, PeerLost
 
 from .. import job_registry as registry
 from ..check import survival
-from ..check.runs import HOLDFAST_RUN
+from ..check.runs import RUN_COMMAND
 from ..coordinator_client import client_of
 from ..event_log import claim
 from ..observe.model import RunModel
@@ -52,7 +52,7 @@ def train(arguments: argparse.Namespace, out: Path, *options: str) -> Iterator[R
     fails."""
     job = f"{out.name}-{os.getpid()}"
     command = [
-        *HOLDFAST_RUN, "--nproc-per-node", str(RANKS), "--job-id", job, "--log-dir", str(out), *options,
+        *RUN_COMMAND, "--nproc-per-node", str(RANKS), "--job-id", job, "--log-dir", str(out), *options,
         str(SCRIPT), "--preset", arguments.preset, "--steps", str(arguments.steps),
         "--microbatches", "4", "--microbatch-size", "2", "--context", "64", "--out", str(out / "state"),
     ]  # fmt: skip

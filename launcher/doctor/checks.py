@@ -21,7 +21,7 @@ from typing import Final
 from holdfast.ckpt.memory.memfd import room
 
 from ..agent import memlock
-from ..check.runs import HOLDFAST_RUN, complete_lines, started
+from ..check.runs import RUN_COMMAND, complete_lines, started
 from . import jobs, machine, network, storage, verdicts
 from .peers import POLL_S, Peers
 from .settings import Settings
@@ -84,7 +84,7 @@ def examine_with_others(options: Sequence[str], wait_s: float, settings: Setting
     until = time.monotonic() + wait_s + START_S
     count = 0
     code = None
-    command = [*HOLDFAST_RUN, *options, *own, "-m", __name__, str(folder)]
+    command = [*RUN_COMMAND, *options, *own, "-m", __name__, str(folder)]
     with started(command, log, jobs.environment_in(folder)) as process:
         while code is None and (count or time.monotonic() < until):
             time.sleep(POLL_S)

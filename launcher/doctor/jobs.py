@@ -13,7 +13,7 @@ from holdfast.proto import env
 from holdfast.proto.net.address import join
 
 from ..agent.rendezvous.loopback import LOOPBACK
-from ..check.runs import HOLDFAST_RUN, log_tail, started
+from ..check.runs import RUN_COMMAND, log_tail, started
 from ..check.survival import compare, survived
 from ..observe.records import EVENTS, RunRecords
 from .peers import Peers
@@ -89,7 +89,7 @@ def _train(peers: Peers, api: str, settings: Settings, out: Path, faults: str) -
         endpoint = peers.gather(lambda: {"endpoint": join(address, reserved.getsockname()[1])})[0]["endpoint"]
         several = [f"--nnodes={peers.count}", f"--node-rank={peers.index}", f"--rdzv-endpoint={endpoint}", PATIENT]
         command = [
-            *HOLDFAST_RUN,
+            *RUN_COMMAND,
             *(several if peers.count > 1 else ["--standalone"]),
             *(f"--local-addr={address}", f"--nproc-per-node={settings.ranks}", f"--log-dir={out}"),
             *("--checkpoint-dir=none", f"--faults={faults}" if faults else "--max-restarts=0"),
