@@ -435,6 +435,8 @@ class Form:
     """Rank -> the ranks whose addresses it is sent, if any."""
     by_hand: tuple[str, ...] = ()
     """`Join.by_hand` of the ranks that have just left."""
+    fallback_step: int = NO_STEP
+    """The step that existing parity covers best. It is retained until this generation has protected a step."""
     suspect_step: int = 0
     """The step that made the state of a `protect()` script non-finite, and is now redone; 0 for none."""
     skipped_steps: tuple[int, ...] = ()

@@ -55,6 +55,8 @@ class Durability:
     """Whether no host's parity is making progress."""
     every: int = 0
     """The longest proposed interval between snapshots, which all ranks follow; 0 for none."""
+    fallback: int = NO_STEP
+    """Until a step is protected, the one that an earlier generation's parity covers (`Form.fallback_step`)."""
 
     def protected_under(self) -> int:
         """The placement under which a step is protected; 0 if none is."""
@@ -78,7 +80,9 @@ class Durability:
         stalled = all(rank.stalled for rank in holdings)
         # Each host has its own saver page, and ranks read it at slightly different times, so rank 0's `due` is used.
         sealed = newest_common([rank[:2] for rank in holdings])
-        return Durability(sealed, protected, placement, holdings[0].due, stalled, max(rank.every for rank in holdings))
+        every = max(rank.every for rank in holdings)
+        fallback = before.fallback if before is not None and protected == NO_STEP else NO_STEP
+        return Durability(sealed, protected, placement, holdings[0].due, stalled, every, fallback)
 
 
 def _protected(holdings: Sequence[Holdings], placement: int, known: int) -> int:
@@ -163,6 +167,8 @@ def decide_keep(
     sealed = durability.sealed
     protected = durability.protected
     found = {protected} if protected != NO_STEP else {sealed}
+    if must and durability.fallback != NO_STEP and durability.fallback in held:
+        found = {durability.fallback}
     given_up = must or (sealed != NO_STEP and durability.stalled)
     if durability.placement and not given_up:
         found.add(sealed)

@@ -174,6 +174,7 @@ class Restorer:
         """Restore the state that the generation resumes from."""
         self._keeper.connect(formed, self._device.device)
         self._snapshots.redundancy.placement = formed.placement
+        self._snapshots.redundancy.keep(formed.fallback_step)
         self._state.partition = formed.partition.number
         if formed.fresh:
             self._state.step = 0

@@ -11,6 +11,7 @@ import torch
 
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.proto.lease import Phase
+from holdfast.proto.messages.rank import Form
 from holdfast.proto.recovery.durability import Durability, Holdings
 
 from ..comm.group import Group
@@ -35,6 +36,7 @@ class BarrierRetention:
         self._arenas = snapshots.arenas
         self._session = session
         self._device = device
+        self._inherited = Durability()
 
     def begin(self, step: int, *, must: bool = False) -> None:
         """Start copying the state after `step` into a buffer that recovery does not need. Never blocks.
@@ -70,6 +72,12 @@ class BarrierRetention:
         snapshots = self._snapshots
         snapshots.set_durability(Durability.of(holdings, snapshots.redundancy.placement, snapshots.durability))
 
+    def formed(self, form: Form) -> None:
+        """Follow a generation's placement. Call it before the restore, after which new parity overwrites old parity."""
+        self._snapshots.redundancy.placement = form.placement
+        self._snapshots.redundancy.keep(form.fallback_step)
+        self._inherited = Durability(fallback=form.fallback_step)
+
     def resumed(self, step: int, holdings: Sequence[Holdings], before: int = 0, partition: int = 0) -> None:
         """Start a generation at `step`: forget newer snapshots, and snapshot this step if it is missing.
 
@@ -80,7 +88,7 @@ class BarrierRetention:
         table = self._arenas.table
         snapshots.resumed(step)
         self._arenas.prepare(step, parity=bool(snapshots.redundancy.placement))
-        snapshots.set_durability(Durability.of(holdings, snapshots.redundancy.placement))
+        snapshots.set_durability(Durability.of(holdings, snapshots.redundancy.placement, self._inherited))
         table.former = former(table.contents(), partition, (step, before), snapshots.durability.sealed)
         # Between snapshots, steps may have been computed from another rank's non-finite state, which is now undone.
         identity = self._session.identity

@@ -160,6 +160,17 @@ def test_a_host_lost_while_parity_is_rebuilt_is_recovered_from_the_old_parity(ap
     assert struck > 12
 
 
+@pytest.mark.parametrize("commits", [4 * 20, 4 * 39 - 2], ids=["all ranks have committed", "half have"])
+def test_the_snapshot_of_a_live_resume_step_spares_the_step_that_has_old_parity(commits: int) -> None:
+    """Host 0 takes over the other replica of its stage, and dies before the new parity is complete."""
+    for seed in range(24, 24 + sample_size(10, 100)):
+        first = Fault("kill", 0, on="commit", nth=commits, hosts=(2,))
+        second = Fault("kill", seed % 4 * 40 * MS, on="re-encode", hosts=(0,))
+        job = {"hosts": 4, "replicas": 2, "redundancy": "rs:2+2", "encode_steps": seed % 3 * 2}
+        world = Api(protect=False).play(first, second, seed=seed, **job)
+        assert world.done, f"{world}: {world.stopped}"
+
+
 def test_parity_that_takes_twenty_steps_protects_a_host(api: Api) -> None:
     for seed in range(6):
         world = api.play(Fault("kill", 0, on="commit", nth=3 * 38), seed=seed, encode_steps=20)

@@ -193,7 +193,7 @@ def on_committed(
 
 def on_holds(job: Job, rank: int, holds: Holds) -> list[Action]:
     """A rank of a `protect()` script reports its snapshots. The protected step is derived from these reports."""
-    keep = job.recoveries.on_holds(rank, holds, job.parity.number)
+    keep = job.recoveries.on_holds(rank, holds, job.parity.number, job.parity.fallback_step)
     if keep is None:
         return []
     passed = job.recoveries.redo.on_sealed(keep.sealed)

@@ -170,6 +170,7 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
     if not membership.policy.owns_step and decision.step and not job.recoveries.in_progress:
         record["outcome"] = "restored"  # from another job's checkpoint, so there is nothing to compare with
     actions = [Record(record), *job.parity.on_formed(joins, division.partition, present)]
+    job.parity.choose_fallback(joins, division.partition.number, decision.step)
     form = Form(
         membership.generation,
         members,
@@ -177,6 +178,7 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         fresh=decision.fresh,
         solo=solo,
         placement=job.parity.number,
+        fallback_step=job.parity.fallback_step,
         inexact=formation.description,
         inexact_since=formation.since,
         partition=division.partition,

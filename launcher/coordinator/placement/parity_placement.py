@@ -7,6 +7,7 @@ needed.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 from itertools import groupby
@@ -14,6 +15,7 @@ from typing import Final
 
 from holdfast.ckpt.parity.placement.place import decodable, place, survivable
 from holdfast.ckpt.parity.placement.redundancy import NONE, SHARDS_MAX, HostInfo, Placement, Redundancy, SlotInfo
+from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.agent import Announce
 from holdfast.proto.messages.rank import Committed, Join
 from holdfast.proto.planning.plan import Partition
@@ -46,6 +48,8 @@ class ParityPlacements:
         self.recent: list[Placement] = []
         self.protected = (-1, -1)
         """The placement and the newest step whose parity is complete on all hosts."""
+        self.fallback_step = NO_STEP
+        """See Form."""
         self.was_protected = False
         self.is_deferred = False
         """Whether parity can only be placed in the next generation."""
@@ -101,6 +105,15 @@ class ParityPlacements:
             actions.append(Announce(f"warning: {warning}"))
             self._last_warning = warning
         return actions
+
+    def choose_fallback(self, joins: Mapping[int, Join], partition: int, resume_step: int) -> None:
+        """Choose the step with the most shards left. Parity services retain the older of two, so that wins a tie."""
+        hosts = {self._membership.ranks[rank].host: joined for rank, joined in joins.items()}.values()
+        chunks = [one for joined in hosts for one in joined.parity if one.partition == partition]
+        parity = Counter((step, one.placement) for one in chunks for step in one.steps if step <= resume_step)
+        data = Counter(step for rank, joined in joins.items() for step in joined.under(partition).get(rank, ()))
+        best = min(((-data[step], -count, step) for (step, _), count in parity.items()), default=(NO_STEP,))
+        self.fallback_step = best[-1] if self.number else NO_STEP
 
     def _use(self, placement: Placement | None) -> None:
         self.current, self.number = placement, placement.number if placement is not None else 0

@@ -148,13 +148,13 @@ class RecoveryTracker:
             return [] if self._verifier.pending else self._report(now_ns)
         return self._report_late(difference) if difference is not None and self._recovery is None else []
 
-    def on_holds(self, rank: int, holds: Holds, placement: int) -> Keep | None:
+    def on_holds(self, rank: int, holds: Holds, placement: int, fallback: int) -> Keep | None:
         """Record the snapshots of a rank of a `protect()` script. Returns what all must retain, once it is decided."""
         membership = self._membership
         if not membership.is_running(holds.generation):
             return None
         if self._retention is None:  # created here, since a previous coordinator may have formed this generation
-            self._retention = Retention(membership.generation, len(membership.members), placement)
+            self._retention = Retention(membership.generation, len(membership.members), placement, fallback)
         keep = self._retention.record(rank, holds)
         if keep is None:
             return None

@@ -18,7 +18,7 @@ from holdfast.proto.recovery.durability import Durability, Holdings, decide_keep
 class Retention:
     """The retention decisions of one generation."""
 
-    def __init__(self, generation: int, ranks: int, placement: int) -> None:
+    def __init__(self, generation: int, ranks: int, placement: int, fallback: int = NO_STEP) -> None:
         self._generation = generation
         self._placement = placement
         self._reports: dict[int, Holds] = {}
@@ -26,7 +26,7 @@ class Retention:
         self._behind = ranks  # number of ranks that are not past the step after the last decision
         self._asking: set[int] = set()  # ranks that have completed all steps and have reported since the last decision
         self._decided = NO_STEP
-        self._durability = Durability()
+        self._durability = Durability(fallback=fallback)
 
     def record(self, rank: int, holds: Holds) -> Keep | None:
         """Record that a rank is past a step. Returns a new decision once all ranks are past an undecided step."""

@@ -211,6 +211,8 @@ class Process(Client):
             return
         form = self.form
         source = form.sources[self.rank]
+        if form.fallback_step != NO_STEP:
+            self.machine.keep = form.fallback_step
         self.follow(form)
         self.world.happens("restore", self.machine)
         if source.kind == "live":

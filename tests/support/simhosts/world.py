@@ -199,7 +199,8 @@ class World(Oracle):
             return
         del self.barriers[key]
         rows = [barrier.waiting[rank][1] for rank in sorted(barrier.waiting)]
-        kept = Durability.of(rows, form.placement, process.kept if tag != "gate" else None)
+        before = process.kept if tag != "gate" else Durability(fallback=form.fallback_step)
+        kept = Durability.of(rows, form.placement, before)
         members = [entry[0].machine for entry in barrier.waiting.values()]
         for member, _, go_on in barrier.waiting.values():
             member.soon(lambda p=member, then=go_on: self.pass_barrier(p, form, members, lambda: then(kept)))
