@@ -10,12 +10,14 @@ by name, in forks and in fresh processes alike.
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import sys
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any, TypeVar
 
+import torch
 from torch.distributed import Store, TCPStore
 from torch.distributed.constants import default_pg_timeout
 from torch.nn import Module
@@ -24,7 +26,7 @@ from torch.optim import Optimizer
 
 from holdfast.proto import env
 
-from .device.backend import host_memory
+from .device.backend import host_memory, uses_gpu
 from .protect.frameworks.automatic import AutomaticProtection
 from .protect.frameworks.lightning_files import continue_csv_logs
 from .protect.restart import precompile
@@ -79,6 +81,9 @@ def end_setup(objects: Collection[Any] = (), prepare: Callable[[], Prepared | No
             precompile.record_first_call(model, path)
     if _await_promotion is not None:
         _reserve_memory(objects)
+        if uses_gpu():  # The rank needs the blocks that the setup and the compilation have left in the cache.
+            gc.collect()
+            torch.accelerator.empty_cache()
         _await_promotion()
     if os.environ.get(env.SETUP_ALONE) == env.ALL_ALONE:
         groups.connect(_store_of_restart())

@@ -31,7 +31,7 @@ from holdfast.proto import env
 
 from . import torch_compat
 from .forkserver.fresh import fresh_arguments
-from .forkserver.import_env import opens_store, path_of_program, protects_state
+from .forkserver.import_env import may_protect_state, opens_store, path_of_program, protects_state
 from .forkserver.run_script import Assignment
 from .forkserver.standby_pool import Standby
 from .host import HostServices
@@ -66,7 +66,8 @@ class HoldfastAgent(LocalElasticAgent):
         self._owner: dict[str, str] = {}
         if python is not None and protects_state(python[0][0], is_module=python[1]):
             self._owner = {env.OWNER: f"{os.getpid()}:{path_of_program(python[0][0], is_module=python[1])}"}
-        self._protects = protects = run.options.protect or bool(self._owner)
+        protects = run.options.protect or bool(self._owner)
+        self._may_protect = protects or (python is not None and may_protect_state(python[0][0], is_module=python[1]))
         ranks_open = run.ranks_open_store or (python is not None and opens_store(python[0][0], is_module=python[1]))
         # The store that c10d would open for the ranks, or that rank 0 opens otherwise, listens on all addresses.
         self._opens_rank_store = run.local and not ranks_open and spec.rdzv_handler.get_backend() == "c10d"
@@ -121,7 +122,7 @@ class HoldfastAgent(LocalElasticAgent):
             publish(self._restarts.store, self._host.bootstrap(), phase, self._local_run.admission)
         self._restarts.begin(self._host)
         supervisor, ours = self._host.supervisor, self._host.environment(self._epoch) | sharing | self._owner
-        if self._protects and NCCL_ERRORS not in os.environ:
+        if self._may_protect and NCCL_ERRORS not in os.environ:
             ours[NCCL_ERRORS] = EXIT_WITHOUT_ABORT
         supervisor.attached = False
         standbys = supervisor.spawner.first_standbys(spec.local_world_size) if self._host.site.python else []

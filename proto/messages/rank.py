@@ -437,6 +437,8 @@ class Form:
     """`Join.by_hand` of the ranks that have just left."""
     fallback_step: int = NO_STEP
     """The step that existing parity covers best. It is retained until this generation has protected a step."""
+    superseded_step: int = NO_STEP
+    """Under --keep-ranks, the newest step after the resume step of which a snapshot exists or can be decoded."""
     suspect_step: int = 0
     """The step that made the state of a `protect()` script non-finite, and is now redone; 0 for none."""
     skipped_steps: tuple[int, ...] = ()

@@ -114,6 +114,8 @@ class ProtectedLoop:
         self._snapshots.arenas.reserve()
         self._tracer = Tracer.from_environment(state, self._snapshots, session.trainer)
         self._warnings = LoopWarnings(state, device, self.notify)
+        if self.is_first_process:
+            self._warnings.check_error_mode()
         self._register_hooks(self._objects)
         self._guard = Guard(session, state, self._retention, self._objects, skip=skip)
         self.restorer = Restorer(session, registered, device, self._retention, self._guard, self.keeper, self.notify)

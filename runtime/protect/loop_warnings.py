@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 import torch
+import torch.distributed as dist
 
 from ..device.backend import Device
 from .state import differences
@@ -18,6 +20,7 @@ UNCOMMITTED: Final = 100
 """A loop that has not committed a step after this many optimizer updates gets a warning."""
 UNHOOKED: Final = 100
 """A loop on an accelerator that commits this many steps in a row without an optimizer hook gets a warning."""
+NCCL_ERRORS: Final = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 
 
 class LoopWarnings:
@@ -32,6 +35,15 @@ class LoopWarnings:
         self._overlooked: Iterator[list[str]] = iter(())
         self._uncommitted = 0
         self._unhooked = 0  # Steps committed since the last update.
+
+    def check_error_mode(self) -> None:
+        """Warn if torch aborts a failed collective. It has read the mode when the script created its groups."""
+        mode = os.environ.get(NCCL_ERRORS)
+        if mode in ("1", "2") and dist.is_initialized() and "nccl" in dist.get_backend_config():
+            self._notify(
+                f"with {NCCL_ERRORS}={mode}, the GPU continues with garbage after a failed collective, which may be "
+                f"snapshotted: start the job with {NCCL_ERRORS}=3"
+            )
 
     def updating(self, *, in_loop: bool) -> None:
         """Note an optimizer update. `in_loop` means that the loop has announced its start or committed a step."""

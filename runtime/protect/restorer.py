@@ -38,7 +38,9 @@ from .state.registration import OWN_NAME, Registration
 ALONE: Final = "the state of this process is not protected: start the script with `holdfast run`"
 NOT_DETERMINISTIC: Final = (
     "deterministic algorithms are off: a recovery restores the state exactly, but the steps after it may differ from "
-    "an uninterrupted run. Call torch.use_deterministic_algorithms(True) and leave cudnn.benchmark off to prevent that"
+    "an uninterrupted run. To prevent that, call torch.use_deterministic_algorithms(True), leave cudnn.benchmark off, "
+    "and set FLASH_ATTENTION_DETERMINISTIC=1 for FlashAttention in transformers. "
+    "torch.utils.deterministic.fill_uninitialized_memory = False lowers the cost"
 )
 
 

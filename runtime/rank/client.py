@@ -174,6 +174,9 @@ class Member:
 
     def committed(self, committed: Committed) -> None:
         """Report a committed step. Never blocks."""
+        if committed.first and not self.identity.own_loop:
+            with self._lock:  # so that it cannot overtake the report of a later fence
+                self.agent.send({"rejoining": self.fenced})
         self.send(replace(committed, committed_ns=time.monotonic_ns()))
 
     @property
@@ -257,6 +260,8 @@ class Member:
             self._lock.notify_all()
         match news:
             case Fence(generation, reason):
+                if self.fenced and not self.identity.own_loop:
+                    self.agent.send({"rejoining": True})  # An abort that is stuck ends the process.
                 self.interrupt()
                 if group is not None:
                     group.abort(Fenced(generation, reason))

@@ -29,3 +29,13 @@ def test_a_rank_moves_to_a_free_gpu_and_the_result_is_identical(sim, tmp_path, m
     assert (tmp_path / "out" / "place-1").read_text() == "2"
     assert len(list((tmp_path / "run" / "bad-devices").iterdir())) == 1
     torch.testing.assert_close(ended.state(), unbroken.state(), rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_a_rank_whose_abort_is_stuck_uses_up_no_restart(sim, tmp_path):
+    arguments = ("trainer", "--out", "out")
+    kill = {"faults": ["rank=1,step=4,at=commit"], "options": ("--max-restarts", "1")}
+    ended = jobs.job(tmp_path, 2, SCRIPT, *arguments, "--stuck", "0", **kill)
+    assert (ended.code, ended.started()) == (0, {0: 2, 1: 2}), ended.err
+    unbroken = jobs.job(tmp_path / "unbroken", 2, SCRIPT, *arguments)
+    torch.testing.assert_close(ended.state(), unbroken.state(), rtol=0, atol=0)

@@ -35,6 +35,7 @@ def test_the_prefetch_example_survives_a_kill_on_two_gpus_that_are_not_current(t
     assert printed(killed) == {"state": printed(plain)["state"], "contexts": [1, 2], "current": 0, "source": "memory"}
     assert killed.started() == {0: 2}
     assert (killed.out + killed.err).count("deterministic algorithms are off") == 1
+    assert all(name in killed.err for name in ("FLASH_ATTENTION_DETERMINISTIC=1", "fill_uninitialized_memory = False"))
 
 
 def test_a_cpu_script_on_a_gpu_host_gets_no_context(tmp_path):

@@ -73,11 +73,20 @@ def opens_store(program: str, *, is_module: bool) -> bool:
 
     The modules that it imports directly from its own folder count as well.
     """
+    return _any_mentions(_OPENS_STORE, program, is_module=is_module)
+
+
+def may_protect_state(program: str, *, is_module: bool) -> bool:
+    """Like protects_state(), but the modules that it imports directly from its own folder count as well."""
+    return _any_mentions(_PROTECTS, program, is_module=is_module)
+
+
+def _any_mentions(pattern: re.Pattern[bytes], program: str, *, is_module: bool) -> bool:
     source = source_of(program, is_module=is_module)
     if source is None:
         return False
     files = [source, *_imported_files(source, _import_folder(program, source) if is_module else source.parent)]
-    return any(_mentions(_OPENS_STORE, file) for file in files)
+    return any(_mentions(pattern, file) for file in files)
 
 
 def _imported_files(source: Path, folder: Path) -> Iterator[Path]:

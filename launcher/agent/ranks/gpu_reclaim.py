@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import subprocess
 import threading
 import time
 from collections.abc import Callable
@@ -19,6 +20,9 @@ from typing import Any, Final
 
 from holdfast.proto.log import job_log
 
+from ...processes import AdoptedProcess
+
+Process = subprocess.Popen[bytes] | AdoptedProcess
 RECLAIM_S: Final = 50.0
 POLL_S: Final = 0.05
 TOLERANCE: Final = 0.1
@@ -31,6 +35,7 @@ class GpuMemory:
     def __init__(self) -> None:
         self._nvml: Any = None
         self._used_at_start: dict[int, int] = {}
+        self._foreign: set[int] = set()  # processes whose memory is part of that
         with contextlib.suppress(ImportError):
             self._nvml = importlib.import_module("pynvml")
         if (nvml := self._nvml) is not None:
@@ -39,9 +44,14 @@ class GpuMemory:
                 for index in range(nvml.nvmlDeviceGetCount()):
                     handle = nvml.nvmlDeviceGetHandleByIndex(index)
                     self._used_at_start[index] = nvml.nvmlDeviceGetMemoryInfo(handle).used
+                    self._foreign.update(self._by_process(handle))
 
-    def is_freed(self, name: str) -> bool:
-        """Whether the GPU with this index or UUID is as empty as at the start. Also true if NVML cannot read it."""
+    def is_freed(self, name: str, pid: int = 0, *, shared: bool = False) -> bool:
+        """Whether the GPU with this index or UUID is as empty as at the start. Also true if NVML cannot tell.
+
+        On a `shared` GPU, the memory of all processes but `pid` is left out. The others are not looked up by their ids,
+        because NVML may list a container's processes under the ids that they have on the host.
+        """
         if not self._used_at_start:
             return True
         nvml = self._nvml
@@ -51,12 +61,20 @@ class GpuMemory:
             memory, before = nvml.nvmlDeviceGetMemoryInfo(handle), self._used_at_start[nvml.nvmlDeviceGetIndex(handle)]
         except (nvml.NVMLError, KeyError):
             return True
-        return bool(memory.used <= before + TOLERANCE * memory.total)
+        held = self._by_process(handle) if shared else {}
+        others = sum(nbytes for other, nbytes in held.items() if other != pid and other not in self._foreign)
+        return (shared and not held) or bool(memory.used - others <= before + TOLERANCE * memory.total)
+
+    def _by_process(self, handle: Any) -> dict[int, int]:
+        with contextlib.suppress(self._nvml.NVMLError):
+            listed = self._nvml.nvmlDeviceGetComputeRunningProcesses(handle)
+            return {one.pid: one.usedGpuMemory for one in listed if one.usedGpuMemory}
+        return {}
 
 
 @dataclass(frozen=True, slots=True)
 class _Wait:
-    has_exited: Callable[[], bool]
+    process: Process
     freed: threading.Event
     deadline: float
 
@@ -69,20 +87,17 @@ class GpuReclaim:
         self._memory = GpuMemory()
         self._waits: dict[int, _Wait] = {}
 
-    def begin(self, local_rank: int, has_exited: Callable[[], bool], gpu: str | None) -> None:
-        """Wait for a killed process. `gpu` is None if another rank shares the GPU, which then never becomes empty."""
-        wait = self._waits[local_rank] = _Wait(has_exited, threading.Event(), time.monotonic() + self._patience_s)
-        if gpu is None:
-            wait.freed.set()
-        else:
-            threading.Thread(target=self._watch, args=(gpu, wait), name="holdfast-reclaim", daemon=True).start()
+    def begin(self, local_rank: int, process: Process, gpu: str, is_shared: Callable[[], bool]) -> None:
+        """Wait for a killed process. Another thread asks `is_shared` whether a rank or warm standby uses the GPU."""
+        wait = self._waits[local_rank] = _Wait(process, threading.Event(), time.monotonic() + self._patience_s)
+        threading.Thread(target=self._watch, args=(gpu, wait, is_shared), name="holdfast-reclaim", daemon=True).start()
 
     def is_over(self, local_rank: int) -> bool:
         """Whether the slot's next process may start."""
         wait = self._waits.get(local_rank)
         if wait is None:
             return True
-        if not (wait.has_exited() and wait.freed.is_set()):
+        if wait.process.poll() is None or not wait.freed.is_set():
             if time.monotonic() < wait.deadline:
                 return False
             job_log.warning(
@@ -91,8 +106,8 @@ class GpuReclaim:
         del self._waits[local_rank]
         return True
 
-    def _watch(self, gpu: str, wait: _Wait) -> None:
-        while not self._memory.is_freed(gpu):
+    def _watch(self, gpu: str, wait: _Wait, is_shared: Callable[[], bool]) -> None:
+        while not self._memory.is_freed(gpu, wait.process.pid, shared=is_shared()):
             if time.monotonic() > wait.deadline:
                 return
             wait.freed.wait(POLL_S)

@@ -78,8 +78,10 @@ class ProcessTable:
         self.link.drop(slot.local_rank)
         if (gpu := self._gpu_of(slot)) is not None:
             shared = any(self._gpu_of(other) == gpu for other in self.watcher.running() if other is not slot)
-            process = slot.proc
-            self.reclaim.begin(slot.local_rank, lambda: process.poll() is not None, None if shared else gpu)
+            warm = self.spawner.warm
+            self.reclaim.begin(
+                slot.local_rank, slot.proc, gpu, lambda: shared or (warm is not None and warm.has(slot.local_rank))
+            )
 
     def _gpu_of(self, slot: Slot) -> str | None:
         index = slot.gpu

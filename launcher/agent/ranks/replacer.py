@@ -34,6 +34,8 @@ from .watcher import Slot, SlotState, Watcher, describe_end, exit_of
 DEVICE_GONE: Final = f"exit {os.EX_UNAVAILABLE}"
 """The exit code with which a script's own health check reports that its device is gone."""
 REPEATED_SETUP: Final = "docs/guides/protect.md#the-repeated-setup"
+STUCK_ABORT: Final = "exit 1"
+"""How a rank ends, without an exception, if it cannot abort a communicator."""
 EARLY_EXIT: Final = "exit 0"
 """The reason for the loss of a replacement that exited before it had resumed training."""
 
@@ -86,7 +88,7 @@ class Replacer:
         self._raised.record(slot.rank, message, log, step=slot.live_step, shown_elsewhere=tried)
 
     def on_rejoining(self, slot: Slot, rejoining: bool) -> None:
-        """Record whether a process is rejoining under --keep-ranks. Its exit is then a consequence of another loss."""
+        """Record whether a process is rejoining after another rank's loss, of which its exit may be a consequence."""
         self._rejoining[slot.local_rank] = slot.incarnation if rejoining else -1
 
     def on_hello(self, slot: Slot) -> None:
@@ -133,14 +135,11 @@ class Replacer:
             self._move(slot, bad)
             return
         device_error = self._raised.is_device_error(raised) or slot.local_rank in self._checks.injected
-        rejoining = self._rejoining.get(slot.local_rank) == slot.incarnation
-        if (
-            self.policy.coordinated
-            and not device_error
-            and (rejoining or any(other.state is SlotState.LOST for other in slots))
-        ):
-            slot.state = SlotState.LOST  # a consequence of the other rank's loss, which has been counted
+        if not device_error and self._is_consequence(slot, verdict, raised):
+            self._vacate(slot)
             return
+        # torch's watchdog rethrows a CUDA error in its own thread, which aborts the process without a Python exception.
+        device_error |= verdict.reason == "SIGABRT" and slot.gpu is not None
         slot.deaths.append(Death(self.best_step, verdict.reason, slot.injected, raised))
         refusal = why_not_replace(slot.rank, slot.deaths, self._used, self.options.budget)
         refusal = refusal and refusal + self._circumstances(slot, in_setup)
@@ -154,6 +153,18 @@ class Replacer:
             self._give_up(slot, refusal, raised=bool(raised))
             return
         self._used += 1
+        self._vacate(slot)
+
+    def _is_consequence(self, slot: Slot, verdict: Verdict, raised: str) -> bool:
+        """Whether the process has ended because of another loss, which has been counted."""
+        rejoining = self._rejoining.get(slot.local_rank) == slot.incarnation
+        if self.policy.coordinated:
+            return rejoining or any(other.state is SlotState.LOST for other in self.watcher.slots.values())
+        # Processes that have never trained count, or they could end each other for ever.
+        return rejoining and verdict.reason == STUCK_ABORT and not raised and bool(slot.page.lease.get(Word.COMMITS))
+
+    def _vacate(self, slot: Slot) -> None:
+        """Replace a Trainer's rank at once. A script's waits for the coordinator's order."""
         if self.policy.coordinated:
             slot.state = SlotState.LOST
             return

@@ -171,6 +171,8 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         record["outcome"] = "restored"  # from another job's checkpoint, so there is nothing to compare with
     actions = [Record(record), *job.parity.on_formed(joins, division.partition, present)]
     job.parity.choose_fallback(joins, division.partition.number, decision.step)
+    left = job.parity.reachable(joins, division.partition.number) if job.restart.kept.wanted else {}
+    later = [step for steps in left.values() for step in steps if step > decision.step]
     form = Form(
         membership.generation,
         members,
@@ -179,6 +181,7 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         solo=solo,
         placement=job.parity.number,
         fallback_step=job.parity.fallback_step,
+        superseded_step=max(later, default=NO_STEP),
         inexact=formation.description,
         inexact_since=formation.since,
         partition=division.partition,

@@ -8,6 +8,8 @@ launcher/coordinator/script/kept_ranks.py restarts all ranks if one of them repo
 
 * No step is committed after the fence, and no state is snapshotted whose kernels may have been running at the abort.
   An aborted NCCL kernel ends without an error, so the absence of an exception proves nothing.
+* A peer that is not fenced yet may snapshot such a state, so the aborting rank's part of that step must exist nowhere.
+  A rank therefore aborts a GPU's groups only once all steps that earlier generations have left are snapshotted again.
 * A rank that cannot rejoin reports that and waits to be ended. It never returns to the script.
 """
 
@@ -29,6 +31,7 @@ from holdfast.proto import env
 from holdfast.proto.compat import features
 from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.rank import CannotStay, CanStay, Form
 from holdfast.proto.net.address import join, split
@@ -75,6 +78,7 @@ class RankKeeper:
         self._initial: InitialState | None = None
         self._operations = 0  # The groups' count when protect() returned.
         self._formed: Form | None = None
+        self._superseded = NO_STEP
 
     def attach(self, state: ScriptState, retention: ScriptRetention, objects: list[Any], *, traced: bool) -> None:
         """Begin to follow the fences. Call before session.begin(), and after `snapshots.admits` is set."""
@@ -143,7 +147,11 @@ class RankKeeper:
         self._retention.on_fence()
         if self._groups is not None and self.active and self._session.fenced:
             self._session.notify_agent(rejoining=True)  # An exit would now be a consequence of the other loss.
-            self._groups.abort()
+            if self._snapshots.durability.sealed < self._superseded:
+                why = "was still repeating the steps of the previous recovery"
+                self._session.send(CannotStay(self._session.generation, why, waits=True))
+            else:
+                self._groups.abort()
             self._retention.wake()
 
     def _is_clean(self, job: CopyJob) -> bool:
@@ -266,8 +274,7 @@ class RankKeeper:
         if (groups := self._groups) is None:
             return
         self._formed = formed
-        if device.type != "cpu" and formed.placement:
-            self.refuse("shares parity with other hosts, which could rebuild a step from an aborted collective")
+        self._superseded = NO_STEP if device.type == "cpu" else formed.superseded_step
         if not formed.store:
             if groups.alone or groups.aborted:
                 self.give_up("was not told where the other ranks meet")

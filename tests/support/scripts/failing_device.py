@@ -15,6 +15,8 @@ from safetensors.torch import save_file
 from torch import nn
 
 import holdfast
+from holdfast.runtime.comm import backends
+from holdfast.runtime.comm.group import Group
 
 DIM, STEPS = 8, 8
 parser = argparse.ArgumentParser()
@@ -23,6 +25,7 @@ parser.add_argument("--out", type=Path, required=True)
 parser.add_argument("--stages", type=int, default=2)
 parser.add_argument("--until", type=Path, help="step 2 waits for this file")
 parser.add_argument("--flaky", type=int, help="the device of this local rank fails, although it passes a probe")
+parser.add_argument("--stuck", type=int, help="this rank's first process cannot abort its communicators")
 parser.add_argument("--bug", type=int, nargs="+", default=[], help="these ranks fail on any device")
 arguments = parser.parse_args()
 rank, local_rank = int(os.environ.get("RANK", "0")), int(os.environ.get("LOCAL_RANK", "0"))
@@ -30,6 +33,9 @@ arguments.out.mkdir(parents=True, exist_ok=True)
 torch.manual_seed(0)
 data = [(x, x.flip(0)) for x in torch.randn(128, DIM)]
 accelerator = torch.accelerator.current_accelerator(check_available=True)
+if rank == arguments.stuck and os.environ["HOLDFAST_INCARNATION"] == "0":
+    backends.ABORT_S = 0.1
+    Group.abort = lambda *_: backends.abort_all(time.sleep, [60])
 
 
 def between_steps(step):

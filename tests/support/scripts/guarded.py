@@ -38,7 +38,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--workers", type=int, default=0)
     parser.add_argument("--epochs", type=int, help="loop over epochs instead of steps")
     parser.add_argument("--every", type=int, default=1)
-    parser.add_argument("--await-standbys", action="store_true", help="wait for them in the third step")
+    parser.add_argument("--await-standbys", action="store_true", help="wait for them in the fourth step")
+    parser.add_argument("--hold", type=int, default=0, help="the setup keeps this many bytes, and frees as many")
     parser.add_argument("--meet", type=int, help="this step begins once all ranks have recorded the one before")
     parser.add_argument("--flaw", choices=FLAWS, help="a reason to restart all ranks, or to be inexact")
     return parser.parse_args()
@@ -117,6 +118,7 @@ def main() -> None:
     rank = dist.get_rank()
     if flaw == "other-setup" and is_replacement:
         dist.barrier()
+    _held = [torch.empty(arguments.hold, dtype=torch.uint8, device=device) for _ in range(2)].pop()
     model = make_model(arguments, device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.97)
@@ -130,8 +132,9 @@ def main() -> None:
             with contextlib.nullcontext() if flaw == "no-guard" else run.guard():
                 if not step:
                     dist.barrier()  # A rank that is still inside protect() cannot stay.
-                if step == 2 and arguments.await_standbys:
+                if step == 3 and arguments.await_standbys:
                     await_standbys(arguments.out.parent / "events.jsonl")
+                    torch.empty(arguments.hold * 3 // 2, dtype=torch.uint8, device=device)
                 if arguments.until is not None and not arguments.until.exists():
                     time.sleep(0.3)
                 if step + 1 == arguments.meet and not run._implementation._session.identity.incarnation:

@@ -1,7 +1,6 @@
 """The decisions of the agent and the coordinator that concern GPUs."""
 
 import sys
-import time
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -14,6 +13,8 @@ from holdfast.launcher.coordinator.state.hosts import assign
 from holdfast.launcher.messages import Host
 from holdfast.launcher.options import Limits
 from holdfast.proto.lease import Phase
+
+from support.waiting import wait_for
 
 LIMITS = Limits()
 LONG_NS = LIMITS.device_ns + 1
@@ -61,6 +62,7 @@ def used(monkeypatch):
         nvmlDeviceGetHandleByUUID={"GPU-a": 0, "GPU-b": 1}.__getitem__,
         nvmlDeviceGetIndex=int,
         nvmlDeviceGetMemoryInfo=lambda handle: SimpleNamespace(used=used[handle], total=100),
+        nvmlDeviceGetComputeRunningProcesses=lambda handle: [],
     )
     monkeypatch.setitem(sys.modules, "pynvml", nvml)
     return used
@@ -76,19 +78,33 @@ def test_memory_is_freed_when_little_more_is_in_use_than_at_the_start(used):
 def test_a_replacement_waits_for_the_old_process_and_for_its_memory(used):
     reclaim, exited = GpuReclaim(), []
     used[1] = 90
-    reclaim.begin(0, lambda: bool(exited), None)
-    reclaim.begin(1, lambda: bool(exited), "1")
+    process = SimpleNamespace(pid=7, poll=lambda: 0 if exited else None)
+    reclaim.begin(0, process, "1", lambda: True)
+    reclaim.begin(1, process, "1", lambda: False)
     assert [reclaim.is_over(slot) for slot in range(3)] == [False, False, True]
     exited.append(True)
-    assert [reclaim.is_over(slot) for slot in range(2)] == [True, False]
-    used[1], deadline = 0, time.monotonic() + 20
-    while not reclaim.is_over(1):
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    wait_for(lambda: reclaim.is_over(0), 20, "the shared GPU")
+    assert not reclaim.is_over(1)
+    used[1] = 0
+    wait_for(lambda: reclaim.is_over(1), 20, "the freed GPU")
+
+
+@pytest.mark.parametrize(
+    ("total", "listed", "freed"),
+    [(60, {8: 30}, True), (90, {8: 30, 7: 30}, False), (90, {8: 30}, False)],
+    ids=["only the standby is left", "the rank is still listed", "the driver still holds the rank's memory"],
+)
+def test_a_standbys_memory_is_not_waited_for(used, total, listed, freed):
+    processes = [SimpleNamespace(pid=1, usedGpuMemory=30)]  # of another job
+    sys.modules["pynvml"].nvmlDeviceGetComputeRunningProcesses = lambda handle: processes
+    memory = GpuMemory()
+    used[0] = total
+    processes += [SimpleNamespace(pid=pid, usedGpuMemory=nbytes) for pid, nbytes in listed.items()]
+    assert memory.is_freed("0", 7, shared=True) is freed
 
 
 def test_a_replacement_starts_at_the_deadline_even_if_the_gpu_is_in_use(used, capfd):
     reclaim = GpuReclaim(patience_s=0)
-    reclaim.begin(0, lambda: False, "0")
+    reclaim.begin(0, SimpleNamespace(pid=7, poll=lambda: None), "0", lambda: False)
     assert reclaim.is_over(0)
     assert "still in use" in capfd.readouterr().err

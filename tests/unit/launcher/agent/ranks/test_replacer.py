@@ -1,16 +1,19 @@
-"""How an agent carries out the orders to restart the ranks of a `protect()` script."""
+"""How an agent counts lost ranks, and carries out the orders to restart the ranks of a `protect()` script."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
+from holdfast.launcher.agent.ranks.failure_detector import Health, Verdict
 from holdfast.launcher.agent.ranks.job_status import JobStatus
 from holdfast.launcher.agent.ranks.replacer import Replacer
 from holdfast.launcher.agent.ranks.spawner import Spawner
 from holdfast.launcher.agent.ranks.watcher import Slot, SlotState
 from holdfast.launcher.options import JobOptions
+from holdfast.proto.lease import ON_GPU, Word
 from holdfast.proto.messages.agent import Adopt
 from holdfast.proto.messages.rank import RestartPolicy
 
@@ -68,3 +71,38 @@ def test_a_restart_order_does_not_revive_a_job_that_has_given_up(refused):
     agent.order(1, 1, "here:1")
     assert agent.started == []
     assert agent.status.view(managed=True).ended
+
+
+def lose(reason, *, policy=RestartPolicy.REPLACE_ONE, rejoining=False, raised=False, commits=5, device=ON_GPU):
+    """Lose a host's only rank. Returns the number of failures that are counted, and whether its device is checked."""
+    slot = Slot.vacant(0, 0, 0, 0)
+    slot.page.lease.set(Word.DEVICE, device)
+    slot.page.lease.set(Word.COMMITS, commits)
+    parts = {name: MagicMock() for name in ("session", "processes", "status", "held", "devices")}
+    spawner = MagicMock(setup_failure=lambda slot: "", programs={0: MagicMock(stderr="")})
+    replacer = Replacer(JobOptions(budget=3), watcher=SimpleNamespace(slots={0: slot}), spawner=spawner, **parts)
+    replacer.policy = policy
+    replacer.on_rejoining(slot, rejoining)
+    if raised:
+        replacer.on_exception(slot, dict.fromkeys(("what", "where", "trace"), "ValueError"))
+    replacer.on_lost(slot, Verdict(Health.EXITED, reason), 0)
+    assert slot.state is (SlotState.LOST if policy.coordinated else SlotState.REPLACING)
+    return len(slot.deaths), 0 in replacer._checks
+
+
+@pytest.mark.parametrize("policy", [RestartPolicy.REPLACE_ONE, RestartPolicy.RESTART_ALL])
+def test_an_exit_after_a_stuck_abort_is_charged_to_the_original_failure(policy):
+    assert lose("exit 1", policy=policy, rejoining=True) == (0, False)
+    assert lose("exit 1", policy=policy) == (1, False)
+
+
+def test_a_trainers_other_deaths_during_a_recovery_count():
+    assert lose("SIGKILL", rejoining=True) == (1, False)
+    assert lose("exit 1", rejoining=True, raised=True) == (1, False)
+    assert lose("exit 1", rejoining=True, commits=0) == (1, False), "replacements could end each other for ever"
+
+
+def test_a_gpu_is_checked_after_its_process_has_aborted():
+    assert lose("SIGABRT") == (1, True)
+    assert lose("SIGABRT", device=ON_GPU - 1) == (1, False)
+    assert lose("SIGABRT", policy=RestartPolicy.RESTART_ALL, rejoining=True) == (0, False)

@@ -87,6 +87,14 @@ def test_only_the_lost_rank_starts_and_all_meet_in_its_store_time_after_time() -
     assert started(script.lose(0)) == [(0, True)]
 
 
+@pytest.mark.parametrize(("held", "superseded"), [({6}, -1), ({6, 7}, 7)])
+def test_the_ranks_learn_which_later_step_an_earlier_generation_has_left(held: set[int], superseded: int) -> None:
+    script = Script()
+    script.held[0] = frozenset(held)
+    (form,) = of(Form, script.replace(1))
+    assert (form.resume_step, form.superseded_step) == (6, superseded)
+
+
 def test_without_offers_all_ranks_restart_and_no_reason_is_given() -> None:
     script = Script(offer=False)
     assert started(script.lose(1)) == ALL
