@@ -67,10 +67,10 @@ def test_survivors_save_the_last_step_while_their_devices_wait_for_the_lost_rank
 def test_a_warm_standbys_memory_neither_starves_its_rank_nor_delays_the_recovery(
     tmp_path, unbroken, monkeypatch, options
 ):
-    """Each process holds a quarter of the GPU and has cached another. A step needs three eighths more."""
+    """Each process holds 16 MiB after its setup, and has cached as much. One step needs 24 MiB more."""
     expected = unbroken(())
-    simulated_nvml.install(tmp_path / "nvml", monkeypatch, capacity=17 << 20)
-    kind = ("--hold", str(4 << 20), "--await-standbys")
+    simulated_nvml.install(tmp_path / "nvml", monkeypatch, capacity=71 << 20)
+    kind = ("--hold", str(16 << 20), "--await-standbys")
     broken = job(tmp_path, kind, "--warm-standbys", "--faults", "rank=1,step=9,at=backward", *options)
     assert "out of memory" not in broken.output
     assert "still in use" not in broken.output
