@@ -47,7 +47,9 @@ def test_nccl_ends_a_protected_script_without_aborting_first(uninterrupted):
 
 def test_nccl_gets_the_same_error_mode_if_an_imported_module_calls_protect(tmp_path):
     (tmp_path / "loop.py").write_text("def train(): holdfast.protect()")
-    (tmp_path / "main.py").write_text("import os\ndef main(): import loop\nprint(os.environ['TORCH_NCCL_ASYNC_ERROR_HANDLING'])")
+    (tmp_path / "main.py").write_text(
+        "import os\ndef main(): import loop\nprint(os.environ['TORCH_NCCL_ASYNC_ERROR_HANDLING'])"
+    )
     assert jobs.job(tmp_path, 1, tmp_path / "main.py").out.split() == ["3"]
 
 

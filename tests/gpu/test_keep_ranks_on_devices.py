@@ -3,6 +3,9 @@
 from functools import cache
 
 import pytest
+import torch
+
+from holdfast.runtime.protect.restart.interrupted_step import BroadcastBuffers
 
 from support import simulated_nvml
 from support.jobs import DEADLINE_S
@@ -47,9 +50,9 @@ def unbroken(tmp_path_factory):
     ],
 )
 def test_no_result_of_an_aborted_collective_reaches_the_state(tmp_path, unbroken, start, kind, options):
-    faults = "rank=0,step=4,at=backward;rank=2,step=9,at=optimizer"
+    faults = "rank=0,step=4,at=backward;rank=2,step=7,at=optimizer;rank=1,step=10,at=loading"
     broken = start(tmp_path, kind, "--keep-ranks", "--faults", faults, *options)
-    assert_only_lost_ranks_were_replaced(broken, 2)
+    assert_only_lost_ranks_were_replaced(broken, 3)
     assert all(one["exact"] for one in broken.of("recovery"))
     assert different(unbroken(kind), broken.states) == []
 
@@ -76,3 +79,15 @@ def test_a_warm_standbys_memory_neither_starves_its_rank_nor_delays_the_recovery
     assert "still in use" not in broken.output
     assert [one["source"] for one in broken.of("rank_started")[RANKS:]] == ["warm"] * (1 if options else RANKS)
     assert different(expected, broken.states) == []
+
+
+def test_a_buffer_that_training_modifies_or_replaces_is_noticed():
+    wrapper = torch.nn.Module()
+    wrapper.broadcast_buffers = True
+    wrapper.register_buffer("cache", torch.zeros(2, device="sim"), persistent=False)
+    buffers = BroadcastBuffers([wrapper])
+    wrapper.cache.add_(1)
+    assert (buffers.are_modified(), buffers.are_replaced()) == (True, False)
+    buffers.restore()
+    wrapper.cache = wrapper.cache.clone()
+    assert (buffers.are_modified(), buffers.are_replaced()) == (False, True)

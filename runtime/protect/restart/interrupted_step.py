@@ -50,5 +50,33 @@ def discard_step(objects: Iterable[Any]) -> None:
                 tensor.grad = None
 
 
+class BroadcastBuffers:
+    """Host copies of the non-persistent buffers that DDP broadcasts on a GPU, such as rotary frequencies.
+
+    An aborted broadcast leaves garbage in them, and no snapshot has them.
+    """
+
+    def __init__(self, wrappers: Iterable[DistributedDataParallel] = ()) -> None:
+        self._modules = _parts(one for one in wrappers if one.broadcast_buffers)
+        self._copies = [(buffer, buffer.detach().cpu()) for buffer in self._find()]
+
+    def _find(self) -> list[torch.Tensor]:
+        found = [part._buffers.get(name) for part in self._modules for name in part._non_persistent_buffers_set]
+        return [buffer for buffer in found if buffer is not None and buffer.device.type != "cpu"]
+
+    def are_replaced(self) -> bool:
+        """Whether the modules now have other tensors."""
+        return set(map(id, self._find())) != {id(buffer) for buffer, _ in self._copies}
+
+    def are_modified(self) -> bool:
+        """Whether the values differ from the copies. Waits for the device."""
+        return not all(torch.equal(buffer.cpu(), copy) for buffer, copy in self._copies)
+
+    def restore(self) -> None:
+        """Write the copies back. Call it once the aborted kernels have ended."""
+        for buffer, copy in self._copies:
+            buffer.data.copy_(copy)
+
+
 def _parts(objects: Iterable[Any]) -> list[Any]:
     return [part for one in objects for part in (one.modules() if isinstance(one, nn.Module) else [one])]

@@ -44,13 +44,14 @@ from ..snapshot.retention import ScriptRetention
 from ..state.script_state import ScriptState
 from .groups.registry import GroupAborted, ProcessGroups
 from .initial_state import InitialState
-from .interrupted_step import discard_step, overlooked_wrapper, why_not_discardable
+from .interrupted_step import BroadcastBuffers, discard_step, overlooked_wrapper, why_not_discardable
 
 log = logging.getLogger(__name__)
 
 REJOIN_S: Final = 60.0
 END_S: Final = 600.0
 POLL_S: Final = 0.05
+CHANGED_BUFFER: Final = "has changed a non-persistent buffer that DDP broadcasts"
 
 
 def rejoin_timeout_s() -> float:
@@ -79,6 +80,7 @@ class RankKeeper:
         self._operations = 0  # The groups' count when protect() returned.
         self._formed: Form | None = None
         self._superseded = NO_STEP
+        self._buffers = BroadcastBuffers()
 
     def attach(self, state: ScriptState, retention: ScriptRetention, objects: list[Any], *, traced: bool) -> None:
         """Begin to follow the fences. Call before session.begin(), and after `snapshots.admits` is set."""
@@ -176,6 +178,8 @@ class RankKeeper:
         replaces, self._groups.catching_up, self._looping = self._groups.catching_up, False, True
         if self._groups.operations != self._operations:
             self.refuse("communicates between protect() and its loop")
+        if self.active:
+            self._buffers = BroadcastBuffers(self._state.replicated)
         if copies and self.active and not self._state.step:
             self._initial = InitialState(self._state)
             if not self._initial.publish(expected=replaces):
@@ -243,6 +247,8 @@ class RankKeeper:
         if self._groups is not None and self._groups.grown:
             return "has created a process group after protect()"
         searched, self._searched = self._searched, True
+        if not searched and self._buffers.are_modified():  # for example, a cache that the first forward pass fills
+            return CHANGED_BUFFER
         return "" if searched else overlooked_wrapper(self._objects)
 
     def _is_consequence(self, error: BaseException) -> bool:
@@ -287,6 +293,7 @@ class RankKeeper:
                 torch_compat.reset_fsdp()
             if device.type != "cpu":
                 torch.accelerator.synchronize(device)  # Aborted kernels must not write after the restore.
+                self._buffers.restore()
             self._session.injector.at("build", self._state.step)
             store = TCPStore(*split(formed.store), is_master=False)
             groups.connect(PrefixStore(f"generation {formed.generation}", store))
@@ -316,6 +323,8 @@ class RankKeeper:
             self.give_up(reason)
         if len(self._state.param_groups) != self._param_groups:
             self.give_up("has added a parameter group to an optimizer")
+        if self._buffers.are_replaced():
+            self.give_up(CHANGED_BUFFER)
         self._retention.abandon()
         discard_step(self._objects)
         self._state.gradients.next_step()

@@ -56,6 +56,9 @@ def make_model(arguments: argparse.Namespace, device: torch.device) -> nn.Module
         for _ in range(3)
     ]
     model = nn.Sequential(*blocks).to(device)
+    if device.type != "cpu":  # DDP broadcasts it in each forward pass, but no snapshot has it.
+        model.register_buffer("gain", torch.linspace(1, 2, WIDTH).to(device), persistent=False)
+        model.register_forward_pre_hook(lambda module, inputs: inputs[0] * module.gain)
     if not arguments.sharded:
         return DistributedDataParallel(model, bucket_cap_mb=0.005)
     mesh = dist.init_device_mesh(device.type, (dist.get_world_size(),))

@@ -26,6 +26,7 @@ from holdfast.ckpt.memory.digest import Prefix, RunningDigest, block_sum, digest
 from holdfast.ckpt.parity.seal_record import measure
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, SnapshotError
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.messages.rank import Form
 from holdfast.proto.recovery.durability import STALL_S, Durability, Holdings
 from holdfast.runtime.device.write_tracking import WriteTracker
 from holdfast.runtime.protect.state.script_state import ScriptState
@@ -316,6 +317,16 @@ def replicas(host: Host) -> list[Rank]:
     for rank in ranks:
         rank.train()
     return ranks
+
+
+def test_the_snapshot_of_the_resume_step_does_not_overwrite_the_fallback_step(host: Host) -> None:
+    rank = Rank(host, torch.ones(4))
+    rank.train(2)
+    rank.step = 3
+    rank.retention.formed(Form(2, (), 3, placement=2, fallback_step=1))
+    rank.retention.resumed(3, [Holdings(1, 2), Holdings()])
+    rank.snapshots.wait_before_update()
+    assert sorted(rank.snapshots.arenas.steps()) == [1, 3]
 
 
 def test_ranks_that_restore_together_verify_each_snapshot_once(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
