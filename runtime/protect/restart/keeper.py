@@ -8,6 +8,8 @@ launcher/coordinator/script/kept_ranks.py restarts all ranks if one of them repo
 
 * No step is committed after the fence, and no state is snapshotted whose kernels may have been running at the abort.
   An aborted NCCL kernel ends without an error, so the absence of an exception proves nothing.
+* A peer that is not fenced yet may snapshot such a state, so the aborting rank's part of that step must exist nowhere.
+  A rank therefore aborts a GPU's groups only once all steps that earlier generations have left are snapshotted again.
 * A rank that cannot rejoin reports that and waits to be ended. It never returns to the script.
 """
 
@@ -29,6 +31,7 @@ from holdfast.proto import env
 from holdfast.proto.compat import features
 from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.rank import CannotStay, CanStay, Form
 from holdfast.proto.net.address import join, split
@@ -41,13 +44,14 @@ from ..snapshot.retention import ScriptRetention
 from ..state.script_state import ScriptState
 from .groups.registry import GroupAborted, ProcessGroups
 from .initial_state import InitialState
-from .interrupted_step import discard_step, overlooked_wrapper, why_not_discardable
+from .interrupted_step import BroadcastBuffers, discard_step, overlooked_wrapper, why_not_discardable
 
 log = logging.getLogger(__name__)
 
 REJOIN_S: Final = 60.0
 END_S: Final = 600.0
 POLL_S: Final = 0.05
+CHANGED_BUFFER: Final = "has changed a non-persistent buffer that DDP broadcasts"
 
 
 def rejoin_timeout_s() -> float:
@@ -75,6 +79,8 @@ class RankKeeper:
         self._initial: InitialState | None = None
         self._operations = 0  # The groups' count when protect() returned.
         self._formed: Form | None = None
+        self._superseded = NO_STEP
+        self._buffers = BroadcastBuffers()
 
     def attach(self, state: ScriptState, retention: ScriptRetention, objects: list[Any], *, traced: bool) -> None:
         """Begin to follow the fences. Call before session.begin(), and after `snapshots.admits` is set."""
@@ -143,7 +149,11 @@ class RankKeeper:
         self._retention.on_fence()
         if self._groups is not None and self.active and self._session.fenced:
             self._session.notify_agent(rejoining=True)  # An exit would now be a consequence of the other loss.
-            self._groups.abort()
+            if self._snapshots.durability.sealed < self._superseded:
+                why = "was still repeating the steps of the previous recovery"
+                self._session.send(CannotStay(self._session.generation, why, waits=True))
+            else:
+                self._groups.abort()
             self._retention.wake()
 
     def _is_clean(self, job: CopyJob) -> bool:
@@ -168,6 +178,8 @@ class RankKeeper:
         replaces, self._groups.catching_up, self._looping = self._groups.catching_up, False, True
         if self._groups.operations != self._operations:
             self.refuse("communicates between protect() and its loop")
+        if self.active:
+            self._buffers = BroadcastBuffers(self._state.replicated)
         if copies and self.active and not self._state.step:
             self._initial = InitialState(self._state)
             if not self._initial.publish(expected=replaces):
@@ -235,6 +247,8 @@ class RankKeeper:
         if self._groups is not None and self._groups.grown:
             return "has created a process group after protect()"
         searched, self._searched = self._searched, True
+        if not searched and self._buffers.are_modified():  # for example, a cache that the first forward pass fills
+            return CHANGED_BUFFER
         return "" if searched else overlooked_wrapper(self._objects)
 
     def _is_consequence(self, error: BaseException) -> bool:
@@ -266,8 +280,7 @@ class RankKeeper:
         if (groups := self._groups) is None:
             return
         self._formed = formed
-        if device.type != "cpu" and formed.placement:
-            self.refuse("shares parity with other hosts, which could rebuild a step from an aborted collective")
+        self._superseded = NO_STEP if device.type == "cpu" else formed.superseded_step
         if not formed.store:
             if groups.alone or groups.aborted:
                 self.give_up("was not told where the other ranks meet")
@@ -280,6 +293,7 @@ class RankKeeper:
                 torch_compat.reset_fsdp()
             if device.type != "cpu":
                 torch.accelerator.synchronize(device)  # Aborted kernels must not write after the restore.
+                self._buffers.restore()
             self._session.injector.at("build", self._state.step)
             store = TCPStore(*split(formed.store), is_master=False)
             groups.connect(PrefixStore(f"generation {formed.generation}", store))
@@ -309,6 +323,8 @@ class RankKeeper:
             self.give_up(reason)
         if len(self._state.param_groups) != self._param_groups:
             self.give_up("has added a parameter group to an optimizer")
+        if self._buffers.are_replaced():
+            self.give_up(CHANGED_BUFFER)
         self._retention.abandon()
         discard_step(self._objects)
         self._state.gradients.next_step()
