@@ -31,6 +31,7 @@ def test_a_rank_moves_to_a_free_gpu_and_the_result_is_identical(sim, tmp_path, m
     torch.testing.assert_close(ended.state(), unbroken.state(), rtol=0, atol=0)
 
 
+@pytest.mark.slow("two jobs")
 @pytest.mark.long
 def test_a_rank_whose_abort_is_stuck_uses_up_no_restart(sim, tmp_path):
     arguments = ("trainer", "--out", "out")
