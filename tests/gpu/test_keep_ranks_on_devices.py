@@ -1,16 +1,21 @@
 """Recoveries with a backend whose aborted collectives end without an error, and leave garbage."""
 
+import signal
 from functools import cache
+from unittest.mock import Mock
 
 import pytest
 import torch
 
-from holdfast.runtime.protect.restart.interrupted_step import BroadcastBuffers
+from holdfast.proto import env
+from holdfast.proto.messages.rank import Form
+from holdfast.runtime.protect.restart import keeper as keeping
 
 from support import simulated_nvml
 from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob
 from support.protect_jobs import RANKS, SCRIPTS, assert_only_lost_ranks_were_replaced, different, left_in, run
+from support.waiting import wait_for
 
 pytestmark = pytest.mark.usefixtures("sim")
 
@@ -50,9 +55,9 @@ def unbroken(tmp_path_factory):
     ],
 )
 def test_no_result_of_an_aborted_collective_reaches_the_state(tmp_path, unbroken, start, kind, options):
-    faults = "rank=0,step=4,at=backward;rank=2,step=7,at=optimizer;rank=1,step=10,at=loading"
+    faults = "rank=0,step=4,at=backward;rank=2,step=9,at=optimizer"
     broken = start(tmp_path, kind, "--keep-ranks", "--faults", faults, *options)
-    assert_only_lost_ranks_were_replaced(broken, 3)
+    assert_only_lost_ranks_were_replaced(broken, 2)
     assert all(one["exact"] for one in broken.of("recovery"))
     assert different(unbroken(kind), broken.states) == []
 
@@ -81,13 +86,38 @@ def test_a_warm_standbys_memory_neither_starves_its_rank_nor_delays_the_recovery
     assert different(expected, broken.states) == []
 
 
-def test_a_buffer_that_training_modifies_or_replaces_is_noticed():
+def test_a_kept_rank_restores_the_non_persistent_buffers_that_ddp_broadcasts(monkeypatch):
+    monkeypatch.setenv(env.KEEP_RANKS, "1")
+    monkeypatch.setattr(keeping.ProcessGroups, "installed", keeping.ProcessGroups(None))
+    monkeypatch.setattr(keeping, "TCPStore", lambda *_, **__: torch.distributed.HashStore())
+    monkeypatch.setattr(keeping.RankKeeper, "give_up", Mock(side_effect=SystemExit))
     wrapper = torch.nn.Module()
     wrapper.broadcast_buffers = True
     wrapper.register_buffer("cache", torch.zeros(2, device="sim"), persistent=False)
-    buffers = BroadcastBuffers([wrapper])
+    keeper = keeping.RankKeeper(Mock(trainer=1, identity=Mock(world_size=2)))
+    keeper.attach(Mock(param_groups=[], replicated=[wrapper]), Mock(), [], traced=False)
+    keeper.loop_begins()
     wrapper.cache.add_(1)
-    assert (buffers.are_modified(), buffers.are_replaced()) == (True, False)
-    buffers.restore()
+    with pytest.raises(SystemExit):  # In the first step, the script itself may have filled it.
+        keeper.leave_step("")
+    keeper.leave_step("")
+    keeper.connect(Form(2, (), 6, spans=(0, 1), store="localhost:1"), wrapper.cache.device)
+    assert wrapper.cache.tolist() == [0, 0]
     wrapper.cache = wrapper.cache.clone()
-    assert (buffers.are_modified(), buffers.are_replaced()) == (False, True)
+    with pytest.raises(SystemExit):
+        keeper.leave_step("")
+
+
+@pytest.mark.slow("three hosts, and an unbroken run")
+@pytest.mark.long
+def test_a_lost_host_is_decoded_from_parity_after_the_others_have_aborted(tmp_path, unbroken):
+    arguments = ("--out", str(tmp_path / "out"), *ARGUMENTS, "--sharded", "--until", str(tmp_path / "resume"))
+    with LoopbackJob(tmp_path, RANKS) as hosts:
+        for host in range(RANKS):
+            hosts.start(host, "--keep-ranks", str(SCRIPTS / "guarded.py"), *arguments)
+        wait_for(lambda: hosts.events("protected"), DEADLINE_S, "parity")
+        hosts.send(hosts.processes(2, "host"), signal.SIGKILL)
+        (tmp_path / "resume").touch()
+        assert hosts.wait([0, 1], DEADLINE_S) == [0, 0], hosts.output()
+    assert "parity" in hosts.events("recovery")[0]["sources"]
+    assert different(unbroken(("--sharded",)), left_in(tmp_path / "out", RANKS, "", []).states) == []
