@@ -97,7 +97,7 @@ class Hello(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., host: _Optional[int] = ..., world_size: _Optional[int] = ..., generation: _Optional[int] = ..., live_step: _Optional[int] = ..., inexact_since: _Optional[int] = ..., trainer: _Optional[int] = ..., policy: _Optional[int] = ...) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("rank", "live_step", "peers", "held", "disk", "ready_step", "reported_step", "layers", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "recovery", "trainer", "inexact_since", "partitions", "held_under", "before", "stages", "costs", "replicates", "address", "links", "address_since", "last_form", "by_hand", "snapshot_every", "has_initial", "rejected")
+    __slots__ = ("rank", "live_step", "peers", "held", "disk", "ready_step", "reported_step", "layers", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "recovery", "trainer", "inexact_since", "partitions", "held_under", "before", "stages", "costs", "replicates", "address", "links", "address_since", "last_form", "by_hand", "snapshot_every", "has_initial", "rejected", "tensor_parallel", "one_stage")
     class LayersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -144,6 +144,8 @@ class Join(_message.Message):
     SNAPSHOT_EVERY_FIELD_NUMBER: _ClassVar[int]
     HAS_INITIAL_FIELD_NUMBER: _ClassVar[int]
     REJECTED_FIELD_NUMBER: _ClassVar[int]
+    TENSOR_PARALLEL_FIELD_NUMBER: _ClassVar[int]
+    ONE_STAGE_FIELD_NUMBER: _ClassVar[int]
     rank: int
     live_step: int
     peers: Ranks
@@ -176,7 +178,9 @@ class Join(_message.Message):
     snapshot_every: int
     has_initial: bool
     rejected: RebuildChoice
-    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., ready_step: _Optional[int] = ..., reported_step: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., recovery: _Optional[str] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, LayerCost]] = ..., replicates: _Optional[bool] = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ..., by_hand: _Optional[str] = ..., snapshot_every: _Optional[int] = ..., has_initial: _Optional[bool] = ..., rejected: _Optional[_Union[RebuildChoice, _Mapping]] = ...) -> None: ...
+    tensor_parallel: int
+    one_stage: bool
+    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., ready_step: _Optional[int] = ..., reported_step: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., recovery: _Optional[str] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, LayerCost]] = ..., replicates: _Optional[bool] = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ..., by_hand: _Optional[str] = ..., snapshot_every: _Optional[int] = ..., has_initial: _Optional[bool] = ..., rejected: _Optional[_Union[RebuildChoice, _Mapping]] = ..., tensor_parallel: _Optional[int] = ..., one_stage: _Optional[bool] = ...) -> None: ...
 
 class RebuildChoice(_message.Message):
     __slots__ = ("chosen", "losses", "checkpoint_step", "unmatched", "loss_limit")

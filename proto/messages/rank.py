@@ -162,6 +162,8 @@ class Join:
     """Steps between the snapshots of a `protect()` script."""
     has_initial: bool = False  # whether it may use its initial weights for a layer that no live layer resembles
     rejected: RebuildChoice | None = None  # why it has tried those weights in vain
+    tensor_parallel: int = 0  # so many consecutive ranks train only together; a stage lists all of them
+    one_stage: bool = False  # whether every partition must have a single stage
 
     def under(self, partition: int) -> Mapping[int, frozenset[int]]:
         """Slot -> steps that are completely copied under that partition."""

@@ -148,6 +148,23 @@ INITIAL_PARTITION: Final = Partition()
 """The partition that every job begins with."""
 
 
+def grouped(stages: Sequence[Stage], size: int) -> tuple[Stage, ...]:
+    """The stages with each tensor-parallel group of `size` ranks as one rank, which is how plans are made."""
+    return tuple(Stage(s.layers, tuple(r // size for r in s.ranks[::size]), s.microbatches[::size]) for s in stages)
+
+
+def ungrouped(stages: Sequence[Stage], size: int) -> tuple[Stage, ...]:
+    """Undo grouped()."""
+    return tuple(
+        Stage(
+            stage.layers,
+            tuple(group * size + index for group in stage.ranks for index in range(size)),
+            tuple(count for count in stage.microbatches for _ in range(size)),
+        )
+        for stage in stages
+    )
+
+
 def staged_plan(world_size: int, stages: Sequence[Stage], schedule: ScheduleKind = "1f1b") -> Plan:
     """The plan for these stages. Raises ValueError if a rank has no microbatch, or the stages' totals differ."""
     edges = [0, *accumulate(stage.layers for stage in stages)]

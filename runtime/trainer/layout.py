@@ -21,7 +21,17 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Plan, Stage, longest_run, staged_plan, stages_of
+from holdfast.proto.planning.plan import (
+    INITIAL_PARTITION,
+    Partition,
+    Plan,
+    Stage,
+    grouped,
+    longest_run,
+    staged_plan,
+    stages_of,
+    ungrouped,
+)
 from holdfast.proto.planning.planner import choose_grid, grid_plan, share
 from holdfast.proto.recovery.fallback import Mode
 
@@ -96,7 +106,7 @@ class Layout:
     def of_groups(self, division: Partition = INITIAL_PARTITION) -> Plan:
         """Return the plan with one path per group of `accumulate` microbatches. The coordinator assigns such groups."""
         if division.stages:
-            return self._staged(self._of_whole_groups(division))
+            return self._staged(grouped(division.stages, self.group.degree))
         if not self.swap:
             size = 1 if self.config.in_rounds else self.config.accumulate
             return self._chain(self.config.step_microbatches // size, self.config.split)
@@ -117,7 +127,7 @@ class Layout:
 
         The plan has at least one microbatch per replica. The executor skips any beyond the requested number.
         """
-        if stages := self._of_whole_groups(division):
+        if stages := grouped(division.stages, self.group.degree):
             microbatches = max(microbatches, *(len(stage.ranks) for stage in stages))
             dealt = [tuple(map(len, share(microbatches, len(stage.ranks)))) for stage in stages]
             return self._staged([replace(s, microbatches=each) for s, each in zip(stages, dealt, strict=True)])
@@ -134,22 +144,7 @@ class Layout:
 
     def initial_stages(self) -> tuple[Stage, ...]:
         """The stages of the script's own plan, as in a Partition: with every member of each tensor-parallel group."""
-        members = self.group.members
-        return tuple(
-            Stage(
-                stage.layers,
-                tuple(member for rank in stage.ranks for member in members(rank)),
-                tuple(count for count in stage.microbatches for _ in range(self.group.degree)),
-            )
-            for stage in stages_of(self.of_groups())
-        )
-
-    def _of_whole_groups(self, division: Partition) -> list[Stage]:
-        size = self.group.degree
-        return [
-            Stage(stage.layers, tuple(rank // size for rank in stage.ranks[::size]), stage.microbatches[::size])
-            for stage in division.stages
-        ]
+        return ungrouped(stages_of(replace(self, group=TensorGroup()).of_groups()), self.group.degree)
 
     def _staged(self, stages: Sequence[Stage]) -> Plan:
         size = max(self.stages * self.replicas, *(rank + 1 for stage in stages for rank in stage.ranks))

@@ -281,6 +281,8 @@ class Worker:
             by_hand=engine.adjustments.parting(),
             has_initial=lossy.allowed and self._candidates.has_initial,
             rejected=self._candidates.rejected,
+            tensor_parallel=engine.config.tensor_parallel,
+            one_stage=engine.config.in_rounds,
         )
 
     @property

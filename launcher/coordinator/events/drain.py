@@ -42,7 +42,7 @@ def on_drain(job: Job, now_ns: int, target: str, *, undo: bool) -> tuple[list[Ac
         named = [job.book.all[records[rank].host] for rank in ranks]
     if undo:
         return _undo(job, now_ns, target, named)
-    without = {*job.assignment.absent(), *ranks}
+    without = {*job.assignment.absent(), *job.assignment.with_groups(ranks)}
     left, fewest = job.membership.world_size - len(without), job.assignment.min_ranks
     if not ranks:
         return [], f"{target!r} is not an active rank or host; see holdfast status", ""
@@ -53,7 +53,7 @@ def on_drain(job: Job, now_ns: int, target: str, *, undo: bool) -> tuple[list[Ac
         own = {rank for rank in ranks if records[rank].host == host.index}
         host.drained += len(own)
         host.drained_ranks |= own
-    job.assignment.leaving.update(ranks)
+    job.assignment.leaving.update(job.assignment.with_groups(ranks) - job.assignment.waiting.keys())
     job.planned.reason = f"rank {', '.join(map(str, ranks))} on {named[0].name} is leaving"
     description = f"{job.planned.reason}; {left} ranks continue"
     return start.begin_planned(job, now_ns), "", description
@@ -106,7 +106,7 @@ def on_leaving(job: Job, now_ns: int, index: int) -> list[Action]:
     if not ranks or now_ns - noticed_ns < GATHER_NS:
         return []
     actions = assignment.retire(now_ns, ranks & assignment.coming)
-    assignment.leaving.update(ranks - assignment.waiting.keys())
+    assignment.leaving.update(assignment.with_groups(ranks) - assignment.waiting.keys())
     if assignment.leaving and membership.state is State.RUNNING:
         job.planned.reason = f"host {host.name} has a stop notice"
     if actions or host.notice != "draining":

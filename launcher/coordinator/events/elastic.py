@@ -24,6 +24,8 @@ def on_ready(job: Job, now_ns: int, rank: int) -> list[Action]:
         assignment.coming.discard(rank)
         return start.begin(job, now_ns, f"rank {rank} is back")
     assignment.ready.add(rank)
+    if (assignment.with_groups([rank]) & assignment.coming) - assignment.ready:
+        return []
     does = "joins" if rank in assignment.extra else "is back"
     job.planned.reason = f"rank {', '.join(map(str, sorted(assignment.ready)))} {does}"
     return start.begin_planned(job, now_ns)

@@ -129,6 +129,12 @@ def on_join(job: Job, now_ns: int, rank: int, generation: int, joined: Join) -> 
     record = job.ranks[rank]
     if rank == 0:
         job.partitioner.home = joined.stages  # this determines which ranks may be absent
+    if joined.trainer >= membership.trainer:
+        job.partitioner.one_stage = joined.one_stage
+        if (size := joined.tensor_parallel or 1) != job.partitioner.group_size:
+            job.partitioner.group_size = size  # Ranks that were lost before this was known may leave groups incomplete.
+            if placed := start.place_waiting(job, now_ns):
+                return [*placed, job.publisher.publish(), *on_join(job, now_ns, rank, generation, joined)]
     if joined.trainer < membership.trainer and rank in assignment.unused() - assignment.waiting.keys():
         return forming.dismiss(job, now_ns, [rank])
     if rank in assignment.coming and (membership.state is State.RUNNING or assignment.too_late([rank])):

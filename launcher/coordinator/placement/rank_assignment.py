@@ -4,7 +4,7 @@
        └───── its host or its device is lost ──────────────┘
 
 The job continues without the ranks that are waiting or coming if at least --min-ranks others remain. Invariant: rank 0
-always exists.
+always exists. The ranks of a tensor-parallel group leave and return together.
 
 A job that starts with fewer than its maximum number of hosts has *extra* ranks, which are waiting from the start.
 `Membership.world_size` includes them; `Partitioner.world_size` is the size that the job started with.
@@ -77,7 +77,15 @@ class RankAssignment:
         if not self.waiting and not self.coming:
             return ()
         gone = self.waiting.keys() | self.coming
-        return gone - {0} if self.can_continue_without(gone) else self.too_late(gone) | (gone & self.unused())
+        if not self.can_continue_without(gone):
+            return self.too_late(gone) | (gone & self.unused())
+        return gone - self.with_groups({0} | (self.with_groups(gone) - gone))
+
+    def with_groups(self, ranks: Collection[int]) -> set[int]:
+        """These ranks, and the other members of their tensor-parallel groups."""
+        size = self._partitioner.group_size
+        members = (rank - rank % size + index for rank in ranks for index in range(size))
+        return {member for member in members if member in self._ranks}
 
     def present_count(self) -> int:
         """Number of ranks that are not absent."""
@@ -86,6 +94,7 @@ class RankAssignment:
     def can_continue_without(self, ranks: Collection[int]) -> bool:
         """Whether the other ranks are enough, as far as is known."""
         left = self._membership.world_size - len(ranks)
+        left -= left % self._partitioner.group_size
         resizable = not self._membership.policy.owns_step or self._partitioner.home != ()
         return bool(self.min_ranks) and resizable and left >= self.min_ranks
 
@@ -136,11 +145,15 @@ class RankAssignment:
         coordinated, holders = self._membership.policy.coordinated, self.holders()
         able = {index: host for index, host in self._book.live().items() if host.connected}
         absent, actions = {*self.absent()}, list[Action]()
-        lacks_rank_0 = 0 in self.waiting and not coordinated and self.can_continue_without(self.waiting)
+        alone = not coordinated and self._partitioner.group_size == 1
+        lacks_rank_0 = 0 in self.waiting and alone and self.can_continue_without(self.waiting)
         while lacks_rank_0 and (displaced := self._displaced_by_rank_0(holders, able)) is not None:
             actions += self.retire(now_ns, [displaced])
             del holders[displaced]
         needless = self.too_late(self.waiting) | (self.workless() if self._may_grow() else self.unused())
+        if stranded := self._stranded(holders, able, needless):
+            actions += self.retire(now_ns, stranded & holders.keys())
+            holders, needless = self.holders(), needless | stranded
         spread = self._spread and not self.min_ranks
         placed = assign(self.waiting.keys() - needless, holders, able, spread=spread, device=self._book.device())
         for rank, index in placed.items():
@@ -206,6 +219,20 @@ class RankAssignment:
             del self.waiting[gap]
             actions += self.retire(now_ns, [rank])
         return actions
+
+    def _stranded(self, holders: Mapping[int, int], able: Mapping[int, Host], needless: set[int]) -> set[int]:
+        """The tensor-parallel groups that cannot have all their ranks, if the job can continue without them.
+
+        Their remaining places complete rank 0's group first, and then the groups that lack the fewest.
+        """
+        size, most = self._partitioner.group_size, self._membership.world_size
+        if size == 1 or self._membership.is_done():
+            return set()
+        places = len(holders) + len(assign(self.waiting.keys() - needless, holders, able, spread=False))
+        held = Counter(rank // size for rank in holders)
+        order = sorted(range(most // size), key=lambda group: (group > 0, -held[group], group * size in needless))
+        stranded = self._ranks.keys() - self.with_groups([group * size for group in order[: places // size]])
+        return stranded if self.can_continue_without(stranded) else set()
 
     def _may_grow(self) -> bool:
         """Whether unused ranks may start. They may not after the first Trainer, because they would lack its result."""

@@ -25,7 +25,7 @@ from typing import Final
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import Join, LayerCost, Source
 from holdfast.proto.planning.elastic_planner import EQUAL, Costs, repartition, reroute, step_seconds
-from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
+from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage, grouped, ungrouped
 from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume, held_everywhere
 
 from ..state.join_checks import choose
@@ -72,6 +72,9 @@ class Partitioner:
     """The stages from the script's arguments. Empty if the layers cannot move; None until rank 0 has reported."""
     costs: dict[int, LayerCost] = field(default_factory=dict)
     stragglers: Stragglers = field(default_factory=Stragglers)
+    group_size: int = 1
+    """The ranks in a tensor-parallel group. The planner sees a group as one rank, with its slowest member's speed."""
+    one_stage: bool = False
 
     def stages(self, partition: Partition) -> tuple[Stage, ...]:
         """The stages of a partition, including those of the script's own, which does not list them."""
@@ -128,11 +131,16 @@ class Partitioner:
         stages, members, speeds = self.stages(self.now), self.members(self.now), self.stragglers.speeds()
         if not speeds and members == self.members(INITIAL_PARTITION):
             return self.home if self.now.stages else None
+        if self.one_stage:  # These replicas move through the layers together, so uneven shares would gain nothing.
+            return None
+        size = self.group_size
+        stages, members = grouped(stages, size), frozenset(rank // size for rank in members)
+        speeds = {rank // size: speeds[rank] for rank in sorted(speeds, key=speeds.__getitem__, reverse=True)}
         best, seconds = stages, partial(step_seconds, costs=self._costs(), speeds=speeds)
         for found in (reroute(stages, members, speeds=speeds), self._repartition(members, speeds)):
             if found and seconds(found) <= WORTH_MOVING * seconds(best):
                 best = found
-        return best if best != stages else None
+        return ungrouped(best, size) if best != stages else None
 
     def _wanted(self, members: frozenset[int], generation: int, better: tuple[Stage, ...] | None) -> Partition | None:
         """The partition for these ranks, or None if the layers do not fit on them."""
@@ -142,18 +150,23 @@ class Partitioner:
         stages = better if better is not None and members == _members(better) else None
         if members == self.members(INITIAL_PARTITION) and stages in (None, self.home):
             return Partition(generation)
-        if stages is None and members < self.members(now):
-            stages = reroute(self.stages(now), members)
-        stages = stages or self._repartition(members) or _spread(self.home, members)
-        return Partition(generation, stages) if stages else None
+        if stages is not None:
+            return Partition(generation, stages)
+        size, groups = self.group_size, frozenset(rank // self.group_size for rank in members)
+        if members < self.members(now):
+            stages = reroute(grouped(self.stages(now), size), groups)
+        if not self.one_stage:
+            stages = stages or self._repartition(groups)
+        stages = stages or _spread(grouped(self.home, size), groups)
+        return Partition(generation, ungrouped(stages, size)) if stages else None
 
     def most_ranks(self) -> int:
         """How many ranks can be given work: one for each microbatch in each of the script's stages."""
         return max(self.world_size, sum(sum(stage.microbatches) for stage in self.home or ()))
 
     def _repartition(self, members: frozenset[int], speeds: Mapping[int, float] = EQUAL) -> tuple[Stage, ...] | None:
-        """Repartition the layers over these ranks. Returns None if they do not fit."""
-        costs, stages = self._costs(), self.stages(self.now)
+        """Repartition the layers over these groups. Returns None if they do not fit."""
+        costs, stages = self._costs(), grouped(self.stages(self.now), self.group_size)
         usual = max(
             sum(costs.nbytes[layer] for layer in layers) for layers in _layers(self.stages(INITIAL_PARTITION)).values()
         )
@@ -253,16 +266,16 @@ class Partitioner:
         """Adapt the reports to the partition `wanted`: new replica sets, and no live state where layers move."""
         layers = _layers(self.stages(wanted))
         replicates = all(joined.replicates for joined in joins.values())
-        alike: dict[frozenset[int], list[int]] = {}
+        alike: dict[tuple[frozenset[int], int], list[int]] = {}
         for rank in sorted(layers):
-            alike.setdefault(layers[rank], []).append(rank)
+            alike.setdefault((layers[rank], rank % self.group_size), []).append(rank)
         found = dict(joins)
         for before, ranks in groupby(joins, key=lambda rank: joins[rank].partitions[-1]):
             if before.number == wanted.number:
                 continue
             moving = self._moving(before, wanted, replicates=replicates)
             for rank in ranks:
-                peers = tuple(alike.get(layers.get(rank, frozenset()), ()))
+                peers = tuple(alike.get((layers.get(rank, frozenset()), rank % self.group_size), ()))
                 found[rank] = joined = replace(joins[rank], peers=peers if replicates else (rank,))
                 if joined.live_step and rank in moving:
                     found[rank] = replace(joined, live_step=NO_STEP, ready_step=NO_STEP)
