@@ -13,6 +13,7 @@ from holdfast.runtime.model.split import SplitModel
 
 from support import jobs
 from support.loss_terms import LOSSES, Net, assert_step_of, one_step, samples
+from support.slices import assert_same_bits, decoder, run_group
 
 
 @pytest.fixture(autouse=True)
@@ -81,3 +82,12 @@ def test_a_tied_model_survives_a_kill_with_the_bits_of_a_single_rank(name, tmp_p
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
     assert torch.equal(found["lm_head.weight"], next(iter(found.values())))
     assert len({(ended.folder / "out" / f"{name}-rank-0.json").read_text() for ended in (killed, alone)}) == 1
+
+
+@pytest.mark.slow("imports transformers")
+@pytest.mark.parametrize("kind", ["qwen3_moe", pytest.param("lora", marks=pytest.mark.long)])
+def test_slices_draw_the_same_dropout_on_the_device_at_every_degree(kind):
+    device = torch.device(torch.accelerator.current_accelerator().type, torch.accelerator.device_count() - 1)
+    alone, pair = (run_group(decoder(kind, 0.2, experts_implementation="eager"), size, 2, device) for size in (1, 2))
+    assert_same_bits(pair, alone)
+    assert alone["collectives"] == 8

@@ -1,4 +1,7 @@
-"""Every causal language model of transformers that one rule can shrink gives the same bits however it is split."""
+"""Every causal language model of transformers that one rule can shrink gives the same bits however it is split.
+
+With tensor parallelism, each one that has a plan is either right or refused.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,10 @@ from torch.utils.data import default_collate
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
+from holdfast.proto.errors import ConfigError
+
 from support import zoo
+from support.slices import assert_close_to_unsliced, assert_same_bits, run_group
 from support.staging import plain, split, staged
 
 SIZES = {
@@ -37,12 +43,12 @@ SMALL = {name: size for size, names in SIZES.items() for name in names.split()}
 PARAMETERS_MAX = 5_000_000
 
 
-def shrunk(kind):
+def shrunk(kind, small=SMALL):
     """A small model of that type whose own forward and backward work; skips the test if there is none."""
     try:
         with warnings.catch_warnings(action="ignore"):
             default = CONFIG_MAPPING[kind]().get_text_config(decoder=True)
-            sizes = {name: size for name, size in SMALL.items() if name in default.to_dict()}
+            sizes = {name: size for name, size in small.items() if name in default.to_dict()}
             config = type(default)(**sizes | ({"is_decoder": True} if hasattr(default, "is_decoder") else {}))
             with torch.device("meta"):
                 size = sum(p.numel() for p in AutoModelForCausalLM.from_config(config).parameters())
@@ -65,3 +71,29 @@ def test_a_causal_language_model_is_split_exactly(kind):
     defaults = {"use_cache": False} if getattr(model.config, "use_cache", False) else {}
     expected = plain(model, batch, count, split(model, sample)[0].trace.layers, **defaults)
     torch.testing.assert_close((total, gradients), expected, rtol=1e-5, atol=1e-5)
+
+
+def planned_config(kind):
+    """The default configuration's values; skips the test if it has no plan."""
+    try:
+        config = CONFIG_MAPPING[kind]().get_text_config(decoder=True)
+    except Exception as error:
+        pytest.skip(f"no small {kind} runs by itself: {type(error).__name__}")
+    if not (config.base_model_tp_plan or config.base_model_ep_plan):
+        pytest.skip("it has no plan")
+    return config.to_dict()
+
+
+@pytest.mark.parametrize("kind", sorted(MODEL_FOR_CAUSAL_LM_MAPPING_NAMES))
+def test_a_causal_language_model_with_a_plan_is_sliced_correctly_or_refused(kind, record_property, capsys):
+    noise = {name: 0.0 for name in planned_config(kind) if name.endswith(("dropout", "pdrop", "jitter_noise"))}
+    model = shrunk(kind, SMALL | noise)
+    try:
+        alone = run_group(model, 1)
+    except ConfigError as error:
+        assert str(error).startswith(f"cannot divide {type(model).__name__} ")
+        record_property("refused", str(error))
+        return
+    record_property("partly sliced" if "replicated" in (log := capsys.readouterr().err) else "sliced", log)
+    assert_same_bits(run_group(model, 2), alone)
+    assert_close_to_unsliced(alone, model)

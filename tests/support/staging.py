@@ -25,7 +25,7 @@ def seed(*parts):
     rng.seed(CPU, rng.key(7, *parts))
 
 
-def split(model, sample, **options):
+def split(model, sample, group=None, device=CPU, **options):
     """A SplitModel of a copy of `model`, traced on `sample`, and its configuration."""
     config = TrainerConfig(
         model=copy.deepcopy(model),
@@ -35,7 +35,7 @@ def split(model, sample, **options):
         microbatches=1,
         **options,
     )
-    return SplitModel(config, CPU, (sample, None)), config
+    return SplitModel(config, device, (sample, None), group), config
 
 
 def staged(model, sample, batch, cuts=None, **options):

@@ -6,7 +6,7 @@ the right result in one process and a wrong one in a group, so comparison.py can
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -98,10 +98,14 @@ class Dataflow:
         with torch._C.DisableTorchFunction():
             arguments = replace_tensors((args, kwargs), _detached, in_place=False)
         self._visits.append(visit := _Visit(region, (args, kwargs)))
+        held = [*_held_by((args, kwargs), set())]
         layers = [] if region.rowwise is None else [*region.colwise, region.rowwise]
         with replaced(wrapping(layer, visit.layer, layer is region.rowwise) for layer in layers):
             result = forward(*args, **kwargs)
         self._visits.pop()
+        if [*map(id, held)] != [*map(id, _held_by((args, kwargs), set()))]:
+            region.refuse("it stores tensors in an argument (for a key-value cache, set use_cache=False)")
+        visit.read[_AFTER] |= visit.ids(tensors_in(result)).difference(*visit.made)  # passed through
         if region.rowwise is None:
             visit.joined = visit.ids(tensors_in(result))
         with torch._C.DisableTorchFunction():
@@ -124,18 +128,30 @@ class Dataflow:
             region.common = [place for place, p in parameters.items() if id(p) not in outside and place != region.bias]
         if late != region.forks_late or not visit.joined:
             region.refuse("it does not use its layers in the same way in every call")
-        weights = {id(parameters[place]) for place in (*region.common, *region.dims)}
+        weights = {id(parameters[place]) for place in (*region.common, *region.dims, region.bias) if place}
+        if made[_BEFORE].union(inner) & visit.arguments:
+            region.refuse("it modifies an argument in place")
         if outside & (inner | weights):
             region.refuse(_ESCAPES)
         entering = read[_BETWEEN] | (read[_COLWISE] - visit.input if late else read[_COLWISE] | read[_BEFORE])
         entering -= inner | visit.joined | weights | (set() if late else visit.arguments)
-        entering -= set() if region.bias is None else {id(parameters[region.bias])}
         if any(visit.tensors[known].requires_grad for known in entering):
             region.refuse("its slices would use a tensor whose gradient cannot be summed over them")
         for module in list(region.module.modules())[1:]:
             if module._forward_hooks or module._forward_pre_hooks or module._backward_hooks:
                 region.refuse(f"a hook on its {type(module).__name__} would see only slices")
         self._owners.update({visit.tensors[known]: region for known in inner})
+
+
+def _held_by(value: Any, seen: set[int]) -> Iterator[torch.Tensor]:
+    """Yield the tensors in containers, and in the attributes of plain objects such as caches."""
+    if isinstance(value, torch.Tensor):
+        yield value
+    elif id(value) not in seen and not callable(value):
+        seen.add(id(value))
+        members = value if isinstance(value, (tuple, list, Mapping)) else getattr(value, "__dict__", ())
+        for member in members.values() if isinstance(members, Mapping) else members:
+            yield from _held_by(member, seen)
 
 
 def _detached(tensor: torch.Tensor) -> torch.Tensor:
