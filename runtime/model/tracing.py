@@ -34,7 +34,9 @@ _LOOKUP_COST: Final = 0.05
 """Cost of an embedding table relative to a matrix of its size: only summing its gradient and updating it take time."""
 
 
-def trace_model(parts: ModelParts, forward: Callable[[], Any], device: torch.device, watch: Watch | None = None) -> Trace:
+def trace_model(
+    parts: ModelParts, forward: Callable[[], Any], device: torch.device, watch: Watch | None = None
+) -> Trace:
     """Trace `forward`, which calls the model and the loss on the first microbatch.
 
     Raises:

@@ -52,7 +52,9 @@ def hosted(model, group, device=CPU, **options):
 def one_pass(part, device=CPU, *, autocast=None, checkpoint_activations=False, validation=None, **_):
     """Return the mean loss, and leave its gradients in the parameters. With `validation`, only evaluate."""
     layers, train = part.trace.layers, validation is None
-    span = StageSpan(range(layers), 0, layers - 1, lambda *at: rng.seed(device, rng.key(7, *at)), checkpoint_activations)
+    span = StageSpan(
+        range(layers), 0, layers - 1, lambda *at: rng.seed(device, rng.key(7, *at)), checkpoint_activations
+    )
     part.set_mode(train=train)
     with part.sliced.active(), torch.set_grad_enabled(train), torch.autograd.set_multithreading_enabled(False):
         with torch.autocast(device.type, autocast, enabled=autocast is not None):

@@ -84,7 +84,9 @@ def test_the_models_own_checkpointing_changes_no_bit():
     assert_same_bits(run_group(model, 2)["gradients"], expected["gradients"])
 
 
-@pytest.mark.parametrize("trained", long_except(["", "experts", "mlp.gate", "layers.1.self_attn.k_norm"], "", "experts"))
+@pytest.mark.parametrize(
+    "trained", long_except(["", "experts", "mlp.gate", "layers.1.self_attn.k_norm"], "", "experts")
+)
 @pytest.mark.parametrize("implementation", long_except(["grouped_mm", "eager"], "grouped_mm"))
 def test_idle_experts_and_frozen_weights_keep_the_members_in_step(implementation, trained):
     model = decoder("qwen3_moe", num_experts_per_tok=1, experts_implementation=implementation)
