@@ -177,6 +177,10 @@ class Job:
         steps = [self._reports[step].values() for step in range(1, self.step + 1)]
         return [statistics.fmean(one["loss"] for one in reports if one["loss"] is not None) for reports in steps]
 
+    def state_bytes(self) -> int:
+        """The largest state that a rank has reported after its first step; 0 if none does."""
+        return max(one.get("state_bytes", 0) for one in self._reports[1].values())
+
     def output(self) -> str:
         """Return the end of the job's output."""
         return self._log.read_text(errors="replace")[-3000:]

@@ -4,7 +4,7 @@
     holdfast bench real_size --only growth             writes to holdfast-runs/
     holdfast bench real_size --only growth --publish   updates only the rows of that contest
 
-Each job has two ranks with one thread each. The jobs of a contest stay alive together and take steps in turns, so a
+Most jobs have two ranks with one thread each. The jobs of a contest stay alive together and take steps in turns, so a
 slow phase of the machine affects all of them. The full size needs about 20 GB of memory. If a system fails or its
 losses differ from the baseline's, its row gives the reason and the exit code is 1.
 """
@@ -59,13 +59,14 @@ class Side:
     options: tuple[object, ...] = ()
     protected: bool = False
     """Whether it saves every step. That work overlaps the next step, so the first step of a turn is not timed."""
+    ranks: int = RANKS
 
     def start(self, workload: Sequence[object]) -> Job:
         launcher = TORCHRUN
         if self.system in ("trainer", "protect"):
             launcher = (*HOLDFAST_RUN, "--snapshots", "on" if self.protected else "off")
         script = ["benchmarks.throughput.real_size_rank", self.system, *workload, *self.options]
-        job = Job(job_command(*script, ranks=RANKS, options=["--standalone"], launcher=launcher), RANKS)
+        job = Job(job_command(*script, ranks=self.ranks, options=["--standalone"], launcher=launcher), self.ranks)
         if self.system == "async_dcp":
             job.saves = list(range(1000))
         return job
@@ -128,6 +129,7 @@ def _measure(
                 "step_ratio": spread([a / b for a, b in zip(times[side], times[baseline], strict=True)]),
                 "peak_gb": round(job.peak_bytes() / 1e9, 2),
                 "losses": job.losses()[:4],
+                "rank_state_gb": round(job.state_bytes() / 1e9, 3),
             }
             for side, job in jobs.items()
         }
@@ -190,6 +192,47 @@ def model_replicas(settings: Settings) -> Results:
     return with_equal_losses(against(DDP, groups, ["--model", settings.model, "--tokens", 64], settings.rounds))
 
 
+def model_sharded(settings: Settings) -> Results:
+    """{model}, sharded over 2 ranks
+
+    float32, fused AdamW, one 256-token sequence per rank; the losses must agree. Goals: a step and peak memory of at
+    most FSDP2's.
+    """
+    workload = ["--model", settings.model, "--tokens", 256, "--shard"]
+    sides = [Side(f"{TRAINER.name}, `zero=3`", "trainer")]
+    return with_equal_losses(against(Side("FSDP2", "plain"), [sides], workload, 3 * settings.rounds))
+
+
+def model_sliced(settings: Settings) -> Results:
+    """A Llama of width 1,024 with tensor parallelism
+
+    Four blocks, 256 words, float32, fused AdamW and one 512-token sequence; the losses must agree. Goals: a step of at
+    most DTensor's, and at most 0.55 of one rank's state, which the result file has as rank_state_gb.
+    """
+    workload, sliced = ["--model", "wide", "--tokens", 512, "--microbatches", 1], ("--slices", RANKS)
+    sides = [
+        Side(f"{TRAINER.name}, `tensor_parallel=2`", "trainer", sliced),
+        Side(f"{TRAINER.name}, one rank", "trainer", ranks=1),
+    ]
+    return with_equal_losses(against(Side("DTensor", "dtensor", sliced), [sides], workload, 3 * settings.rounds))
+
+
+def model_capacity(settings: Settings) -> Results:
+    """A Llama of 405 M parameters on 4 ranks
+
+    float32, fused AdamW and one 16-token sequence per rank. The peak includes the start and a recovery from SIGKILL,
+    and counts the snapshots as present throughout. Goal: at most 21 GB.
+    """
+    side = Side("`Trainer`, `zero=3`, snapshot every step", "trainer", ("--shard", "--accumulate", 4), True, ranks=4)
+    try:
+        with contextlib.closing(side.start(["--model", "400M", "--tokens", 16, "--microbatches", 4])) as job:
+            figures = {"step_s": spread(job.advance(1 + settings.rounds)[1:]), "recovery_s": round(job.recover(), 3)}
+            job.advance(1)
+            return {side.name: {**figures, "peak_gb": round(job.peak_bytes() / 1e9, 2)}}
+    except RuntimeError as error:
+        return {side.name: reason(error)}
+
+
 def growth(settings: Settings) -> Results:
     """Growth with the size of the state
 
@@ -220,7 +263,8 @@ def _one_size(side: Side, layers: int, steps: int) -> dict[str, Any]:
         return {**figures, "peak_gb": round(job.peak_bytes() / 1e9, 2), "recovery_s": round(job.recover(), 3)}
 
 
-CONTESTS = {one.__name__: one for one in (replicas_2, replicas_32, model_pipeline, model_replicas, growth)}
+WITH_MODELS = (model_pipeline, model_replicas, model_sharded, model_sliced, model_capacity)
+CONTESTS = {one.__name__: one for one in (replicas_2, replicas_32, *WITH_MODELS, growth)}
 """The first line of a contest's docstring is its title, and the rest describes its settings."""
 
 
@@ -307,7 +351,7 @@ def main() -> int:
     )
     parser.add_argument("--model", default=Settings.model, help="name or folder of a Llama model; default %(default)s")
     arguments = parser.parse_args()
-    if not arguments.only or {"model_pipeline", "model_replicas"} & set(arguments.only):
+    if not arguments.only or {one.__name__ for one in WITH_MODELS} & set(arguments.only):
         require("transformers", "a contest with the pretrained model")
     model = str(Path(arguments.model).resolve()) if Path(arguments.model).is_dir() else arguments.model
     settings = Settings(arguments.rounds, arguments.layers, model)

@@ -26,7 +26,7 @@ from holdfast.benchmarks.harness.lockstep import Gate
 
 WIDTH = 2048
 FOREVER = 1_000_000
-STAND_INS = {"tiny": 32, "demo": 160, "small": 288}
+STAND_INS = {"tiny": 32, "demo": 160, "small": 288, "wide": 1024, "400M": 2512}
 """Hidden sizes of randomly initialized Llama models that can replace the pretrained one."""
 TRANSPORT_THREADS = ("gloo", "holdfast-send", "holdfast-receive")
 Step = Callable[[], float | None]
@@ -69,7 +69,8 @@ class Pretrained:
             torch.manual_seed(0)
             sizes = {"hidden_size": width, "intermediate_size": 4 * width, "vocab_size": 256}
             small = transformers.LlamaConfig(**sizes, num_hidden_layers=4, num_attention_heads=4)
-            self._model = transformers.LlamaForCausalLM(small)
+            with torch.device("meta" if options.model == "400M" else "cpu"):  # No rank should build all of that one.
+                self._model = transformers.LlamaForCausalLM(small)
         else:
             self._model = transformers.AutoModelForCausalLM.from_pretrained(options.model, dtype=torch.float32).train()
         config = self._model.config
@@ -165,7 +166,8 @@ class SnapshotSaver(Saver):
         """`rate` is that of the failures which the job expects to return to a periodic snapshot, per second."""
         snapshots = self._snapshots
         if not snapshots.enabled:
-            return super().report(step)
+            stored = [entry for entry in snapshots._owner.entries() if not entry.shared] if step == 1 else []
+            return {**super().report(step), "state_bytes": sum(entry.tensor.nbytes for entry in stored)}
         held, parity = max(snapshots.arenas.steps()), snapshots.redundancy
         lags = bool(parity.placement) and parity.protected()[1] < held
         saving = snapshots.submitted == step or not snapshots.settled or lags
@@ -244,14 +246,13 @@ def trainer(work: Workload, options: argparse.Namespace) -> None:
     import holdfast
 
     grouping = {"accumulate": options.accumulate} if options.accumulate else {}
-    replicas = int(os.environ["WORLD_SIZE"]) // options.stages
+    grouping |= {"zero": 3} if options.shard else {"tensor_parallel": options.slices} if options.slices else {}
     made = holdfast.Trainer(
         **work.trainer_arguments(options.stages),
         optimizer=adamw,
         microbatch_size=1,
         shuffle=False,
         stages=options.stages,
-        replicas=replicas,
         microbatches=options.microbatches,
         **grouping,
     )
@@ -267,9 +268,11 @@ def trainer(work: Workload, options: argparse.Namespace) -> None:
     loop(lambda: current.run().loss, numbers(), SnapshotSaver(made._worker.snapshots))
 
 
-def data_parallel_step(work: Workload, model: nn.Module, optimizer: torch.optim.Optimizer) -> Step:
+def data_parallel_step(
+    work: Workload, model: nn.Module, optimizer: torch.optim.Optimizer, own: Sequence[torch.Tensor] = ()
+) -> Step:
     """Accumulates this rank's microbatches. DDP reduces the gradients only in the last backward pass."""
-    own = work.samples[dist.get_rank() :: dist.get_world_size()]
+    own = own or work.samples[dist.get_rank() :: dist.get_world_size()]
     no_sync = getattr(model, "no_sync", contextlib.nullcontext)
 
     def step() -> float:
@@ -301,6 +304,18 @@ def distribute(model: nn.Module, *, shard: bool) -> tuple[nn.Module, torch.optim
 
 def plain(work: Workload, options: argparse.Namespace) -> None:
     loop(data_parallel_step(work, *distribute(work.model(), shard=options.shard)))
+
+
+def dtensor(work: Workload, options: argparse.Namespace) -> None:
+    """torch's tensor parallelism with the model's own plan for its blocks."""
+    from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+
+    model, styles = work.model(), {"colwise": ColwiseParallel, "rowwise": RowwiseParallel}
+    plan = {path: styles[style]() for path, style in model.tp_plan.items() if ".layers." in path}
+    parallelize_module(model, dist.init_device_mesh("cpu", (options.slices,)), plan)
+    # A fused optimizer cannot mix DTensors and plain tensors in one group.
+    kinds = [[one for one in model.parameters() if (type(one) is nn.Parameter) is plain] for plain in (True, False)]
+    loop(data_parallel_step(work, model, adamw({"params": kind} for kind in kinds), work.samples))
 
 
 def protect(work: Workload, options: argparse.Namespace) -> None:
@@ -387,7 +402,7 @@ def pipelining(work: Workload, options: argparse.Namespace) -> None:
     loop(step)
 
 
-SYSTEMS = {system.__name__: system for system in (trainer, protect, plain, async_dcp, torchft, pipelining)}
+SYSTEMS = {system.__name__: system for system in (trainer, protect, plain, async_dcp, torchft, pipelining, dtensor)}
 
 
 def main() -> None:
@@ -398,7 +413,8 @@ def main() -> None:
     parser.add_argument("--tokens", type=int, default=64)
     parser.add_argument("--microbatches", type=int, default=2, help="in a step, over all ranks")
     parser.add_argument("--stages", type=int, default=1)
-    parser.add_argument("--shard", action="store_true", help="use FSDP2 instead of DDP")
+    parser.add_argument("--shard", action="store_true", help="use FSDP2 instead of DDP, or ZeRO-3")
+    parser.add_argument("--slices", type=int, help="the degree of tensor parallelism")
     parser.add_argument("--replica", type=int, help="with torchft")
     parser.add_argument("--accumulate", type=int)
     options = parser.parse_args()
