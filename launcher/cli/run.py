@@ -40,7 +40,7 @@ from holdfast.proto.inputs.terminal import discard, printable
 from holdfast.proto.log import LEVELS, apply_level, job_log
 
 from .. import job_registry, scheduler_env
-from ..agent import torch_compat
+from ..agent import memlock, torch_compat
 from ..agent.exit_code import JobInterrupted, after_finish, after_interruption, after_stop
 from ..agent.forkserver.import_env import Settings, settings_of_program
 from ..agent.forkserver.standby_pool import begin_early
@@ -120,7 +120,7 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     options = job_options(arguments)
     _check_versions(arguments)
     os.environ.update(tls_variables(arguments, os.environ))
-    least, most, processes = _check_torchrun(arguments)
+    least, most, processes = check_torchrun(arguments)
     if most == 1 and options.min_ranks > processes:  # in a multi-host job, other hosts may have more ranks
         raise ConfigError(f"--min-ranks {options.min_ranks} is more than the job's {processes} ranks")
     if most > 1 and options.redundancy != "none":
@@ -139,6 +139,8 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     end_time = scheduler_env.end_time(os.environ)
     local = is_local_job(arguments, most)
     admission = plan_admission(arguments, os.environ, several=most > 1 and not local)
+    if problem := memlock.problem():
+        job_log.warning(f"warning: {problem}; {memlock.REMEDY}")
     if unused:
         job_log.warning(f"warning: {'; '.join(unused)}")
     return arguments, LocalRun(
@@ -157,7 +159,7 @@ def _check_versions(arguments: argparse.Namespace) -> None:
         job_log.warning(f"warning: {warning}")
 
 
-def _check_torchrun(arguments: argparse.Namespace) -> tuple[int, int, int]:
+def check_torchrun(arguments: argparse.Namespace) -> tuple[int, int, int]:
     """Check torchrun's options, so that a mistake gives one line instead of torch's traceback.
 
     It also sets torchrun's default for OMP_NUM_THREADS, which avoids torchrun's banner about it.
