@@ -298,7 +298,7 @@ class Worker:
     def enter(self, formed: Form, group: Group | None) -> Restored:
         """Restore the generation's resume state and attach to `group`, which is None if this rank is alone."""
         engine, session, snapshots = self.engine, self.session, self.snapshots
-        snapshots.redundancy.placement = formed.placement
+        self._retention.formed(formed)
         self._divisions = tuple(dict.fromkeys((formed.kept, formed.partition)))
         moved = self._follow(formed, group)
         candidates = self._candidates

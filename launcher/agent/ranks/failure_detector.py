@@ -189,7 +189,7 @@ def _proof(sample: Sample, limits: Limits) -> str:
 def _device_hang(sample: Sample, limits: Limits) -> str:
     """Why the rank's GPU counts as hung, or an empty string if it does not or may be waiting for another rank.
 
-    A Trainer waits for other ranks on the host. Only the user's code can make the training stream wait for one.
+    A Trainer reports no stall while its GPU waits for its own transfers, but cannot tell that of the user's code.
     """
     if sample.device_stall_ns <= limits.device_ns:
         return ""

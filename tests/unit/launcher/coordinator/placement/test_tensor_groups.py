@@ -52,7 +52,7 @@ def test_a_drain_takes_the_group_and_counts_it_against_the_minimum(min_ranks, le
 
 def test_only_a_rank_with_the_same_slices_lends_its_state():
     home = (Stage(4, (0, 1, 2, 3), (4,) * 4),)
-    joins = {rank: Join(rank, 5 if rank < 4 else -1, (rank,), stages=home, replicates=True) for rank in range(6)}
+    joins = {rank: Join(rank, 5 if rank < 4 else -1, (rank,), {}, stages=home, replicates=True) for rank in range(6)}
     sources = Partitioner(4, group_size=2).decide(joins, 2).decision.sources
     assert [(sources[rank].kind, sources[rank].peer % 2) for rank in (4, 5)] == [("peer", 0), ("peer", 1)]
 
@@ -60,6 +60,6 @@ def test_only_a_rank_with_the_same_slices_lends_its_state():
 @pytest.mark.parametrize("ranks", [1, 3, 7, 15])
 def test_a_single_stage_stays_one(ranks):
     partitioner = Partitioner(4, one_stage=True)
-    joins = {rank: Join(rank, 0, (rank,), stages=REPLICAS) for rank in range(ranks)}
+    joins = {rank: Join(rank, 0, (rank,), {}, stages=REPLICAS) for rank in range(ranks)}
     (stage,) = partitioner.decide(joins, 2).partition.stages
     assert (sorted(stage.ranks), partitioner.better()) == ([*range(ranks)], None)
