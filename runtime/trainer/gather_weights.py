@@ -26,6 +26,7 @@ from holdfast.proto.ids import NO_STEP
 from ..background import in_background
 from ..comm.group import Group
 from ..comm.tags import WEIGHTS
+from ..device.streams import adopt
 from ..model.split import Collected, SplitModel
 from ..recovery.memory import Memory
 from ..recovery.peer import receive_parcel, send_parcel
@@ -46,6 +47,9 @@ class WeightGatherer:
         self._published = NO_STEP, Collected()
         self._serving: Future[None] | None = None
         self._sending = threading.Lock()
+        device = engine.device.device
+        # The training stream may already wait for the requesting rank, in a collective of the next step.
+        self._stream = None if device.type == "cpu" else torch.Stream(device)
         self.asks = engine.rank == 0
         """Whether this rank is the one that collects."""
         self._names: dict[int, list[str]] = {}
@@ -85,11 +89,14 @@ class WeightGatherer:
         self._offer(found)
 
     def _offer(self, found: Collected) -> None:
+        if self._stream is not None:
+            self._stream.wait_stream(torch.accelerator.current_stream(self._stream.device))
         with self._changed:
             self._published = self._engine.step, found
             self._changed.notify_all()
 
     def _serve(self, group: Group) -> None:
+        adopt(self._stream)
         asker, request = group.ranks[0], torch.zeros(2, dtype=torch.int64)
         with contextlib.suppress(Fenced, PeerLost):
             while True:

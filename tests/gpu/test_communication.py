@@ -53,6 +53,10 @@ def test_the_training_thread_launches_everything_in_the_order_that_is_proved(run
         assert (told["threads"], told["late_connects"], told["left_open"]) == (["MainThread"], 0, 0)
 
 
+def test_flash_attention_is_made_deterministic(run):
+    assert run(4, options=ZERO, stages=2).told()["flash_attention"] == "1"
+
+
 def test_host_synchronizations_do_not_grow_with_the_microbatches(run):
     few, many = run(4, options=ZERO, stages=2), run(4, options=ZERO, stages=2, microbatches=12)
     for rank in range(4):

@@ -121,6 +121,7 @@ def main():
         step.run()
         told = {"routes": [*seen.routes], "synchronizations": device.host_synchronizations(this_thread=True) - before}
     told |= {"threads": sorted(seen.threads), "communicators": seen.most, "late_connects": seen.connects}
+    told["flash_attention"] = os.environ.get("FLASH_ATTENTION_DETERMINISTIC")
     told["left_open"] = len(process_group.connected)
     state = {name: tensor.detach().cpu().clone() for name, tensor in trainer.final_state().items()}
     save_file(state, arguments.out / f"rank-{RANK}.safetensors")

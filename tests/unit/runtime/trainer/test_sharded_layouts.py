@@ -7,6 +7,7 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
+from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.runtime.parallel.zero1 import Shards
 from holdfast.runtime.testing.final_state import differences, put_together
 from holdfast.runtime.trainer.api import _label
@@ -157,3 +158,10 @@ def test_a_transient_nan_is_redone_and_traced_to_its_rank():
 def test_an_unsupported_combination_is_refused_at_the_start(arguments, message):
     with pytest.raises(ConfigError, match=message):
         job_of(2, **arguments)
+
+
+def test_a_generation_retains_the_step_that_has_old_parity():
+    job = job_of(1)
+    job.train(2)
+    job.enter(Form(2, (Participant(0, 0, 0, Source("live")),), 2, fallback_step=1))
+    assert job.workers[0].snapshots.durability.fallback == 1
