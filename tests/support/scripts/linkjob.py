@@ -8,6 +8,7 @@ import json
 import os
 import signal
 import threading
+import time
 from pathlib import Path
 
 import torch
@@ -82,6 +83,7 @@ class Observer:
     def connect(self, group):
         self.connects += bool(self.step)
         if self.due("connect"):
+            time.sleep(1)  # Its peer gets its address meanwhile, and then waits where no abort reaches it.
             kill()
 
     def launch(self, group):
