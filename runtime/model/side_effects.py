@@ -24,7 +24,8 @@ class ObservingHook(partial[None]):
     """A forward hook of Holdfast's own. It hands out no tensor, so it must not change what the trace has numbered."""
 
 
-def _has_hooks(module: nn.Module) -> bool:
+def has_hooks(module: nn.Module) -> bool:
+    """Whether the module has a forward hook other than Holdfast's own."""
     return not all(isinstance(hook, ObservingHook) for hook in module._forward_hooks.values())
 
 
@@ -32,7 +33,7 @@ def _has_hooks(module: nn.Module) -> bool:
 def capture(parts: ModelParts, block: str, arguments: Sequence[Any], *, hooks: bool) -> Iterator[Effects]:
     """Record what the block does inside the `with` statement. The result is filled in when the statement ends."""
     calls: list[Any] = []
-    hooked = [module for module in parts.inner[block][1:] if _has_hooks(module)] if hooks else []
+    hooked = [module for module in parts.inner[block][1:] if has_hooks(module)] if hooks else []
     handles = [module.register_forward_hook(partial(_record, calls, parts.paths[id(module)])) for module in hooked]
     before = {index: dict(held) for index, held in _containers(arguments)}
     lists = {index: list(value) for index, value in enumerate(arguments) if isinstance(value, list)}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import time
+import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
@@ -18,6 +19,8 @@ import torch
 from torch import nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils.checkpoint import checkpoint
+
+from holdfast.proto.errors import Fenced, PeerLost
 
 from ..comm.activations import Tensors, as_if_transferred
 from .loss_terms import MeanEntropy
@@ -96,6 +99,10 @@ class StageForward(Recording):
                 self._enter(0)
                 with self.intercepting():
                     result = forward()
+        except (Fenced, PeerLost) as error:
+            # An interrupted activation checkpoint may leave its saved-tensor hooks installed while its frame is alive.
+            traceback.clear_frames(error.__traceback__)
+            raise
         except LeaveForward:
             notes = torch.frombuffer(
                 bytearray(json.dumps(self.notes, separators=(",", ":")), "ascii"), dtype=torch.uint8

@@ -27,7 +27,7 @@ from .partial_forward import Recording, checkpoint_region, operands, operation_n
 from .traced_layout import Key, ModelParts, Trace
 
 Watch = Callable[[str, list[torch.Tensor], list[torch.Tensor]], None]
-"""Receives each operation's name, the tensors whose values it read, and inside a block those that it made or modified."""
+"""Receives each operation's name, the tensors that it read, and inside a block those that it made or modified."""
 _WEIGHT: Final = 0.01
 _SEED: Final = 0x7ACE
 _LOOKUP_COST: Final = 0.05

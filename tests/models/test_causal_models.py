@@ -86,12 +86,17 @@ def planned_config(kind):
 
 @pytest.mark.parametrize("kind", sorted(MODEL_FOR_CAUSAL_LM_MAPPING_NAMES))
 def test_a_causal_language_model_with_a_plan_is_sliced_correctly_or_refused(kind, record_property, capsys):
-    noise = {name: 0.0 for name in planned_config(kind) if name.endswith(("dropout", "pdrop", "jitter_noise"))}
-    model = shrunk(kind, SMALL | noise)
+    default = planned_config(kind)
+    latent = {"head_dim": SMALL["qk_rope_head_dim"]} if "kv_lora_rank" in default else {}
+    noise = {name: 0.0 for name in default if name.endswith(("dropout", "pdrop", "jitter_noise"))}
+    model = shrunk(kind, SMALL | noise | latent)
+    if kind.startswith("gemma4_unified"):  # In float32, rounding alone changes its unsliced gradients by 6e-5.
+        model.double()
     try:
         alone = run_group(model, 1)
     except ConfigError as error:
-        assert str(error).startswith(f"cannot divide {type(model).__name__} ")
+        if not str(error).startswith(f"cannot divide {type(model).__name__} "):
+            raise
         record_property("refused", str(error))
         return
     record_property("partly sliced" if "replicated" in (log := capsys.readouterr().err) else "sliced", log)

@@ -27,6 +27,7 @@ _SEED: Final = 0x511CE
 _TOLERANCE: Final = 1e-3
 _TOLERANCE_16_BIT: Final = 5e-2
 _HINT: Final = "the slices must divide its (key-value) heads, and its forward must take their number from the tensors"
+_EXPERTS_HINT: Final = "its forward must take the tokens, the experts that each chose, and their weights"
 
 
 def difference(
@@ -44,7 +45,7 @@ def difference(
             if is_out_of_memory(error) or is_device_error(error):
                 raise
             if trial.ran_unsliced:
-                return f"it fails on a slice ({one_line(error)})" + (f"; {_HINT}" if region.colwise else "")
+                return f"it fails on a slice ({one_line(error)}); {_HINT if region.colwise else _EXPERTS_HINT}"
             why = f"it cannot be checked on random weights ({one_line(error)})"
     return why
 

@@ -15,6 +15,7 @@ import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ..nested_tensors import replace_tensors, tensors_in
+from ..side_effects import has_hooks
 from .forward import Forward, replaced, wrapping
 from .plan import Region, parameters_in
 
@@ -138,7 +139,7 @@ class Dataflow:
         if any(visit.tensors[known].requires_grad for known in entering):
             region.refuse("its slices would use a tensor whose gradient cannot be summed over them")
         for module in list(region.module.modules())[1:]:
-            if module._forward_hooks or module._forward_pre_hooks or module._backward_hooks:
+            if has_hooks(module) or module._forward_pre_hooks:
                 region.refuse(f"a hook on its {type(module).__name__} would see only slices")
         self._owners.update({visit.tensors[known]: region for known in inner})
 

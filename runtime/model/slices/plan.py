@@ -147,10 +147,10 @@ def _add_linear(region: Region, layer: nn.Module, dim: int) -> None:
 
 
 def _add_experts(region: Region) -> None:
-    weights = dict(region.module.named_parameters(recurse=False))
-    if {weight.shape[:1] for weight in weights.values()} != {(vars(region.module).get("num_experts"),)}:
+    count = vars(region.module).get("num_experts")
+    if {weight.shape[:1] for weight in region.module.parameters(recurse=False)} != {(count,)}:
         return region.refuse("the first dim of its parameters is not its attribute num_experts")
-    region.dims |= {(region.module, key): 0 for key in weights}
+    region.dims |= {place: 0 for place, weight in parameters_in(region.module).items() if weight.shape[:1] == (count,)}
 
 
 def _check_weights(region: Region, registered: Mapping[int, int], slices: int) -> None:

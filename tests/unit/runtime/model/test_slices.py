@@ -210,7 +210,8 @@ def test_attention_with_three_key_value_heads_stays_replicated_and_rank_0_logs_i
     model = decoder("llama", hidden_size=48, num_attention_heads=6, num_key_value_heads=3)
     assert_close_to_unsliced(run_group(model, 2), model)
     (line,) = (line for line in capsys.readouterr().err.splitlines() if line.startswith("holdfast:"))
-    assert "replicated: 2 of model.layers.*.self_attn" in line and "mlp" not in line
+    assert "replicated: 2 of model.layers.*.self_attn" in line
+    assert "mlp" not in line
 
 
 def test_attention_that_fills_a_cache_stays_replicated(capsys):
