@@ -138,20 +138,7 @@ class ModelState:
             if type(part).get_extra_state is not nn.Module.get_extra_state
         }
         """Modules that define get_extra_state()."""
-        self.weights: dict[Key, nn.Parameter] = {
-            (layer, name): weight
-            for layer, module in self.modules.items()
-            for name, weight in module.named_parameters()
-        }
-        self.parameters = {key: weight for key, weight in self.weights.items() if weight.requires_grad}
-        self.gradient_like = {
-            key: one if gradient_dtype is None else stand_in(one.shape, sum_dtype(one, gradient_dtype), one.device)
-            for key, one in self.parameters.items()
-        }
-        """Tensors with the shape and dtype of each summed gradient."""
-        self._slicings = {f"{u}.{name}": cut for (u, name), one in self.weights.items() if (cut := slicing_of(one))}
-        self._shapes = {f"{layer}.{name}": tuple(one.shape) for (layer, name), one in self.weights.items()}
-        self._shapes |= {name: slicing.whole for name, slicing in self._slicings.items()}
+        self._index_weights(gradient_dtype)
         self._elementwise: frozenset[str] = frozenset()
         self._tied = dict(same or {})
         self.filled = False
@@ -184,6 +171,22 @@ class ModelState:
                 )
         objects = self.user if self.scheduler is None else {**self.user, SCHEDULER: self.scheduler}
         self.initial = InitialSettings(self.optimizer.param_groups if self.optimizer is not None else (), objects)
+
+    def _index_weights(self, gradient_dtype: torch.dtype | None) -> None:
+        self.weights: dict[Key, nn.Parameter] = {
+            (layer, name): weight
+            for layer, module in self.modules.items()
+            for name, weight in module.named_parameters()
+        }
+        self.parameters = {key: weight for key, weight in self.weights.items() if weight.requires_grad}
+        self.gradient_like = {
+            key: one if gradient_dtype is None else stand_in(one.shape, sum_dtype(one, gradient_dtype), one.device)
+            for key, one in self.parameters.items()
+        }
+        """Tensors with the shape and dtype of each summed gradient."""
+        self._slicings = {f"{u}.{name}": cut for (u, name), one in self.weights.items() if (cut := slicing_of(one))}
+        self._shapes = {f"{layer}.{name}": tuple(one.shape) for (layer, name), one in self.weights.items()}
+        self._shapes |= {name: slicing.whole for name, slicing in self._slicings.items()}
 
     def shard(self, plan: Plan, rank: int, *, proven: bool, stage: int = 1) -> None:
         """Shard the state over the replicas of each layer, unless the ZeRO `stage` is 0, and prepare for slices.

@@ -219,8 +219,8 @@ class Trainer:
             ranks. A group then takes the place of one rank in `stages` and `replicas`.
         tensor_slices: Into how many slices those weights are divided: a multiple of `tensor_parallel`, which is the
             default. Rounding and dropout depend on this number, but not on `tensor_parallel`.
-        tensor_plan: Module paths, with `*` for an index, and how to slice each: "colwise" or "rowwise". Defaults to
-            the `tp_plan` and `ep_plan` of a transformers model.
+        tensor_plan: Module paths, with `*` for an index, and how to slice each: "colwise", "rowwise" or "experts".
+            Defaults to the `tp_plan` and `ep_plan` of a transformers model.
         snapshot_every: Steps between in-memory snapshots. A recovery repeats the steps since the last snapshot,
             unless a replica has the state. "auto" chooses the interval with the best expected goodput.
             `holdfast run --snapshot-every` overrides it.
@@ -278,7 +278,7 @@ class Trainer:
         gradient_dtype: torch.dtype | None = None,
         tensor_parallel: int = 1,
         tensor_slices: int | None = None,
-        tensor_plan: Mapping[str, str] | None = None,
+        tensor_plan: Mapping[str, Any] | None = None,
         snapshot_every: int | Literal["auto"] = 1,
         seed: int = 0,
         shuffle: bool = True,
@@ -287,7 +287,9 @@ class Trainer:
         neighbours: NeighbourOptions = NeighbourOptions(),  # noqa: B008 (frozen)
         **unknown: Never,
     ) -> None:
-        arguments = {name: value for name, value in locals().items() if name not in ("self", "unknown")}
+        self._create({name: value for name, value in locals().items() if name not in ("self", "unknown")} | unknown)
+
+    def _create(self, arguments: Mapping[str, Any]) -> None:
         replay = Replay.from_environment()
         self._session = Session.from_environment() if replay is None else replay.session
         self._over = NO_STEP
@@ -295,7 +297,7 @@ class Trainer:
         self._finished = False
         try:
             _check_libraries()
-            config = _make_config(arguments | unknown)
+            config = _make_config(arguments)
             self._session.check_faults()
             self._worker = Worker(config, self._session) if replay is None else ReplayWorker(config, replay)
             if (split_model := self._worker.engine.model) is not None:

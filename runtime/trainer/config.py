@@ -60,7 +60,7 @@ class TrainerConfig:
     gradient_dtype: torch.dtype | None = None
     tensor_parallel: int = 1
     tensor_slices: int | None = None
-    tensor_plan: Mapping[str, str] | None = None
+    tensor_plan: Mapping[str, Any] | None = None
     neighbours: NeighbourOptions = field(default_factory=NeighbourOptions)
 
     def __post_init__(self) -> None:

@@ -257,8 +257,8 @@ class StepRunner:
         total = BarrierValues.of(group.reduce(mine.vector(), add))
         if not total.data.same:
             row = torch.full((engine.plan.microbatches,), math.nan, dtype=torch.float64)
-            for microbatch, read in digests.items():
-                row[microbatch] = read
+            for microbatch, digest in digests.items():
+                row[microbatch] = digest
             check_data(step, dict(zip(group.ranks, group.allgather(row), strict=True)))
         return replace(BarrierResult.of(total), metrics=metrics)
 
