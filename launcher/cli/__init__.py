@@ -30,7 +30,7 @@ COMMANDS: Final = {
     "report": ("holdfast.launcher.cli.report", "write an HTML report of a run, or compare two runs"),
     "export": ("holdfast.launcher.cli.export", "export a run as TensorBoard scalars, a Perfetto trace, or CSV"),
     "drain": ("holdfast.launcher.cli.drain", "remove a rank or a host from a running job without stopping it"),
-    "plan": ("holdfast.launcher.cli.plan", "preview the layer partition and throughput after losing ranks"),
+    "plan": ("holdfast.launcher.cli.plan", "estimate which layouts fit in memory, or preview the loss of ranks"),
     "chaos": ("holdfast.launcher.cli.chaos", "run a job and inject faults into it"),
     "advise": ("holdfast.launcher.cli.advise", "recommend the redundancy and intervals with the best goodput"),
     "demo": ("holdfast.launcher.cli.demo", "train a small model while its ranks fail, and compare the result"),

@@ -1,7 +1,7 @@
 """`holdfast plan`: previews which ranks would train which layers after ranks are lost or added.
 
 The command runs proto/planning/elastic_planner.py and contacts no job. It compares keeping the layer partition with
-repartitioning.
+repartitioning. Given a model, it estimates memory instead (plan_memory.py).
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from holdfast.proto.inputs.limits import excerpt
 from holdfast.proto.inputs.text import read_json
 from holdfast.proto.inputs.values import path_argument
 from holdfast.proto.planning.elastic_planner import Costs, moved_bytes, repartition, reroute, step_seconds
+from holdfast.proto.planning.memory import MICROBATCHES
 from holdfast.proto.planning.plan import Stage, stages_of
 from holdfast.proto.planning.planner import choose_grid, grid_plan
 
-from .values import OneLineParser, naming, positive
+from . import plan_memory
+from .values import OneLineParser, given_options, naming, positive, refuse_unused
 
 Number = TypeVar("Number", int, float)
 
-MICROBATCHES: Final = 8
-"""Default number of microbatches per replica."""
 ROOM: Final = 2.0
 RANKS_MAX: Final = 1 << 15
 SPEED_MAX: Final = 1e6
@@ -43,6 +43,7 @@ SEARCH_MAX: Final = 1 << 29
 
 EXAMPLES: Final = """\
 examples:
+  holdfast plan Qwen/Qwen3-32B --ranks 16 --device-memory 80GiB --activation-checkpointing
   holdfast plan --layers 32 --stages 4 --replicas 2 --lost 3
   holdfast plan --layers 32 --stages 4 --replicas 2 --ranks 7 --microbatches 32
   holdfast plan --costs costs.json --stages 8 --replicas 8 --lost 3,5 --speeds 12=0.5 --json
@@ -54,14 +55,21 @@ seconds: forward and backward time of one microbatch; nbytes (optional): size of
 
 def main(argv: Sequence[str]) -> int:
     """Entry point of `holdfast plan`; returns the exit code."""
-    arguments = _parser().parse_args(list(argv))
-    found = explain(arguments)
-    print(json.dumps(found) if arguments.json else "\n".join(describe(found)))
+    parser = _parser()
+    arguments, given = parser.parse_args(list(argv)), given_options(parser, argv)
+    if arguments.model is None:
+        refuse_unused(given, {plan_memory.OPTIONS: "without a MODEL"})
+        lines = describe(found := explain(arguments))
+    else:
+        refuse_unused(given, {"--layers --costs --lost --speeds --room": f"with the MODEL {excerpt(arguments.model)}"})
+        _within("the number of ranks", arguments.ranks or 0, RANKS_MAX)
+        lines = plan_memory.describe(found := plan_memory.explain(arguments))
+    print(json.dumps(found) if arguments.json else "\n".join(lines))
     return 0
 
 
 def _parser() -> argparse.ArgumentParser:
-    about = "Show how a job would continue with fewer ranks: layer partition, state to move, and throughput."
+    about = "Show which layouts of a model fit in memory, or how a job would continue with fewer ranks."
     parser = OneLineParser("holdfast plan", about, EXAMPLES)
     add = parser.add_argument_group("original job").add_argument
     add("--layers", type=int, metavar="L", help="number of layers, all with the same cost")
@@ -90,6 +98,7 @@ def _parser() -> argparse.ArgumentParser:
         metavar="X",
         help="memory limit per rank, as a multiple of the largest state in the original job (default: %(default)g)",
     )
+    plan_memory.add_options(parser)
     parser.add_argument("--json", action="store_true", help="print the complete result as JSON")
     return parser
 

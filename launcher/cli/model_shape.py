@@ -1,0 +1,76 @@
+"""Reads the sizes of a transformers model from its config. No weights are loaded, and no code from a hub is run."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+from typing import Any
+
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs import limits
+from holdfast.proto.inputs.text import read_json
+from holdfast.proto.inputs.values import parse_path
+from holdfast.proto.planning.memory import ModelShape, Part
+
+
+def read_shape(source: str) -> ModelShape:
+    """`source` is a config.json, its folder, or a name on the Hugging Face Hub. Raises ConfigError."""
+    path, settings = parse_path(source), None
+    if os.path.exists(path) or path.suffix == ".json" or not re.fullmatch(r"\w[\w.-]*(/[\w.-]+)?", source):
+        settings = read_json(path / "config.json" if os.path.isdir(path) else path)
+        if not isinstance(settings, dict) or "model_type" not in settings:
+            raise ConfigError(f'{source} has no "model_type": pass the config.json of a transformers model')
+    try:
+        import torch
+        import transformers
+    except ImportError:
+        raise ConfigError("reading a model's config needs transformers: pip install transformers") from None
+    try:
+        settings = settings or transformers.PretrainedConfig.get_config_dict(source)[0]
+        if (kind := settings.get("model_type")) not in transformers.CONFIG_MAPPING:
+            raise ValueError(f"transformers {transformers.__version__} has no model_type {limits.excerpt(kind)}")
+        config = transformers.AutoConfig.for_model(**settings)
+        if not 1 <= config.get_text_config().num_hidden_layers <= limits.LAYERS:
+            raise ValueError(f"the number of layers must be from 1 to {limits.LAYERS}")
+        factory: Any = transformers.AutoModelForCausalLM
+        with torch.device("meta"):
+            return shape_of(factory.from_config(config, trust_remote_code=False))
+    except Exception as error:  # A model may reject its config with any exception.
+        why = " ".join(str(error).split())[:240]
+        raise ConfigError(f"cannot build a causal language model from {source}: {why}") from None
+
+
+def shape_of(model: Any) -> ModelShape:
+    """Group the parameters into layers. A module in the model's own plan counts as sliceable without a trial."""
+    config = model.config.get_text_config()
+    lists = {path: one for path, one in model.named_modules() if type(one).__name__ == "ModuleList"}
+    path = max(lists, key=lambda path: _count(lists[path]))
+    plan = {**(model.tp_plan or {}), **(getattr(model, "ep_plan", None) or {})}
+    blocks = [_parts(block, f"{path}.*", plan, config) for block in lists[path]]
+    embeddings = model.get_input_embeddings()
+    tied = embeddings.weight.numel() if model.get_output_embeddings().weight is embeddings.weight else 0
+    head = _count(model) - _count(lists[path]) - _count(embeddings) + tied
+    return ModelShape([[Part(_count(embeddings))], *blocks, [Part(head)]], tied, config.hidden_size, config.vocab_size)
+
+
+def _parts(block: Any, prefix: str, plan: dict[str, str], config: Any) -> list[Part]:
+    parts = [Part(0, 4 * config.hidden_size)]  # the inputs of the norms
+    for name, weight in block.named_parameters():
+        path = name.rpartition(".")[0]
+        style, parent = plan.get(f"{prefix}.{path}", ""), block.get_submodule(path.rpartition(".")[0])
+        width, activations = 1, 3 * len(weight) // 2 if weight.dim() == 2 else 0
+        if hasattr(block.get_submodule(path), "num_experts") and weight.dim() == 3:
+            activations = 2 * weight.shape[1] * getattr(config, "num_experts_per_tok", 1)
+        if style.endswith("_experts"):
+            width = len(weight)
+        elif style == "colwise" or (style == "rowwise" and weight.dim() == 2):
+            width = weight.shape[style == "rowwise"]
+            if "Attention" in type(parent).__name__:
+                width = math.gcd(width, getattr(config, "num_key_value_heads", None) or config.num_attention_heads)
+        parts.append(Part(weight.numel(), activations, width))
+    return parts
+
+
+def _count(module: Any) -> int:
+    return sum(weight.numel() for weight in module.parameters())

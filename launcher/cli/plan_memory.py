@@ -1,0 +1,89 @@
+"""`holdfast plan MODEL`: lists the layouts of a model with their memory (proto/planning/memory.py)."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any, Final
+
+from holdfast.ckpt.cli.console import human, table
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.inputs.values import size_argument
+from holdfast.proto.planning.memory import Training, footprints, layouts
+
+from .model_shape import read_shape
+from .values import at_least
+
+OPTIONS: Final = "--device-memory --tokens --precision --gradient-dtype --accumulate --activation-checkpointing"
+USABLE: Final = 0.9
+"""The rest of a device is left to its driver, communicators and fragmentation."""
+NOTES: Final = """\
+Sizes are those of the fullest rank, with AdamW and no frozen weights. Snapshots are in host memory, before parity.
+Temporary memory includes the activations, which are a rough estimate: try a layout before you rely on it."""
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Add MODEL and OPTIONS."""
+    add = parser.add_argument_group("memory of a model on --ranks N").add_argument
+    add("model", nargs="?", metavar="MODEL", help="a transformers config.json, its folder, or a name on the Hub")
+    add("--device-memory", type=size_argument, metavar="SIZE", help="memory of one device, as in 80GiB")
+    add("--tokens", type=at_least(1), default=4096, metavar="N", help="tokens per microbatch (default: %(default)s)")
+    add(
+        "--precision",
+        choices=("float32", "bfloat16", "mixed"),
+        default="mixed",
+        help="dtype of the weights; mixed is 16 bits with master_weights=True (default: %(default)s)",
+    )
+    add("--gradient-dtype", choices=("float32",), help="as Trainer's gradient_dtype")
+    add("--accumulate", type=at_least(1), default=1, metavar="K", help="as Trainer's accumulate (default: 1)")
+    add("--activation-checkpointing", action="store_true", help="as Trainer's checkpoint_activations=True")
+
+
+def explain(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Return the layouts, the smallest first, as JSON-compatible values. Raises ConfigError."""
+    if (arguments.ranks or 0) < 1 or not arguments.device_memory:
+        raise ConfigError("a MODEL needs --ranks and --device-memory above 0, as in --ranks 8 --device-memory 80GiB")
+    if arguments.microbatches is not None and arguments.microbatches < 1:
+        raise ConfigError(f"--microbatches must be at least 1, not {arguments.microbatches}")
+    weight_bytes = 4 if arguments.precision == "float32" else 2
+    training = Training(
+        tokens=arguments.tokens,
+        weight_bytes=weight_bytes,
+        gradient_bytes=4 if arguments.gradient_dtype else weight_bytes,
+        master_weights=arguments.precision == "mixed",
+        checkpoint_activations=arguments.activation_checkpointing,
+        microbatches=arguments.microbatches,
+        accumulate=arguments.accumulate,
+    )
+    model, rows = read_shape(arguments.model), []
+    for layout in layouts(model, training, arguments.ranks):
+        if arguments.stages in (None, layout.stages) and arguments.replicas in (None, layout.replicas):
+            stages = [*footprints(model, training, layout)]
+            fullest = max(stages, key=lambda one: one.device)
+            sizes = asdict(fullest) | {"device": fullest.device, "snapshots": max(one.snapshots for one in stages)}
+            rows.append(asdict(layout) | {"bytes": sizes, "fits": fullest.device <= USABLE * arguments.device_memory})
+    if not rows:
+        raise ConfigError(
+            f"no layout of {arguments.ranks} ranks matches: change --stages, --replicas, --microbatches or --accumulate"
+        )
+    return {
+        "parameters": sum(part.parameters for layer in model.layers for part in layer) - model.tied,
+        "device_bytes": arguments.device_memory,
+        "layouts": sorted(rows, key=lambda row: row["bytes"]["device"]),
+    }
+
+
+def describe(found: Mapping[str, Any]) -> list[str]:
+    """Format the result of `explain` as lines of text."""
+    names = ("stages", "tensor_parallel", "replicas", "zero")
+    sizes = ("state", "gradients", "temporary", "device", "snapshots")
+    rows = [
+        (*map(row.get, names), *(human(row["bytes"][size]) for size in sizes), "yes" if row["fits"] else "no")
+        for row in found["layouts"]
+    ]
+    fitting = sum(row["fits"] for row in found["layouts"])
+    verdict = f"{fitting} of {len(rows)} layouts fit in {USABLE:.0%} of {human(found['device_bytes'])}."
+    advice = "" if fitting else " Try more ranks, fewer --tokens, --accumulate or --activation-checkpointing."
+    lines = table((*names, *sizes, "fits"), rows)
+    return [f"{found['parameters']:,} parameters: {verdict}{advice}", "", *lines, "", NOTES]

@@ -1,0 +1,90 @@
+"""`holdfast plan MODEL` predicts what the runtime allocates."""
+
+import json
+from dataclasses import asdict
+
+import pytest
+import torch
+
+from holdfast.launcher.cli import main
+from holdfast.launcher.cli.model_shape import shape_of
+from holdfast.proto.planning.memory import Layout, ModelShape, Part, Training, footprints
+from holdfast.runtime.parallel.grad_buckets import Bucket
+
+from support.threaded_job import ThreadedJob
+
+SIZES = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 3, "vocab_size": 512, "use_cache": False}
+LLAMA = SIZES | {"model_type": "llama", "num_attention_heads": 4, "num_key_value_heads": 2, "tie_word_embeddings": True}
+MOE = LLAMA | {"model_type": "qwen3_moe", "num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
+
+
+@pytest.mark.slow("imports transformers")
+@pytest.mark.parametrize(
+    ("settings", "layout", "mixed"),
+    [
+        (LLAMA, Layout(2, 1, 2, 1), True),
+        (LLAMA, Layout(1, 4, 1, 0), False),  # Four slices do not divide the key-value heads.
+        (MOE, Layout(1, 2, 2, 3), False),
+    ],
+)
+def test_the_estimated_state_is_that_of_an_engine(settings, layout, mixed):
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    def nbytes(entries):
+        return pytest.approx(sum(entry.tensor.nbytes for entry in entries if not entry.shared), rel=0.01)
+
+    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**settings))
+    size = 2 if mixed else 4
+    stages = [*footprints(shape_of(model), Training(8, size, size, mixed), layout)]
+    data = [{"input_ids": words, "labels": words} for words in torch.arange(32).view(4, 8)]
+    arguments = asdict(layout) | ({"dtype": torch.bfloat16, "master_weights": True} if mixed else {})
+    job = ThreadedJob(
+        4, "exact", model=model, data=data, optimizer=torch.optim.AdamW, microbatches=2, microbatch_size=1, **arguments
+    )
+    job.train(1)
+    for stage, estimate in enumerate(stages):  # Shards of such small weights are uneven, so compare their sum.
+        states = [one.state for one in job.engines if one.rank // layout.tensor_parallel % layout.stages == stage]
+        assert estimate.state * len(states) == nbytes(one for state in states for one in state.entries(gathered=True))
+        assert estimate.snapshots / 2 * len(states) == nbytes(one for state in states for one in state.entries())
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_the_estimated_gradients_are_the_buffers_of_a_bucket(accumulate):
+    model, bucket = ModelShape([[Part(16)]], 0, 1, 1), Bucket([torch.ones(16)])
+    for leaf in range(17):
+        for left in reversed(range(accumulate)):
+            bucket.add(leaf, [torch.ones(16)], completes=not left)
+        training = Training(1, 4, 4, microbatches=(leaf + 1) * accumulate, accumulate=accumulate)
+        (estimate,) = footprints(model, training, Layout(1, 1, 1, 0))
+        assert estimate.gradients == sum(one.flat.nbytes for one in (*bucket.nodes.values(), *bucket._free))
+
+
+@pytest.mark.slow("imports transformers")
+def test_llama_7b_fits_on_four_devices_unless_it_is_replicated(tmp_path, capsys):
+    (tmp_path / "config.json").write_text('{"model_type": "llama"}')
+    command = ["plan", str(tmp_path), "--ranks", "4", "--device-memory", "80GiB", "--accumulate", "8"]
+    assert main([*command, "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)
+    assert found["parameters"] == 6_738_415_616
+    fits = {(row["stages"], row["tensor_parallel"], row["zero"]): row["fits"] for row in found["layouts"]}
+    assert (fits[1, 1, 0], fits[1, 1, 3], fits[2, 2, 0]) == (False, True, True)
+    assert {zero for stages, _, zero in fits if stages > 1} == {0, 1}
+    assert main(command) == 0
+    assert "rough estimate" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("config.json --ranks 2", "needs --ranks and --device-memory"),
+        ("config.json --ranks 2 --device-memory 1GB", 'no "model_type"'),
+        ("missing.json --ranks 2 --device-memory 1GB", "missing.json"),
+        ("config.json --lost 1", "--lost has no effect"),
+        ("--layers 4 --ranks 2 --tokens 8", "--tokens has no effect"),
+    ],
+)
+def test_bad_input_gets_one_error(arguments, message, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "config.json").write_text("{}")
+    assert main(["plan", *arguments.split()]) == 2
+    assert message in capsys.readouterr().err
