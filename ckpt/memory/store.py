@@ -23,7 +23,7 @@ import threading
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from holdfast.proto.errors import HoldfastError, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 from holdfast.proto.linux import lacks_seal
@@ -386,6 +386,10 @@ class ArenaStore:
                 self._change()
 
 
+ANNEX: Final = 1 << 19
+"""Added to a trainer's number, it selects a store for data that is no snapshot, and that only its ranks read."""
+
+
 class ArenaStores:
     """One store for each trainer in the job's script. A finished trainer's store is kept for late processes."""
 
@@ -398,7 +402,8 @@ class ArenaStores:
     def of(self, trainer: int) -> ArenaStore:
         """Return the store of a trainer by its number in the script. 0 selects the newest one with a snapshot."""
         with self.changed:
-            trainer = trainer or max((number for number, store in self._stores.items() if store.holds()), default=1)
+            holding = (number for number, store in self._stores.items() if number < ANNEX and store.holds())
+            trainer = trainer or max(holding, default=1)
             if trainer not in self._stores:
                 # Each store has its own range of versions, so that a watcher of the newest store notices a newer one.
                 first = (trainer << 40) + 1

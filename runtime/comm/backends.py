@@ -117,7 +117,11 @@ class NcclBackends(Backends):
         options.config.blocking = 0  # NCCL requires this of a communicator that another thread may abort
         options.is_high_priority_stream = True  # from another pool than the streams that wait for these
         options._timeout = TIMEOUT
-        return dist.ProcessGroupNCCL(store, rank, size, options)
+        bound: dict[str, Any] = {}
+        if dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None):
+            # The second backend connects at once, so no tensor tells it the device.
+            bound["device_id"] = torch.accelerator.current_stream().device
+        return dist.ProcessGroupNCCL(store, rank, size, options, **bound)
 
     def abort(self, backend: Any) -> None:
         """See Backends."""

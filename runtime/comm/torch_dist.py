@@ -8,8 +8,8 @@ nothing. Invariants:
 - Streams order the operations, and the host waits only in confirm(). An aborted NCCL kernel leaves garbage without an
   error, also on its peers. Received data may therefore change the state only once every rank that it depends on has
   confirmed its own operations.
-- No layer computes on such garbage, because a wrong index would be fatal to a healthy rank's CUDA context. Activations
-  carry a checksum, and the device replaces damaged ones with zeros.
+- No layer gets garbage for an index, which would be fatal to a healthy rank's CUDA context. Activations carry a
+  checksum, and the device replaces damaged ones with zeros. Collectives carry only floating-point values.
 """
 
 from __future__ import annotations

@@ -188,13 +188,13 @@ class ModelState:
         self._shapes = {f"{layer}.{name}": tuple(one.shape) for (layer, name), one in self.weights.items()}
         self._shapes |= {name: slicing.whole for name, slicing in self._slicings.items()}
 
-    def shard(self, plan: Plan, rank: int, *, proven: bool, stage: int = 1) -> None:
+    def shard(self, plan: Plan, rank: int, *, proven: bool, stage: int = 1, frozen: bool = False) -> None:
         """Shard the state over the replicas of each layer, unless the ZeRO `stage` is 0, and prepare for slices.
 
         `proven` means that this rank's previous process already tested the optimizer. Raises ConfigError if sharding
-        would change its results.
+        would change its results. For `frozen`, see make_shards().
         """
-        self.shards = make_shards(plan, rank, self.weights, self._tied, stage) if stage else None
+        self.shards = make_shards(plan, rank, self.weights, self._tied, stage, frozen=frozen) if stage else None
         if self.shards is not None and self.optimizer is not None:
             self.trained = self.shards.take_over(
                 self.optimizer, self.trained, proven=proven, masters=self._master_weights
@@ -222,6 +222,10 @@ class ModelState:
                     found += self._kept.entries(full)
             found += [Entry(f"{layer}.{name}", "buffer", buffer, early=True) for name, buffer in _persistent(module)]
         return found
+
+    def unsharded(self, key: Key) -> Entry:
+        """Return the entry that a weight would have without ZeRO. It must not be a placeholder."""
+        return self._entry(f"{key[0]}.{key[1]}", "weight", self.weights[key].detach(), sharded=False)
 
     def _owned(self, key: Key, parameter: nn.Parameter) -> torch.Tensor:
         return self.shards.shard(key) if self.shards is not None and key in self.shards.cuts else parameter.detach()

@@ -20,6 +20,8 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
+from holdfast.proto.planning.memory import LOOKUP_COST
+
 from ..device import rng
 from .loss_terms import MeanEntropy, is_only_term
 from .nested_tensors import SCALARS, tensors_in
@@ -30,8 +32,6 @@ Watch = Callable[[str, list[torch.Tensor], list[torch.Tensor]], None]
 """Receives each operation's name, the tensors that it read, and inside a block those that it made or modified."""
 _WEIGHT: Final = 0.01
 _SEED: Final = 0x7ACE
-_LOOKUP_COST: Final = 0.05
-"""Cost of an embedding table relative to a matrix of its size: only summing its gradient and updating it take time."""
 
 
 def trace_model(
@@ -224,7 +224,7 @@ class _Tracer(Recording):
         for name, parameter in self.parts.parameters.items():
             for layer in users.get(name, ()):
                 looked_up = id(parameter) in tables and layer < len(costs) - 1
-                costs[layer] += parameter.numel() * (_LOOKUP_COST if looked_up else 1.0)
+                costs[layer] += parameter.numel() * (LOOKUP_COST if looked_up else 1.0)
         return tuple(costs)
 
     def _check_aliases(self, trace: Trace) -> None:

@@ -11,12 +11,14 @@ all later layers are finished when it first needs anything of an earlier one.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 
 import torch
 from torch.autograd.graph import saved_tensors_hooks
+
+from holdfast.proto.errors import ConfigError
 
 from ..comm.mailbox import Work
 from .collectives import InPass
@@ -38,7 +40,7 @@ class LayerWalk:
     def __init__(self, shards: Shards, layers: int, running: InPass, reduce: Callable[[int], None] | None) -> None:
         """`reduce` takes the gradients of a layer. Without it, there are no backward passes."""
         self._shards, self._last, self._running, self._reduce = shards, layers - 1, running, reduce
-        self._at = -1
+        self._at, self._in_forward = -1, False
         self._needs: list[list[Key]] = [[] for _ in range(layers)]
         self._users: dict[Key, list[torch.Tensor]] = {}
         for key in shards.cuts if shards.stage == 3 else ():
@@ -59,9 +61,13 @@ class LayerWalk:
             for weight in self._shards.weights.values():
                 weight.grad = None
 
-    def forward(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def forward(self) -> Iterator[None]:
         """Wrap a forward pass."""
-        return saved_tensors_hooks(self._pack, self._unpack) if self._users and self._reduce else nullcontext()
+        self._in_forward = True
+        with saved_tensors_hooks(self._pack, self._unpack) if self._users and self._reduce else nullcontext():
+            yield
+        self._in_forward = False
 
     def enter(self, layer: int, inputs: Iterable[torch.Tensor] = ()) -> None:
         """Prepare the forward pass of the next layer. `inputs` are all tensors that it or later layers get."""
@@ -79,6 +85,11 @@ class LayerWalk:
 
     def _descend(self, layer: int, gradient: object = None) -> None:
         while self._reduce is not None and self._at > layer:
+            if self._in_forward:
+                raise ConfigError(
+                    f"the forward pass computes a gradient in layer {self._at}, as for a gradient penalty, which "
+                    f"ZeRO-{self._shards.stage} cannot tell from the backward pass: use zero=1"
+                )
             self._reduce(self._at)
             self._move(self._at - 1, self._at - 2)
 

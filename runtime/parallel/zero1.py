@@ -224,13 +224,24 @@ def can_shard(weight: torch.Tensor) -> bool:
 
 
 def make_shards(
-    plan: Plan, rank: int, weights: Mapping[Key, nn.Parameter], same: Mapping[Key, Key] = {}, stage: int = 1
+    plan: Plan,
+    rank: int,
+    weights: Mapping[Key, nn.Parameter],
+    same: Mapping[Key, Key] = {},
+    stage: int = 1,
+    *,
+    frozen: bool = False,
 ) -> Shards | None:
-    """Return the shards of `rank`; in stage 1, None if it has no replicated weights. Shadows are not sharded."""
+    """Return the shards of `rank`; in stage 1, None if it has no replicated weights. Shadows are not sharded.
+
+    Before stage 3, frozen weights are sharded only with `frozen`. One that the script changes, such as a moving
+    average, may differ between the replicas, and a recovery would then mix them.
+    """
+    kinds = (True, False) if frozen or stage == 3 else (True,)
     cuts: dict[Key, Cut] = {}
     for layer in plan.worked(rank):
         holders = plan.workers(layer)
-        for trained in (True, False) if len(holders) > 1 or stage > 1 else ():
+        for trained in kinds if len(holders) > 1 or stage > 1 else ():
             keys = [key for key, weight in weights.items() if key[0] == layer and weight.requires_grad is trained]
             for at, ranges in cut_layer([weights[key] for key in keys], len(holders), layer).items():
                 cuts[keys[at]] = cuts.get(same.get(keys[at], keys[at])) or Cut(holders, ranges)

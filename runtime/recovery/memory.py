@@ -107,13 +107,15 @@ class Memory:
             log.warning("cannot read the snapshots of other ranks: %s", error)
         return list(lost)
 
-    def open(self, formed: Form, slots: Collection[int], opened: ExitStack) -> tuple[str, list[Snapshot]]:
+    def open(
+        self, formed: Form, slots: Collection[int], opened: ExitStack, *, local_only: bool = False
+    ) -> tuple[str, list[Snapshot]]:
         """Return the recovery source and these ranks' verified snapshots of the resume step. Raises SnapshotError."""
         step, partition = formed.resume_step, formed.kept.number
         if not slots:
             return "", []
         here = {*slots} <= dict(self._where(step, partition)).keys()
-        kind = "snapshot" if here else self._rebuild(step, formed.kept, sorted(slots))
+        kind = "snapshot" if here or local_only else self._rebuild(step, formed.kept, sorted(slots))
         buffers = [
             self._open(slot, buffer, step, opened) for slot, buffer in self._where(step, partition) if slot in slots
         ]

@@ -31,6 +31,15 @@ log = logging.getLogger(__name__)
 _TIMEOUT_S = 10.0
 
 
+def connect_manager(session: Session, store: int) -> ManagerClient:
+    """Connect to one store of this host's snapshot manager. Raises PeerLost."""
+    identity = session.identity
+    who = {"rank": identity.rank, "incarnation": identity.incarnation, "trainer": store}
+    return ManagerClient(
+        identity.manager_socket, job=identity.job, token=identity.token, role="rank", timeout_s=_TIMEOUT_S, **who
+    )
+
+
 class Arenas:
     """One rank's buffers. The copy thread uses them during a copy, and the main thread otherwise."""
 
@@ -57,11 +66,7 @@ class Arenas:
         if self._client is not None and not self._client.is_lost:
             return self._client
         self._disconnect()
-        identity = self._session.identity
-        who = {"rank": identity.rank, "incarnation": identity.incarnation, "trainer": self._session.trainer}
-        client = self._client = ManagerClient(
-            identity.manager_socket, job=identity.job, token=identity.token, role="rank", timeout_s=_TIMEOUT_S, **who
-        )
+        client = self._client = connect_manager(self._session, self._session.trainer)
         for index, buffer in list(self._buffers.items()):
             # Offer empty buffers too: a buffer that the manager does not have must not be written to.
             with contextlib.suppress(SnapshotError):

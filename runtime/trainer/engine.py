@@ -137,7 +137,8 @@ class Engine:
         self.state = self._builder.build(self.plan.hosted(self.rank), filled=filled, first=first)
         self.ties, self._filled = self._builder.ties, filled
         self.outside = UntrackedState(self.state.modules if self.model is None else {"the model": self.model.module})
-        self.state.shard(self.plan, self.rank, proven=identity.incarnation > 0, stage=config.zero or 0)
+        adapted = hasattr(config.model, "peft_config")  # Its base weights are constant, and most of its state.
+        self.state.shard(self.plan, self.rank, proven=identity.incarnation > 0, stage=config.zero or 0, frozen=adapted)
         self.adjustments.watch(self.state)
         boosts = Boosts(self.state.optimizer, self.state.by_layer, config.neighbours, lambda: self.step)
         self.lossy = Lossy(identity.recovery, boosts, clipped=config.neighbours.clip == "after")

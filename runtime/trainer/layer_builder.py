@@ -8,12 +8,14 @@ from typing import Any, Final
 import torch
 from torch import nn
 
+from holdfast.proto.errors import ConfigError
 from holdfast.proto.planning.plan import Plan
 
 from ..layers.state import LayerSpec, ModelState, build_layer, resting
 from ..layers.tied_weights import Tie, equalise, find_ties, living, reject_hidden_ties, reunite, separate
 from ..model.split import SplitModel
 from ..state.owner import Entry, view_of
+from ..state.placeholders import is_absent
 from ..state.script import ScriptSetup
 from .config import TrainerConfig
 
@@ -29,6 +31,7 @@ class LayerBuilder:
     ) -> None:
         self._config, self._layers, self._model, self._device = config, layers, model, device
         self._kept: dict[int, nn.Module] = {}
+        self._is_new = model is None
         self.ties: tuple[Tie, ...] = ()
         self.resting: list[nn.Module] = []
         """Modules that stay in evaluation mode."""
@@ -46,6 +49,12 @@ class LayerBuilder:
         makes = any(not isinstance(layers[layer], nn.Module) for layer in hosted)
         before = {id(parameter) for parameter in living(nn.Parameter)} if makes and first else None
         modules = {u: build_layer(kept.get(u, layers[u]), u, config.seed, device, filled=filled) for u in hosted}
+        if self._is_new and any(is_absent(one) for module in modules.values() for one in module.parameters()):
+            raise ConfigError(
+                "an earlier Trainer has left these layers without weights: with zero=3, list the modules themselves "
+                "and let its loop end, or pass model="
+            )
+        self._is_new = False
         if before is not None:
             reject_hidden_ties(layers, modules, before, config.seed)
         self.ties, self._kept = find_ties(layers, modules), {}

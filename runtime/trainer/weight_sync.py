@@ -16,20 +16,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import ExitStack
 from typing import Any
 
 import torch
 import xxhash
 from torch import nn
 
-from holdfast.proto.messages.rank import Form
-
 from ..comm.data_plane import SocketPlane
 from ..comm.group import Group, allgather_json
 from ..layers.state import kind_of
 from ..pipeline.shadow_layers import Link, cross
-from ..recovery.assemble import Pieces
 from ..recovery.memory import Memory
 from ..recovery.peer import fan_out
 from ..state.placeholders import is_absent
@@ -93,24 +89,6 @@ def refresh_weights(engine: Engine, group: Group) -> None:
         lacks = shards is not None and (shards.stale or any(map(is_absent, shards.weights.values())))
         if any(allgather_json(group, lacks).values()) and shards is not None:
             shards.refresh(group)
-
-
-def refresh_alone(engine: Engine, memory: Memory, formed: Form) -> None:
-    """Like refresh_weights(), after the other ranks have finished: read their snapshots. Raises SnapshotError."""
-    shards = engine.state.shards
-    if shards is None or not shards.stale or not ends_complete(engine):
-        return
-    shards.make_room()
-    with ExitStack() as opened:
-        pieces = Pieces(memory.open(formed, {rank for cut in shards.cuts.values() for rank in cut.holders}, opened)[1])
-        for layer, name in shards.cuts:
-            weight, key = shards.weights[layer, name].detach(), (f"{layer}.{name}", "weight")
-            weight.copy_(pieces.read(*key, engine.state.region(*key, sharded=False)).view(weight.shape))
-
-
-def ends_complete(engine: Engine) -> bool:
-    """Whether every replica has its layers' complete weights after the loop. With ZeRO-3, the script's modules do."""
-    return engine.config.zero != 3 or (engine.model is None and not engine.deterministic_start)
 
 
 def digest_of_tensors(tensors: Iterable[torch.Tensor]) -> str:

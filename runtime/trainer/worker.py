@@ -45,13 +45,14 @@ from .guard.state_check import StateCheck
 from .initial_weights import fill_divided, share_initial_weights
 from .layer_builder import setup_of
 from .recovery.candidates import Candidates
+from .recovery.final_weights import keep_final_weights, restore_final_weights
 from .recovery.migration import Live, Migration
 from .recovery.restore import choose_weights, restore_state
 from .recovery.trial import check_swap
 from .retention import BarrierRetention
 from .step import StepRunner
 from .step_timing import PaceWindow
-from .weight_sync import ends_complete, recall, refresh_alone, refresh_weights, spread, sync_initial_weights
+from .weight_sync import recall, refresh_weights, spread, sync_initial_weights
 
 log = logging.getLogger(__name__)
 
@@ -293,6 +294,8 @@ class Worker:
         is guaranteed to equal that of the original process.
         """
         lost = self.session.identity.incarnation > 0 and not self.engine.deterministic_start
+        if (shards := self.engine.state.shards) is not None and shards.stage < 3:
+            lost |= shards.stale  # A repartition at step 0 would take the ungathered weights for the initial ones.
         return NO_STEP if self.step == 0 and (lost or self.checkpoints.resumes) else self.step
 
     def enter(self, formed: Form, group: Group | None) -> Restored:
@@ -310,7 +313,7 @@ class Worker:
         session.lease.page.give_numerics(session.trainer, engine.compute_identity)
         self._record_values()  # this rank may not have committed the restored step itself
         if group is None:
-            refresh_alone(engine, self.memory, formed)
+            restore_final_weights(engine, session, self.memory, self.checkpoints, formed)
             return replace(restored, inexact_since=engine.lossy.since)
         ahead, holdings = self.runner.attach(group, snapshots.holdings(), formed.by_hand)
         if self._migration is not None:
@@ -391,13 +394,12 @@ class Worker:
             session.lease.renew(Phase.SNAPSHOT)
             self._state_check.check(scan=True)
             session.lease.renew(Phase.WAITING)
+            if engine.config.zero and not session.solo:
+                keep_final_weights(engine, session)
             if gatherer is not None:
                 collected = self._collect(gatherer)
             elif session.solo:
                 recall(engine, self.memory)
-            elif engine.config.zero == 3:
-                if ends_complete(engine) and engine.state.shards is not None:
-                    engine.state.shards.refresh(engine.group)
             elif session.managed:
                 spread(engine, engine.group)
             if session.managed and not session.solo:

@@ -42,28 +42,23 @@ def test_nccl_is_the_default_transport_of_a_gpu(monkeypatch):
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="make gpu covers this on hardware")
-@pytest.mark.parametrize("kind", NCCL_CLASSES)
-def test_nccl_accepts_our_store_options_and_arguments_and_then_looks_for_a_gpu(kind):
-    """Without a driver the second backend can be created, but destroying it ends the process."""
-    code = f"""
-import os, torch, torch.distributed as dist
+def test_nccl_accepts_our_store_and_options_and_then_looks_for_a_gpu():
+    """Without a driver the second backend's constructor ends the process."""
+    code = """
+import types, torch, torch.distributed as dist
 from holdfast.runtime.comm.backends import NcclBackends
 from holdfast.runtime.comm.route_store import RouteStore
-dist.ProcessGroupNCCL = torch._C._distributed_c10d.{kind}
+torch.accelerator.current_stream = lambda: types.SimpleNamespace(device=torch.device("cuda", 1))
 backends, store = NcclBackends(), RouteStore(lambda key, value: None)
 prefixed = dist.PrefixStore("nccl2", store)
 prefixed.set("id", b"1")
 assert prefixed.multi_get(["id"]) == [b"1"]
-try:
-    backend = backends.create(store, 0, 2)
-    assert backends.error_of(backend) == ""
-    backend.alltoall_base(torch.empty(2), torch.empty(2), [1, 1], [1, 1])
-except (ValueError, RuntimeError) as error:
-    print(error, flush=True)
-os._exit(0)
+print("creating", flush=True)
+backends.create(store, 0, 2)
 """
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300)
-    assert re.search("no GPUs found|driver|CUDA tensors", ended.stdout), ended.stdout + ended.stderr
+    assert ended.stdout == "creating\n", ended.stderr
+    assert re.search("no GPUs found|no NVIDIA driver", ended.stderr), ended.stderr
 
 
 @pytest.mark.parametrize("kind", NCCL_CLASSES)

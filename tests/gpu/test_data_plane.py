@@ -112,6 +112,13 @@ def test_the_simulated_gpu_deadlocks_on_crossed_orders_and_blocks_serial_aborts(
         assert before - sim.memory_used(0) == 2 * PEER_BYTES
 
 
+def test_the_second_nccl_backend_connects_on_the_ranks_own_device(sim, monkeypatch):
+    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL2", torch.distributed.ProcessGroupNCCL, raising=False)
+    with network_on("sim", 3) as network:
+        assert on_all(network.form(), ring) == [3, 1, 2]
+        assert {one.backend._stream.device.index for one in network.pools[2]._kept.values()} == {2}
+
+
 def test_a_message_of_another_size_is_an_error_and_not_a_hang(kind):
     with network_on(kind, 2) as network:
         first, second = groups = network.form()

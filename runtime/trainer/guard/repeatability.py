@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import accumulate
 from typing import Any, Final
 
 import numpy as np
@@ -32,8 +34,9 @@ from ..weight_sync import digest_of_tensors
 
 log = logging.getLogger(__name__)
 
-CONSTANT_BYTES: Final = 1 << 20
-"""A frozen parameter above this size is not copied, because a large model would no longer fit."""
+FROZEN_BYTES: Final = 256 << 20
+"""Only this much of the frozen weights is copied, smallest first, because a large model would no longer fit."""
+DEPTH_MAX: Final = 4
 Digests = dict[int, str]
 
 
@@ -94,45 +97,60 @@ def _gradients(engine: Engine, session: Session) -> Digests:
     engine.prefetcher.begin(step, engine.group)
     executor = engine.make_executor(engine.plan, injector=Injector(engine.rank, (), session.lease.page))
     executor.attach(engine.group)
-    roots = [*engine.state.modules.values(), engine.config.loss, engine.config.metrics]
     with ExitStack() as undo:
         undo.callback(source.rewind)
         undo.callback(Undo(engine.state, engine.device.device).restore)
-        for weight in {weight for module in engine.state.modules.values() for weight in module.parameters()}:
-            if not is_absent(weight) and (weight.requires_grad or weight.nbytes <= CONSTANT_BYTES):
-                undo.callback(_put_back, weight.detach(), weight.detach().clone())
-        for restore in _attributes([*roots, engine.model.module] if engine.model is not None else roots):
+        for restore in _restorers(engine):
             undo.callback(restore)
         executor.run(step, source, Discarded(engine.state.by_layer, observe), first=1)
     return digests
 
 
-def _attributes(roots: Iterable[Any]) -> Iterator[Callable[[], object]]:
-    """Functions that restore the modules' plain attributes, such as counters and caches, which Undo leaves alone."""
+def _restorers(engine: Engine) -> Iterator[Callable[[], object]]:
+    """Functions that restore what Undo leaves alone: weights, and attributes such as counters and caches."""
+    weights = sorted({one for one in engine.state.weights.values() if not is_absent(one)}, key=torch.numel)
+    frozen_bytes = accumulate(0 if one.requires_grad else one.nbytes for one in weights)
+    values: list[Any] = [
+        one.detach()
+        for one, size in zip(weights, frozen_bytes, strict=True)
+        if one.requires_grad or size <= FROZEN_BYTES
+    ]
+    roots = [*engine.state.modules.values(), engine.config.model, engine.config.loss, engine.config.metrics]
     for module in {part for root in roots if isinstance(root, nn.Module) for part in root.modules()}:
-        unsaved = (module._buffers.get(name) for name in module._non_persistent_buffers_set)
-        for value in (vars(module), *vars(module).values(), *unsaved):
-            if isinstance(value, (dict, set, list)):
-                yield partial(_refill, value, dict(value) if isinstance(value, dict) else list(value))
-            elif type(value) is torch.Tensor and value.layout == torch.strided and not value.is_meta:
-                yield partial(_put_back, value.detach(), value.detach().clone())
-            elif isinstance(value, torch.Generator):
-                yield partial(value.set_state, value.get_state())
-            elif isinstance(value, np.random.Generator):
-                yield partial(setattr, value.bit_generator, "state", value.bit_generator.state)
-            elif type(value) is random.Random:
-                yield partial(value.setstate, value.getstate())
+        values.append(vars(module))
+    seen: set[int] = set()
+    for value in (*values, *(getattr(function, "__dict__", None) for function in roots[-2:])):
+        yield from _restorers_of(value, seen, DEPTH_MAX)
+
+
+def _restorers_of(value: Any, seen: set[int], depth: int) -> Iterator[Callable[[], object]]:
+    if id(value) in seen or not depth:
+        return
+    seen.add(id(value))
+    if isinstance(value, (dict, set, list, deque, tuple)):
+        yield partial(_refill, value, dict(value) if isinstance(value, dict) else list(value))
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _restorers_of(item, seen, depth - 1)
+    elif type(value) is torch.Tensor and value.layout == torch.strided and not (value.is_meta or value.is_quantized):
+        yield partial(_put_back, value.detach(), value.detach().to("cpu", copy=True))
+    elif isinstance(value, (torch.Generator, np.random.RandomState)):
+        state: Any = value.get_state()
+        yield partial(value.set_state, state)
+    elif isinstance(value, np.random.Generator):
+        yield partial(setattr, value.bit_generator, "state", value.bit_generator.state)
+    elif type(value) is random.Random:
+        yield partial(value.setstate, value.getstate())
 
 
 def _refill(container: Any, before: Any) -> None:
-    """Undo changes to a dictionary, set or list. An unchanged one is not written to, because it may be immutable."""
+    """Undo changes to a container. An unchanged one is not written to, because it may be immutable."""
     now, then = ([*one, *(one.values() if isinstance(one, dict) else ())] for one in (container, before))
     if [*map(id, now)] != [*map(id, then)]:
         container.clear()
-        (container.extend if isinstance(container, list) else container.update)(before)
+        (container.extend if isinstance(container, (list, deque)) else container.update)(before)
 
 
 def _put_back(tensor: torch.Tensor, before: torch.Tensor) -> None:
     """Undo changes to a tensor. An unchanged one is not written to, because a snapshot may be reading it."""
-    if not flat_bytes(tensor.resolve_conj().contiguous()).equal(flat_bytes(before.resolve_conj().contiguous())):
+    if not flat_bytes(tensor.cpu().resolve_conj().contiguous()).equal(flat_bytes(before.resolve_conj().contiguous())):
         tensor.copy_(before)

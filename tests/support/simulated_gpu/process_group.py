@@ -65,12 +65,14 @@ class NcclRulesGroup(dist.ProcessGroup):
         def __init__(self):
             self.config = types.SimpleNamespace(blocking=1)
 
-    def __init__(self, store, rank, size, options=None):
+    def __init__(self, store, rank, size, options=None, device_id=None):
         super().__init__(rank, size)
-        self._store, self._rank, self._size, self.created_with = store, rank, size, options
+        self._store, self._rank, self._size = store, rank, size
         self._aborted, self._connecting = threading.Event(), threading.Lock()
         self._stream, self._sockets = None, {}
         self._dropped, self._error = False, ErrorType.SUCCESS
+        if getattr(dist, "ProcessGroupNCCL2", None) is NcclRulesGroup:  # torch's second backend connects at once
+            self._connect(device_id or torch.device(device.NAME, rank))
 
     def getBackendName(self):
         return BACKEND

@@ -2,6 +2,7 @@
 
 import os
 import random
+from collections import deque
 
 import pytest
 import torch
@@ -24,16 +25,16 @@ class Stateful(nn.Linear):
 
     def __init__(self, *sizes):
         super().__init__(*sizes)
-        self.calls, self.seen, self.total = 0, [], torch.zeros(())
+        self.calls, self.seen, self.total = 0, {"nested": deque()}, torch.zeros(())
         self.generator, self.random = torch.Generator().manual_seed(1), random.Random(1)
         self.register_buffer("unsaved", torch.zeros(()), persistent=False)
         self.norm = nn.BatchNorm1d(4)
 
     def forward(self, x):
         self.calls += 1
-        self.seen.append(1)
+        self.seen["nested"].append(1)
         self.bias.data.mul_(0.5)
-        scale = self.calls + len(self.seen) + self.total.add_(1) + self.unsaved.add_(1) + self.random.random()
+        scale = self.calls + len(self.seen["nested"]) + self.total.add_(1) + self.unsaved.add_(1) + self.random.random()
         y = nn.functional.dropout(super().forward(self.norm(x)))
         return y * scale * torch.rand(4, generator=self.generator)
 

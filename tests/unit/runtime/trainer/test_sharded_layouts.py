@@ -99,9 +99,53 @@ def test_three_replicas_have_the_bits_of_one_rank_through_a_kill(zero, arguments
 
 @pytest.mark.parametrize("zero", [1, 2, 3])
 def test_no_weight_is_snapshotted_twice(zero):
-    entries = [entry for engine in job_of(3, zero=zero).engines for entry in engine.entries()]
+    model = Model()
+    if zero < 3:
+        model.peft_config = {}
+    entries = [entry for engine in job_of(3, zero=zero, model=model).engines for entry in engine.entries()]
     stored = sum(entry.tensor.numel() for entry in entries if entry.state == "weight" and not entry.shared)
     assert stored == sum(weight.numel() for weight in Model().parameters())
+
+
+class Averaging(Block):
+    def __init__(self):
+        super().__init__()
+        self.mean = nn.Parameter(torch.zeros(4, WIDTH), requires_grad=False)
+
+    def forward(self, hidden):
+        if self.training:
+            self.mean.data = self.mean.lerp(hidden.detach().mean(0), 0.5)
+        return super().forward(hidden - self.mean)
+
+
+class Penalized(Block):
+    def forward(self, hidden):
+        return hidden + torch.autograd.grad(super().forward(hidden).sum(), hidden, create_graph=True)[0]
+
+
+def around(block):
+    return {"listed": True, "layers": [lambda: nn.Embedding(WORDS, WIDTH), block, lambda: nn.Linear(WIDTH, WORDS)]}
+
+
+def test_a_recovery_does_not_mix_frozen_weights_that_differ_between_replicas():
+    unbroken, job = (job_of(2, zero=1, **around(Averaging)) for _ in range(2))
+    unbroken.train(3)
+    job.train(3, ["rank=1,step=2,at=forward"])
+    job.recover()
+    job.train(3)
+    assert job.losses == unbroken.losses
+
+
+def test_a_gradient_inside_the_forward_pass_is_refused():
+    with pytest.raises(ConfigError, match="computes a gradient in layer 1"):
+        job_of(1, zero=2, **around(Penalized)).train(1)
+
+
+def test_layers_that_zero_3_has_emptied_are_refused():
+    block = Block()
+    job_of(1, zero=3, **around(lambda: block))
+    with pytest.raises(ConfigError, match="left these layers without weights"):
+        job_of(1, zero=3, **around(lambda: block))
 
 
 def test_zero_3_never_holds_more_than_two_blocks(monkeypatch):
