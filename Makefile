@@ -148,6 +148,7 @@ interop:
 	$(VENV)/interop/bin/pip install -q 'transformers==5.27.1' 'accelerate==1.16.0' 'lightning==2.6.6' 'peft==0.22.0' \
 		'trl==1.20.0' datasets 'sentence-transformers==6.3.0' 'torchdata==0.11.0' 'diffusers==0.43.0' tyro tomli einops
 	$(VENV)/interop/bin/pip install -q --no-deps 'torchtitan==0.2.2'  # later releases need a newer torch
+	$(VENV)/interop/bin/pip install -q --no-deps 'megatron-core==0.16.1'
 
 stacks: interop  ## run each training stack with a kill, and write the table in docs/guides/frameworks.md (ARGS: -k NAME)
 	HOLDFAST_LONG=1 HOLDFAST_UPDATE_TABLE=1 $(VENV)/interop/bin/pytest -q tests/interop/test_stacks.py $(ARGS)

@@ -146,6 +146,8 @@ class SnapshotMetadata(TypedDict):
     """The scores that the script or its framework reported for this very step. Absent if there are none."""
     sharding: NotRequired[str]
     """A digest of the placements and meshes of the model's DTensors. Absent if it has none."""
+    part: NotRequired[str]
+    """As JSON, the ModelPart that this rank holds (ckpt/model_parts.py)."""
     framework: NotRequired[dict[str, Any]]
     """What a framework's own checkpoint has beyond the protected state (ckpt/formats/frameworks/from_job.py)."""
 

@@ -186,6 +186,16 @@ def reset_reducer(ddp: Any) -> None:
         ddp._static_graph_delay_allreduce_enqueued = False
 
 
+def reshard_fsdp1(wrapper: Any) -> None:
+    """Make the parameters of an FSDP1 wrapper its local shards again, if a forward pass has left them unsharded."""
+    from torch.distributed.fsdp._runtime_utils import _reshard
+
+    handle = wrapper._handle
+    shard = getattr(handle.flat_param, "_local_shard", None) if handle else None  # The first forward pass sets it.
+    if shard is not None and shard.data_ptr() != handle.flat_param.data_ptr():
+        _reshard(wrapper, handle, handle.uses_sharded_strategy)
+
+
 def reset_fsdp() -> None:
     """Reshard every FSDP2 module of this process, and drop its pending all-gathers and unreduced gradients."""
     from torch.distributed import _composable_state

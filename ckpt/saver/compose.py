@@ -9,6 +9,7 @@ for each rank in its encoded form, so that the same layout restores it exactly. 
 
 * A tied parameter becomes an alias only if all states of both copies are bit-identical, or there is one copy.
 * Tensors or shards that differ between replicas are all stored (`of_replica`). The model gets the first replica's.
+* If the ranks hold different parts of a model, each name begins with the rank that owns it (model_parts.py).
 * Shares from different generations are rejected.
 """
 
@@ -17,7 +18,7 @@ from __future__ import annotations
 import json
 import math
 import struct
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
@@ -27,6 +28,7 @@ from holdfast.proto.errors import SnapshotIncomplete
 from ..memory import metadata as blob
 from ..memory.digest import digest_of
 from ..memory.table import ArenaEntry
+from ..model_parts import BY_RANK, different_parts
 from ..scheduler_state import scheduler_for
 from ..snapshot_metadata import MASTER, Origin, SnapshotMetadata, is_from_trainer
 from ..universal.hyperparameters import Small, spelt
@@ -56,6 +58,8 @@ class Share:
     taken: Taken | Description
     extras: list[Extra]
     meta: SnapshotMetadata
+    stored: Callable[[str], str] = str
+    """Maps the name of a parameter or buffer to its name in the checkpoint."""
 
     @property
     def origin(self) -> Origin:
@@ -85,13 +89,14 @@ def compose(taken: Sequence[Taken | Description], *, job: str, time_s: float) ->
     generations = {share.origin["generation"] for share in shares}
     if len(generations) > 1:
         raise SnapshotIncomplete("the ranks' states come from different generations", generations=generations)
+    by_rank = _name_by_rank({share.taken.slot: share for share in shares})
     tensors, steps, step_dtype = _tensors(shares)
     aliases = _aliases(shares, tensors, steps)
     groups = _groups(shares, aliases)
     trained = {name for group in groups for name in group.params}
     masters = shares[0].origin.get("master_weights", False)
     parts = [
-        _part(state, e, one, _role(name, state, trained, masters))
+        _part(name, state, e, one, _role(name, state, trained, masters))
         for (name, state), held in tensors.items()
         if name not in aliases
         for one, e in held
@@ -107,13 +112,27 @@ def compose(taken: Sequence[Taken | Description], *, job: str, time_s: float) ->
         aliases=aliases,
         completeness=dict.fromkeys(("params", "optimizer", "scheduler", "scaler", "data", "rng", "user"), "exact"),
     )
+    if by_rank:
+        details.metadata["trainer"][BY_RANK] = True
     return Composed(parts, details, loss, bool(first["validates"]), bool(first["validation_due"]))
 
 
-def _part(state: str, e: ArenaEntry, holder: Taken | Description, role: Role) -> Part:
+def _name_by_rank(shares: Mapping[int, Share]) -> bool:
+    """Give the shares separate names if they hold different parts of a model, and return whether they do."""
+    parts = different_parts(
+        {slot: share.meta for slot, share in shares.items()},
+        {slot: share.taken.entries for slot, share in shares.items()},
+        lambda slot, entry: shares[slot].taken.digest(entry),
+    )
+    for slot, part in parts.items():
+        shares[slot].stored = part.stored
+    return bool(parts)
+
+
+def _part(name: str, state: str, e: ArenaEntry, holder: Taken | Description, role: Role) -> Part:
     if state != e.state and e.stop - e.start < e.elements:  # A replica's own shard is stored as a flat tensor.
-        return Part(e.name, state, e.dtype, (e.stop - e.start,), 0, e.stop - e.start, holder.data(e), role)
-    return Part(e.name, state, e.dtype, e.shape, e.start, e.stop, holder.data(e), role, e.selection)
+        return Part(name, state, e.dtype, (e.stop - e.start,), 0, e.stop - e.start, holder.data(e), role)
+    return Part(name, state, e.dtype, e.shape, e.start, e.stop, holder.data(e), role, e.selection)
 
 
 def _share(taken: Taken | Description) -> Share:
@@ -157,14 +176,15 @@ def _tensors(shares: Sequence[Share]) -> tuple[Held, dict[str, int | float], str
         for entry in share.taken.entries:
             if entry.state == "extra":
                 continue
+            name = share.stored(entry.name)
             state = entry.state
-            first = firsts.setdefault((entry.name, state, _place(entry)), (share.taken, entry))
+            first = firsts.setdefault((name, state, _place(entry)), (share.taken, entry))
             if first[0] is not share.taken and _differ(first, (share.taken, entry)):
                 state = of_replica(state, replica)
-            held.setdefault((entry.name, state), []).append((share.taken, entry))
+            held.setdefault((name, state), []).append((share.taken, entry))
         for name, values in share.meta.get("scalars", {}).items():
             if type(values.get("step")) in (int, float):
-                steps[name] = values["step"]
+                steps[share.stored(name)] = values["step"]
     kinds = {(e.dtype, e.shape) for (_, state), found in held.items() if state == "step" for _, e in found}
     dtype, shape = next(iter(kinds), ("", ()))
     if len(kinds) != 1 or shape != () or dtype not in STEP_FORMATS:
@@ -182,7 +202,7 @@ def _aliases(shares: Sequence[Share], held: Held, steps: Mapping[str, int | floa
     for name, state in held:
         states.setdefault(name, set()).add(state)
     aliases: dict[str, str] = {}
-    for first, second in sorted({(first, second) for share in shares for first, second in share.origin["ties"]}):
+    for first, second in sorted({tuple(map(share.stored, tie)) for share in shares for tie in share.origin["ties"]}):
         owner = aliases.get(first, first)
         equal = (
             owner != second
@@ -247,7 +267,7 @@ def _groups(shares: Sequence[Share], aliases: Mapping[str, str]) -> tuple[ParamG
         for index, group in enumerate(share.meta.get("groups", ())):
             hyper = spelt({key: value for key, value in group.items() if key != "names"}, small, plain)
             _, names = merged.setdefault((index, repr(hyper)), (hyper, []))
-            names += [name for name in group["names"] if name not in aliases]
+            names += [name for name in map(share.stored, group["names"]) if name not in aliases]
     ordered = [merged[key] for key in sorted(merged, key=lambda key: key[0])]
     seen: set[str] = set()
     groups: list[ParamGroup] = []

@@ -205,7 +205,7 @@ def protect(
         ```
 
     Args:
-        *objects: The modules (plain, DDP or FSDP2), the optimizers, and anything else with state_dict() and
+        *objects: The modules (plain, DDP, FSDP or stages), the optimizers, and anything else with state_dict() and
             load_state_dict(), such as schedulers, scalers, samplers and averages. Random generators of torch, numpy and
             Python, and tensors that change in place, are accepted too. In checkpoints each is named after its class.
         every: Steps between snapshots. A failure repeats the steps since the last one. "auto" chooses the interval with

@@ -368,6 +368,7 @@ class ProtectedLoop:
         restarted = self._first and self.restorer.source in ("memory", "parity")
         self._warnings.committing(restarted=restarted, hooked=bool(self.copy_hooks))
         if keep:
+            state.reshard()
             self._retention.wait_before_update()  # Normally already copied, unless no optimizer has stepped since.
         if self._guard.committing(loss, updated=keep):
             protected = (*state.others.values(), self)

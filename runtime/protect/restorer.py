@@ -30,6 +30,7 @@ from .data.loop_state import LoopState
 from .guard.guard import Guard
 from .restart.import_reporter import ImportReporter
 from .restart.keeper import RankKeeper
+from .restart.pipelining import hide_shape_inference
 from .snapshot.external_launcher import ExternalLauncher
 from .snapshot.retention import ScriptRetention
 from .state.ddp_buckets import fix_buckets
@@ -110,6 +111,7 @@ class Restorer:
             attributes = [] if self._loop.announces_start or self._loop.position else self._state.set_attributes()
             self.report_unprotected([*self._state.outside.names, *attributes])
             self._state.mark()
+            hide_shape_inference(self._state, self._device.devices)
 
     def rejoin(self) -> None:
         """Discard the step that another rank's loss has interrupted, and restore the state in place."""
@@ -162,7 +164,7 @@ class Restorer:
             held=held.pop(0, {}),
             before=tuple(HeldBefore(partition, slots) for partition, slots in held.items()),
             disk=frozenset(self._checkpoints.steps()),
-            plan=self._state.plan_digest.hex(),
+            plan=f"{self._state.common_digest}/{self._state.plan_digest.hex()}",
             compute=self._compute,
             image_bytes=snapshots.arenas.image_bytes(),
             parity=snapshots.arenas.held_parity(),
@@ -226,6 +228,8 @@ class Restorer:
             self._session.lease.renew(Phase.SCRIPT)
         self._state.gather()
         self.report_unprotected([*self._state.set_attributes(), *self._state.objects.unrestored()])
+        if self.step:  # The script may have created its schedule after protect().
+            hide_shape_inference(self._state, self._device.devices)
         self._state.unmark()
 
     def end_setup(self) -> None:

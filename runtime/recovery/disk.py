@@ -19,13 +19,14 @@ import json
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, Final
 
 import torch
 
 from holdfast.ckpt.formats.registry import open_any
 from holdfast.ckpt.formats.resuming import is_of_job, step_of
+from holdfast.ckpt.model_parts import BY_RANK, ModelPart, other_layout, same_part
 from holdfast.ckpt.remote.location import Location, locate
 from holdfast.ckpt.remote.retry import within
 from holdfast.ckpt.saver.compose import of_replica
@@ -176,6 +177,8 @@ class Checkpoints:
     def _open(self, path: str, step: int) -> Restorable:
         """Open a checkpoint under the owner's names. Only the one that the job starts from can be foreign."""
         checkpoint = open_any(path) if step == self._start else open_checkpoint(path)
+        if checkpoint.topic("trainer").get(BY_RANK):
+            return self._own_part(checkpoint)
         if is_of_job(checkpoint) or step != self._start:
             old = Old.of(checkpoint)
             if old.by_trainer == is_from_trainer(self._owner.metadata()["origin"]):
@@ -183,6 +186,18 @@ class Checkpoints:
         if (saved := step_of(checkpoint)) != step:
             raise CorruptError("the checkpoint was replaced while the job was running", step=saved, expected=step)
         return present(checkpoint, path, self._owner, self._script())
+
+    def _own_part(self, checkpoint: Checkpoint) -> Restorable:
+        """Select this rank's part of a model. Raises ConfigError if the checkpoint comes from another layout."""
+        own = self._owner.metadata()
+        part = ModelPart.of(own)
+        checkpoint = part.view_of(checkpoint) if part else checkpoint
+        old = Old.of(checkpoint)
+        if not same_part(old.slots, own):
+            raise other_layout(old.where, old.replicas)
+        rank = own["origin"]["replica"]
+        old = replace(old, slots={rank: old.slots[rank]})
+        return Restorable(checkpoint, old, self._examine(checkpoint, old))
 
     def _examine(self, checkpoint: Checkpoint, old: Old) -> ResumeReport:
         """Check that a job's checkpoint matches this model. Raises a one-line ConfigError."""
@@ -207,7 +222,7 @@ class Checkpoints:
         everything = len(hosted) == origin["units"]  # then names without a layer number count too
         tied = {second for _, second in origin["ties"]}
         names = [*checkpoint.states, *((alias, "weight") for alias in checkpoint.aliases if alias not in tied)]
-        for name, state in names:
+        for name, state in () if checkpoint.topic("trainer").get(BY_RANK) else names:  # Its layout was compared.
             here = everything or name.partition(".")[0] in hosted
             if state in MODEL_STATES and here and (name, state) not in known:
                 raise ConfigError(f"{where} has a {state} {name} that the script's model does not have")

@@ -25,9 +25,10 @@ from typing import Any
 import torch
 
 from holdfast.ckpt.memory.client import BufferInfo, ManagerClient
-from holdfast.ckpt.memory.digest import RunningDigest
+from holdfast.ckpt.memory.digest import RunningDigest, digest_of
 from holdfast.ckpt.memory.memfd import MappedBuffer
 from holdfast.ckpt.memory.table import HEADER_BYTES, ArenaEntry
+from holdfast.ckpt.model_parts import different_parts, other_layout, same_part
 from holdfast.ckpt.parity.client import PARITY_SLOT
 from holdfast.ckpt.pieces import Piece
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
@@ -157,7 +158,9 @@ class Memory:
             if not buffers:
                 lost = next(slot for slot in peers if slot not in where)
                 raise SnapshotIncomplete("no complete snapshot", step=step, slot=lost)
-            old, own = old_of(buffers, "this host's memory"), owner.metadata()
+            own = owner.metadata()
+            buffers = _of_same_model({buffer.slot: buffer for buffer in buffers}, own) if "part" in own else buffers
+            old = old_of(buffers, "this host's memory")
             # Each replica has its own module buffers, so prefer the same replica number if the count is unchanged.
             buffers.sort(key=lambda buffer: (old.of_another_replica(buffer.slot, own["origin"]), buffer.slot))
             pieces = Pieces(buffers)
@@ -194,6 +197,19 @@ class Memory:
             self._session.lease.renew(Phase.RECOVERING)
         for buffer in buffers:
             buffer.confirm()
+
+
+def _of_same_model(buffers: Mapping[int, Snapshot], own: SnapshotMetadata) -> list[Snapshot]:
+    """Return the snapshots whose names mean the tensors of a script's rank with metadata `own`. Raises ConfigError."""
+    slots = {slot: buffer.metadata(Ref) for slot, buffer in buffers.items()}
+    if same := same_part(slots, own):
+        return [buffers[slot] for slot in same]
+    entries = {slot: buffer.table.entries for slot, buffer in buffers.items()}
+    if different_parts(slots, entries, lambda slot, entry: digest_of(buffers[slot].mapped.buffer.view(entry))):
+        for buffer in buffers.values():
+            buffer.verify()  # Damage also makes replicas differ, and another source may then be used.
+        raise other_layout("the job's snapshots", slots[min(slots)]["origin"]["world_size"])
+    return list(buffers.values())
 
 
 def _kept(buffer: BufferInfo, step: int) -> bool:

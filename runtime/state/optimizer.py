@@ -26,6 +26,8 @@ from .reserved_memory import empty_like, reserve_like
 
 MakeEntry = Callable[[str, str, torch.Tensor], Entry]
 """Creates an Entry from a parameter's name, an optimizer state key and the tensor."""
+MASTER_MARK: Final = "_holdfast_master"
+"""An attribute of a framework's master copies, which get their gradients by assignment."""
 _EXAMPLES: Final = WeakKeyDictionary[torch.optim.Optimizer, dict[tuple[Any, ...], dict[str, Any]]]()
 
 
@@ -83,7 +85,7 @@ class OptimizerState:
             return []
         found = []
         for name, parameter in self.trained.items():
-            if not parameter.requires_grad or name in elsewhere:
+            if is_frozen(parameter) or name in elsewhere:
                 continue
             part = local_of(parameter)
             examples = _examples(self._local, part) if ours else dict.fromkeys(("first", "second"), part.detach())
@@ -161,6 +163,11 @@ class OptimizerState:
                     self._local.state[parameter] = kept
                 else:
                     self._local.state.pop(parameter, None)
+
+
+def is_frozen(parameter: torch.Tensor) -> bool:
+    """Whether it gets no gradients."""
+    return not parameter.requires_grad and not hasattr(parameter, MASTER_MARK)
 
 
 def is_partitioned(optimizer: Any) -> bool:

@@ -34,6 +34,7 @@ BOOKKEEPING: Final = frozenset(
         "outside",
         "early",
         "separate",
+        "part",
         "config",
         "model_topics",
         "metrics",

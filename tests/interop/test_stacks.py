@@ -14,15 +14,11 @@ from pathlib import Path
 import pytest
 
 from support import stacks
-from support.stacks import DEEPSPEED, LIGHTNING, TRANSFORMERS, Stack
+from support.stacks import DEEPSPEED, LIGHTNING, SHARDED, STREAMING, TITAN, TRANSFORMERS, Stack
 
 ON_DATASETS = (*TRANSFORMERS, "trl.trainer.sft_trainer", "sentence_transformers")
-SHARDED = ("torch.distributed.fsdp", "torch.distributed.tensor.parallel", "torch.distributed.optim")
-STREAMING = (*SHARDED, "datasets", "torchdata.stateful_dataloader")
 TRAINER_STREAMING = (*TRANSFORMERS, *STREAMING)
 FABRIC = (*LIGHTNING, *SHARDED)
-TITAN = (*STREAMING, "tyro", "torch._inductor.compile_fx", "torch.distributed.pipelining")
-"""torchtitan's dependencies. The script imports torchtitan itself, to adapt it to the CPU."""
 
 
 def own_loop(variant: str, title: str, modules: tuple[str, ...], ranks: int = 2) -> Stack:

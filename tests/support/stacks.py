@@ -28,6 +28,10 @@ CHANGED = "# changed"
 TRANSFORMERS = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "peft")
 LIGHTNING = ("lightning",)
 DEEPSPEED = (*TRANSFORMERS, "deepspeed")
+SHARDED = ("torch.distributed.fsdp", "torch.distributed.tensor.parallel", "torch.distributed.optim")
+STREAMING = (*SHARDED, "datasets", "torchdata.stateful_dataloader")
+TITAN = (*STREAMING, "tyro", "torch._inductor.compile_fx", "torch.distributed.pipelining")
+"""torchtitan's dependencies. The script imports torchtitan itself, to adapt it to the CPU."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ...dtypes import ITEM_BYTES
+from ...model_parts import BY_RANK
 from ...remote.location import Location, Place
 from ..accounting import keeps_of, kept, left_out, strange, widened
 from ..disk import free_bytes, refuse_existing
@@ -80,6 +81,7 @@ def estimate(checkpoint: Checkpoint, target: Path, wanted: Wanted, *, jobs: int,
     memory = FIXED_BYTES + len(checkpoint.states) * PER_TENSOR_BYTES + jobs * BLOCKS_PER_JOB * BLOCK_BYTES
     inexact = [tensor.name for tensor in taken if not lossless(tensor.dtype, _dtype(tensor, wanted))]
     rounded = [f"{len(inexact)} tensors are rounded to {wanted.dtype}, such as {inexact[0]}"] if inexact else []
+    apart = [] if wanted.kind == "holdfast" else _not_one_model(checkpoint)
     return Estimate(
         target=wanted.kind,
         bytes_read=read,
@@ -88,10 +90,18 @@ def estimate(checkpoint: Checkpoint, target: Path, wanted: Wanted, *, jobs: int,
         seconds=max(read / READ_BYTES_S, written / WRITE_BYTES_S),
         free_bytes=free_bytes(target.absolute()),
         tensors=len(taken),
-        losses=(*wanted.losses, *strange(checkpoint), *(() if wanted.weights_only else gone), *rounded),
+        losses=(*apart, *wanted.losses, *strange(checkpoint), *(() if wanted.weights_only else gone), *rounded),
         unasked=(*(gone if wanted.weights_only else ()), *widened(checkpoint, keeps)),
         notes=(keeps.about,) if keeps.about else (),
     )
+
+
+def _not_one_model(checkpoint: Checkpoint) -> list[str]:
+    """Say why another framework would not get the complete model, if the ranks that saved it had different weights."""
+    if checkpoint.topic("trainer").get(BY_RANK):
+        return ["the ranks held different parts of a model, which are not assembled: the tensors are named rankN.NAME"]
+    apart = [name for name, state in checkpoint.states if state.startswith("weight.replica")]
+    return [f"{name} differed between the ranks, and only the first rank's becomes the weight" for name in apart[:1]]
 
 
 def _dtype(tensor: TensorState, wanted: Wanted) -> str:

@@ -12,21 +12,23 @@ from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume
 from .exactness import WHAT_HELPS
 
 _SAME = (("recovery mode", "recovery"), ("plan", "plan"), ("numerics", "compute"), ("last step", "until"))
-_OTHER_PARAMETERS = (
-    ". protect() needs the same parameter names and shapes on all ranks, so it does not support the stages of "
-    "torch.distributed.pipelining or Megatron: use holdfast.Trainer for pipelines"
-)
 
 
 def mismatch(joins: Mapping[int, Join]) -> str:
     """Why these processes cannot train together; empty if they can."""
     for what, field_name in _SAME:
         value = attrgetter(field_name)
-        if len(set(map(value, joins.values()))) > 1:
+        if len(set(map(value, joins.values()))) > 1 and not (what == "plan" and _are_parts(joins)):
             listed = ", ".join(f"rank {rank}: {value(joins[rank])}" for rank in sorted(joins))
-            advice = "all must run the same script, arguments and build" + _OTHER_PARAMETERS * (what == "plan")
-            return f"the ranks disagree on the {what} ({listed}); {advice}"
+            return f"the ranks disagree on the {what} ({listed}); all must run the same script, arguments and build"
     return ""
+
+
+def _are_parts(joins: Mapping[int, Join]) -> bool:
+    """Whether the plans fit together. A script's is "COMMON/OWN", and only ranks that share snapshots agree on OWN."""
+    shared = {(one.plan, one.peers) for one in joins.values()}
+    agreed = all(joins[peer].plan == plan for plan, peers in shared for peer in peers if peer in joins)
+    return agreed and len({plan.partition("/")[0] for plan, _ in shared}) == 1
 
 
 def choose(joins: Mapping[int, Join], reachable: Reachable, *, solo: bool) -> Resume | Impossible:

@@ -12,8 +12,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ... import torch_compat
 from ...layers.tied_weights import living
+from .pipelining import schedules
 
-_UNSUPPORTED: Final = ("DeepSpeedEngine", "FullyShardedDataParallel")
+_UNSUPPORTED: Final = ("DeepSpeedEngine", "FullyShardedDataParallel", "MegatronModule")
 
 
 def why_not_discardable(objects: Iterable[Any]) -> str:
@@ -34,7 +35,7 @@ def overlooked_wrapper(objects: Iterable[Any]) -> str:
     for kind in filter(None, (DistributedDataParallel, fsdp1)):
         if any(id(one) not in given for one in living(kind)):
             return f"has a {kind.__name__} that protect() was not given"
-    return ""
+    return "has a pipeline schedule, which cannot discard an interrupted step" if schedules() else ""
 
 
 def discard_step(objects: Iterable[Any]) -> None:

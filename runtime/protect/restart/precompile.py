@@ -126,7 +126,7 @@ def _unchanged(model: nn.Module) -> Iterator[None]:
     values = [value for _, found in attributes for value in found.values()]
     containers = [(value, copy.copy(value)) for value in values if isinstance(value, (list, dict, set))]
     loose = [value for value in values if isinstance(value, torch.Tensor)]
-    tensors = [(one, one.detach().clone()) for one in (*model.buffers(), *loose)]
+    tensors = [(one, one.detach().clone()) for one in (*torch.nn.Module.buffers(model), *loose)]
     try:
         with rng.preserved(device_of(model.parameters()).devices):
             yield

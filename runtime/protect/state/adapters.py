@@ -20,6 +20,8 @@ from torch.optim import Optimizer
 from ... import torch_compat
 from ...state.dtensor import local_of
 from ...state.optimizer import local_optimizer
+from .megatron import SchedulerState, parts_of_optimizer
+from .param_names import is_a
 from .values import GENERATORS, Packer, Unpacker
 
 
@@ -69,6 +71,8 @@ def adapted(thing: Any) -> Any:
         return nn.ParameterDict({"value": thing})
     if isinstance(thing, torch.Tensor):
         return _TensorState(thing)
+    if is_a(thing, "OptimizerParamScheduler", "megatron"):
+        return SchedulerState(thing)
     return _GeneratorState(thing) if isinstance(thing, GENERATORS) else thing
 
 
@@ -94,10 +98,26 @@ class _GeneratorState:
         Unpacker().unpack(state["state"], self._generator)
 
 
+class TrackedGenerators(Implicit):
+    """The named generator states in Megatron's tracker."""
+
+    def __init__(self, tracker: Any) -> None:
+        self._tracker = tracker
+
+    def state_dict(self) -> dict[str, Any]:
+        """Empty if the tracker has not been seeded."""
+        return {"states": Packer().pack(states)} if (states := self._tracker.get_states()) else {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the result of state_dict()."""
+        self._tracker.set_states(Unpacker().unpack(state["states"], self._tracker.get_states()))
+
+
 def members_of(thing: Any) -> list[Any]:
-    """The optimizers in one of torchtitan's containers, which has no state of its own. Otherwise just `thing`."""
-    kinds = ((kind.__module__.partition(".")[0], kind.__name__) for kind in type(thing).__mro__)
-    return list(thing.optimizers) if ("torchtitan", "OptimizersContainer") in kinds else [thing]
+    """The objects that have the state of an optimizer of torchtitan or Megatron. Otherwise just `thing`."""
+    if is_a(thing, "MegatronOptimizer", "megatron"):
+        return parts_of_optimizer(thing)
+    return list(thing.optimizers) if is_a(thing, "OptimizersContainer", "torchtitan") else [thing]
 
 
 def without_containers(objects: Mapping[str, Any]) -> dict[str, Any]:

@@ -89,6 +89,8 @@ class DeepSpeedState(ScriptState):
         shapes = [(name, part.whole or part.weight.shape, part.weight.dtype) for name, part in self._parts.items()]
         layout = repr((self._engine.zero_optimization_stage(), shapes)).encode()
         self.plan_digest = hashlib.sha256(self.plan_digest + layout).digest()
+        self.common_digest = self.plan_digest.hex()
+        self._part = ""  # The engine says how its state is sharded.
 
     def _part_entry(self, name: str, state: str, tensor: torch.Tensor) -> Entry:
         """The entry for a parameter's part of a master, or of a tensor in the master's optimizer state."""

@@ -102,7 +102,7 @@ def tensors_in(objects: Iterable[Any]) -> Iterator[torch.Tensor]:
     """The local parts of the parameters and buffers among the arguments of protect(), and of bare tensors."""
     for one in objects:
         if isinstance(one, nn.Module):
-            yield from map(local_of, chain(one.parameters(), one.buffers()))
+            yield from map(local_of, chain(one.parameters(), nn.Module.buffers(one)))  # Megatron reuses that name.
         elif isinstance(one, torch.Tensor):
             yield local_of(one)
 

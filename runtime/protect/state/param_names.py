@@ -18,8 +18,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
-from holdfast.proto.errors import ConfigError
-
+from ... import torch_compat
 from ...state.model_configs import WRAPPED, configs_of
 
 
@@ -49,19 +48,21 @@ class Named:
     ties: list[tuple[str, str]] = field(default_factory=list)
     """(first name, other name) for each tied tensor. The tensor is listed under its first name."""
     replicated: list[DistributedDataParallel] = field(default_factory=list)
+    flattened: list[nn.Module] = field(default_factory=list)
+    """The FSDP1 wrappers whose parameters are flat tensors or shards of them."""
     configs: dict[str, str] = field(default_factory=lambda: {"config": ""})
     """The configuration of a Hugging Face model that is the only module, so that an export is such a model too."""
 
 
 def named(modules: Mapping[str, nn.Module]) -> Named:
-    """List the contents of `modules`. With several modules, names start with their label. Raises ConfigError."""
+    """List the contents of `modules`. With several modules, names start with their label."""
     found = Named()
     first: dict[int, str] = {}
     for label, module in modules.items():
         # A wrapped module overwrites its wrapper, whose path it has.
         found.modules += dict(_parts(module, "")).values()
         for path, part in _parts(module, label if len(modules) > 1 else ""):
-            _check(part, label)
+            _reshard(part, found)
             if not path:
                 found.configs = configs_of(part)
             if isinstance(part, DistributedDataParallel):
@@ -94,18 +95,17 @@ def _joined(path: str, name: str) -> str:
     return f"{path}.{name}" if path else name
 
 
-def _check(part: nn.Module, label: str) -> None:
-    """Reshard FSDP2 modules, and refuse FSDP1, which may leave unsharded tensors in place after a forward pass."""
+def _reshard(part: nn.Module, found: Named) -> None:
+    """Reshard an FSDP module, which may have left unsharded tensors in place after a forward pass."""
     if is_a(part, "FSDPModule"):
         part.reshard()  # type: ignore[operator]
     if is_a(part, "FullyShardedDataParallel"):
-        cuts = getattr(part.sharding_strategy, "name", "") != "NO_SHARD"
-        if cuts or not part._use_orig_params:
-            raise ConfigError(
-                f"{label} is wrapped in FullyShardedDataParallel, whose shards cannot be snapshotted: use fully_shard()"
-            )
+        shards = getattr(part.sharding_strategy, "name", "") != "NO_SHARD"
+        if shards or not part._use_orig_params:
+            torch_compat.reshard_fsdp1(part)
+            found.flattened.append(part)
 
 
-def is_a(thing: object, name: str) -> bool:
-    """isinstance() for a torch class by name, which avoids an import that takes seconds."""
-    return any(kind.__name__ == name and kind.__module__.startswith("torch.") for kind in type(thing).__mro__)
+def is_a(thing: object, name: str, package: str = "torch") -> bool:
+    """isinstance() for a class by name, which avoids an import that takes seconds."""
+    return any(kind.__name__ == name and kind.__module__.startswith(f"{package}.") for kind in type(thing).__mro__)

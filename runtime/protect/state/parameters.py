@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import partial
+from collections import Counter
+from collections.abc import Collection, Mapping
+from functools import cache, partial
 from itertools import chain
 from operator import is_
 from typing import Any, Final
@@ -12,10 +13,11 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from holdfast.ckpt.model_parts import ModelPart
 from holdfast.proto.errors import ConfigError
 
 from ...state.dtensor import LocalShard, is_sharded, local_of, replicas_of, shard_of
-from ...state.optimizer import OptimizerState
+from ...state.optimizer import MASTER_MARK, OptimizerState
 from ...state.owner import Entry
 from .objects import ScriptObjects, check_tensor
 from .param_names import Named
@@ -31,6 +33,11 @@ class Parameters:
         self._replicated = found.replicated
         self.by_name: dict[str, torch.Tensor] = {}
         self.shards: dict[str, LocalShard] = {}
+        self._named = found
+        self.groups: dict[str, list[int]] = {}
+        """The ranks of the device mesh or DDP group of each tensor that has one."""
+        wrapped = _ddp_groups(found)
+        meshes = cache(lambda mesh: sorted(mesh.mesh.flatten().tolist()))
         for name, place in (found.parameters | found.buffers).items():
             tensor = place.get()
             if tensor is None:
@@ -38,6 +45,8 @@ class Parameters:
             check_tensor(name, tensor)
             if shard := shard_of(tensor, name):
                 self.shards[name] = shard
+            if ranks := meshes(tensor.device_mesh) if is_sharded(tensor) else wrapped.get(id(tensor)):
+                self.groups[name] = ranks
             if name in found.parameters:
                 self.by_name[name] = tensor
         # With max_norm, a forward rescales the embedding rows in this rank's batch, so replicas differ.
@@ -93,6 +102,31 @@ class Parameters:
                 replicas |= dict.fromkeys(map(id, wrapper.parameters()), ranks)
         found = {replicas_of(p) if is_sharded(p) else replicas.get(id(p), alone) for p in self.by_name.values()}
         return found.pop() if len(found) == 1 else alone
+
+    def part(self, rank: int, everywhere: Collection[str], layout: str) -> ModelPart:
+        """Describe what `rank` holds. `everywhere` names the tensors whose group consists of all ranks."""
+        owners = {name: self.groups.get(name, [rank])[0] for name in (*self.by_name, *self._named.buffers)}
+        owners |= {second: owners.get(first, rank) for first, second in self._named.ties}
+        usual = Counter(owners.values() or [rank]).most_common(1)[0][0]
+        trained = {name for kept in self.optimizer_states for name in kept.trained}
+        return ModelPart(
+            layout,
+            usual,
+            {name: owner for name, owner in owners.items() if owner != usual},
+            opaque=bool(self._named.flattened) or any(hasattr(one, MASTER_MARK) for one in self.unsharded),
+            is_complete=not self.shards.keys().isdisjoint(everywhere)
+            or (bool(trained) and trained.issubset(everywhere)),
+        )
+
+
+def _ddp_groups(found: Named) -> dict[int, list[int]]:
+    """Map the id() of each parameter that DDP replicates to the ranks of its group."""
+    groups: dict[int, list[int]] = {}
+    for wrapper in found.replicated:
+        ranks = sorted(dist.get_process_group_ranks(wrapper.process_group))
+        named = wrapper.module.named_parameters()
+        groups |= {id(one): ranks for name, one in named if name not in wrapper.parameters_to_ignore}
+    return groups
 
 
 def _entry(

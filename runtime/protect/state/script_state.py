@@ -5,8 +5,9 @@
     others       state_dict() of schedulers, scalers, samplers, averages, user objects     ── metadata(), with RNG state
 
 The model counts as one layer, number 0, that every rank hosts, and a rank's part of a DTensor is a set of its elements.
-Any number of ranks can therefore load what another number saved. Tensors are registered once: entries() only checks
-that they are still the same objects, and never calls state_dict() on modules or optimizers.
+Any number of ranks can therefore load what another number saved, unless they hold different parts of a model
+(ckpt/model_parts.py). Tensors are registered once: entries() only checks that they are still the same objects, and
+never calls state_dict() on modules or optimizers.
 
 Invariant: between two optimizer steps, only entries marked `early` change. A parameter that no optimizer trains is
 marked once it is seen to change (an average, a codebook, a manual update). So is any parameter that changed while it
@@ -16,8 +17,9 @@ was being copied (snapshot/mutation_check.py).
 from __future__ import annotations
 
 import hashlib
+import json
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, Final
 
@@ -30,17 +32,19 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.planning.plan import Partition
 
+from ... import torch_compat
 from ...device import rng
 from ...device.backend import Devices, numerics_identity
 from ...device.placement import on_devices, with_devices
 from ...snapshot.mutation_check import Watch
 from ...state.dtensor import local_of, placement_of
-from ...state.optimizer import local_optimizer
+from ...state.optimizer import is_frozen, local_optimizer
 from ...state.owner import MODEL_STATES, Entry, Region, Tensors, needed
 from ...state.script import InitialSettings, ScriptSetup
 from ...state.untracked import UntrackedState
-from .adapters import FrameworkRecord, HookStates, Implicit
+from .adapters import FrameworkRecord, HookStates, Implicit, TrackedGenerators
 from .changes import ParameterChanges, SetupChanges
+from .megatron import tracker_of
 from .module_flags import Attributes, Flags, WaitingGradients
 from .objects import ScriptObjects
 from .param_names import Named, Registered, named
@@ -48,6 +52,10 @@ from .parameters import Parameters
 
 MIRRORED_BYTES: Final = 3 << 20
 """Ranks that share a snapshot mirror their other tensors to another host in one message of at most 4 MiB."""
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
 
 
 class ScriptState:
@@ -92,6 +100,8 @@ class ScriptState:
         self._register()
         self._frozen = [p for wrapper in self.replicated for p in wrapper.parameters() if not p.requires_grad]
         found.others = {**found.extras, "DDP hooks": HookStates(self.replicated), **found.others}
+        if (tracker := tracker_of(self._named.modules)) is not None:
+            found.others["Megatron generators"] = TrackedGenerators(tracker)
         self.others = found.others  # the objects with state_dict(), by name
         self.outside = UntrackedState(self.objects.modules)
         self.gradients = WaitingGradients(list(self.objects.optimizers.values()))
@@ -135,7 +145,12 @@ class ScriptState:
         self._peers = (self._rank,) if self._named.buffers else self._replicas
         self._changes.reset(self.untrained)
         layout = [(name, tuple(p.shape), str(p.dtype), *placement_of(p)) for name, p in self._found.by_name.items()]
-        self._sharding = hashlib.sha256(repr([one[3:] for one in layout]).encode()).hexdigest()[:16]
+        self._sharding = _digest([one[3:] for one in layout])
+        sizes = {name: len(ranks) for name, ranks in self._found.groups.items()}
+        everywhere = {name for name, size in sizes.items() if size == self._world_size}
+        self.common_digest = _digest([one for one in layout if one[0] in everywhere])  # All ranks must agree on it.
+        part = self._found.part(self._rank, everywhere, _digest((self._world_size, layout, sizes)))
+        self._part = json.dumps(asdict(part))
         shared = self._peers if self._named.replicated and len(self._peers) > 1 else len(self._peers) > 1
         self.plan_digest = hashlib.sha256(repr((self._world_size, shared, layout)).encode()).digest()
         kinds = [f"{type(o).__module__}.{type(o).__qualname__}" for o in map(local_optimizer, self.optimizers)]
@@ -208,7 +223,7 @@ class ScriptState:
         """The weights and optimizer state as of the last entries(): the same list while they are the same tensors."""
         for name, parameter in self._found.by_name.items():
             weight = self._found.entry(name, "weight", parameter.detach(), early=name in self._changes.moving)
-            self.listed.append(replace(weight, frozen=not parameter.requires_grad and not weight.early))
+            self.listed.append(replace(weight, frozen=is_frozen(parameter) and not weight.early))
             if name in keeps:
                 self.listed += keeps[name].entries(name)
         self.listed = [replace(entry, early=True) if entry.name in self._early else entry for entry in self.listed]
@@ -223,6 +238,11 @@ class ScriptState:
 
     def _watched(self, entry: Entry) -> torch.Tensor:
         return self._found.by_name[entry.name] if entry.state == "weight" else entry.tensor
+
+    def reshard(self) -> None:
+        """Put FSDP1's shards back after a forward pass without a backward pass. All ranks must call this alike."""
+        for wrapper in self._named.flattened:
+            torch_compat.reshard_fsdp1(wrapper)
 
     def admits_snapshot(self) -> bool:
         """Whether a snapshot would be complete now. It is not while an engine holds accumulated gradients."""
@@ -301,6 +321,8 @@ class ScriptState:
             metadata["metrics"] = self.metrics[1]
         if self._found.shards:
             metadata["sharding"] = self._sharding
+        if self._part:
+            metadata["part"] = self._part
         for record in (one for one in self.others.values() if isinstance(one, FrameworkRecord)):
             metadata["framework"] = {**record.values, "modules": len(self.objects.modules)}
         return with_devices(metadata, self._devices)
@@ -380,6 +402,7 @@ class ScriptState:
 
     def changed(self) -> list[str]:
         """Return the names of the tensors and objects that changed since mark(). Flags are reset immediately."""
+        self.reshard()
         return [] if self._loaded is None else self._loaded.names()
 
     def unmark(self) -> None:

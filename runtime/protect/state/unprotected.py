@@ -43,7 +43,7 @@ def overlooked(given: Collection[Any], memory: dict[str, Any], loop: Any, batche
         batches: The Batches that it reads from, or None.
     """
     gc.collect()  # Schedulers and optimizers form reference cycles, so discarded ones may still be alive.
-    kept = {id(part) for thing in given for part in (thing, *_parts(thing))}
+    kept = {id(part) for thing in given for part in (thing, *members_of(thing), *_parts(thing))}
     counted = loop is not None and any(type(one) is enumerate for one in gc.get_referrers(loop))
     read, old = _loaders(kept, batches), _variables()
     yield _objects(kept) + ["the count of enumerate() (use run.batch)"] * counted
@@ -69,7 +69,7 @@ def _objects(kept: set[int]) -> list[str]:
 def _parts(thing: Any) -> Iterator[Any]:
     """The objects protected along with `thing`: its attributes, or a scheduler's parts other than its optimizer."""
     if isinstance(thing, Optimizer):
-        yield from (bare(thing), local_optimizer(bare(thing)), *members_of(thing))
+        yield from (bare(thing), local_optimizer(bare(thing)))
         return
     for value in getattr(thing, "__dict__", {}).values():
         for part in value if type(value) in (list, tuple) else (value,):

@@ -14,9 +14,9 @@ from holdfast.proto.errors import ConfigError
 from ... import torch_compat
 from ...state.optimizer import is_partitioned
 from .adapters import active_layers
+from .megatron import unsupported_option
 
 _SHARDED_OPTIMIZERS: Final = {
-    ("megatron", "MegatronOptimizer"): "one of Megatron's optimizers",
     ("fairscale", "OSS"): "FairScale's OSS",
     ("apex", "DistributedFusedAdam"): "Apex's DistributedFusedAdam",
 }
@@ -33,6 +33,8 @@ def refuse_unsupported(objects: Mapping[str, Any]) -> None:
 
 
 def _of_optimizer(thing: Any) -> str:
+    if option := unsupported_option(thing):
+        return f"is one of Megatron's optimizers with {option}=True, which cannot be snapshotted: turn that option off"
     layers = active_layers(thing) if isinstance(thing, Optimizer) else [thing]
     for kind in (kind for layer in layers for kind in type(layer).__mro__):
         if known := _SHARDED_OPTIMIZERS.get((kind.__module__.partition(".")[0], kind.__name__)):

@@ -1,5 +1,6 @@
 """The model, data and loop of the stacks that have a training loop of their own. It does not use Holdfast."""
 
+import hashlib
 import itertools
 import json
 import random
@@ -59,6 +60,18 @@ def streamed(count):
         with open(name, "w") as file:
             file.writelines(rows[number::4])
     return datasets.load_dataset("json", data_files=files, split="train", streaming=True, cache_dir=folder)
+
+
+def save_parts(given, model):
+    """Write a digest of this rank's own parameters and buffers."""
+    digest = hashlib.sha256()
+    for one in (*model.parameters(), *nn.Module.buffers(model)):
+        local = one.to_local() if isinstance(one, DTensor) else one
+        assert local.isfinite().all()
+        digest.update(repr(local.tolist()).encode())
+    given.out.mkdir(parents=True, exist_ok=True)
+    (given.out / f"rank{torch.distributed.get_rank()}").write_text(digest.hexdigest())
+    torch.distributed.barrier()
 
 
 def save_gathered(given, model):

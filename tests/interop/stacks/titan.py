@@ -1,4 +1,4 @@
-"""torchtitan's Trainer on its debug model, with FSDP2 and tensor parallelism. Written for torchtitan 0.2.2.
+"""torchtitan's Trainer on its debug model, with FSDP2, tensor and pipeline parallelism. Written for torchtitan 0.2.2.
 
 torchtitan has no CPU mode, so this script gives it a device module that reports no memory use.
 """
@@ -13,7 +13,7 @@ from unittest.mock import MagicMock
 
 import torch.distributed as dist
 from common import VOCABULARY, arguments, texts
-from loops import save_gathered, seed_all
+from loops import save_parts, seed_all
 from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.distributed.fsdp import FSDPModule
 
@@ -42,7 +42,7 @@ def import_for_cpu():
 
 
 Trainer, JobConfig = import_for_cpu()
-given = arguments()
+given = arguments("--pipeline", "--no-tensor-parallel")
 seed_all()
 assets = Path(tempfile.mkdtemp(dir="."))
 tokenizer = Tokenizer(models.WordLevel({str(number): number for number in range(VOCABULARY)}, "0"))
@@ -56,7 +56,9 @@ config = JobConfig()
 vars(config.model).update(name="llama3", flavor="debugmodel", hf_assets_path=str(assets))
 vars(config.training).update(dataset="c4_test", dataset_path=str(assets / "data"), steps=given.steps)
 vars(config.training).update(local_batch_size=2, seq_len=12, mixed_precision_param="float32")
-config.parallelism.tensor_parallel_degree, config.lr_scheduler.warmup_steps, config.debug.seed = 2, 2, 0
+config.parallelism.tensor_parallel_degree = 1 if given.no_tensor_parallel else 2
+config.parallelism.pipeline_parallel_degree = 2 if given.pipeline else 1
+config.lr_scheduler.warmup_steps, config.debug.seed = 2, 0
 config.optimizer.implementation, config.activation_checkpoint.mode = "foreach", "none"
 trainer = Trainer(config)
 for part in trainer.model_parts[0].modules():
@@ -72,5 +74,5 @@ else:
     for step, batch in run.batches(trainer.dataloader, until=given.steps):  # changed
         trainer.step = step + 1  # changed
         trainer.train_step(trainer.batch_generator([batch]))  # changed
-save_gathered(given, trainer.model_parts[0])
+save_parts(given, trainer.model_parts[0])
 dist.destroy_process_group()

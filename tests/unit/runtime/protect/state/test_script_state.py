@@ -390,8 +390,8 @@ def test_weights_that_each_rank_has_for_itself_come_back_from_disk_to_that_rank(
         Keeper(again, rank, 3, "", tmp_path).from_disk(3)
         torch.testing.assert_close(bits(again), bits(state), rtol=0, atol=0)
     assert not caplog.text
-    Keeper(script(0, 0, 2), 0, 2, "", tmp_path).from_disk(3)
-    assert "differed between the 3 ranks" in caplog.text
+    with pytest.raises(ConfigError, match="its 3 ranks held different parts"):
+        Keeper(script(0, 0, 2), 0, 2, "", tmp_path).from_disk(3)
 
 
 # ---- weights that change while they are copied ----------------------------------------------------------------

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -10,7 +11,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.distributed.optim import ZeroRedundancyOptimizer, _apply_optimizer_in_backward
 from torch.distributed.tensor import DTensor, Partial
 from torch.nn.parallel import DistributedDataParallel
@@ -44,11 +44,7 @@ def fused(model: nn.Module) -> list[Any]:
 
 def megatron(model: nn.Module) -> list[Any]:
     base = type("MegatronOptimizer", (), {"__module__": "megatron.core.optimizer.optimizer"})
-    return [model, type("DistributedOptimizer", (base,), {"state_dict": dict, "load_state_dict": dict})()]
-
-
-def fsdp1(model: nn.Module) -> list[Any]:
-    return [FullyShardedDataParallel(model, device_id=torch.device("cpu"))]
+    return [model, type("DistributedOptimizer", (base,), {"config": SimpleNamespace(overlap_param_gather=True)})()]
 
 
 def partial_sums(model: nn.Module) -> list[Any]:
@@ -62,8 +58,7 @@ def partial_sums(model: nn.Module) -> list[Any]:
         (overlapped, "overlap_with_ddp=True"),
         (in_backward, "_apply_optimizer_in_backward"),
         (fused, "_register_fused_optim"),
-        (megatron, "Megatron"),
-        (fsdp1, "FullyShardedDataParallel"),
+        (megatron, "Megatron.*overlap_param_gather"),
         (partial_sums, "Partial"),
     ],
 )

@@ -1,0 +1,94 @@
+"""Decides whether the ranks of a protected script hold one model, or parts that Holdfast cannot assemble. No I/O.
+
+Each tensor has an *owner*: the lowest rank of its device mesh or DDP group, or else the rank that has it. Tensors with
+different owners are replicas only if the ranks have the same parameters with the same values. Otherwise a checkpoint
+stores every tensor as "rank{owner}.{name}", and only the same layout can load the state.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+from holdfast.proto.errors import ConfigError
+
+from .memory.table import ArenaEntry
+from .snapshot_metadata import SnapshotMetadata
+from .universal.model import Checkpoint
+
+BY_RANK: Final = "by_rank"
+"""The key of the topic "trainer" that marks a checkpoint of such parts."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelPart:
+    """What one rank holds."""
+
+    layout: str
+    """A digest of the world size, and of the names, shapes, dtypes, placements and group sizes of the parameters."""
+    owner: int
+    other_owners: dict[str, int]
+    """The tensors whose owner is not `owner`."""
+    opaque: bool
+    """Whether some tensors are a framework's own form of the weights, such as FSDP1's flat shards."""
+    is_complete: bool
+    """Whether all ranks share a device mesh or all trained parameters. Other tensors are then replicas in any case."""
+
+    @staticmethod
+    def of(metadata: SnapshotMetadata) -> ModelPart | None:
+        """Return None for the state of a Trainer, a DeepSpeed engine or an earlier release."""
+        return ModelPart(**json.loads(metadata["part"])) if "part" in metadata else None
+
+    def stored(self, name: str) -> str:
+        """Return a tensor's name in a checkpoint of parts."""
+        return f"rank{self.other_owners.get(name, self.owner)}.{name}"
+
+    def view_of(self, checkpoint: Checkpoint) -> Checkpoint:
+        """Return this rank's part of such a checkpoint under the script's names, with the tensors of the metadata."""
+        listed = {*(name for name, _ in checkpoint.states), *checkpoint.aliases}
+        own = {name: rest for name in listed if self.stored(rest := name.partition(".")[2]) == name}
+        own |= {name: name for name in listed if name.startswith("slot")}
+        states = [replace(one, name=own[one.name]) for one in checkpoint.states.values() if one.name in own]
+        return replace(
+            checkpoint,
+            states={one.key: one for one in states},
+            groups=(),
+            steps={own[name]: step for name, step in checkpoint.steps.items() if name in own},
+            aliases={
+                own[alias]: own[name] for alias, name in checkpoint.aliases.items() if {alias, name} <= own.keys()
+            },
+        )
+
+
+def different_parts(
+    slots: Mapping[int, SnapshotMetadata],
+    entries: Mapping[int, Iterable[ArenaEntry]],
+    digest: Callable[[int, ArenaEntry], bytes],
+) -> dict[int, ModelPart]:
+    """Return each slot's part, or nothing if the slots hold one model. `digest` hashes an entry of a slot."""
+    parts = {slot: part for slot, metadata in slots.items() if (part := ModelPart.of(metadata))}
+    if len({part.layout for part in parts.values()}) > 1 or any(part.opaque for part in parts.values()):
+        return parts
+    copies: dict[object, dict[str, tuple[int, ArenaEntry]]] = {}
+    for slot, part in parts.items():
+        for one in (one for one in entries[slot] if one.state == "weight" and not part.is_complete):
+            by_owner = copies.setdefault((one.name, one.start, one.stop, one.selection), {})
+            by_owner.setdefault(part.stored(one.name), (slot, one))
+    repeated = (by_owner.values() for by_owner in copies.values() if len(by_owner) > 1)
+    return parts if any(len({digest(*one) for one in found}) > 1 for found in repeated) else {}
+
+
+def same_part(slots: Mapping[int, SnapshotMetadata], own: SnapshotMetadata) -> list[int]:
+    """Return the slots that held the part of the rank with metadata `own`; none unless that rank was among them."""
+    found = [slot for slot, metadata in slots.items() if "part" in own and metadata.get("part") == own["part"]]
+    return found if own["origin"]["replica"] in found else []
+
+
+def other_layout(where: str, ranks: object) -> ConfigError:
+    """The error for a job that cannot load the parts of this many ranks."""
+    return ConfigError(
+        f"cannot resume from {where} in another layout: its {ranks} ranks held different parts of a model, which "
+        f"Holdfast cannot redistribute. Run the same model with the same parallelism on {ranks} ranks"
+    )

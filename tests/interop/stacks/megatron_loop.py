@@ -1,0 +1,92 @@
+"""Megatron Core's GPT with dropout, its schedules, DDP wrapper, optimizer and scheduler. Written for version 0.16.1.
+
+Megatron has no CPU mode, so this script redirects its uses of CUDA to the CPU.
+"""
+
+import logging
+
+import torch
+import torch.distributed as dist
+from common import VOCABULARY, arguments
+from loops import save_parts, seed_all
+from megatron.core import parallel_state
+from megatron.core.distributed import DistributedDataParallel, DistributedDataParallelConfig, finalize_model_grads
+from megatron.core.models.gpt import GPTModel
+from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_local_spec
+from megatron.core.optimizer import OptimizerConfig, get_megatron_optimizer
+from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
+from megatron.core.pipeline_parallel import get_forward_backward_func
+from megatron.core.tensor_parallel import random
+from megatron.core.transformer import TransformerConfig
+from megatron.core.transformer.module import Float16Module
+
+LENGTH = 8
+
+
+def use_cpu():
+    def on_cpu(make):
+        return lambda *args, **named: make(
+            *args, **named | ({"device": "cpu"} if named.get("device") == "cuda" else {})
+        )
+
+    for name in ("tensor", "zeros", "ones", "empty"):
+        setattr(torch, name, on_cpu(getattr(torch, name)))
+    type_of = torch.Tensor.type
+    torch.Tensor.type = lambda one, *to: type_of(one, *to) if to else type_of(one).replace("torch.", "torch.cuda.")
+    torch.Tensor.cuda = lambda one, *_, **__: one
+    torch.cuda.current_device = lambda: "cpu"
+    torch.cuda.synchronize = lambda: None
+    torch.cuda.manual_seed = torch.default_generator.manual_seed
+    torch.cuda.get_rng_state = random._get_cuda_rng_state = lambda **_: torch.get_rng_state()
+    random._set_cuda_rng_state = lambda state, **_: torch.set_rng_state(state)
+    logging.getLogger(random.__name__).setLevel(logging.ERROR)  # It warns about uses of the CPU's generator.
+    torch.compiler.set_stance("force_eager")
+
+
+def forward(batches, model):
+    tokens = next(batches)
+    mask = torch.ones(1, 1, LENGTH, LENGTH, dtype=torch.bool).triu(1)
+    losses = model(tokens, torch.arange(LENGTH).expand_as(tokens), mask, labels=tokens.roll(-1, 1))
+    return losses, lambda losses: (losses.float().mean(), {})
+
+
+given = arguments("--tensor-parallel", "--pipeline", "--distributed-optimizer", "--bf16")
+dist.init_process_group("gloo")
+seed_all()
+use_cpu()
+sizes = {"tensor_model_parallel_size": 1 + given.tensor_parallel, "pipeline_model_parallel_size": 1 + given.pipeline}
+parallel_state.initialize_model_parallel(**sizes)
+random.model_parallel_cuda_manual_seed(1)
+dtype = torch.bfloat16 if given.bf16 else torch.float32
+precision = {"bf16": given.bf16, "params_dtype": dtype}
+config = TransformerConfig(
+    num_layers=2, hidden_size=16, num_attention_heads=2, pipeline_dtype=dtype, **sizes, **precision
+)
+config.finalize_model_grads_func = finalize_model_grads
+ends = {
+    "pre_process": parallel_state.is_pipeline_first_stage(),
+    "post_process": parallel_state.is_pipeline_last_stage(),
+}
+model = GPTModel(config, get_gpt_layer_local_spec(), VOCABULARY, LENGTH, **ends)
+model = Float16Module(config, model) if given.bf16 else model
+sharding = {"use_distributed_optimizer": given.distributed_optimizer}
+model = DistributedDataParallel(config, DistributedDataParallelConfig(**sharding), model)
+optimizer = get_megatron_optimizer(OptimizerConfig(lr=1e-2, min_lr=0, **sharding, **precision), [model])
+scheduler = OptimizerParamScheduler(optimizer, 1e-3, 1e-2, 0, 2, 100, "linear", 0.01, 0.01, 100, "constant")
+
+steps = range(given.steps)
+if not given.plain:
+    import holdfast  # changed
+
+    steps = holdfast.protect(model, optimizer, scheduler).steps(until=given.steps)  # changed
+for step in steps:
+    generator = torch.Generator().manual_seed(100 * step + parallel_state.get_data_parallel_rank())
+    batches = iter(torch.randint(VOCABULARY, (2, 2, LENGTH), generator=generator))
+    model.zero_grad_buffer()
+    optimizer.zero_grad()
+    shape = {"num_microbatches": 2, "seq_length": LENGTH, "micro_batch_size": 2}
+    get_forward_backward_func()(forward_step_func=forward, data_iterator=batches, model=model, **shape)
+    assert optimizer.step()[0]
+    scheduler.step(1)
+save_parts(given, model)
+dist.destroy_process_group()

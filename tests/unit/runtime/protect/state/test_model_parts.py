@@ -1,0 +1,139 @@
+"""Ranks that hold different parts of a model get their own state back, and are never taken for replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
+from torch.nn.parallel import DistributedDataParallel
+from torch.testing._internal.distributed.fake_pg import FakeStore
+
+from holdfast.ckpt.cli.app import main
+from holdfast.ckpt.tensors import load
+from holdfast.launcher.coordinator.state.join_checks import mismatch
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.messages.rank import Join
+from holdfast.runtime.protect.restart.pipelining import hide_shape_inference
+from holdfast.runtime.protect.state.script_state import ScriptState
+
+from support.keeping import Keeper, save
+from support.protected import Host
+
+CPU = torch.device("cpu")
+WRAPPERS = {
+    "plain": lambda model, mesh: model,
+    "DDP": lambda model, mesh: DistributedDataParallel(model, process_group=mesh.get_group(), init_sync=False),
+    "FSDP2": lambda model, mesh: fully_shard(model, mesh=mesh),
+    "FSDP1": lambda model, mesh: FullyShardedDataParallel(model, mesh.get_group(), device_id=CPU),
+}
+
+
+@contextmanager
+def rank_of(
+    wrapper: str, rank: int, seed: int, *, ranks: int = 4, stages: int = 2, width: int = 3
+) -> Iterator[ScriptState]:
+    """A rank with tied weights after step 1. Consecutive ranks form a stage."""
+    dist.init_process_group("fake", store=FakeStore(), rank=rank, world_size=ranks)
+    try:
+        axis = f"dp{rank}"  # torch caches meshes that compare equal, together with their rank.
+        mesh = init_device_mesh("cpu", (stages, ranks // stages), mesh_dim_names=("pp", axis))[axis]
+        torch.manual_seed(seed)
+        model = nn.Sequential(nn.Linear(2, width), nn.Linear(2, width))
+        model[1].weight = model[0].weight
+        model = WRAPPERS[wrapper](model, mesh)
+        optimizer = torch.optim.AdamW(model.parameters())
+        for one in model.parameters():
+            optimizer.state[one] = {"step": torch.tensor(1.0 + seed), "exp_avg": 2 * one.detach()}
+        state = ScriptState({"model": model, "optimizer": optimizer}, rank=rank, world_size=ranks, device=CPU)
+        state.step = 1
+        yield state
+    finally:
+        dist.destroy_process_group()
+
+
+def values(state: ScriptState) -> dict[tuple[str, str], object]:
+    return {(one.name, one.state): one.tensor.tolist() for one in state.entries()}
+
+
+def join_of(state: ScriptState, rank: int) -> Join:
+    return Join(rank, 0, state.peers(), {}, plan=f"{state.common_digest}/{state.plan_digest.hex()}")
+
+
+@pytest.mark.parametrize("widths", [(3, 3), (3, 5)], ids=["same shapes", "other shapes"])
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+def test_stages_resume_only_in_their_layout_and_are_not_exported_as_the_model(
+    host: Host, tmp_path: Path, wrapper: str, widths: tuple[int, int], capsys: pytest.CaptureFixture[str]
+) -> None:
+    expected, joins = {}, {}
+    for rank in range(4):
+        with rank_of(wrapper, rank, rank // 2, width=widths[rank // 2]) as state:
+            assert {one // 2 for one in state.replicas()} == {rank // 2}
+            Keeper(state, rank, 4, host.manager_socket).keep()
+            expected[rank], joins[rank] = values(state), join_of(state, rank)
+    assert mismatch(joins) == ""
+    path = save(host.manager_socket, 1, 4, tmp_path)
+    for restore in (Keeper.from_memory, Keeper.from_disk):
+        for rank in range(4):
+            with rank_of(wrapper, rank, 9, width=widths[rank // 2]) as state:
+                state.keep_separately()  # With DDP, it must now find the shares of its stage among all snapshots.
+                restore(Keeper(state, rank, 4, host.manager_socket, tmp_path), 1)
+                assert values(state) == expected[rank]
+        for ranks in (2,) if wrapper == "plain" else (2, 4):
+            refused = pytest.raises(ConfigError, match="its 4 ranks held different parts")
+            with rank_of(wrapper, 0, 9, ranks=ranks, stages=1) as state, refused:
+                restore(Keeper(state, 0, ranks, host.manager_socket, tmp_path), 1)
+    assert all(name.startswith("rank") for name in load(path))
+    for verb, *options in (["export"], ["convert", "--to", "dcp:dp=2"]):
+        assert main([verb, str(path), str(tmp_path / "model"), *options]) == 7
+        assert "different parts of a model" in capsys.readouterr().err
+    assert main(["convert", str(path), str(tmp_path / "copy")]) == 0
+    with rank_of(wrapper, 3, 9, width=widths[1]) as state:
+        Keeper(state, 3, 4, "").resume(1, tmp_path / "copy")
+        assert values(state) == expected[3]
+
+
+@pytest.mark.parametrize(("wrapper", "drift"), [("plain", 0), ("DDP", 1)], ids=["equal and unwrapped", "local SGD"])
+def test_replicas_still_resume_on_fewer_ranks(
+    host: Host, tmp_path: Path, wrapper: str, drift: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    for rank in (1, 0):
+        with rank_of(wrapper, rank, rank * drift, ranks=2, stages=1) as state:
+            state.keep_separately()
+            Keeper(state, rank, 2, host.manager_socket).keep()
+            expected = values(state)
+    path = save(host.manager_socket, 1, 2, tmp_path)
+    for restore in (Keeper.from_memory, Keeper.from_disk):
+        with rank_of(wrapper, 0, 9, ranks=1, stages=1) as state:
+            restore(Keeper(state, 0, 1, host.manager_socket, tmp_path), 1)
+            assert values(state) == expected
+    assert ("differed between the 2 ranks" in caplog.text) == bool(drift)
+    assert main(["export", str(path), str(tmp_path / "model")]) == (7 if drift else 0)
+
+
+@pytest.mark.parametrize(("wrapper", "stages"), [("DDP", 2), ("FSDP2", 1)])
+def test_ranks_that_share_tensors_must_agree_on_them(wrapper: str, stages: int) -> None:
+    joins = {}
+    for rank in range(2):
+        with rank_of(wrapper, rank, 0, stages=stages, width=3 + rank) as state:
+            joins[rank] = join_of(state, rank)
+    assert "disagree on the plan" in mismatch(joins)
+
+
+def test_a_restarted_schedule_infers_its_shapes_without_changing_buffers() -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        model = nn.BatchNorm1d(2)
+        schedule = ScheduleGPipe(PipelineStage(model, 0, 1, CPU), 2)
+        hide_shape_inference(ScriptState({"model": model}, rank=0, world_size=1, device=CPU), CPU)
+        schedule.step(torch.randn(4, 2))
+        assert model.num_batches_tracked == 2
+    finally:
+        dist.destroy_process_group()
