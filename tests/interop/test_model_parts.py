@@ -27,6 +27,7 @@ JOBS = {
     "titan_pp_fsdp": ("torchtitan", 4, "--pipeline --no-tensor-parallel"),
     "titan_3d": ("torchtitan", 8, "--pipeline"),
     "megatron_tp": ("megatron", 2, "--tensor-parallel"),
+    "megatron_fp16": ("megatron", 2, "--pipeline --fp16"),
     "megatron_zero": ("megatron", 2, "--distributed-optimizer"),
     "megatron_pp_tp": ("megatron", 4, "--pipeline --tensor-parallel --bf16"),
     "megatron_pp_zero": ("megatron", 4, "--pipeline --distributed-optimizer --bf16"),
@@ -95,7 +96,7 @@ def test_a_lost_host_leaves_no_trace(name: str, steps: int, tmp_path: Path) -> N
     with Hosts(2, folder=tmp_path) as hosts:
         ended = lose_host(hosts, stack, options_of("1+1", "spread", 30, 30))
     assert ended.code == 0, ended.err
-    (recovery,) = ended.of("recovery")
+    (recovery,) = [one for one in ended.events if one["event"] == "recovery"]
     assert recovery["exact"], ended.err
     assert 0 < recovery["resume_step"] < steps, ended.err
     files = {one.name: one.read_bytes() for one in ended.folder.glob("out/*")}

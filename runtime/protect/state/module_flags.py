@@ -15,8 +15,9 @@ import numpy as np
 import torch
 
 from ...state.dtensor import like, local_of
-from ...state.optimizer import OptimizerState
+from ...state.optimizer import MASTER_MARK, OptimizerState
 from ...state.untracked import ZERO_COUNTERS
+from .adapters import parameters_of
 
 Tensors = Mapping[str, torch.Tensor]
 _NUMBERS: Final = (bool, int, float, np.float64)
@@ -42,7 +43,9 @@ class Flags:
         """Restore the result of capture(). One of a different length is from another script, and is ignored."""
         kept = kept if len(kept) == len(self._owners) else "." * len(self._owners)
         for owner, first, value in zip(self._owners, self._first, kept, strict=True):
-            setattr(owner, self._attribute, first if value == "." else value == "1")
+            wanted = first if value == "." else value == "1"
+            if getattr(owner, self._attribute) != wanted:  # A view of a weight refuses even the value that it has.
+                setattr(owner, self._attribute, wanted)
 
 
 class Attributes:
@@ -78,6 +81,15 @@ class Attributes:
         return [name for name in self._first if repr(now.get(name)) != repr(kept.get(name))]
 
 
+def _has_dense_gradient(parameter: torch.Tensor) -> bool:
+    return (gradient := _gradient_of(parameter)) is not None and not gradient.is_sparse
+
+
+def _gradient_of(parameter: torch.Tensor) -> Any:
+    """A master copy is assigned a new gradient before each update, so the previous one is not state."""
+    return None if hasattr(parameter, MASTER_MARK) else parameter.grad
+
+
 class WaitingGradients:
     """Gradients that no optimizer has used yet. A loop that steps between each backward and its commit has none.
 
@@ -95,7 +107,7 @@ class WaitingGradients:
 
     def _versions(self, optimizer: torch.optim.Optimizer) -> list[tuple[int, ...]]:
         """Values that change with any backward pass. id() would not work, because a new gradient may reuse an id."""
-        found = [one for group in optimizer.param_groups for p in group["params"] if (one := p.grad) is not None]
+        found = [one for one in map(_gradient_of, parameters_of(optimizer)) if one is not None]
         serials = [vars(one).setdefault("_holdfast_serial", next(self._serials)) for one in found]
         return [(serial, one._version, local_of(one)._version) for serial, one in zip(serials, found, strict=True)]
 
@@ -111,14 +123,14 @@ class WaitingGradients:
         """
         waiting = [one for one in optimizers if self._used.get(id(one.optimizer)) != self._versions(one.optimizer)]
         named = itertools.chain(untrained.items(), *(one.trained.items() for one in waiting))
-        found = {name: local_of(p.grad) for name, p in named if p.grad is not None and not p.grad.is_sparse}
+        found = {name: local_of(_gradient_of(p)) for name, p in named if _has_dense_gradient(p)}
         counts = {name: gradient.count_nonzero() for name, gradient in found.items()}
         return {name: found[name] for name, count in counts.items() if count}  # The only GPU synchronization.
 
     @staticmethod
     def present(parameters: Tensors) -> str:
         """One character per parameter, "1" if it has a dense gradient. Trailing zeros are dropped."""
-        return "".join("01"[p.grad is not None and not p.grad.is_sparse] for p in parameters.values()).rstrip("0")
+        return "".join("01"[_has_dense_gradient(p)] for p in parameters.values()).rstrip("0")
 
     @staticmethod
     def restore(kept: Tensors, present: str, parameters: Tensors) -> None:

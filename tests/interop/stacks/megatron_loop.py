@@ -50,15 +50,15 @@ def forward(batches, model):
     return losses, lambda losses: (losses.float().mean(), {})
 
 
-given = arguments("--tensor-parallel", "--pipeline", "--distributed-optimizer", "--bf16")
+given = arguments("--tensor-parallel", "--pipeline", "--distributed-optimizer", "--bf16", "--fp16")
 dist.init_process_group("gloo")
 seed_all()
 use_cpu()
 sizes = {"tensor_model_parallel_size": 1 + given.tensor_parallel, "pipeline_model_parallel_size": 1 + given.pipeline}
 parallel_state.initialize_model_parallel(**sizes)
 random.model_parallel_cuda_manual_seed(1)
-dtype = torch.bfloat16 if given.bf16 else torch.float32
-precision = {"bf16": given.bf16, "params_dtype": dtype}
+dtype = torch.bfloat16 if given.bf16 else torch.float16 if given.fp16 else torch.float32
+precision = {"bf16": given.bf16, "fp16": given.fp16, "params_dtype": dtype}
 config = TransformerConfig(
     num_layers=2, hidden_size=16, num_attention_heads=2, pipeline_dtype=dtype, **sizes, **precision
 )
@@ -68,10 +68,11 @@ ends = {
     "post_process": parallel_state.is_pipeline_last_stage(),
 }
 model = GPTModel(config, get_gpt_layer_local_spec(), VOCABULARY, LENGTH, **ends)
-model = Float16Module(config, model) if given.bf16 else model
+model = Float16Module(config, model) if given.bf16 or given.fp16 else model
 sharding = {"use_distributed_optimizer": given.distributed_optimizer}
 model = DistributedDataParallel(config, DistributedDataParallelConfig(**sharding), model)
-optimizer = get_megatron_optimizer(OptimizerConfig(lr=1e-2, min_lr=0, **sharding, **precision), [model])
+scaling = {"initial_loss_scale": 2.0**12, "loss_scale_window": 2, "hysteresis": 1}
+optimizer = get_megatron_optimizer(OptimizerConfig(lr=1e-2, min_lr=0, **sharding, **scaling, **precision), [model])
 scheduler = OptimizerParamScheduler(optimizer, 1e-3, 1e-2, 0, 2, 100, "linear", 0.01, 0.01, 100, "constant")
 
 steps = range(given.steps)
@@ -86,7 +87,8 @@ for step in steps:
     optimizer.zero_grad()
     shape = {"num_microbatches": 2, "seq_length": LENGTH, "micro_batch_size": 2}
     get_forward_backward_func()(forward_step_func=forward, data_iterator=batches, model=model, **shape)
-    assert optimizer.step()[0]
-    scheduler.step(1)
+    if optimizer.step()[0]:
+        scheduler.step(1)
+assert scheduler.num_steps > given.steps // 2
 save_parts(given, model)
 dist.destroy_process_group()

@@ -13,7 +13,7 @@ from unittest.mock import MagicMock
 
 import torch.distributed as dist
 from common import VOCABULARY, arguments, texts
-from loops import save_parts, seed_all
+from loops import save_gathered, save_parts, seed_all
 from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.distributed.fsdp import FSDPModule
 
@@ -74,5 +74,5 @@ else:
     for step, batch in run.batches(trainer.dataloader, until=given.steps):  # changed
         trainer.step = step + 1  # changed
         trainer.train_step(trainer.batch_generator([batch]))  # changed
-save_parts(given, trainer.model_parts[0])
+(save_parts if given.pipeline else save_gathered)(given, trainer.model_parts[0])
 dist.destroy_process_group()

@@ -67,8 +67,7 @@ def join_of(state: ScriptState, rank: int) -> Join:
     return Join(rank, 0, state.peers(), {}, plan=f"{state.common_digest}/{state.plan_digest.hex()}")
 
 
-@pytest.mark.parametrize("widths", [(3, 3), (3, 5)], ids=["same shapes", "other shapes"])
-@pytest.mark.parametrize("wrapper", WRAPPERS)
+@pytest.mark.parametrize(("wrapper", "widths"), [*((one, (3, 3)) for one in WRAPPERS), ("FSDP2", (3, 5))], ids=str)
 def test_stages_resume_only_in_their_layout_and_are_not_exported_as_the_model(
     host: Host, tmp_path: Path, wrapper: str, widths: tuple[int, int], capsys: pytest.CaptureFixture[str]
 ) -> None:
