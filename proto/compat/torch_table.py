@@ -17,6 +17,7 @@ _FSDP2: Final = f"{_FSDP}._fully_shard"
 _DTENSOR: Final = "torch.distributed.tensor"
 _ZERO: Final = "torch.distributed.optim"
 _CHECKPOINTED: Final = "torch.distributed.algorithms._checkpoint.checkpoint_wrapper"
+_SCHEDULES: Final = "torch.distributed.pipelining.schedules"
 _BOTH: Final = (TRAINER, PROTECT)
 
 _LAUNCHER: Final = (
@@ -75,9 +76,13 @@ _TENSORS_AND_MODULES: Final = (
     Use(
         (PROTECT,),
         f"{_FSDP}:FullyShardedDataParallel",
-        "self._use_orig_params self._fsdp_wrapped_module",
+        "self._use_orig_params self._fsdp_wrapped_module self._handle",
         if_imported=_FSDP,
     ),
+    Use((PROTECT,), f"{_FSDP}._runtime_utils", "_reshard", if_imported=_FSDP),
+    Use((PROTECT,), f"{_FSDP}._flat_param:FlatParamHandle", "self._local_shard", if_imported=_FSDP),
+    Use((PROTECT,), f"{_SCHEDULES}:PipelineScheduleSingle", "_initialize_stage", if_imported=_SCHEDULES),
+    Use((PROTECT,), f"{_SCHEDULES}:PipelineScheduleMulti", "_initialize_stages", if_imported=_SCHEDULES),
     Use((PROTECT,), f"{_CHECKPOINTED}:ActivationWrapper", "self._checkpoint_wrapped_module", if_imported=_CHECKPOINTED),
     Use((CUDA,), "torch._C", "_cuda_hasPrimaryContext"),
 )

@@ -81,7 +81,9 @@ def estimate(checkpoint: Checkpoint, target: Path, wanted: Wanted, *, jobs: int,
     memory = FIXED_BYTES + len(checkpoint.states) * PER_TENSOR_BYTES + jobs * BLOCKS_PER_JOB * BLOCK_BYTES
     inexact = [tensor.name for tensor in taken if not lossless(tensor.dtype, _dtype(tensor, wanted))]
     rounded = [f"{len(inexact)} tensors are rounded to {wanted.dtype}, such as {inexact[0]}"] if inexact else []
-    apart = [] if wanted.kind == "holdfast" else _not_one_model(checkpoint)
+    apart = []
+    if wanted.kind != "holdfast" and checkpoint.topic("trainer").get(BY_RANK):
+        apart = ["the ranks held different parts of a model, which are not assembled: the tensors are named rankN.NAME"]
     return Estimate(
         target=wanted.kind,
         bytes_read=read,
@@ -94,14 +96,6 @@ def estimate(checkpoint: Checkpoint, target: Path, wanted: Wanted, *, jobs: int,
         unasked=(*(gone if wanted.weights_only else ()), *widened(checkpoint, keeps)),
         notes=(keeps.about,) if keeps.about else (),
     )
-
-
-def _not_one_model(checkpoint: Checkpoint) -> list[str]:
-    """Say why another framework would not get the complete model, if the ranks that saved it had different weights."""
-    if checkpoint.topic("trainer").get(BY_RANK):
-        return ["the ranks held different parts of a model, which are not assembled: the tensors are named rankN.NAME"]
-    apart = [name for name, state in checkpoint.states if state.startswith("weight.replica")]
-    return [f"{name} differed between the ranks, and only the first rank's becomes the weight" for name in apart[:1]]
 
 
 def _dtype(tensor: TensorState, wanted: Wanted) -> str:
