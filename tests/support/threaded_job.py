@@ -348,6 +348,14 @@ class ThreadedJob:
             worker.snapshots.wait_before_update()
         return self.engines[0].step
 
+    def weights(self) -> dict[str, torch.Tensor]:
+        """The weights that the modules compute with, also where the state is only a shard; replicas must be equal."""
+        found = {}
+        for layer, module in (one for engine in self.engines for one in engine.state.modules.items()):
+            for name, weight in module.named_parameters(prefix=str(layer)):
+                assert torch.equal(found.setdefault(name, weight.detach().clone()), weight), f"{name} differs"
+        return found
+
     def state(self) -> dict[str, torch.Tensor]:
         """Everything of all ranks by name; replicas must be equal."""
         whole: dict[str, torch.Tensor] = {}

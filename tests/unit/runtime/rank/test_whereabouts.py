@@ -94,7 +94,7 @@ def test_a_pending_collective_does_not_make_another_wait_one_for_a_rank(groups):
 def test_a_slow_transfer_is_not_a_wait(connection):
     near, far = connection
     mailbox = Mailbox(1)
-    message = Message.signal(1)
+    message = Message.signal()
     with observed(lambda: mailbox.wait(message), lambda: mailbox.finish(message), mailbox) as look:
         wait_for(lambda: look().waiting_s > 2, 60, "the wait")
         assert look().interruptible

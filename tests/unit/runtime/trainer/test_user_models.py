@@ -428,7 +428,7 @@ def test_the_job_starts_from_the_weights_of_rank_0_however_each_rank_seeded_its_
     for layout in (LAYOUTS[0], LAYOUTS[4]):
         Seeded.ranks = 0
         ranks = threaded(Seeded(), layout)
-        weights = {name: value.clone() for name, value in ranks.state().items()}
+        weights = ranks.weights()
         ranks.train(2)
         hosted = [(layer, module) for engine in ranks.engines for layer, module in engine.state.modules.items()]
         tied = [module.get_parameter("weight") for layer, module in hosted if layer in (0, 1, 4)]

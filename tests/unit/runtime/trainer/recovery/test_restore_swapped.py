@@ -145,9 +145,9 @@ def test_shadows_of_zero1_sharded_layers_have_the_complete_optimizer_state() -> 
         rank: {f"{entry.name}@{entry.state}": entry.tensor for entry in threaded.engines[rank].state.entries()}
         for rank in range(8)
     }
-    names = [name for name in expected if name.endswith("@weight")]
-    assert all(torch.equal(held[name], expected[name]) for held in kept.values() for name in names if name in held)
-    assert all(torch.equal(kept[rank]["0.weight@exp_avg"], expected["0.weight@exp_avg"]) for rank in (1, 5))
+    torch.testing.assert_close(threaded.weights(), alone.weights(), rtol=0, atol=0)
+    for name in ("0.weight@weight", "0.weight@exp_avg"):
+        assert all(torch.equal(kept[rank][name], expected[name]) for rank in (1, 5))
     assert kept[0]["0.weight@exp_avg"].numel() < expected["0.weight@exp_avg"].numel()
 
 
