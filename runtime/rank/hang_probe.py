@@ -26,6 +26,8 @@ from typing import Final
 
 from holdfast.proto.lease import Finding, LeasePage, Word
 
+from ..state.inspection import locals_of
+
 log = logging.getLogger(__name__)
 
 LOCATE_NS: Final = 1_000_000_000
@@ -145,7 +147,10 @@ def _endless(frame: FrameType) -> bool:
     code, start = frame.f_code, frame.f_lasti
     if start < 0 or not _harmless(dis.opname[code.co_code[start]]):
         return False  # usually it is in a call
-    return _has_no_way_out(code, start, {n for n, value in frame.f_locals.items() if type(value) in (int, float, bool)})
+    if not _has_no_way_out(code, start, {*code.co_varnames}):
+        return False  # This frame may return at any moment, so its variables are left alone.
+    numbers = {name for name, value in locals_of(frame).items() if type(value) in (int, float, bool)}
+    return _has_no_way_out(code, start, numbers)
 
 
 def _harmless(name: str) -> bool:
@@ -205,7 +210,7 @@ def _takes_a_lock(frame: FrameType) -> bool:
         attributes.append(done.pop().argval)
     if not done[-1].opname.startswith(("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME")):
         return False
-    value = {**frame.f_globals, **frame.f_locals}.get(done[-1].argval)
+    value = {**frame.f_globals, **locals_of(frame)}.get(done[-1].argval)
     for name in reversed(attributes):
         value = inspect.getattr_static(value, name, None)  # runs no user code
     return isinstance(value, _LOCKS)

@@ -28,6 +28,7 @@ from holdfast.proto.messages.stalls import RecordedCollective, Whereabouts
 
 from .. import torch_compat
 from ..comm.mailbox import Mailbox
+from ..state.inspection import locals_of
 from . import tcp_traffic
 
 COMPUTING_NS: Final = 10_000_000
@@ -139,7 +140,7 @@ def waits_in_torch(frame: FrameType, found: Whereabouts) -> bool:
     if found.pending is not None and (_MAY_WAIT.match(module) or ".wait(" in source):
         return module.partition(".")[0] not in sys.stdlib_module_names
     if ".wait(" in source:  # The flight recorder has no entries for gloo's sends and receives.
-        has_work = any(issubclass(type(value), dist.Work) for value in list(frame.f_locals.values()))
+        has_work = any(issubclass(type(value), dist.Work) for value in locals_of(frame).values())
         return has_work or bool(re.search(r"\bi(send|recv)\(", source))
     is_unrecorded = dist.is_initialized() and not found.collectives
     return is_unrecorded and bool(_MAY_WAIT.match(module))

@@ -80,5 +80,5 @@ def why_lost(decision: Impossible) -> str:
     ranks = ", ".join(map(str, decision.missing))
     return (
         f"the state of rank {ranks} after step {decision.newest} is lost: no live copy, no snapshot. "
-        "Keep snapshots on (--snapshots on), or run data-parallel replicas without ZeRO-1"
+        "Keep snapshots on (--snapshots on), or run data-parallel replicas without ZeRO"
     )

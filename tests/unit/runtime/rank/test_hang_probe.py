@@ -13,6 +13,7 @@ import sys
 import tempfile
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -246,3 +247,17 @@ def test_an_unknown_native_thread_may_end_the_wait(known: bool, monkeypatch: pyt
     assert page.finding is (Finding.ABANDONED if known else Finding.NOTHING)
     library.pthread_cancel(thread)
     library.pthread_join(thread, None)
+
+
+def test_an_examination_keeps_no_variable_alive():
+    """The next one would free it, and a tensor's destructor lets the examined frame return in the middle of a read."""
+
+    class Operand:
+        def __add__(self, other):
+            return examine({0: sys._getframe(1)}, 0)
+
+    value = Operand()
+    seen = weakref.ref(value)
+    finding = value + 1
+    del value
+    assert (finding, seen()) == (Finding.NOTHING, None)
