@@ -218,10 +218,10 @@ def model_sliced(settings: Settings) -> Results:
 
 
 def model_capacity(settings: Settings) -> Results:
-    """A Llama of 405 M parameters on 4 ranks
+    """A Llama of 403 M parameters on 4 ranks
 
-    float32, fused AdamW and one 16-token sequence per rank. The peak includes the start and a recovery from SIGKILL,
-    and counts the snapshots as present throughout. Goal: at most 21 GB.
+    24 blocks of width 1,024, float32, fused AdamW and one 16-token sequence per rank. The peak includes the start and a
+    recovery from SIGKILL, and counts the snapshots as present throughout. Goal: at most 21 GB.
     """
     side = Side("`Trainer`, `zero=3`, snapshot every step", "trainer", ("--shard", "--accumulate", 4), True, ranks=4)
     try:

@@ -25,7 +25,7 @@ from holdfast.benchmarks.harness.lockstep import Gate
 
 WIDTH = 2048
 FOREVER = 1_000_000
-STAND_INS = {"tiny": 32, "demo": 160, "small": 288, "wide": 1024, "400M": 2512}
+STAND_INS = {"tiny": 32, "demo": 160, "small": 288, "wide": 1024, "400M": 1024}
 """Hidden sizes of randomly initialized Llama models that can replace the pretrained one."""
 TRANSPORT_THREADS = ("gloo", "holdfast-send", "holdfast-receive")
 Step = Callable[[], float | None]
@@ -67,8 +67,9 @@ class Pretrained:
         if width := STAND_INS.get(options.model):
             torch.manual_seed(0)
             sizes = {"hidden_size": width, "intermediate_size": 4 * width, "vocab_size": 256}
-            small = transformers.LlamaConfig(**sizes, num_hidden_layers=4, num_attention_heads=4)
-            with torch.device("meta" if options.model == "400M" else "cpu"):  # No rank should build all of that one.
+            is_deep = options.model == "400M"
+            small = transformers.LlamaConfig(**sizes, num_hidden_layers=24 if is_deep else 4, num_attention_heads=4)
+            with torch.device("meta" if is_deep else "cpu"):  # No rank should build all of that one.
                 self._model = transformers.LlamaForCausalLM(small)
         else:
             self._model = transformers.AutoModelForCausalLM.from_pretrained(options.model, dtype=torch.float32).train()
