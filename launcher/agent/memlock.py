@@ -33,7 +33,7 @@ def limit_bytes() -> int | None:
 
 
 def uses_rdma() -> bool:
-    """Whether this host has GPUs, and an RDMA device that is present or that NCCL is told to use."""
+    """Whether this host has GPUs, and an RDMA device that is present or that is configured for NCCL."""
     return bool(any(RDMA_DEVICES.glob("uverbs*")) or os.environ.get("NCCL_IB_HCA")) and gpu_count() > 0
 
 

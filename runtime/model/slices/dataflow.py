@@ -26,7 +26,7 @@ _ESCAPES: Final = "one of its weights or intermediate results is used elsewhere"
 
 @dataclass(frozen=True, slots=True)
 class Example:
-    """One call that stands for all calls with the same operations and shapes."""
+    """One call that represents all calls with the same operations and shapes."""
 
     arguments: Any
     training: tuple[bool, ...]
