@@ -102,6 +102,8 @@ class Moto:
                 return list(self._app(environ, start))
         environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
         start(f"{fault[0]} Injected", [("Content-Type", "application/xml")])
+        if environ["REQUEST_METHOD"] == "HEAD":  # A client rejects a body here, if it arrives with the headers.
+            return []
         return [f"<Error><Code>{fault[1]}</Code><Message>injected</Message></Error>".encode()]
 
     def close(self) -> None:

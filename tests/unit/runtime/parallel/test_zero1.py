@@ -417,6 +417,8 @@ def config(**more: Any) -> TrainerConfig:
 class Broken:
     """A group in which a holder was lost before its shard arrived."""
 
+    stage, stale = 1, False
+
     def part(self, key: Any, gradient: Any) -> Any:
         return gradient
 
