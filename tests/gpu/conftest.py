@@ -1,5 +1,8 @@
 """Tests of device code. `make test-simulated-gpu` runs them on the simulated GPU, and `make gpu` on a real one."""
 
+import os
+from unittest import mock
+
 import pytest
 import torch
 
@@ -20,3 +23,10 @@ def sim(device_type):
     from support.simulated_gpu import device
 
     return device
+
+
+@pytest.fixture(autouse=True)
+def restore_environment():
+    """An NCCL backend that is created in this process sets variables, which later jobs would take for the user's."""
+    with mock.patch.dict(os.environ):
+        yield
