@@ -27,6 +27,7 @@ parser.add_argument("--stages", type=int, default=2)
 parser.add_argument("--collective", action="store_true", help="meanwhile the GPU of rank 1 waits for rank 0")
 arguments = parser.parse_args()
 rank = int(os.environ.get("RANK", "0"))
+error_mode = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING")  # from the launcher; a Trainer later sets its own
 arguments.out.mkdir(parents=True, exist_ok=True)
 torch.manual_seed(0)
 data = [(x, x.flip(0)) for x in torch.randn(64, DIM)]
@@ -95,5 +96,5 @@ else:
         optimizer.zero_grad()
     state = model.state_dict()
 save_file({name: tensor.cpu() for name, tensor in state.items()}, arguments.out / f"{rank}.safetensors")
-place = [os.environ.get(name) for name in ("TORCH_NCCL_ASYNC_ERROR_HANDLING", "LOCAL_RANK", "CUDA_VISIBLE_DEVICES")]
+place = [error_mode, *map(os.environ.get, ("LOCAL_RANK", "CUDA_VISIBLE_DEVICES"))]
 (arguments.out / f"place-{rank}.json").write_text(json.dumps(place))
