@@ -103,6 +103,8 @@ class _Encoder:
         if type(value) in (list, tuple):
             assert isinstance(value, (list, tuple))
             tag = "l" if type(value) is list else "t"
+            if depth < DEPTH_MAX and set(map(type, value)) == {str}:  # the names of a parameter group, in every step
+                return [tag, *value]
             return [tag, *(self.encode(item, f"{path}[{i}]", depth + 1) for i, item in enumerate(value))]
         if type(value) in _DICTS:
             assert isinstance(value, dict)

@@ -57,7 +57,8 @@ def on_rank_message(
         case Address() | WhereAre():
             return job.membership.on_address(rank, message)
         case Restored():
-            return rank_events.on_restored(job, rank, replace(message, restored_ns=now_ns) if foreign else message)
+            actions = rank_events.on_restored(job, rank, replace(message, restored_ns=now_ns) if foreign else message)
+            return [*actions, *job.recoveries.amended_keep()]
         case Committed(generation, step, loss, first):
             committed_ns = now_ns if foreign else message.committed_ns
             actions = rank_events.on_committed(job, rank, generation, step, committed_ns, loss, first)
@@ -84,9 +85,9 @@ def on_rank_message(
             return rank_events.on_goodbye(job, now_ns, rank, incarnation, step, ledger)
         case Holds():
             actions = job.recoveries.on_fingerprint(now_ns, rank, message.fingerprint) if message.fingerprint else []
-            return [*actions, *rank_events.on_holds(job, rank, message)]
+            return [*actions, *rank_events.on_holds(job, rank, message), *job.recoveries.amended_keep()]
         case Fingerprint():
-            return job.recoveries.on_fingerprint(now_ns, rank, message)
+            return [*job.recoveries.on_fingerprint(now_ns, rank, message), *job.recoveries.amended_keep()]
     return []
 
 

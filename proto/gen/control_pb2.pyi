@@ -628,7 +628,7 @@ class Addresses(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., values: _Optional[_Mapping[int, bytes]] = ...) -> None: ...
 
 class Keep(_message.Message):
-    __slots__ = ("generation", "decided", "steps", "sealed", "protected", "placement", "due", "inexact_since", "replicas_differ", "every")
+    __slots__ = ("generation", "decided", "steps", "sealed", "protected", "placement", "due", "inexact_since", "replicas_differ", "every", "awaited")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     DECIDED_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -639,6 +639,7 @@ class Keep(_message.Message):
     INEXACT_SINCE_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_DIFFER_FIELD_NUMBER: _ClassVar[int]
     EVERY_FIELD_NUMBER: _ClassVar[int]
+    AWAITED_FIELD_NUMBER: _ClassVar[int]
     generation: int
     decided: int
     steps: _containers.RepeatedScalarFieldContainer[int]
@@ -649,7 +650,8 @@ class Keep(_message.Message):
     inexact_since: int
     replicas_differ: bool
     every: int
-    def __init__(self, generation: _Optional[int] = ..., decided: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., sealed: _Optional[int] = ..., protected: _Optional[int] = ..., placement: _Optional[int] = ..., due: _Optional[int] = ..., inexact_since: _Optional[int] = ..., replicas_differ: _Optional[bool] = ..., every: _Optional[int] = ...) -> None: ...
+    awaited: int
+    def __init__(self, generation: _Optional[int] = ..., decided: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., sealed: _Optional[int] = ..., protected: _Optional[int] = ..., placement: _Optional[int] = ..., due: _Optional[int] = ..., inexact_since: _Optional[int] = ..., replicas_differ: _Optional[bool] = ..., every: _Optional[int] = ..., awaited: _Optional[int] = ...) -> None: ...
 
 class AgentMessage(_message.Message):
     __slots__ = ("hello", "started", "exited", "beat", "failed", "promised", "acknowledged", "leaving", "retired", "warm", "stalls")

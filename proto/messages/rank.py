@@ -490,7 +490,14 @@ class Keep:
     """Ranks that share their snapshots have different states, so each must snapshot all of its own state."""
     every: int = 0
     """The interval between snapshots that all ranks follow; 0 if it is fixed or not known yet."""
+    awaited: int = NO_STEP
+    """With an automatic interval, the newest step that any rank has reported."""
     ranks: tuple[int, ...] = local(())
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the next decision waits for some ranks' reports."""
+        return self.awaited > self.decided
 
 
 RankOrder = Fence | Form | Addresses | Keep

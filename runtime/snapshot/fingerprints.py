@@ -10,9 +10,11 @@ from the optimizers' settings, because scripts keep wall-clock times among them.
 
 from __future__ import annotations
 
+import ctypes
 from collections import UserDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
+from functools import cache
 from itertools import islice
 from typing import Any, Final
 
@@ -21,7 +23,7 @@ import torch
 
 from holdfast.proto.messages.fingerprint import BATCH, BUFFERS, GENERATORS, OPTIMIZER_SETTINGS, OPTIMIZER_STATE, WEIGHTS
 
-from ..device.backend import Device
+from ..device.backend import Device, host_memory
 from ..state.digest import MIN_SAMPLES, hash_of, sample, sample_by_index, windows
 from ..state.inspection import Items, all_items, instances_in, is_of
 from ..state.owner import Entry
@@ -39,6 +41,8 @@ _UNCOMPARED: Final = ("user.trainer.", "user.run.data", "user.run.turn")
 """A framework's logged metrics may be timings, and a loader may describe the same position in several ways."""
 
 Samples = dict[str, list[torch.Tensor]]
+Digests = Callable[[], dict[str, int]]
+"""Waits for the device, and returns the digest of each part that was sampled."""
 
 
 def part_of(entry: Entry) -> str:
@@ -54,14 +58,34 @@ def part_of(entry: Entry) -> str:
     return "run.memory" if name == "run" else name
 
 
+class StateSampler:
+    """Samples weights and optimizer state. Views of them are reused while the tensors stay in place."""
+
+    def __init__(self, device: Device) -> None:
+        self._device = device
+        self._addresses: list[int] = []
+        self._views: dict[str, list[list[torch.Tensor]]] = {}
+        self._memory: dict[str, list[Any]] = {}  # of the parts on the host; valid only at `_addresses`
+
+    def take(self, state: Sequence[Entry]) -> Digests:
+        """Sample the state as it is now."""
+        addresses = [entry.tensor.data_ptr() for entry in state]
+        if self._addresses != addresses:
+            self._views = {part: _alike(views) for part, views in _views(state).items()}
+            self._memory = {part: found for part, groups in self._views.items() if (found := _memory_of(groups))}
+            self._addresses = addresses
+        known = {part: hash_of([b"".join(memory)]) for part, memory in self._memory.items()}
+        rest = _digests({part: groups for part, groups in self._views.items() if part not in known}, self._device)
+        return cache(lambda: known | rest())
+
+
 class Fingerprinter:
     """Takes the fingerprints of one rank. Main thread only."""
 
     def __init__(self, device: Device) -> None:
         self._device = device
         self._batches: list[torch.Tensor] = []
-        self._viewed: list[int] = []
-        self._views: dict[str, list[list[torch.Tensor]]] = {}
+        self._sampler = StateSampler(device)
 
     def note_batch(self, batch: Any) -> None:
         """Include `batch` in the next fingerprint, unless that has enough batches already."""
@@ -73,37 +97,50 @@ class Fingerprinter:
         self._batches = []
 
     def take(
-        self, state: Sequence[Entry], others: Iterable[Entry], groups: Iterable[Mapping[str, Any]]
-    ) -> Callable[[], dict[str, int]]:
-        """Sample the state as it is now. The function that is returned waits for the device and returns the digests.
+        self, state: Sequence[Entry] | Digests, others: Iterable[Entry], groups: Iterable[Mapping[str, Any]]
+    ) -> Digests:
+        """Sample the state as it is now.
 
         Args:
-            state: Weights and optimizer state. Views of them are reused while the tensors stay in place.
+            state: Weights and optimizer state, or the samples that a StateSampler has just taken of them.
             others: Entries of the step's snapshot, if it has one. Its buffers and metadata tensors are included.
             groups: The parameter groups of all optimizers.
         """
-        addresses = [entry.tensor.data_ptr() for entry in state]
-        if self._viewed != addresses:
-            self._viewed = addresses
-            self._views = {part: _alike(views) for part, views in _views(state).items()}
+        large = state if callable(state) else self._sampler.take(state)
         parts: Samples = defaultdict(list, {BATCH: self._batches})
         self.skip()
         named = [(part, entry) for entry in others if (part := part_of(entry))]
         for part, entry in sorted(named, key=lambda one: one[1].name):
             tensor = entry.tensor
             parts[part].append(sample_by_index(tensor, SMALL_BYTES if tensor.nbytes <= SMALL_BYTES else MIN_SAMPLES))
-        grouped = self._views | {part: _alike(views) for part, views in parts.items() if views}
-        gathered = {part: _gather(groups) for part, groups in grouped.items()}
+        small = _digests({part: _alike(views) for part, views in parts.items() if views}, self._device)
         settings = [sorted(item for item in group.items() if isinstance(item[1], float)) for group in groups]
         known = {OPTIMIZER_SETTINGS: hash_of([repr(settings).encode()])}
-        mark = self._device.mark()
-        return lambda: known | {part: self._digest(tensors, mark) for part, tensors in gathered.items()}
+        return lambda: known | large() | small()
 
-    def _digest(self, tensors: list[torch.Tensor], mark: Any) -> int:
+
+def _digests(parts: Mapping[str, list[list[torch.Tensor]]], device: Device) -> Digests:
+    """Copy the views of each part now, and hash the copies later."""
+    gathered = {part: _gather(groups) for part, groups in parts.items()}
+    mark = device.mark()
+
+    def digest(tensors: list[torch.Tensor]) -> int:
         if mark is not None:
             sources, tensors = tensors, [torch.empty(one.shape, dtype=one.dtype, device="cpu") for one in tensors]
-            self._device.copy_to_host(tensors, sources, mark)
+            device.copy_to_host(tensors, sources, mark)
         return hash_of(bytes_of(tensor.cpu()) for tensor in tensors)
+
+    return lambda: {part: digest(tensors) for part, tensors in gathered.items()}
+
+
+def _memory_of(groups: list[list[torch.Tensor]]) -> list[Any]:
+    """The bytes of contiguous views, which are cheaper to read than tensors. Empty unless all are on the host.
+
+    numpy() would not do, because it makes the storage unresizable.
+    """
+    spans = [host_memory(view) for group in groups for view in group if view.numel()]
+    found = [(ctypes.c_char * span[1]).from_address(span[0]) for span in spans if span is not None]
+    return found if len(found) == len(spans) else []
 
 
 def _views(state: Sequence[Entry]) -> Samples:

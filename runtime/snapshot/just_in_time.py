@@ -23,7 +23,7 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final
 
 from holdfast.ckpt.memory.arena import BUFFERS, arena_bytes
@@ -37,11 +37,10 @@ from ..device.backend import Device
 from ..device.write_tracking import WriteTracker
 from ..rank.session import Session
 from ..state.digest import hash_of
-from ..state.owner import Entry
 from ..state.tensor_views import arena_entry
 from .buffer import CopyJob, SnapshotBuffer
 from .double_buffer import free_buffer
-from .fingerprints import Fingerprinter
+from .fingerprints import Digests, StateSampler
 from .finite import is_faulty, is_watched
 from .rank_records import RankRecords, Writer, own_entries, slot_of
 from .replica_shards import LiveState
@@ -70,7 +69,7 @@ class JustInTime:
         self._submit = submit
         self._records = RankRecords(session.identity, session.trainer, device)
         self._process = linux.this_process()
-        self._fingerprinter = Fingerprinter(device)
+        self._sampler = StateSampler(device)
         self._thread = ThreadPoolExecutor(1, "holdfast-records")
         self._changed = threading.Condition()
         self._live: LiveState | None = None
@@ -78,33 +77,37 @@ class JustInTime:
         self._rescuing = self._over = False
         self._released_s = self._update_s = 0.0
 
-    def hold(self, step: int, live: LiveState | None, *, recorded: bool) -> None:
+    def hold(self, step: int, live: LiveState | None, *, recorded: bool) -> Digests | None:
         """Keep the state after `step` available. If it is `recorded`, a replica can save it when this process dies.
 
-        Without `live`, a stop waits for the snapshot of the next commit.
+        Without `live`, a stop waits for the snapshot of the next commit. Returns the samples that were taken, if they
+        cover all weights and optimizer state.
         """
-        writer = None
+        writer = complete = None
         if live is not None:
-            sample = partial(self._sample, [entry for entry in live.entries if not entry.early])
-            digest = cache(sample())
-            live = replace(live, mark=self._device.mark(), changed=partial(_changed, live.changed, sample, digest))
+            sample = partial(self._sampler.take, [entry for entry in live.entries if not entry.early])
+            taken = sample()
+            live = replace(live, mark=self._device.mark(), changed=partial(_changed, live.changed, sample, taken))
             # Weights that change between updates may differ between the replicas.
-            if recorded and all(entry.state == "buffer" for entry in live.entries if entry.early):
-                writer = self._begin_record(live, digest)
+            if all(entry.state == "buffer" for entry in live.entries if entry.early):
+                complete = taken
+                writer = self._begin_record(live, taken) if recorded else None
         with self._changed:
             self._update_s = min(time.monotonic() - self._released_s, UPDATE_MOST_S) if self._released_s else 0.0
             self._live = live
             self._writer = writer
             self._session.lease.page.set(Word.LIVE_STEP, 0 if self._over else step + 1)
             self._changed.notify_all()
+        return complete
 
-    def _begin_record(self, live: LiveState, digest: Callable[[], int]) -> Future[Writer | None]:
+    def _begin_record(self, live: LiveState, taken: Digests) -> Future[Writer | None]:
         """On the CPU the record is complete on return. On a device it waits for the step, which the loop must not."""
         generation = self._session.lease.page.get(Word.GENERATION)
 
         def write() -> Writer | None:
             try:
-                self._records.write(live, writer := Writer(self._process, generation, digest()))
+                digest = hash_of([repr(sorted(taken().items())).encode()])
+                self._records.write(live, writer := Writer(self._process, generation, digest))
             except (PeerLost, SnapshotError) as error:
                 log.info("step %d has no record: %s", live.step, error)
                 return None
@@ -115,11 +118,6 @@ class JustInTime:
         done: Future[Writer | None] = Future()
         done.set_result(write())
         return done
-
-    def _sample(self, entries: list[Entry]) -> Callable[[], int]:
-        """Sample the tensors now. The function that is returned waits for the device, and returns their digest."""
-        parts = self._fingerprinter.take(entries, (), ())
-        return lambda: hash_of([repr(sorted(parts().items())).encode()])
 
     def release(self) -> None:
         """Let go of the state, because it is about to change. Waits for a rescue in progress."""
@@ -237,11 +235,9 @@ class JustInTime:
         manager.copied(rank, index, job.step)
 
 
-def _changed(
-    counted: Callable[[], Collection[str]], sample: Callable[[], Callable[[], int]], digest: Callable[[], int]
-) -> Collection[str]:
+def _changed(counted: Callable[[], Collection[str]], sample: Callable[[], Digests], taken: Digests) -> Collection[str]:
     """A held state stays exposed for long, for example while a script swaps in averaged weights through `.data`."""
-    return counted() or ([] if sample()() == digest() else ["a weight or its optimizer state"])
+    return counted() or ([] if sample()() == taken() else ["a weight or its optimizer state"])
 
 
 def _is_reached(mark: Any, deadline_s: float) -> bool:

@@ -49,6 +49,7 @@ from ..state.tensor_views import arena_entry
 from .arenas import Arenas
 from .buffer import CopyJob
 from .double_buffer import SaverReservation, choose_buffer, choose_spare, free_buffer
+from .fingerprints import Digests
 from .just_in_time import JustInTime
 from .parity_client import ParityClient
 from .replica_shards import LiveState, capture, images_of
@@ -185,8 +186,8 @@ class Snapshots:
         with self.charged():
             return CopyJob.of(live, self._slot, exact=self.exact)
 
-    def hold(self, step: int, live: LiveState | None, keep: Keep, *, recorded: bool) -> None:
-        """Keep a state available for a snapshot just in time. Call it after submit(), if a snapshot is due."""
+    def hold(self, step: int, live: LiveState | None, keep: Keep, *, recorded: bool) -> Digests | None:
+        """See JustInTime.hold(). Call it after submit(), if a snapshot is due."""
         with self._lock:
             self.just_in_time.keep = keep
             if self.settled:  # a restarted manager must not wait an entire interval for the buffers
@@ -195,7 +196,7 @@ class Snapshots:
         replicas = self.owner.replicas()
         self._session.lease.on_hold = self._stopped
         held = replace(live, replicas=replicas) if live is not None and self.holds_steps else None
-        self.just_in_time.hold(step, held, recorded=recorded and len(replicas) > 1)
+        return self.just_in_time.hold(step, held, recorded=recorded and len(replicas) > 1)
 
     @contextmanager
     def charged(self) -> Iterator[None]:

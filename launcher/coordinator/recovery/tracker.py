@@ -41,6 +41,7 @@ class RecoveryTracker:
         self._resumed: Resumed | None = None  # committed, but not reported yet
         self._verifier = Verifier()
         self._retention: Retention | None = None
+        self._keep: Keep | None = None  # the last one of this generation
         self._every = 0  # the chosen interval between snapshots, which restarted ranks do not know
 
     @property
@@ -64,7 +65,7 @@ class RecoveryTracker:
         """Report the previous recovery if it is still being verified, and begin the next. Call before the fence."""
         reported = [*self._decide_redo()[0], *self._report(now_ns)]
         self.on_loss(now_ns, cause)
-        self._retention = None
+        self._retention = self._keep = None
         return reported
 
     def on_restart(self, kept_ranks: list[int], why_not: str) -> None:
@@ -161,13 +162,21 @@ class RecoveryTracker:
         self.held_steps[membership.trainer] = max(keep.sealed, 0)
         self._verifier.retained = (keep.sealed, keep.protected)
         self._verifier.safe_step = min(keep.sealed, keep.protected) if keep.placement else keep.sealed
-        return replace(
-            keep,
-            every=keep.every or self._every,
-            inexact_since=self.exactness.since,
-            replicas_differ=self._verifier.replicas_differ,
-            ranks=tuple(sorted(membership.members)),
-        )
+        keep = replace(keep, every=keep.every or self._every, ranks=tuple(sorted(membership.members)))
+        self._keep = self._amended(keep)
+        return self._keep
+
+    def amended_keep(self) -> list[Action]:
+        """Repeat the last decision with a new verdict or a request for reports, since quiet ranks ask for none."""
+        if self._keep is None or (keep := self._amended(self._keep)) == self._keep:
+            return []
+        self._keep = keep
+        return [keep]
+
+    def _amended(self, keep: Keep) -> Keep:
+        if keep.every and self._retention is not None:
+            keep = replace(keep, awaited=self._retention.newest)
+        return replace(keep, inexact_since=self.exactness.since, replicas_differ=self._verifier.replicas_differ)
 
     def on_interval(self, report: Committed) -> list[Action]:
         """Record the interval between snapshots that the ranks have chosen."""

@@ -26,12 +26,15 @@ class Retention:
         self._behind = ranks  # number of ranks that are not past the step after the last decision
         self._asking: set[int] = set()  # ranks that have completed all steps and have reported since the last decision
         self._decided = NO_STEP
+        self.newest = NO_STEP
+        """The newest step that any rank has reported."""
         self._durability = Durability(fallback=fallback)
 
     def record(self, rank: int, holds: Holds) -> Keep | None:
         """Record that a rank is past a step. Returns a new decision once all ranks are past an undecided step."""
         before = self._reports.get(rank)
         self._reports[rank] = holds
+        self.newest = max(self.newest, holds.step)
         was = before.step if before is not None else NO_STEP
         if was <= self._decided < holds.step:
             self._behind -= 1

@@ -19,7 +19,7 @@ from holdfast.proto.messages.rank import Holds
 
 from ...device.backend import Device
 from ...rank.session import Session
-from ...snapshot.fingerprints import Fingerprinter
+from ...snapshot.fingerprints import Digests, Fingerprinter
 from ...state.owner import Entry
 from ..state.script_state import ScriptState
 
@@ -63,7 +63,7 @@ class Reporter:
         self._fingerprinter.skip()
 
     def holds(self, holds: Holds) -> None:
-        """Report the snapshots without a fingerprint."""
+        """Report the snapshots without a fingerprint (any thread)."""
         self._in_order(lambda: self._send(holds))
 
     def snapshotted(self, holds: Holds, entries: Iterable[Entry]) -> None:
@@ -75,10 +75,11 @@ class Reporter:
         fingerprint = self._take(holds.step + 1, entries)
         self._in_order(lambda: self._send(replace(holds, fingerprint=fingerprint())))
 
-    def updated(self, step: int, holds: Holds | None = None, *, always: bool = False) -> None:
+    def updated(self, step: int, holds: Holds | None, sampled: Digests | None, *, always: bool) -> None:
         """Report a step that gets no snapshot, with `holds` if there are any to report.
 
-        It gets a fingerprint `always`, or if it is among the first steps that a recovery would recompute.
+        It gets a fingerprint `always`, or if it is among the first steps that a recovery would recompute. `sampled`
+        are the samples of its weights and optimizer state, if they have been taken already.
         """
         self._updates += 1
         if not self._enabled or (self._updates > COMPARED_STEPS and not always):
@@ -86,14 +87,14 @@ class Reporter:
             if holds is not None:
                 self.holds(holds)
             return
-        if not always:  # Otherwise the state has just been listed.
+        if not (always or sampled):  # Otherwise the state has just been listed.
             self._state.entries()
-        taken = self._take(step, ())
+        taken = self._take(step, (), sampled)
         self._in_order(lambda: self._session.send(taken() if holds is None else replace(holds, fingerprint=taken())))
 
-    def _take(self, step: int, entries: Iterable[Entry]) -> Callable[[], Fingerprint]:
+    def _take(self, step: int, entries: Iterable[Entry], sampled: Digests | None = None) -> Callable[[], Fingerprint]:
         state, generation = self._state, self._session.generation
-        parts, peers = self._fingerprinter.take(state.listed, entries, state.param_groups), state.peers()
+        parts, peers = self._fingerprinter.take(sampled or state.listed, entries, state.param_groups), state.peers()
         place = peers.index(self._session.identity.rank)
         neighbours = (*peers[max(0, place - 1) : place], *peers[place + 1 : place + 2])
         return lambda: Fingerprint(generation, step, parts(), neighbours, passive=self._passive)

@@ -15,6 +15,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
@@ -31,6 +32,7 @@ from ...snapshot.replica_shards import LiveState
 from ...snapshot.writer import Snapshots
 from ..state.script_state import ScriptState
 from .progress_reporter import Reporter
+from .quiet_steps import QuietSteps
 
 log = logging.getLogger(__name__)
 FINISH_S: Final = 30.0
@@ -75,6 +77,7 @@ class ScriptRetention:
         self._superseded: list[int] = []  # buffers with steps that this generation recomputes
         self._mixed = NO_STEP  # the step that was skipped because the replicas differed
         self._keep = Keep()
+        self._quiet = QuietSteps()
         self._late = False  # a decision was late, so do not wait again until one arrives
         self.suspect_step = 0
         """The step that this generation redoes because its state was not finite; 0 for none."""
@@ -91,17 +94,25 @@ class ScriptRetention:
         live = self._capture(step) if due or snapshots.holds_steps else None
         if live is not None and due:
             job = snapshots.describe(live)
+            self._end_quiet()
             self.reporter.snapshotted(self._holds(step - 1), job.entries)
             with self._decisions:
                 snapshots.enqueue(job)  # The state is checked now, even if it never gets a buffer.
                 self._note_outcome(started=snapshots.submit(job, self._keep))
-        if snapshots.schedule.auto:
-            snapshots.hold(step, live, self._keep, recorded=True)
-        if not due:
-            # The replies to the holds carry the interval and the due checkpoint, and free a buffer for a rescue.
-            holds = self._holds(step - 1) if snapshots.schedule.auto else None
+        sampled = snapshots.hold(step, live, self._keep, recorded=True) if snapshots.schedule.auto else None
+        if due:
+            return
+        # The replies to the holds carry the interval and the due checkpoint, and free a buffer for a rescue.
+        holds = self._holds(step - 1) if snapshots.schedule.auto else None
+        with self._decisions:  # A withheld report must not overtake the fingerprint.
+            if holds is not None and self._session.managed:
+                holds = self._quiet.filter(holds, self._keep, snapshots.submitted)
             # The coordinator must notice replicas that differ before they save shares of their states.
-            self.reporter.updated(step, holds, always=live is not None and len(live.peers) > 1)
+            self.reporter.updated(step, holds, sampled, always=live is not None and len(live.peers) > 1)
+
+    def _end_quiet(self) -> None:
+        with self._decisions:
+            self._quiet.forget()
 
     def _capture(self, step: int) -> LiveState:
         if self._keep.replicas_differ:
@@ -137,6 +148,9 @@ class ScriptRetention:
         with self._decisions:
             self._keep = keep
             self._note_outcome(started=self.snapshots.apply(keep))
+            if (holds := self._quiet.requested(keep)) is not None:
+                with suppress(RuntimeError):  # The reporter's thread has ended with the interpreter.
+                    self.reporter.holds(holds)
             self._decisions.notify_all()
 
     def wake(self) -> None:
@@ -150,6 +164,7 @@ class ScriptRetention:
         self.snapshots.cancel()
         self.wait_before_update()
         self.reporter.forget()
+        self._end_quiet()
         with self._decisions:
             self._mixed = NO_STEP
             self._late = False
@@ -179,6 +194,7 @@ class ScriptRetention:
         step = self._state.step
         until = time.monotonic() + FINISH_S + allowance_s(self.snapshots.arenas.host_bytes)
         schedule = self.snapshots.schedule
+        self._end_quiet()
         self.snapshots.just_in_time.save_own()
         if self.snapshots.enabled and (self.snapshots.submitted != step if schedule.auto else step % schedule.every):
             self.begin(step, must=True)

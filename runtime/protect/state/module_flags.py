@@ -87,7 +87,7 @@ def _has_dense_gradient(parameter: torch.Tensor) -> bool:
 
 def _gradient_of(parameter: torch.Tensor) -> Any:
     """A master copy is assigned a new gradient before each update, so the previous one is not state."""
-    return None if hasattr(parameter, MASTER_MARK) else parameter.grad
+    return None if (gradient := parameter.grad) is None or hasattr(parameter, MASTER_MARK) else gradient
 
 
 class WaitingGradients:

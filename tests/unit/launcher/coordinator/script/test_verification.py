@@ -10,9 +10,11 @@ from holdfast.launcher.coordinator.events import rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Record
 from holdfast.proto.messages.agent import Announce, RankExited, StopJob
-from holdfast.proto.messages.rank import Fingerprint, Form, Hello, Holds, Join, RestartPolicy, Restored
+from holdfast.proto.messages.rank import Fingerprint, Form, Hello, Holds, Join, Keep, RestartPolicy, Restored
 from holdfast.runtime.device.backend import CpuDevice
-from holdfast.runtime.snapshot.fingerprints import Fingerprinter
+from holdfast.runtime.protect.snapshot.quiet_steps import QuietSteps
+from holdfast.runtime.snapshot.double_buffer import free_buffer
+from holdfast.runtime.snapshot.fingerprints import Fingerprinter, StateSampler
 from holdfast.runtime.state.digest import sample
 from holdfast.runtime.state.owner import Entry
 
@@ -229,6 +231,41 @@ def test_replicas_that_differ_stop_sharing_and_their_mixed_snapshot_is_never_cal
     assert job.events()[0]["outcome"] == "differs"
 
 
+def test_ranks_that_ask_for_no_decision_still_learn_at_once_that_they_differ():
+    job = Script()
+    keep = job.keep(4)
+
+    def replies(step, *weights):
+        sent = [Fingerprint(keep.generation, step, {"weights": weights[rank]}, (1 - rank,)) for rank in RANKS]
+        return [dispatch.on_rank_message(job.coordinator, rank, 0, sent[rank], 1, foreign=False) for rank in RANKS]
+
+    assert replies(6, 1, 1) == [[], []]
+    assert replies(7, 2, 3) == [[], [replace(keep, replicas_differ=True)]]
+    assert replies(8, 4, 5) == [[], []]
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_one_ranks_news_is_decided_although_the_other_is_quiet_and_never_commits_again(order):
+    """As at a stop: rank 0 has saved step 99 just in time, and needs that buffer for step 100."""
+    job, quiet, keeps, sent = Script().coordinator, [QuietSteps(), QuietSteps()], [Keep()], []
+
+    def send(rank, holds):
+        if holds is not None:
+            sent.append(holds.step)
+            keeps.extend(dispatch.on_rank_message(job, rank, 0, holds, 1, foreign=False))
+            for other in RANKS:
+                send(other, quiet[other].requested(keeps[-1]))
+
+    for step in range(64, 100):
+        for rank in order:
+            held = frozenset({64, 99 if (rank, step) == (0, 99) else 32})
+            send(rank, quiet[rank].filter(Holds(job.membership.generation, step, held, every=64), keeps[-1], max(held)))
+        assert free_buffer([32, 64], keeps[-1]) == 0
+    assert {64, 99} <= set(sent) <= {64, 98, 99}
+    assert free_buffer([99, 64], keeps[-1]) == 0
+    assert not keeps[-1].is_pending
+
+
 # ---- fingerprints
 
 
@@ -285,6 +322,19 @@ def test_the_layout_of_an_objects_tensor_and_the_storage_behind_optimizer_state_
     fingerprinter.take(entries, (), ())
     entries[0].tensor.data = torch.ones(4)
     assert fingerprinter.take(entries, (), ())() == fingerprint(entries)
+
+
+def test_samples_read_from_host_memory_equal_those_that_torch_gathers(monkeypatch):
+    tensors = [torch.randn(300, 300).t(), torch.randn(7).bfloat16(), torch.empty(0), torch.randn(90, 90)[:, ::2]]
+    entries = [Entry(str(number), "weight", tensor) for number, tensor in enumerate(tensors)]
+    sampler = StateSampler(CpuDevice())
+    before = sampler.take(entries)
+    tensors[1].data.add_(1)
+    shared = fingerprint(after := sampler.take(entries))
+    assert before() != after()
+    assert all(tensor.untyped_storage().resizable() for tensor in tensors)
+    monkeypatch.setattr("holdfast.runtime.snapshot.fingerprints.host_memory", lambda tensor: None)
+    assert fingerprint(entries) == shared
 
 
 def test_no_code_of_a_batch_runs_and_a_tensor_without_data_is_passed_over():
