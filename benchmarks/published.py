@@ -23,7 +23,7 @@ from holdfast.runtime.testing.report import find_checkout
 COMMANDS = (
     "lost_time --full-length --kills 1",
     "overhead --seconds 160",
-    "compare --only ddp --rounds 5",
+    "compare --only ddp --rounds 3",
     "startup --only trainer --rounds 3 --sides torchrun warm passive",
     "startup --only compiled --rounds 1 --sides torchrun warm passive",
     "real_size --only growth",

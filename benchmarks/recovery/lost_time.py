@@ -47,6 +47,8 @@ RESTARTS = ("--standalone", "--max-restarts", "100")
 SLOW_STEPS = 2
 """The first steps of a new process are slower, which counts as downtime."""
 REQUESTED_SAVES = 2
+BLOCK_STEPS = 8
+"""Enough steps to include the work that a system does only every few seconds."""
 STANDBYS_S = 90.0
 SURVIVED_STEPS = 3
 """A job with replicas that redoes more steps than this has returned to a periodic snapshot."""
@@ -134,7 +136,7 @@ class Run:
             job.turn()
         frequent = bool(self.rate) and not self.system.replicas  # Then `auto` may snapshot every step.
         if frequent:
-            self._skip_snapshots()
+            self.skip_snapshots()
         while not frequent and any(one["saving"] for one in job.reports()) and job.step < CALIBRATION_STEPS + 2:
             job.turn()
         for _ in range(0 if script == "torchft" or frequent else REQUESTED_SAVES):
@@ -150,10 +152,10 @@ class Run:
             periodic = (job.saves[-1] + self.every * number for number in range(1, 1000))
             job.saves += [step for step in periodic if step > job.step]
 
-    def _skip_snapshots(self) -> None:
+    def skip_snapshots(self, count: int = 2) -> None:
         """Take undisturbed steps, even if the job would snapshot all of them."""
-        self.job.saves += [-(self.job.step + 1), -(self.job.step + 2)]
-        for _ in range(3):
+        self.job.saves += [-(self.job.step + number) for number in range(1, count + 1)]
+        for _ in range(count + 1):
             self.step()
 
     def _saves(self) -> tuple[list[Turn], int]:
@@ -171,9 +173,10 @@ class Run:
         return max(0.0, clock) / max(1, count)
 
     def steady_cost(self) -> float:
-        """Return the median share, because the few steps of a run would overweight what a new process does once."""
+        """Return the median share of blocks of steps. A mean would overweight what a new process does once."""
         turns = [turn for turn in self.turns if turn.quiet] or [turn for turn in self.turns if not turn.saving]
-        return median(outside_share([turn]) for turn in turns)
+        size = BLOCK_STEPS if len(turns) >= BLOCK_STEPS else 1
+        return median(outside_share(turns[end - size : end]) for end in range(len(turns), size - 1, -size))
 
     def _periodic_saves(self) -> set[int]:
         steps = {one.get("held", 0) for one in self.job.history} | {s for s in self.job.saves if s <= self.job.step}
@@ -220,7 +223,7 @@ class Run:
         last = replacement()[SLOW_STEPS]["step"]
         standbys_s = self._await_standbys(1 + number)
         if self.rate and self.every == 1:
-            self._skip_snapshots()
+            self.skip_snapshots()
         else:
             self.step()
             self.step()
@@ -274,10 +277,13 @@ def measure(system: System, arguments: argparse.Namespace, deadline_s: float, st
         train_for(len(planned))
         while job.step < steps and time.monotonic() < deadline_s:
             run.step()
+        periodic = len(run.turns) / max(1, sum(turn.first for turn in run.turns))
+        if run.rate and system.returns_to_save:  # Its interval is so short that hardly a step was quiet.
+            run.skip_snapshots(BLOCK_STEPS + 1)
         step_s, save = median(turn.clock_s for turn in run.turns if not turn.saving), run.save_cost()
         every = round(fmean(failure["every"] for failure in failures), 1)
         if arguments.full_length and save:
-            every = round(len(run.turns) / sum(turn.first for turn in run.turns), 1)
+            every = round(periodic, 1)
         elif run.rate and not system.returns_to_save:  # A replay is too short for `auto` to reach this interval.
             every = best_interval(step_s, save * step_s, run.rate)
         kind = "measured" if arguments.full_length else "replayed"

@@ -110,13 +110,16 @@ class TrainingClock:
         self._main_s += time.thread_time()
 
     def total_s(self) -> float:
-        total, names = self._main_s, {thread.native_id: thread.name for thread in threading.enumerate()}
+        """Call it while the clock is stopped. Its own time counts, so that no system is charged for it."""
+        self.start()
+        total, names = 0.0, {thread.native_id: thread.name for thread in threading.enumerate()}
         for task in Path("/proc/self/task").iterdir():
             with contextlib.suppress(OSError):  # The thread has ended.
                 name = names.get(int(task.name)) or (task / "comm").read_text()
                 if any(part in name for part in TRANSPORT_THREADS):
                     total += time.clock_gettime(~int(task.name) << 3 | 6)
-        return total
+        self.stop()
+        return total + self._main_s
 
 
 class Saver:
@@ -232,9 +235,12 @@ def loop(
     gate, saver, clock, loss = Gate(rank), saver or Saver(), clock or TrainingClock(), None
     began_s = clock.total_s()
     for index, done in enumerate(numbers or itertools.count()):
-        if not gate.wait(done, loss, training_s=clock.total_s() - began_s, **saver.report(done)):
+        before_s, began_s = began_s, clock.total_s()
+        clock.start()  # The benchmark's own work is no cost of the system.
+        if not gate.wait(done, loss, training_s=began_s - before_s, **saver.report(done)):
             break
-        began_s, saver.requested = clock.total_s(), gate.saves
+        clock.stop()
+        saver.requested = gate.saves
         if index and done in gate.saves:  # A resumed process has just loaded its first step.
             saver.save(done)
         clock.start()
