@@ -21,7 +21,7 @@ from holdfast.ckpt.ipc.sockets import interface_of
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost
 from holdfast.proto.log import job_log
-from holdfast.proto.messages.agent import Beat, JobDone
+from holdfast.proto.messages.agent import JobDone
 from holdfast.proto.net.channel import verified
 from holdfast.proto.net.tls.credentials import check_tls, tls_options
 
@@ -83,7 +83,6 @@ class HostServices:
         label += f"-{secrets.token_hex(3)}" if site.index < 0 else ""
         self._first_leader = bootstrap.coordinator if bootstrap is not None else ""
         self._cut_off = False
-        self._checked_beat: Beat | None = None
         self.endings: set[Ending] = set()
         """How the script has ended on other hosts, according to their farewell messages."""
         daemons = HostDaemons(
@@ -211,10 +210,6 @@ class HostServices:
         session = self._parts.session
         return session is not None and (session.last_beat.stalled or session.silence_s > self.run.options.host_lease_s)
 
-    def _heard_own_coordinator(self) -> bool:
-        before, self._checked_beat = self._checked_beat, self.session.last_beat
-        return self._checked_beat is not before and self.session.address == self._parts.daemons.coordinator.address
-
     def is_cut_off(self) -> bool:
         """Whether no leader with a quorum has been heard for a host lease. The answer is fixed once the host closes."""
         if not self.shutdown.closed and self._parts.session is not None:
@@ -309,7 +304,7 @@ class HostServices:
         supervisor.held = daemons.manager.held
         supervisor.spawner.on_started = daemons.manager.rank_started
         daemons.manager.ranks = supervisor.pids
-        daemons.coordinator.was_heard = self._heard_own_coordinator
+        daemons.coordinator.is_heard = lambda address: self.session.hears(address)
         daemons.coordinator.on_moved = self._on_own_coordinator_restarted
 
     def _start_standbys(self, supervisor: Supervisor) -> None:

@@ -168,6 +168,8 @@ class StartupGuard:
             if watched is None or watched[0].ending:
                 continue
             host, deadlines = watched
+            if host.supervisor.managed and not host.site.several:
+                return None  # it has started, and will have no further rendezvous
             if reason := self._overdue(host, deadlines):
                 self._error = self._blame(reason)
                 host.end(self._error)

@@ -190,7 +190,7 @@ class HoldfastAgent(LocalElasticAgent):
         if self._host is None:
             return super()._monitor_workers(worker_group)  # type: ignore[no-any-return]
         supervisor = self._host.supervisor
-        supervisor.status.failed.wait(supervisor.watcher.rest_s)  # torch checks ten times a second
+        supervisor.status.changing.wait(4 * supervisor.watcher.rest_s)  # torch checks ten times a second
         result, memory = self._check_workers(worker_group, self._host), self._host.memory
         if result.is_failed() and not self._managed():
             self._guard.rank_failed()

@@ -43,6 +43,7 @@ from .rpc.server import Control
 
 SERVER: Final = (
     ("grpc.so_reuseport", 0),
+    ("grpc.http2.bdp_probe", 0),  # see proto/net/channel.py
     # Calls are accepted one by one, and all hosts connect at once. By default, gRPC starts to cancel pending calls when
     # there are 1,000 of them, or after 30 s.
     ("grpc.server.max_pending_requests", 20_000),

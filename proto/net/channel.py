@@ -4,6 +4,7 @@
   unreachable, the call never ends and cannot be cancelled (grpcio 1.85; see test_channel.py). Callers reopen their
   streams themselves.
 * Proxies are off. Coordinators, agents and ranks connect directly, whatever http_proxy is set to.
+* Bandwidth probes are off. The messages are small, and each would be followed by a ping and its reply.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Any, Final
 CHANNEL: Final[tuple[tuple[str, int], ...]] = (
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
+    ("grpc.http2.bdp_probe", 0),
 )
 TOKEN_HEADER: Final = "holdfast-token"
 """Metadata of every call: a value derived from the job's token (net/tls/channels.py)."""

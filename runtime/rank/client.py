@@ -47,7 +47,7 @@ from holdfast.proto.messages.rank import (
 )
 from holdfast.proto.net.channel import LEADER_HEADER, VIA, Outbox
 from holdfast.proto.net.codec import body_of, envelope
-from holdfast.proto.net.tls.channels import call_metadata, open_channel, refusal_in
+from holdfast.proto.net.tls.channels import call_metadata, open_channel, refusal_in, replies
 
 from ..comm.group import Group
 from .config import Identity
@@ -249,7 +249,7 @@ class Member:
                     metadata=metadata,
                 )
             try:
-                for order in orders:
+                for order in replies(orders):
                     self._on_order(body_of(RankOrder, order))
             finally:
                 outbox.end()

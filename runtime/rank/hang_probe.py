@@ -71,7 +71,7 @@ class Witness:
         now_ns = time.monotonic_ns()
         if action != self._action:
             self._locate_ns = now_ns + self._page.usual_silence_ns
-        else:
+        elif self._is_overdue(now_ns):
             frames = sys._current_frames()
             frames.pop(threading.get_ident(), None)
             try:
@@ -90,6 +90,11 @@ class Witness:
                 )
                 self._thread = 0
         self._action = action
+
+    def _is_overdue(self, now_ns: int) -> bool:
+        """Walking the stacks takes the GIL from the training thread, so a step of the usual length is left alone."""
+        page = self._page
+        return now_ns - page.get(Word.PROGRESS_NS) >= min(page.step_ns, page.usual_silence_ns)
 
     def _has_unknown_threads(self) -> bool:
         """Whether there is an unknown native thread, from which a library might wake the waiting thread."""

@@ -61,6 +61,10 @@ class DeferredSignals:
         """Whether this object is the signal's current handler (any thread)."""
         return signal.getsignal(number) == self._handle
 
+    def is_scripts(self, number: int) -> bool:
+        """Whether the script has set its own action for the signal (any thread)."""
+        return signal.getsignal(number) not in (signal.SIG_DFL, self._handle)
+
     def uninstall(self) -> None:
         """Restore the default action of the signals that this object still handles."""
         for number in filter(self.handles, signal.valid_signals()):
@@ -135,8 +139,7 @@ class Stopping:
 
     def own_end(self) -> int:
         """The stop signals that the script handles itself, as the value of Word.OWN_END (any thread)."""
-        handled = [number for number in self._numbers if signal.getsignal(number) != signal.SIG_DFL]
-        return sum(1 << (number - 1) for number in handled if not self._signals.handles(number))
+        return sum(1 << (number - 1) for number in self._numbers if self._signals.is_scripts(number))
 
     def border(self) -> None:
         """Call between steps. While the job is being stopped, block until the rank is released to exit by itself."""

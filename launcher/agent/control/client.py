@@ -27,9 +27,9 @@ from holdfast.proto.messages.rank import HeldBefore
 from holdfast.proto.net.address import split
 from holdfast.proto.net.channel import Outbox
 from holdfast.proto.net.codec import body_of, envelope
-from holdfast.proto.net.tls.channels import call_metadata, open_channel
+from holdfast.proto.net.tls.channels import call_metadata, open_channel, replies
 
-from ...messages import BEAT_NS, LEASE_NS, AgentMessage, AgentOrder, ClusterState, Host
+from ...messages import BEAT_NS, LEASE_NS, LONE_BEAT_NS, AgentMessage, AgentOrder, ClusterState, Host
 from .protocol import RETRY_NS, AgentProtocol, Deed, Dial, HangUp, Knock, Led, Pause, Ping, PingAll
 from .startup_deadlines import StartupDeadlines
 
@@ -117,6 +117,11 @@ class CoordinatorSession:
         """The newest heartbeat from a leader."""
         return self._protocol.last_beat
 
+    def hears(self, address: str) -> bool:
+        """Whether the coordinator at `address` is the leader, and its heartbeats arrive on time."""
+        with self._changed:
+            return address == self.address and self._protocol.hears_leader(time.monotonic_ns())
+
     def is_lost(self, index: int) -> bool:
         """Whether the host with this number was declared lost."""
         return any(host.index == index and host.lost for host in self._protocol.cluster.hosts)
@@ -161,6 +166,8 @@ class CoordinatorSession:
     def report(self, beat: Beat) -> None:
         """Send `beat` as this host's heartbeat from now on."""
         with self._changed:
+            if beat != self._protocol.own_beat:
+                self._changed.notify_all()
             self._protocol.own_beat = beat
             self._protocol.me.device = beat.device or self._protocol.me.device  # for the next leader
 
@@ -177,6 +184,7 @@ class CoordinatorSession:
         with self._changed:
             protocol.leaving = True
             self._outbox.put(Leaving())
+            self._changed.notify_all()
             if not self._changed.wait_for(answered, drain_s) and self.index not in protocol.cluster.holders.values():
                 self._changed.wait_for(answered, serve_s)
             protocol.leaving = False
@@ -222,6 +230,7 @@ class CoordinatorSession:
     def _beat(self) -> None:
         while True:
             with self._changed:
+                self._changed.wait_for(lambda: self._closed or not self._protocol.rests(), LONE_BEAT_NS / 1e9)
                 if self._changed.wait_for(lambda: self._closed, BEAT_NS / 1e9):
                     return
                 actions = self._protocol.on_beat(time.monotonic_ns())
@@ -267,7 +276,7 @@ class CoordinatorSession:
                     map(partial(envelope, pb.AgentMessage), outbox), metadata=call_metadata(self._token)
                 )
             try:
-                for order in call:
+                for order in replies(call):
                     with self._changed:
                         actions = self._protocol.on_order(time.monotonic_ns(), body_of(AgentOrder, order))
                         self._changed.notify_all()

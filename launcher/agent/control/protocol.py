@@ -41,7 +41,7 @@ from ...messages import (
     FIRST,
     FOLLOWER,
     LEASE_NS,
-    LONE_BEATS,
+    LONE_BEAT_NS,
     SILENT_NS,
     AgentHello,
     AgentMessage,
@@ -151,7 +151,6 @@ class AgentProtocol:
         """The heartbeat that this agent sends."""
         self.ping_timeout_ns = ping_timeout_ns(lease_ns)
         self._sent_beat = Beat()
-        self._unsent_beats = 0
         self._world_size = world_size
         self._chance = chance
         self._warm = WarmRanks()
@@ -358,11 +357,18 @@ class AgentProtocol:
             if host.index == self.me.index and host.bad_devices != self.me.bad_devices:
                 self.me = replace(self.me, bad_devices=host.bad_devices)
 
+    def rests(self) -> bool:
+        """Whether no heartbeat is needed: the job runs on this host alone, and the leader knows what one would say."""
+        is_routine = self._welcomed and bool(self.cluster.members) and self.own_beat == self._sent_beat
+        return is_routine and not self._several() and not self.leaving
+
+    def hears_leader(self, now_ns: int) -> bool:
+        """Whether the leader's heartbeats arrive on time."""
+        return self._welcomed and not self._is_silent(now_ns - LONE_BEAT_NS * self.rests())
+
     def on_beat(self, now_ns: int) -> list[Deed]:
         """Called every BEAT_NS. Send a heartbeat, and leave a coordinator that has become silent."""
-        is_routine = self._welcomed and bool(self.cluster.members) and self.own_beat == self._sent_beat
-        self._unsent_beats = (self._unsent_beats + 1) % LONE_BEATS if is_routine and not self._several() else 0
-        if self._unsent_beats and not self.leaving:
+        if self.rests():
             return []
         self._sent_beat = self.own_beat
         messages: list[Deed] = [self.own_beat, Leaving()] if self.leaving else [self.own_beat]

@@ -35,7 +35,8 @@ class JobStatus:
     def __init__(self, watcher: Watcher) -> None:
         self._watcher = watcher
         self.error: HoldfastError | None = None
-        self.failed = threading.Event()
+        self.changing = threading.Event()
+        """Clear only while all ranks train normally."""
         self.refusal: ConfigError | None = None
         """Why this host cannot run the job. It is reported in place of the coordinator's reason for stopping."""
         self.done = False
@@ -63,7 +64,7 @@ class JobStatus:
         """End the job with `error`, unless it already has one. Often every rank reports the same mistake."""
         if self.error is None:
             self.error = error
-            self.failed.set()
+            self.changing.set()
 
     def on_stop_order(self, order: StopJob) -> None:
         """End the job with the error that matches the coordinator's order."""

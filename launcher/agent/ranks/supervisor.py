@@ -390,6 +390,10 @@ class Supervisor:
         with self.lock:
             until_fence_s = self._fence_s - silence_s if self._fence_s else math.inf
             self._loop.rest(self.watcher.rest(lambda: self._loop.post(lambda: None), until_fence_s))
+            if self.watcher.rest_s and self.status.error is None and not self.status.done:
+                self.status.changing.clear()
+            else:
+                self.status.changing.set()
 
     def _housekeep(self) -> None:
         self._loop.later(HOUSEKEEPING_S, self._housekeep)

@@ -59,8 +59,8 @@ class Coordinator(Service):
         self.address = ""
         self.on_moved: Callable[[str], None] = lambda address: None
         """Called with the address of a restarted coordinator."""
-        self.was_heard: Callable[[], bool] = lambda: False
-        """Whether it has sent the agent a heartbeat since the last call."""
+        self.is_heard: Callable[[str], bool] = lambda address: False
+        """Whether the agent receives heartbeats from that address."""
         self._client: ControlClient | None = None  # kept open, because a TLS handshake costs more than the request
         self._bind = bind
         self._options = options
@@ -82,7 +82,7 @@ class Coordinator(Service):
 
     def answers(self) -> bool:
         """Whether it sends heartbeats as the leader, or else answers a status request."""
-        if self.was_heard():
+        if self.is_heard(self.address):
             return True
         self._client = self._client or ControlClient(self.address, self.here.token)
         try:

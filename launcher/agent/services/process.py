@@ -298,9 +298,10 @@ class Child:
                 time.monotonic(), answered_s + max(0.0, time.monotonic() - asked_s - pause_s - CHECK_MOST_S)
             )
             asked_s = time.monotonic()
-            patience_s = self._service.patience_s if self._is_up or is_stopped(watched) else START_DEADLINE_S
+            stopped = is_stopped(watched)
+            patience_s = self._service.patience_s if self._is_up or stopped else START_DEADLINE_S
             # Without a free descriptor the check cannot run, so its failure would mean nothing.
-            if not has_descriptors() or self._service.answers() or self.pid != watched:
+            if not has_descriptors() or (not stopped and self._service.answers()) or self.pid != watched:
                 answered_s, watched = time.monotonic(), self.pid
                 continue
             if asked_s - answered_s < patience_s or not watched or self._ending.is_set():

@@ -36,7 +36,7 @@ from ..ranks.watcher import Slot, SlotState
 STEPS_S: Final = 0.1
 """The shortest interval at which the ring is emptied: enough for 2,500 steps a second."""
 STATE_S: Final = 0.5
-SLOW_STEPS_S: Final = 1.0
+SLOW_STEPS_S: Final = 3.0
 """The longest interval. In between, the recorder runs once in a step."""
 STATES_PER_S: Final = 32
 """The limit on state writes of all hosts together, which may share one file server."""
@@ -90,7 +90,7 @@ class Recorder:
         self._state_due = 0.0
         self._outcome = ""
         self._stop_time: float | None = None
-        self._leads = self._warned = False
+        self._leads = self._warned = self._wants_stacks = False
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="holdfast-recorder", daemon=True)
         if events.is_file():  # no records are written beside a device or a pipe
@@ -142,7 +142,7 @@ class Recorder:
 
     def _pause_s(self) -> float:
         step_s = min((one.page.step_ns for one in self._ranks.values()), default=0) / 1e9
-        return min(SLOW_STEPS_S, max(STEPS_S, step_s))
+        return min(STATE_S if self._wants_stacks else SLOW_STEPS_S, max(STEPS_S, step_s))
 
     def _warn(self, error: OSError) -> None:
         if not self._warned:
@@ -199,7 +199,7 @@ class Recorder:
         state = HostState(self._job, index, self._name, time.time(), every_s, self._outcome, ranks, self._stop_time)
         with replacing(path) as file:
             file.write(json.dumps(asdict(state)))
-        wanted = path.with_suffix(".stack").exists()
+        self._wants_stacks = wanted = path.with_suffix(".stack").exists()
         if wanted:
             path.with_suffix(".stack").unlink()
         for one in self._ranks.values():

@@ -41,7 +41,7 @@ from ...messages import (
     BEAT_NS,
     FIRST,
     FOLLOWER,
-    LONE_BEATS,
+    LONE_BEAT_NS,
     SILENT_NS,
     AgentHello,
     AgentMessage,
@@ -213,14 +213,11 @@ class CoordinatorProtocol:
         self._elect(now_ns)
         if self._beat_ns <= now_ns:
             is_lone = self.job is not None and self.job.trains_on_one_host()
-            self._beat_ns = now_ns + BEAT_NS * (LONE_BEATS if is_lone else 1)
+            self._beat_ns = now_ns + (LONE_BEAT_NS if is_lone else BEAT_NS)
             if self._inform_ns <= now_ns:
                 self._inform_ns = now_ns + len(self.agents) * INFORM_NS
                 self._inform()
-            if self.job is not None:
-                job = self.job
-                beat = Beat(job.is_alone(now_ns), job.managed, job.membership.policy, stalled=bool(job.hangs.stall))
-                self._send_to_hosts(self.agents, replace(beat, outage_ns=_outage_ns(job, now_ns)))
+            self._beat(now_ns)
         if self.job is not None:
             self._do(dispatch.on_tick(self.job, now_ns))
         return self._take_outputs()
@@ -231,6 +228,11 @@ class CoordinatorProtocol:
             return min(self._beat_ns, dispatch.next_tick_ns(self.job) or inf)
         return min([*self._probed.values(), *(caller.until_ns for caller in self._asking)], default=inf)
 
+    def _beat(self, now_ns: int) -> None:
+        if (job := self.job) is not None:
+            beat = Beat(job.is_alone(now_ns), job.managed, job.membership.policy, stalled=bool(job.hangs.stall))
+            self._send_to_hosts(self.agents, replace(beat, outage_ns=_outage_ns(job, now_ns)))
+
     def _take_outputs(self) -> list[Output]:
         out, self._out = self._out, []
         return out
@@ -240,6 +242,8 @@ class CoordinatorProtocol:
     def _on_hello(self, now_ns: int, stream: Any, hello: RankMessage | AgentMessage) -> None:
         caller: RankCaller | AgentCaller
         if isinstance(hello, AgentHello):
+            if self.job is not None and self.job.quorum.newest and len(self.job.book.all) == 1:
+                self._beat(now_ns)  # The first host needs a fresh lease before it hears of a second one.
             self._beat_ns = min(self._beat_ns, now_ns + BEAT_NS)
             host = replace(hello.host)  # a copy, because the job modifies it
             caller = AgentCaller(stream, now_ns + ELECT_NS, host, hello.ranks, hello.cluster, hello.promised)
@@ -339,7 +343,10 @@ class CoordinatorProtocol:
         job = self.job
         paused_ns = now_ns - self._ran_ns if self._ran_ns else 0
         self._ran_ns = now_ns
-        if job is None or paused_ns <= SILENT_NS - BEAT_NS + ping_timeout_ns(job.book.lease_ns):
+        if job is None:
+            return
+        is_lone = len(job.book.all) == len(self.agents) == 1  # Its agent sends no heartbeats.
+        if not is_lone and paused_ns <= SILENT_NS - BEAT_NS + ping_timeout_ns(job.book.lease_ns):
             return
         if job.quorum.newest and len(job.book.live()) > 1:
             self._resign({"event": "coordinator_resigned", "reason": f"it did not run for {paused_ns / 1e9:.1f} s"})

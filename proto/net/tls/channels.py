@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import hmac
-from collections.abc import Sequence
-from typing import Any
+import threading
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
 
 import grpc
 import grpc.aio
@@ -13,6 +14,7 @@ from ..channel import CHANNEL, TOKEN_HEADER
 from .credentials import credentials_of
 
 Options = Sequence[tuple[str, Any]]
+WAKE_S: Final = 5.0
 
 
 def open_channel(address: str, token: str, options: Options = ()) -> grpc.Channel:
@@ -49,6 +51,20 @@ def add_port(server: grpc.aio.Server, bind: str, token: str) -> int:
 def call_metadata(token: str) -> list[tuple[str, str]]:
     """The metadata that admits a call to this job's coordinators. The token cannot be recovered from it."""
     return [(TOKEN_HEADER, hmac.new(token.encode(errors="surrogateescape"), b"control", "sha256").hexdigest())]
+
+
+def replies(call: Any) -> Iterator[Any]:
+    """Iterate over the replies of a streaming call, outside the main thread.
+
+    gRPC wakes a waiting thread ten times a second so that the main thread can handle signals, and each wake-up takes
+    the GIL from training. There is no option for it. Every event also notifies the call's private condition, so this
+    thread waits on that for longer. A release of gRPC without it just keeps polling.
+    """
+    condition: Any = getattr(getattr(call, "_state", None), "condition", None)
+    if type(condition) is threading.Condition:
+        wait, reader = condition.wait, threading.get_ident()
+        vars(condition)["wait"] = lambda timeout=None: wait(WAKE_S if threading.get_ident() == reader else timeout)
+    return iter(call)
 
 
 def refusal_in(error: grpc.RpcError) -> str:

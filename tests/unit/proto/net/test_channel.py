@@ -18,7 +18,7 @@ import pytest
 from holdfast.launcher.agent.control.client import CoordinatorSession, Hooks
 from holdfast.launcher.messages import Host
 from holdfast.proto.gen import control_pb2_grpc
-from holdfast.proto.net.tls.channels import open_channel
+from holdfast.proto.net.tls.channels import open_channel, replies
 from holdfast.proto.net.tls.credentials import _context, credentials_of
 
 ROOT: Final = Path(__file__).resolve().parents[4]
@@ -69,7 +69,8 @@ class Leaving:
 
 
 @pytest.mark.parametrize("how", LAST_WORDS)
-def test_a_call_ends_when_its_server_goes(how: str) -> None:
+def test_a_call_ends_when_its_server_goes(how: str, monkeypatch) -> None:
+    monkeypatch.setattr("holdfast.proto.net.tls.channels.WAKE_S", None)  # Only a notification wakes the reader.
     server = Leaving(LAST_WORDS[how])
     outbox: SimpleQueue[Any] = SimpleQueue()
     channel = open_channel(server.address, "t")
@@ -78,7 +79,7 @@ def test_a_call_ends_when_its_server_goes(how: str) -> None:
 
     def read() -> None:
         try:
-            ended.put(list(call))
+            ended.put(list(replies(call)))
         except grpc.RpcError as error:
             ended.put(error.code())
 

@@ -198,13 +198,21 @@ def test_an_agent_acknowledges_promises_and_cluster_states() -> None:
     assert said == [Promised(term), Acknowledged(term, 1)]
 
 
-@pytest.mark.parametrize(("hosts", "sent"), [("a", [0, 0, 1, 0, 0, 1]), ("ab", [1] * 6)])
+@pytest.mark.parametrize(("hosts", "sent"), [("a", [0] * 6), ("ab", [1] * 6)])
 def test_only_a_lone_host_omits_heartbeats_and_never_one_with_news(hosts: str, sent: list[int]) -> None:
     agent = Agent()
     agent.on_message(AgentWelcome(0), replace(known(*hosts), members={0: 0}))
     assert [len(agent.on_beat(agent.now_ns)) for _ in range(6)] == sent
     agent.own_beat = Beat(device="gpu")
     assert agent.on_beat(agent.now_ns) == [agent.own_beat]
+
+
+@pytest.mark.parametrize(("hosts", "patience_s"), [("a", 6), ("ab", 1)])
+def test_a_leader_counts_as_heard_until_its_heartbeat_is_late(hosts, patience_s):
+    agent = Agent()
+    agent.on_message(AgentWelcome(0), replace(known(*hosts), members={0: 0}), Beat())
+    assert agent.hears_leader(agent.now_ns + patience_s * S)
+    assert not agent.hears_leader(agent.now_ns + patience_s * S + 1)
 
 
 def test_an_agent_that_promised_a_term_ignores_an_older_coordinator() -> None:

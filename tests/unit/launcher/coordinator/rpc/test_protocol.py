@@ -118,6 +118,20 @@ def test_a_leader_reports_at_once_that_it_has_lost_its_quorum() -> None:
     assert stage.heard(streams[0], Beat)[-1].alone
 
 
+def test_a_lone_host_that_sends_no_heartbeats_has_a_fresh_lease_when_a_second_host_arrives():
+    stage = Stage(1)
+    first = stage.call(0)
+    for _ in range(100):  # Other events keep the coordinator from taking the silence for a freeze of its own.
+        stage.run(0.1)
+        stage.protocol.on_ping(stage.now_ns)
+    stage.orders[first].clear()
+    spare = stage.call(-1)
+    assert isinstance(beat := stage.orders[first][0], Beat)
+    assert not beat.alone
+    stage.run(2, spare)
+    assert sorted(stage.protocol.job.book.live()) == [0, 1]
+
+
 def test_an_agents_messages_from_before_the_election_are_processed_afterwards() -> None:
     stage = Stage(3)
     stage.say(stage.call(1), RankExited(1, 0, "SIGKILL"))
