@@ -44,7 +44,7 @@ BEAT_NS = 250_000_000
 SILENT_NS = 4 * BEAT_NS
 """A host that has been silent for this long is probed."""
 LONE_BEAT_NS: Final = 5_000_000_000
-"""While a job trains on one host, no lease depends on heartbeats. Only the coordinator sends them, at this interval."""
+"""While a job trains on one host, no lease depends on heartbeats. They are then exchanged at this interval."""
 LEASE_NS: Final = 6_000_000_000
 """The default of --host-lease: how long a host that may only be cut off keeps its ranks."""
 

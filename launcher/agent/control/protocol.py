@@ -347,7 +347,7 @@ class AgentProtocol:
                 if not alone and not stale:
                     self._leased_ns = now_ns
                     self._outage_ns = order.outage_ns
-                return []
+                return [self.own_beat] if self.rests() else []  # A new leader resumes a restart at a heartbeat.
         return [order]
 
     def _learn(self, cluster: ClusterState) -> None:
@@ -358,7 +358,7 @@ class AgentProtocol:
                 self.me = replace(self.me, bad_devices=host.bad_devices)
 
     def rests(self) -> bool:
-        """Whether no heartbeat is needed: the job runs on this host alone, and the leader knows what one would say."""
+        """Whether it only answers the leader's heartbeats: the job runs on this host alone, and there is no news."""
         is_routine = self._welcomed and bool(self.cluster.members) and self.own_beat == self._sent_beat
         return is_routine and not self._several() and not self.leaving
 

@@ -345,7 +345,7 @@ class CoordinatorProtocol:
         self._ran_ns = now_ns
         if job is None:
             return
-        is_lone = len(job.book.all) == len(self.agents) == 1  # Its agent sends no heartbeats.
+        is_lone = len(job.book.all) == len(self.agents) == 1  # Its heartbeats are too rare for a lease.
         if not is_lone and paused_ns <= SILENT_NS - BEAT_NS + ping_timeout_ns(job.book.lease_ns):
             return
         if job.quorum.newest and len(job.book.live()) > 1:

@@ -203,6 +203,7 @@ def test_only_a_lone_host_omits_heartbeats_and_never_one_with_news(hosts: str, s
     agent = Agent()
     agent.on_message(AgentWelcome(0), replace(known(*hosts), members={0: 0}))
     assert [len(agent.on_beat(agent.now_ns)) for _ in range(6)] == sent
+    assert agent.on_message(Beat()) == ([] if any(sent) else [Beat()]), "a lone host answers the leader's instead"
     agent.own_beat = Beat(device="gpu")
     assert agent.on_beat(agent.now_ns) == [agent.own_beat]
 
