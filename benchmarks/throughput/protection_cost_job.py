@@ -58,12 +58,10 @@ def main() -> None:
     optimizer = torch.optim.AdamW(weights, fused=True)
     gradient = torch.ones(width, width)
     run = holdfast.protect(model, optimizer, every=2)
-    if run.step:
-        dist.barrier()
-        return
+    restored = run.step > 0
     own_s, last = 0.0, FIRST_STEPS + CASE["steps"]
     for step in run.steps(until=last + 2):
-        if step < FIRST_STEPS:  # protect() also checksums the weights in these steps
+        if restored or step < FIRST_STEPS:  # protect() also checksums the weights in its first steps
             continue
         time.sleep(CASE["sleep_s"])
         # On a busy machine parity may lag. Snapshots without parity would make the job look cheaper than it is.
