@@ -63,17 +63,17 @@ class Forks:
 
     def both(self, *argv: str) -> list[Left]:
         """Run `python -u *argv` in both ways, each in a copy of `folder/given` at the same place."""
-        seen = []
-        for run in (self._fresh, self._forked):
-            place = self.folder / "here"
-            shutil.copytree(self.folder / "given", place)
-            code = run(place, argv)
-            files = {str(path.relative_to(place)): path.read_bytes() for path in place.rglob("*") if path.is_file()}
-            files = {name: data for name, data in files.items() if "__pycache__" not in name}
-            out, err = (re.sub(r"0x[0-9a-f]+|\n    .*", "", files.pop(name).decode()) for name in ("out", "err"))
-            seen.append(Left(code, out, err, files))
-            shutil.rmtree(place)
-        return seen
+        return [self.run(*argv, forked=False), self.run(*argv, forked=True)]
+
+    def run(self, *argv: str, forked: bool) -> Left:
+        place = self.folder / "here"
+        shutil.copytree(self.folder / "given", place)
+        code = (self._forked if forked else self._fresh)(place, argv)
+        files = {str(path.relative_to(place)): path.read_bytes() for path in place.rglob("*") if path.is_file()}
+        files = {name: data for name, data in files.items() if "__pycache__" not in name}
+        out, err = (re.sub(r"0x[0-9a-f]+|\n    .*", "", files.pop(name).decode()) for name in ("out", "err"))
+        shutil.rmtree(place)
+        return Left(code, out, err, files)
 
     def _fresh(self, place: Path, argv: Sequence[str]) -> int:
         with open(place / "out", "wb") as out, open(place / "err", "wb") as err:

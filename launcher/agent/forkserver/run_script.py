@@ -167,6 +167,7 @@ def run_to_exit(program: Callable[[], object]) -> NoReturn:
     """Run the program, then exit as the interpreter would."""
     loaded = frozenset(sys.modules) - {"__main__", "__mp_main__"}
     code, interrupted = 0, False
+    _order_ddp_destruction()
     try:
         program()
     except SystemExit as error:
@@ -176,11 +177,28 @@ def run_to_exit(program: Callable[[], object]) -> NoReturn:
         setup.ended_by(error)
         interrupted = isinstance(error, KeyboardInterrupt)
         code = _show(error)
+    _order_ddp_destruction()  # a fresh process may not have had torch before
     code = _finish(loaded) or code
     if interrupted:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGINT)
     os._exit(code)
+
+
+def _order_ddp_destruction() -> None:
+    """Make DDP release its reducer before its process group, which avoids a deadlock in torch.
+
+    After destroy_process_group(), the reducer would hold the last reference to the group. It would wait for gloo's
+    threads while it holds the GIL, which they need to free their last collective. If the group's Python object has the
+    last reference, it releases the GIL for that wait.
+    """
+
+    def release_reducer(ddp: object) -> None:
+        vars(ddp).update(logger=None, reducer=None)
+
+    module = sys.modules.get("torch.nn.parallel.distributed")
+    if module is not None and not hasattr(module.DistributedDataParallel, "__del__"):
+        module.DistributedDataParallel.__del__ = release_reducer
 
 
 def _exit_code(error: SystemExit) -> int:

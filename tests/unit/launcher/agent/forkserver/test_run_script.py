@@ -107,6 +107,32 @@ def test_a_program_ends_as_in_a_fresh_process(source: str, forks: Forks, given: 
     assert forked == fresh
 
 
+BUSY_GLOO = """import faulthandler, queue, threading, time, torch, torch.distributed as dist
+def train():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+    main, in_gloo = threading.get_ident(), queue.SimpleQueue()
+    # The callback keeps a thread of gloo busy, and has no reference to this script's globals.
+    busy = eval("lambda _: (put(ident() != main), ident() != main and sleep(1))",
+                dict(put=in_gloo.put, ident=threading.get_ident, main=main, sleep=time.sleep))
+    while True:
+        dist.all_reduce(torch.ones(1), async_op=True).get_future().add_done_callback(busy)
+        if in_gloo.get():
+            break
+    dist.destroy_process_group()
+    faulthandler.dump_traceback_later(20, exit=True)
+    return model
+"""
+
+
+@pytest.mark.parametrize("call", ["train()", "model = train()", "model = train(); model.cycle = [model]"])
+def test_ddp_is_destroyed_while_a_thread_of_gloo_needs_the_gil(call: str, forks: Forks, given: Path) -> None:
+    """A fresh process is no oracle here, because torch can deadlock in it."""
+    (given / "script.py").write_text(BUSY_GLOO + call)
+    left = forks.run("script.py", forked=True)
+    assert left.code == 0, left.err
+
+
 TELLS = """import sys, os, pickle
 class Local: pass
 here = sys.modules["__main__"]
