@@ -22,8 +22,8 @@ from typing import Any
 from ..log import terminal
 
 
-def atomic(save: Callable[..., None], markers: Path, is_spared: Callable[[str], bool]) -> Callable[..., None]:
-    """Wrap torch.save(). `markers` is a private folder of the host. Files that `is_spared` are not replaced."""
+def atomic(save: Callable[..., None], markers: Path) -> Callable[..., None]:
+    """Wrap torch.save(). `markers` is a private folder of the host."""
 
     @functools.wraps(save)
     def save_atomically(obj: object, f: Any, *given: Any, **named: Any) -> None:
@@ -31,8 +31,6 @@ def atomic(save: Callable[..., None], markers: Path, is_spared: Callable[[str], 
             with _marked(markers, _new_file_of(f)):
                 return save(obj, f, *given, **named)
         target = Path(os.path.realpath(f))
-        if is_spared(str(target)):
-            return None
         folder = target.with_name(f".holdfast-partial-{os.environ.get('RANK', '0')}-{_writer()}")
         if not _may_replace(target):
             return save(obj, f, *given, **named)

@@ -1,6 +1,6 @@
 """The life cycle of a script's setup, which is the code before protect() or Trainer.steps(), in one process.
 
-    begin() ──▶ the setup ──▶ joining(): the journal is saved ──▶ resumed(): files are no longer guarded
+    begin() ──▶ the setup ──▶ joining(): the journal is saved ──▶ resumed(): training's files are put back
                     └──▶ ended_by(): a repeated setup leaves a note for the agent, which reads it with failure_of()
 
 The launcher calls begin() and ended_by(), and the runtime calls the others.
@@ -20,7 +20,9 @@ from typing import Any, Final
 from .. import env
 from ..lost_peer import news_patience_s
 from . import atomic_save, frameworks
-from .file_guard import FileGuard
+from .files.guard import FileGuard, FolderRecorder
+from .files.ownership import Repetition, is_below
+from .files.set_aside import SetAside
 from .import_hooks import after_import
 from .journal import SetupJournal
 from .patches import replace_everywhere
@@ -29,35 +31,58 @@ NOTE_LIMIT: Final = 400
 
 
 class SetupRun:
-    """The setup of this process. `since` is None in a rank's first process; see FileGuard."""
+    """The setup of this process. `since` is None in a rank's first process, else when training began."""
 
     def __init__(self, folder: Path, since: float | None) -> None:
         self._folder, self._repeats, self._pid = folder, since is not None, os.getpid()
         self._alone = os.environ.get(env.SETUP_ALONE) == "1"
-        self._journal = SetupJournal(folder / f"journal-{os.environ.get('RANK', '0')}", repeats=self._repeats)
+        self._journal = SetupJournal(
+            folder / f"journal-{os.environ.get('RANK', '0')}", repeats=self._repeats, alone=self._alone
+        )
         self._joined = self._saves_atomically = False
         if self._repeats:
             atomic_save.remove_torn(folder)
             self._make_saves_atomic()
         after_import(frameworks.hooks(self._first_value, repeats=self._repeats))
-        self._guard: FileGuard | None = FileGuard(self._journal, str(folder), since, alone=self._alone)
+        self._in_setup = True
+        self._guard = self._new_guard(since)
+
+    def _new_guard(self, since: float | None) -> FileGuard | FolderRecorder | None:
+        if os.environ.get(env.FILE_GUARD) == "off":
+            return None
+        if since is None:
+            return FolderRecorder(self._journal)
+        named = [os.environ.get(name) for name in (env.RUN_DIR, env.CHECKPOINTS, env.MEMORY)]
+        folders = [os.path.realpath(folder) for folder in (*named, *self._journal.checkpoint_folders) if folder]
+        busy = tuple(folder for folder in folders if not is_below(os.getcwd(), [folder]))
+        repetition = Repetition(training_since=since, began=time.time(), alone=self._alone, busy_folders=busy)
+        return FileGuard(self._journal, SetAside(os.environ), str(self._folder), repetition)
 
     def joining(self) -> None:
         """See joining()."""
         self._joined = True
         self._make_saves_atomic()
-        self._journal.save(self._guard.written if self._guard is not None and self._repeats else ())
+        if isinstance(self._guard, FileGuard):
+            self._guard.joining()
+        self._journal.record_files()
+        self._journal.save()
+
+    def checkpoints_to(self, folder: str) -> None:
+        """See checkpoints_to()."""
+        self._journal.checkpoint_folders.add(folder)
+        self._journal.save()
 
     def resumed(self) -> None:
         """See resumed()."""
-        guard, self._guard = self._guard, None
-        if guard is not None:
-            guard.close()
-            self._journal.save()
+        if self._in_setup:
+            self._in_setup = False
+            if self._guard is not None:
+                self._guard.close()
+            self._journal.finish()
 
     def ended_by(self, error: BaseException) -> None:
         """See ended_by()."""
-        if self._repeats and self._guard is not None and os.getpid() == self._pid:
+        if self._repeats and self._in_setup and os.getpid() == self._pid:
             if not self._joined and not isinstance(error, KeyboardInterrupt):
                 # If another rank is lost, the agent ends this process meanwhile.
                 time.sleep(news_patience_s(error, os.environ))
@@ -71,13 +96,10 @@ class SetupRun:
         return value
 
     def _make_saves_atomic(self) -> None:
-        def is_spared(path: str) -> bool:
-            return self._guard is not None and self._guard.applies(None) and self._guard.spares(path)
-
         def patch(torch: Any) -> None:
-            replace_everywhere({torch.save: atomic_save.atomic(torch.save, self._folder, is_spared)})
+            replace_everywhere({torch.save: atomic_save.atomic(torch.save, self._folder)})
 
-        if not self._saves_atomically:
+        if not self._saves_atomically and os.environ.get(env.FILE_GUARD) != "off":
             self._saves_atomically = True
             after_import({"torch": patch})
 
@@ -99,6 +121,12 @@ def joining() -> None:
         begin()
     if _current is not None:
         _current.joining()
+
+
+def checkpoints_to(folder: str) -> None:
+    """The script has asked for checkpoints in this folder, which the saver also uses during a repeated setup."""
+    if _current is not None:
+        _current.checkpoints_to(folder)
 
 
 def resumed() -> None:

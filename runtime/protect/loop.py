@@ -28,6 +28,7 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.log import terminal
 from holdfast.proto.messages.rank import Keep
 from holdfast.proto.recovery.interval import Every, checked_every
+from holdfast.proto.repeat import setup
 
 from .. import startup
 from ..data.stream import END
@@ -101,6 +102,7 @@ class ProtectedLoop:
         session.identity = disk.applied_to(session.identity)
         own_resume = session.identity.resume != launcher_resume  # Otherwise the launcher logs the resume.
         if session.identity.checkpoints:
+            setup.checkpoints_to(session.identity.checkpoints)
             session.notify_agent(checkpoints=[session.identity.checkpoints, disk.every, disk.compression])
         others = None if session.managed else connect(session, device.device, disk)
         session.check_faults()

@@ -29,3 +29,4 @@ def test_a_restart_that_exits_early_fails_the_job_with_its_state_saved(tmp_path:
     (error,) = ended.errors
     assert re.search(r"rank 0 exited with code 0 .* failed when repeated: sys.exit\(\) at repeated.py:\d+", error)
     assert list(tmp_path.glob("saved/step-*/COMMIT"))
+    assert (tmp_path / "out/log").read_text().startswith("header\n0\n")

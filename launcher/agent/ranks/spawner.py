@@ -24,6 +24,7 @@ from holdfast.proto.messages.agent import Adopt
 from holdfast.proto.messages.rank import RestartPolicy
 from holdfast.proto.net.address import join, split
 from holdfast.proto.repeat import setup
+from holdfast.proto.repeat.files.set_aside import SetAside
 
 from ...processes import RankHandler, has_descriptors, spawn_rank
 from ..forkserver.fresh import fresh_arguments
@@ -274,6 +275,9 @@ class Spawner:
         for part in (self.pool, self.warm):
             if part is not None:
                 part.close()
+        for program in list(self.programs.values())[:1]:
+            if env.SETUP_RECORDS in program.environment:  # The job may have ended during a repeated setup.
+                SetAside(program.environment).put_back()
 
 
 def _has_caught_up(slot: Slot) -> bool:

@@ -28,17 +28,21 @@ class Interrupt:
 
 
 mode, rank = sys.argv[1], int(os.environ["RANK"])
+if os.path.exists("out/last.pt"):
+    torch.load("out/last.pt", weights_only=False)
 dist.init_process_group("gloo")
+dist.barrier()
 if not rank:
     if mode == "exits" and os.path.exists("out"):
+        shutil.rmtree("out")
         sys.exit()
     shutil.rmtree("out", ignore_errors=True)
+    subprocess.run(["test", "!", "-e", "out"], check=True)
     os.mkdir("out")
     log = open("out/log", "w", buffering=1)  # noqa: SIM115
     print("header", file=log)
 dist.barrier()
-if os.path.exists("out/last.pt"):
-    torch.load("out/last.pt", weights_only=False)
+assert Path("out/log").read_text() == "header\n"
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
 average = torch.optim.swa_utils.AveragedModel(model.module)
 optimizer = torch.optim.Adam(model.parameters())

@@ -6,8 +6,11 @@ import contextlib
 import math
 import os
 import shutil
+import sqlite3
+import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
@@ -16,9 +19,12 @@ from typing import Any
 import pytest
 import torch
 
+from holdfast.proto import env
 from holdfast.proto.repeat import patches
 from holdfast.proto.repeat.atomic_save import atomic, remove_torn
-from holdfast.proto.repeat.file_guard import FileGuard
+from holdfast.proto.repeat.files.guard import FileGuard, FolderRecorder
+from holdfast.proto.repeat.files.ownership import Repetition
+from holdfast.proto.repeat.files.set_aside import SetAside
 from holdfast.proto.repeat.journal import SetupJournal
 from holdfast.proto.repeat.setup import describe
 
@@ -29,17 +35,32 @@ LOG = Path("out/log")
 def _job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("private").mkdir()
-    with running_setup(None):
+    journal = SetupJournal(Path("private/journal"), repeats=False)
+    with contextlib.closing(FolderRecorder(journal)):
         os.makedirs("out/empty")
+    journal.save()
     LOG.write_text("step 1\n")
 
 
 @contextlib.contextmanager
-def running_setup(since: float | None = 0.0, *, alone: bool = False) -> Iterator[None]:
-    journal = SetupJournal(Path("private/journal"), repeats=since is not None)
-    with contextlib.closing(FileGuard(journal, "private", since, alone=alone)) as guard:
+def running_setup(since: float = 0.0, *, alone: bool = False, run_dir: str = "") -> Iterator[None]:
+    journal = SetupJournal(Path("private/journal"), repeats=True, alone=alone)
+    repetition = Repetition(training_since=since, began=time.time(), alone=alone)
+    time.sleep(0.02)  # File times lag by up to one tick of the kernel.
+    aside = SetAside({env.SETUP_RECORDS: "private", env.RUN_DIR: run_dir})
+    with contextlib.closing(FileGuard(journal, aside, "private", repetition)):
         yield
-    journal.save(guard.written)
+        journal.record_files()
+    journal.finish()
+
+
+def contents() -> dict[str, Any]:
+    return {name: Path("out", name).is_dir() or Path("out", name).read_text() for name in os.listdir("out")}
+
+
+def seen_by_child() -> dict[str, str]:
+    read = subprocess.run(["cat", LOG], capture_output=True, text=True, check=False)
+    return {} if read.returncode else {"log": read.stdout}
 
 
 def replace_with_new() -> None:
@@ -56,7 +77,7 @@ DESTRUCTIONS: dict[str, Callable[[], Any]] = {
     "remove and create": lambda: (os.remove(LOG), LOG.open("x").close()),
     "truncate": lambda: os.truncate(LOG, 0),
     "rotate": lambda: os.rename(LOG, "out/log.1"),
-    "move the folder": lambda: (shutil.move("out", "old"), os.mkdir("out")),
+    "move the folder": lambda: (shutil.move("out", "old"), os.makedirs("out/empty")),
     "copy": lambda: shutil.copy(__file__, LOG),
     "replace": replace_with_new,
 }
@@ -64,18 +85,77 @@ DESTRUCTIONS: dict[str, Callable[[], Any]] = {
 
 @pytest.mark.parametrize("alone", [False, True])
 @pytest.mark.parametrize("how", DESTRUCTIONS)
-def test_a_file_of_the_job_survives(how: str, alone: bool, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_operation_has_its_usual_effect_until_training_resumes(
+    how: str, alone: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
     functions = (os.remove, open, os.mkdir)
+    shutil.copytree("out", "unguarded/out")
+    with contextlib.chdir("unguarded"):
+        DESTRUCTIONS[how]()
+        expected = contents(), {"log": "step 1\n"} if alone else seen_by_child()
     with running_setup(alone=alone):
         DESTRUCTIONS[how]()
+        assert (contents(), seen_by_child()) == expected
+    assert not [*Path().rglob(".holdfast*"), *Path().glob("old")]
     assert LOG.read_text() == "step 1\n"
     assert sorted(os.listdir("out")) == ["empty", "log"]
     assert "which the repeated setup would have destroyed" in capsys.readouterr().err
     assert (os.remove, open, os.mkdir) == functions
 
 
-def test_a_log_that_stays_open_continues_without_its_second_header() -> None:
+def test_files_return_after_several_ranks_were_killed_in_their_setup() -> None:
+    ranks = []
+    for _ in range(4):
+        if not (pid := os.fork()):
+            with running_setup():
+                try:
+                    LOG.write_text("header\n")
+                    Path(f"out/cache-{os.getpid()}").write_text("partial")
+                finally:
+                    os._exit(0)
+        ranks.append(pid)
+    caches = [Path(f"out/cache-{os.waitpid(pid, 0)[0]}") for pid in ranks]
+    assert LOG.read_text() == "header\n"
     with running_setup():
+        for path in (LOG, *caches):
+            path.write_text("complete")
+    assert [path.read_text() for path in (LOG, *caches)] == ["step 1\n", *["complete"] * 4]
+
+
+def test_a_setup_may_remove_the_folder_in_which_files_are_set_aside() -> None:
+    with running_setup(run_dir="out/empty"):
+        LOG.unlink()
+        shutil.rmtree("out")
+        assert not os.path.exists("out")
+    assert contents() == {"empty": True, "log": "step 1\n"}
+
+
+def test_a_file_is_set_aside_on_its_own_file_system() -> None:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        (path := Path(folder, "log")).write_text("step 1")
+        with running_setup():
+            shutil.rmtree(folder)
+            subprocess.run(["test", "!", "-e", folder], check=True)
+        assert path.read_text() == "step 1"
+    assert not list(Path("private").glob(".holdfast*"))
+
+
+def test_files_of_children_and_c_libraries_are_left_alone() -> None:
+    with running_setup():
+        subprocess.run(["touch", "out/port"], check=True)
+        os.remove("out/port")
+        LOG.unlink()
+        database = sqlite3.connect(LOG)
+        database.execute("create table losses (loss)")
+    with contextlib.closing(database):
+        database.execute("create table norms (norm)")
+    assert [path.read_text() for path in Path("out").glob("log.before-*")] == ["step 1\n"]
+    assert not os.path.exists("out/port")
+
+
+@pytest.mark.parametrize("alone", [False, True])
+def test_a_log_that_stays_open_continues_without_its_second_header(alone: bool) -> None:
+    with running_setup(alone=alone):
         log = LOG.open("w")
         log.write("header\n")
     with log:
@@ -104,6 +184,7 @@ def test_a_setup_may_append_to_any_file_and_rename_a_new_one() -> None:
 def test_a_standby_may_remove_its_own_files() -> None:
     with running_setup(alone=True), tempfile.TemporaryDirectory(dir="out") as folder:
         Path(folder, "part").write_text("x")
+        subprocess.run(["touch", f"{folder}/port"], check=True)
     assert sorted(os.listdir("out")) == ["empty", "log"]
 
 
@@ -140,7 +221,7 @@ class Interrupts:
 
 
 def test_a_save_replaces_the_file_only_when_it_is_complete_and_has_the_usual_bytes() -> None:
-    save, interrupts = atomic(torch.save, Path("private"), lambda path: False), Interrupts()
+    save, interrupts = atomic(torch.save, Path("private")), Interrupts()
     torch.save({}, "last.pt")
     save({}, "out/last.pt")
     assert Path("out/last.pt").read_bytes() == Path("last.pt").read_bytes()
@@ -152,7 +233,7 @@ def test_a_save_replaces_the_file_only_when_it_is_complete_and_has_the_usual_byt
 
 def test_an_open_file_is_removed_only_if_its_save_was_interrupted() -> None:
     with open("out/last.pt", "wb") as file:
-        atomic(torch.save, Path("private"), lambda path: False)(Interrupts(), file)
+        atomic(torch.save, Path("private"))(Interrupts(), file)
     remove_torn(Path("private"))
     assert Path("out/last.pt").exists()
     remove_torn(Path("markers"))
@@ -170,6 +251,7 @@ def test_a_search_in_advance_hides_no_name_of_a_replaced_function(monkeypatch: p
     monkeypatch.setitem(sys.modules, "late", late)
     vars(script)["unlink"] = vars(late)["unlink"] = original = os.unlink
     before = dict(vars(os))
-    with running_setup():
+    with running_setup(alone=True):
+        LOG.unlink()
         assert original is not os.unlink is early.unlink is script.unlink is late.unlink
         assert {name for name, one in before.items() if vars(os)[name] is not one} | {"save"} == patches.NAMES

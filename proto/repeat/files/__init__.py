@@ -1,0 +1,1 @@
+"""Keeps a repeated setup from destroying the files that training has written."""
