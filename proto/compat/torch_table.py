@@ -21,6 +21,7 @@ _SCHEDULES: Final = "torch.distributed.pipelining.schedules"
 _BOTH: Final = (TRAINER, PROTECT)
 
 _LAUNCHER: Final = (
+    Use((RUN,), "torch.distributed.run", "run"),
     Use((RUN,), "torch.distributed.launcher.api", "LocalElasticAgent"),
     Use(
         (RUN,),
@@ -44,6 +45,11 @@ _LAUNCHER: Final = (
 _TENSORS_AND_MODULES: Final = (
     Use(_BOTH, "torch", "_foreach_norm _foreach_copy_ _foreach_add_ _foreach_mul_ _GLOBAL_DEVICE_CONTEXT"),
     Use(_BOTH, "torch:Tensor", "_version _base"),
+    Use(
+        (PROTECT,),
+        "torch.distributed.algorithms.join:Join",
+        "__enter__ __exit__ self._enable self._throw_on_early_termination self._device self._process_group",
+    ),
     Use(
         _BOTH,
         "torch._C",

@@ -53,6 +53,7 @@ from .state.deepspeed_state import DeepSpeedState
 from .state.objects import tensors_in
 from .state.registration import OWN_NAME, Registration, register, register_in_advance
 from .state.unprotected import COMMITS
+from .uneven_inputs import JoinWatch
 
 Batch = TypeVar("Batch")
 AnyBatches = TypeVar("AnyBatches", bound=Batches)
@@ -75,6 +76,7 @@ class ProtectedLoop:
         self._turn = Turn(disk or CheckpointRequest())
         self._session = session = self._turn.session
         self.keeper = RankKeeper(session)
+        self._joins = JoinWatch(session)
         self.other_loaders = OtherLoaders()
         self._objects = list(objects.values())
         self._imports = ImportReporter(session)
@@ -181,6 +183,8 @@ class ProtectedLoop:
 
     def batches(self, loader: Iterable[Any], until: int | None = None) -> Iterator[tuple[int, Any]]:
         """See Protected.batches()."""
+        if until is None and self.epoch + 1 < self._epoch_count:
+            self._joins.check_loader(loader)
         self._loop = self._rest_of_epoch(loader) if until is None else self._until(loader, until)
         return self._loop
 
@@ -197,6 +201,7 @@ class ProtectedLoop:
         self.other_loaders.loop_begins()
         for epoch in (one for one in range(until) if one >= self.epoch):
             self._open_epoch = epoch
+            self._joins.epoch_begins()
             self.progress.epoch_generators = rng.capture(self._device.devices)
             yield epoch
         self._warnings.end_search()
@@ -362,6 +367,7 @@ class ProtectedLoop:
         state = self._state
         snapshots = self._snapshots
         self._turn.may_train()
+        self._joins.committing(state.step + 1)
         keep = keep and state.admits_snapshot()
         session.injector.at("commit", state.step + 1)
         self.keeper.committing()
