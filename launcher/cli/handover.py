@@ -3,6 +3,7 @@
     Lightning asks for N devices  ──▶ the command starts again with --nproc-per-node N
     the program starts a launcher ──▶ the program starts again as an ordinary process, and each launcher that it starts
                                       waits while `holdfast run` runs that job, then exits with the job's exit code
+    a child process calls a Trainer ──▶ likewise, and the child's command is the job
 
 Requests come from proto/children/sitecustomize.py. A command starts again only if it has protected nothing so far.
 """
@@ -28,12 +29,12 @@ from typing import Any, Final, NoReturn
 from holdfast.ckpt.ipc.sockets import has_ended, readable, user_of
 from holdfast.proto import env
 from holdfast.proto import exit_codes as exits
-from holdfast.proto.children.sitecustomize import DECLINED, watching
-from holdfast.proto.errors import HoldfastError
+from holdfast.proto.children.sitecustomize import AGAIN, DECLINED, expecting, watching
+from holdfast.proto.errors import ConfigError, HoldfastError
 from holdfast.proto.log import job_log, terminal
 
 from ..agent.run_context import LocalRun
-from .inner_command import UserCommand
+from .inner_command import UserCommand, unwrap
 
 MODULE: Final = "holdfast.launcher.cli.handover"
 RUN: Final = ("-P", "-m", "holdfast.launcher.cli", "run")
@@ -60,6 +61,19 @@ class LaunchRequest:
     link: socket.socket
     streams: list[int]
     fields: dict[str, Any]
+
+    @property
+    def is_from_trainer(self) -> bool:
+        """Whether the process has run its setup and is about to train, as opposed to starting a job."""
+        return "world_size" in self.fields
+
+    def can_run_as(self, ranks: int) -> bool:
+        """Whether a job with that many ranks would do what such a process does."""
+        try:
+            unwrap(self.fields["command"], self.fields["environment"])
+        except ConfigError:
+            return False
+        return bool(self.fields["world_size"] == ranks)
 
     def close(self, answer: bytes = b"") -> None:
         """Answer, unless the process is gone."""
@@ -100,14 +114,16 @@ class Handover:
         self._ignored = [number for number in STOP_SIGNALS if signal.getsignal(number) is signal.SIG_IGN]
         self._request: LaunchRequest | None = None
         self._has_checkpoints = False
+        self._ranks = 1
 
     @contextlib.contextmanager
     def offered(self, arguments: argparse.Namespace, run: LocalRun) -> Iterator[None]:
-        """Accept a request while the job runs, if the command has left the number of ranks to the program."""
-        alone = arguments.nnodes in ("1", "1:1") and str(arguments.nproc_per_node) == "1"
-        if not (arguments.protect and alone) or "--nproc-per-node" in arguments.given:
+        """Accept a request while a job on one host runs, unless the command asks for exactly one rank."""
+        declines = "--nproc-per-node" in arguments.given and str(arguments.nproc_per_node) == "1"
+        if declines or not arguments.protect or arguments.nnodes not in ("1", "1:1"):
             yield
             return
+        self._ranks = int(arguments.nproc_per_node) if str(arguments.nproc_per_node).isdigit() else 0
         self._has_checkpoints = run.saving.folder is not None or bool(arguments.resume)
         (listener, run.handover), ended = _listen(), threading.Event()
         thread = threading.Thread(target=self._await, args=(listener, run, ended), name="holdfast-handover")
@@ -125,11 +141,15 @@ class Handover:
         while self._request is None and not ended.is_set():
             if (request := _next_request(listener)) is None:
                 continue
-            if run.host is None or run.host.protects:
+            if run.host is None or run.host.protects or not self._accepts(request):
                 request.close(DECLINED)
             else:
                 self._request = request
                 run.host.end(HandedOver("the program starts its own ranks"))
+
+    def _accepts(self, request: LaunchRequest) -> bool:
+        """Several ranks give way only to their children, if those train together in their place."""
+        return request.can_run_as(self._ranks) if request.is_from_trainer else self._ranks == 1
 
     def start_again(self) -> None:
         """Replace this process with the command's second run. It returns if there was no request."""
@@ -142,12 +162,12 @@ class Handover:
                 f"{name} asks Lightning for {fields['ranks']} devices: starting it again as {fields['ranks']} ranks"
             )
             _become([*RUN, f"--nproc-per-node={fields['ranks']}", *command.argv], command.environment, self._ignored)
-        job_log.info(
-            f"{name} starts {fields['launcher']}: starting it again, with holdfast run in place of that launcher"
-        )
+        started = fields.get("launcher", "a process that trains")
+        job_log.info(f"{name} starts {started}: starting it again, with holdfast run in place of that")
+        expected = fields["command"] if self._request.is_from_trainer else []
         program = [*(["-m"] if command.is_module else []), *command.program]
         options = [word for word in command.options if word != "--"]
-        task = json.dumps([program, options, self._has_checkpoints])
+        task = json.dumps([program, options, self._has_checkpoints, expected])
         _become(["-P", "-m", MODULE, task], command.environment, self._ignored)
 
 
@@ -191,9 +211,10 @@ def _run_job(request: LaunchRequest, options: Sequence[str], signals: list[int])
     return _exit_code(job)
 
 
-def supervise(program: Sequence[str], options: Sequence[str], has_checkpoints: bool) -> int:
+def supervise(program: Sequence[str], options: Sequence[str], has_checkpoints: bool, expected: Sequence[str]) -> int:
     """Run a program, and the jobs that it launches, one at a time. Returns the exit code.
 
+    `expected` is the command of a child process that is known to train, or empty.
     A stop signal goes to the job first, which saves its state. The program would otherwise kill its launcher.
     """
     signals: list[int] = []
@@ -201,10 +222,13 @@ def supervise(program: Sequence[str], options: Sequence[str], has_checkpoints: b
         if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, lambda received, frame: signals.append(received))
     listener, name = _listen()
-    parent = _start(program, env={**os.environ, **watching(os.environ), env.HANDOVER: name})
+    parent = _start(program, env={**os.environ, **watching(os.environ), env.HANDOVER: expecting(name, expected)})
     codes: list[int] = []
     while parent.poll() is None and not signals:
         if (request := _next_request(listener)) is None:
+            continue
+        if request.is_from_trainer:
+            request.close(AGAIN if request.fields["pid"] != parent.pid and request.can_run_as(1) else DECLINED)
             continue
         if codes and has_checkpoints:
             terminal.error(f"error: {SECOND_JOB}")

@@ -16,13 +16,13 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NoReturn
 
+from holdfast.proto.children.sitecustomize import LOCAL_RANK, torchrun_argv
 from holdfast.proto.compat.features import LAUNCH_COMMAND
 from holdfast.proto.compat.framework_tables import ACCELERATE, DEEPSPEED
 from holdfast.proto.errors import ConfigError
 
 from ..scheduler_env import MASTER_PORT
 
-LOCAL_RANK: Final = "${local_rank}"  # torchrun substitutes it in a script's arguments
 SET_PER_RANK: Final = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 ONE_COMMAND: Final = (
     "it would reach its hosts through {tool}, but holdfast run must be started on each host: pass --no_ssh, "
@@ -46,21 +46,7 @@ class Launch(BaseException):
 
 def _torchrun(arguments: argparse.Namespace) -> NoReturn:
     """Stands in for torch.distributed.run.run()."""
-    from torch.distributed.run import get_args_parser
-
-    given, options = dict(vars(arguments)), []
-    several = str(given["nnodes"]) not in ("1", "1:1")
-    if not several and str(given["master_port"]) == str(MASTER_PORT):
-        given["master_port"] = None  # a default of the launcher; a free port is safer
-    for action in get_args_parser()._actions:
-        value = given.get(action.dest)
-        differs = str(value) != str(action.default) or action.dest == "nproc_per_node"
-        if action.option_strings and value is not None and value is not False and differs and action.dest != "nnodes":
-            name = max(action.option_strings, key=lambda option: option.count("-"))
-            options.append(name if action.nargs == 0 else f"{name}={value}")
-    script = [arguments.training_script, *([] if given.get("use_env", True) else [f"--local-rank={LOCAL_RANK}"])]
-    nnodes = f"--nnodes={given['nnodes'] if several else 1}"
-    raise Launch([nnodes, *options, *script, *arguments.training_script_args], os.environ)
+    raise Launch(torchrun_argv(arguments), os.environ)
 
 
 def _kind(arguments: argparse.Namespace) -> list[str]:

@@ -108,5 +108,10 @@ def position_in(loader: Any, restore_rng: Callable[[], None], device: torch.devi
     return Epochs(loader.base_dataloader, restore_rng, device)
 
 
+def is_prepared(loader: Any) -> bool:
+    """Whether it comes from accelerator.prepare()."""
+    return _is_accelerates(loader, "DataLoaderShard") or _is_accelerates(loader, "DataLoaderDispatcher")
+
+
 def _is_accelerates(loader: Any, kind: str) -> bool:
     return is_of(loader, getattr(importlib.import_module("accelerate.data_loader"), kind))

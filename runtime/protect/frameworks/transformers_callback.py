@@ -34,7 +34,8 @@ from holdfast.proto.recovery.interval import Every
 from ... import startup
 from ...device import rng
 from ...recovery.foreign import SavedProgress
-from ..data.accelerate_loaders import follow
+from ..data.accelerate_loaders import follow, is_prepared
+from ..data.epoch_loader import Epochs
 from ..loop import ProtectedLoop
 from ..snapshot.sequence import repeats_script
 from ..state.adapters import FrameworkRecord
@@ -143,7 +144,8 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         run.other_loaders.cached = True
         loader = trainer.callback_handler.train_dataloader
         per_step = args.gradient_accumulation_steps
-        self._epochs = run.track_position(lambda: follow(loader, run.restore_rng, args.device), per_step)
+        track = follow if is_prepared(loader) else Epochs
+        self._epochs = run.track_position(lambda: track(loader, run.restore_rng, args.device), per_step)
         self._committed = state.global_step
         if run.step:
             for name in ("eval_on_start", "ignore_data_skip"):
@@ -197,6 +199,8 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         if trainer.control.should_training_stop or epoch < (epochs.epoch if self._run.step else self._first_epoch):
             return
         named["epochs_trained"] = self._first_epoch
+        if not is_prepared(named["train_dataloader"]):
+            named["train_dataloader"] = epochs.loader
         if self._run.step:
             # Stop the Trainer from skipping batches for, or loading RNG state from, the checkpoint that the job began
             # with.
