@@ -1,7 +1,7 @@
 """Checkpoints and run folders that earlier releases wrote still open with the values that those jobs had.
 
 Each folder in stored/ was written by the commit that it is named after, running stored/train.py with one injected kill.
-a6affdf6-loop comes from stored/loop.py instead.
+a6affdf6-loop comes from stored/loop.py instead, and 526d1601-divided from stored/divided.py.
 `bucket` holds the objects that it wrote to S3. Only the host name and absolute paths in the event records were
 replaced. Never regenerate them; add a folder instead.
 """
@@ -20,15 +20,22 @@ from compatibility.surface import COMMAND, call, clean_environment
 from support.object_store import copy_folder, s3  # noqa: F401
 
 STORED = Path(__file__).parent / "stored"
-RELEASES = [STORED / name for name in ("b113258", "39506fa", "a6affdf6")]
+RELEASES = [STORED / name for name in ("b113258", "39506fa", "a6affdf6", "526d1601")]
+DIVIDED = [STORED / "526d1601-divided" / kind for kind in ("zero3", "slices", "parts")]
 CHECKPOINTS = [
     path for release in RELEASES for path in sorted(release.iterdir()) if path.is_dir() and path.name != "run"
-]
+] + [job / "step-00000004" for job in DIVIDED]
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
 
 
 def expected(release):
     return json.loads((release / "expected.json").read_text())
+
+
+def resume(checkpoint, folder, *arguments, ranks=2):
+    options = ["--nproc-per-node", str(ranks), "--standbys", "0", "--job-id", f"stored-{uuid.uuid4().hex}"]
+    argv = [*COMMAND, "run", *options, "--resume", checkpoint, *arguments]
+    subprocess.run(argv, cwd=folder, env=clean_environment(), check=True, timeout=300)
 
 
 def assert_intact(checkpoint, release):
@@ -51,10 +58,7 @@ def test_a_stored_checkpoint_in_object_storage_verifies_and_has_the_weights_of_i
 @each_release
 @pytest.mark.job
 def test_a_job_resumes_from_a_stored_checkpoint_as_the_old_release_continued(release, tmp_path):
-    options = ["--nproc-per-node", "2", "--standbys", "0", "--job-id", f"stored-{uuid.uuid4().hex}"]
-    options += ["--checkpoint-dir", "new", "--resume", release / "checkpoints" / "step-00000004"]
-    argv = [*COMMAND, "run", *options, STORED / "train.py", "6"]
-    subprocess.run(argv, cwd=tmp_path, env=clean_environment(), check=True, timeout=300)
+    resume(release / "checkpoints" / "step-00000004", tmp_path, "--checkpoint-dir", "new", STORED / "train.py", "6")
     ranks = [json.loads((tmp_path / f"expected-{rank}.json").read_text()) for rank in (0, 1)]
     then = expected(release)
     # Another processor may round differently. Losing the moments or the scheduler changes the second digit.
@@ -64,13 +68,22 @@ def test_a_job_resumes_from_a_stored_checkpoint_as_the_old_release_continued(rel
 
 
 @pytest.mark.job
+@pytest.mark.parametrize("job", DIVIDED, ids=lambda path: path.name)
+def test_ranks_that_divide_a_model_resume_from_a_stored_checkpoint_as_the_old_release_continued(job, tmp_path):
+    resume(job / "step-00000004", tmp_path, "--log-dir", "run", STORED / "divided.py", job.name, "6")
+    events = map(json.loads, (tmp_path / "run" / "events.jsonl").read_text().splitlines())
+    assert [event["resume_step"] for event in events if event["event"] == "formed"] == [4]
+    first, second = (json.loads((tmp_path / f"weights-{rank}.json").read_text()) for rank in (0, 1))
+    then = expected(job)["weights"]["6"]
+    assert first | second == {name: pytest.approx(values, abs=1e-6) for name, values in then.items()}
+
+
+@pytest.mark.job
 @pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.long)])
 def test_a_protected_loop_resumes_from_a_stored_checkpoint_at_the_same_sample(ranks, tmp_path):
     """The old release had two ranks, and went on to read the rest of the second epoch in steps 9 to 11."""
     release = STORED / "a6affdf6-loop"
-    options = ["--nproc-per-node", str(ranks), "--standbys", "0", "--job-id", f"stored-{uuid.uuid4().hex}"]
-    argv = [*COMMAND, "run", *options, "--resume", release / "step-00000009", STORED / "loop.py", str(9 + 6 // ranks)]
-    subprocess.run(argv, cwd=tmp_path, env=clean_environment(), check=True, timeout=300)
+    resume(release / "step-00000009", tmp_path, STORED / "loop.py", str(9 + 6 // ranks), ranks=ranks)
 
     def in_order(folder, count):
         each = [json.loads((folder / f"samples-{rank}.json").read_text()) for rank in range(count)]
