@@ -135,6 +135,7 @@ class Word(IntEnum):
     LIVE_STEP = 42  # newest step that the rank would snapshot on a failure or a stop, +1; 0: none
     RESCUING = 43  # 1: the rank has begun that snapshot; LIVE_STEP is cleared when it ends or the agent stops waiting
     WHEREABOUTS = 45  # length << 32 | checksum of the action and the encoded Whereabouts
+    TIMEOUT_S = 46  # the longest timeout that the script has chosen for a process group; 0: none
     VALUES = 50  # number of StepValues written to their ring
     NUMERICS = 51  # number of the trainer whose numerics identity the page holds; 0: none
     REJOINING = 118  # 1: the rank is recovering, or has only waited for peers since it was

@@ -3,7 +3,7 @@
     DistributedDataParallel   fixing its gradient buckets; repeating its initial broadcast
     an interrupted step       resetting DDP's reducer, FSDP2's iteration state and a GradScaler
     DataLoader                choosing the workers' base seed; replacing its iterator; the dataset that a worker reports
-    process groups            creating a group of ours in place of torch's, and torch's own inside it
+    process groups            creating a group of ours in place of torch's, and torch's own inside it; their timeouts
     the flight recorder       reading it
     tensors and modules       the stack of torch function modes; version counters; a module's parameter table
 
@@ -427,6 +427,14 @@ def intercept_process_groups(make: Callable[[GroupRequest], Any], is_alone: Call
     _c10d._add_ephemeral_timeout_for_all_pgs = lambda timeout: None if is_alone() else extend(timeout)
     _c10d.Backend.register_backend(_OUTER_BACKEND, lambda _, create: create(), extended_api=True, devices=["cpu"])
     _c10d._new_process_group_helper, _c10d.rendezvous = new_group, lone_rendezvous
+
+
+def group_timeouts() -> Iterator[tuple[str, timedelta]]:
+    """The backend that the script has named, and the timeout, of each process group."""
+    for group, (name, _) in list(_c10d._world.pg_map.items()):
+        for device in group._device_types:
+            with suppress(AttributeError, RuntimeError):  # The backend has no options, or the group is not connected.
+                yield str(name), group._get_backend(device).options._timeout
 
 
 def _unregister(group: Any) -> None:

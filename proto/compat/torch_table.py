@@ -147,22 +147,26 @@ _PROCESS_GROUPS: Final = (
     Use(
         (REBUILDABLE_GROUPS,),
         _C10D,
-        "_new_process_group_helper _unregister_process_group _world _add_ephemeral_timeout_for_all_pgs "
+        "_new_process_group_helper _unregister_process_group _add_ephemeral_timeout_for_all_pgs "
         "_check_p2p_op_list<2.14 batch_isend_irecv<2.14 _tensor_to_object rendezvous"
         " _remove_flight_recorder_hook>=2.16",
     ),
     Use(
         (REBUILDABLE_GROUPS,),
         f"{_C10D}:_World",
-        "pg_map pg_names pg_backend_config pg_to_tag tags_to_pg pg_flight_recorder_hooks>=2.15",
+        "pg_names pg_backend_config pg_to_tag tags_to_pg pg_flight_recorder_hooks>=2.15",
     ),
     Use(
         (REBUILDABLE_GROUPS,),
         "torch.distributed:ProcessGroup",
-        "_get_backend _device_types _start_coalescing _end_coalescing _allgather_base _reduce_scatter_base",
+        "_start_coalescing _end_coalescing _allgather_base _reduce_scatter_base",
     ),
     Use((REBUILDABLE_GROUPS,), "torch._C:_distributed_c10d", "_create_work_from_future"),
     Use((REBUILDABLE_GROUPS,), "torch.distributed.utils", "_sync_module_states _sync_params_and_buffers"),
+    Use(_BOTH, _C10D, "_world"),
+    Use(_BOTH, f"{_C10D}:_World", "pg_map"),
+    Use(_BOTH, "torch.distributed:ProcessGroup", "_get_backend _device_types"),
+    Use(_BOTH, "torch._C:_distributed_c10d.Backend.Options", "_timeout"),
     Use(_BOTH, "torch._C:_distributed_c10d", "_dump_fr_trace_json"),
     Use((NCCL,), "torch._C:_distributed_c10d", "_dump_nccl_trace_json"),
     Use((NCCL, GLOO, PLUGIN), "torch._C:_distributed_c10d.Backend", "_allgather_base"),

@@ -866,18 +866,20 @@ class RankExited(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., detected_ns: _Optional[int] = ..., last_progress_ns: _Optional[int] = ..., finished: _Optional[bool] = ..., phase: _Optional[str] = ..., proof: _Optional[str] = ..., stack: _Optional[str] = ..., fired: _Optional[int] = ..., step: _Optional[int] = ..., in_loop: _Optional[bool] = ...) -> None: ...
 
 class RecordedCollective(_message.Message):
-    __slots__ = ("group", "number", "name", "sizes", "done")
+    __slots__ = ("group", "number", "name", "sizes", "done", "timeout_s")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     SIZES_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_S_FIELD_NUMBER: _ClassVar[int]
     group: str
     number: int
     name: str
     sizes: str
     done: bool
-    def __init__(self, group: _Optional[str] = ..., number: _Optional[int] = ..., name: _Optional[str] = ..., sizes: _Optional[str] = ..., done: _Optional[bool] = ...) -> None: ...
+    timeout_s: int
+    def __init__(self, group: _Optional[str] = ..., number: _Optional[int] = ..., name: _Optional[str] = ..., sizes: _Optional[str] = ..., done: _Optional[bool] = ..., timeout_s: _Optional[int] = ...) -> None: ...
 
 class Whereabouts(_message.Message):
     __slots__ = ("stack", "line", "call", "waiting_s", "quiet_s", "interruptible", "collectives", "sent", "received", "connections", "backlogged")
@@ -920,7 +922,7 @@ class Whereabouts(_message.Message):
     def __init__(self, stack: _Optional[_Iterable[str]] = ..., line: _Optional[str] = ..., call: _Optional[str] = ..., waiting_s: _Optional[int] = ..., quiet_s: _Optional[int] = ..., interruptible: _Optional[bool] = ..., collectives: _Optional[_Iterable[_Union[RecordedCollective, _Mapping]]] = ..., sent: _Optional[_Mapping[int, int]] = ..., received: _Optional[_Mapping[int, int]] = ..., connections: _Optional[_Iterable[int]] = ..., backlogged: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class RankStall(_message.Message):
-    __slots__ = ("rank", "incarnation", "step", "activity", "silent_ns", "notable", "blocked", "overdue", "gpu_stalled", "whereabouts")
+    __slots__ = ("rank", "incarnation", "step", "activity", "silent_ns", "notable", "blocked", "overdue", "gpu_stalled", "whereabouts", "within_timeout", "starting")
     RANK_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
@@ -931,6 +933,8 @@ class RankStall(_message.Message):
     OVERDUE_FIELD_NUMBER: _ClassVar[int]
     GPU_STALLED_FIELD_NUMBER: _ClassVar[int]
     WHEREABOUTS_FIELD_NUMBER: _ClassVar[int]
+    WITHIN_TIMEOUT_FIELD_NUMBER: _ClassVar[int]
+    STARTING_FIELD_NUMBER: _ClassVar[int]
     rank: int
     incarnation: int
     step: int
@@ -941,7 +945,9 @@ class RankStall(_message.Message):
     overdue: bool
     gpu_stalled: bool
     whereabouts: Whereabouts
-    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., step: _Optional[int] = ..., activity: _Optional[str] = ..., silent_ns: _Optional[int] = ..., notable: _Optional[bool] = ..., blocked: _Optional[bool] = ..., overdue: _Optional[bool] = ..., gpu_stalled: _Optional[bool] = ..., whereabouts: _Optional[_Union[Whereabouts, _Mapping]] = ...) -> None: ...
+    within_timeout: bool
+    starting: bool
+    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., step: _Optional[int] = ..., activity: _Optional[str] = ..., silent_ns: _Optional[int] = ..., notable: _Optional[bool] = ..., blocked: _Optional[bool] = ..., overdue: _Optional[bool] = ..., gpu_stalled: _Optional[bool] = ..., whereabouts: _Optional[_Union[Whereabouts, _Mapping]] = ..., within_timeout: _Optional[bool] = ..., starting: _Optional[bool] = ...) -> None: ...
 
 class Stalls(_message.Message):
     __slots__ = ("ranks",)

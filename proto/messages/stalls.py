@@ -26,6 +26,8 @@ class RecordedCollective:
     name: str
     sizes: str = ""
     done: bool = False
+    timeout_s: int = 0
+    """The timeout that the script has chosen for it; 0 if it has torch's default."""
 
     def __str__(self) -> str:
         return f"{self.name} {self.number}" if self.number else self.name
@@ -80,6 +82,10 @@ class RankStall:
     """It has been waiting for long enough to act on a proven mismatch of collectives."""
     overdue: bool = False
     """It has been like this for so long that it is hung, unless another rank is still working."""
+    within_timeout: bool = False
+    """The script has chosen a timeout that allows it to wait for longer."""
+    starting: bool = False
+    """It is in the script's setup, where nothing shows whether it waits for another rank."""
     gpu_stalled: bool = False
     whereabouts: Whereabouts = field(default_factory=Whereabouts)
 

@@ -157,10 +157,13 @@ class Member:
             return self._protocol.target
 
     def join(self, join: Join) -> Form:
-        """Join a generation and wait until it has formed. Raises Fenced if a newer one supersedes it."""
+        """Join a generation and wait until it has formed. Raises Fenced if a newer one supersedes it.
+
+        Another rank's setup may take any time. The coordinator's hang detector sets the deadline.
+        """
         with self._lock:
             self.send(join)
-            form: Form = self._wait(lambda: self._protocol.formed(join.generation), "the other ranks")
+            form: Form = self._wait(lambda: self._protocol.formed(join.generation), "the other ranks", None)
         return form
 
     def attach(self, group: Group) -> None:
@@ -200,13 +203,13 @@ class Member:
             self._protocol.send(message)
             self._outbox.put(message)
 
-    def _wait(self, ready: Callable[[], Any], what: str) -> Any:
+    def _wait(self, ready: Callable[[], Any], what: str, deadline_s: float | None = COORDINATOR_DEADLINE_S) -> Any:
         """Wait until `ready` returns a true value, and return it."""
-        found = self._lock.wait_for(lambda: self._refused or ready(), COORDINATOR_DEADLINE_S)
+        found = self._lock.wait_for(lambda: self._refused or ready(), deadline_s)
         if self._refused:
             raise ConfigError(self._refused, rank=self.identity.rank)
         if not found:
-            raise PeerLost(f"no answer while waiting for {what}", deadline_s=COORDINATOR_DEADLINE_S)
+            raise PeerLost(f"no answer while waiting for {what}", deadline_s=deadline_s)
         return found
 
     # ---- session thread -----------------------------------------------------------------------------

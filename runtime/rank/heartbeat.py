@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from types import FrameType
 
 import torch
+import torch.distributed as dist
 
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.ids import NO_STEP
@@ -22,6 +23,7 @@ from holdfast.proto.net.codec import to_proto
 
 from .device_progress import DeviceProgress
 from .fault_injection import fire
+from .group_timeouts import longest_chosen_s
 from .hang_probe import Witness
 from .whereabouts import Locator
 
@@ -42,6 +44,11 @@ class Lease:
         self.own_end: Callable[[], int] = lambda: 0
         self.on_hold: Callable[[], None] = lambda: None
         """Called on every heartbeat while the job is being stopped."""
+        self._read_timeouts()
+
+    def _read_timeouts(self) -> None:
+        self._group_count = dist.get_pg_count()
+        self.page.set(Word.TIMEOUT_S, longest_chosen_s())
 
     def watch(self, device: torch.device) -> None:
         """Record the device that the rank trains on. If it is a GPU, follow its progress from now on."""
@@ -62,6 +69,8 @@ class Lease:
         if phase is not Phase.WAITING:
             self.page.set(Word.REJOINING, phase is Phase.RECOVERING)
         self.page.renew(now_ns, phase)
+        if dist.get_pg_count() != self._group_count:
+            self._read_timeouts()
         if self._device is not None:
             self._device.mark(phase)
         order = self.page.get(Word.FAULT_ORDER)
@@ -88,6 +97,7 @@ class Lease:
         """Record that a new generation has formed."""
         self._step_began_ns = time.monotonic_ns()
         self.locator.since_ns = time.time_ns()
+        self._read_timeouts()  # A replacement under --keep-ranks has only now connected its groups.
         self.page.set(Word.GENERATION, generation)
         self.page.set(Word.STEP, step + 1 if step != NO_STEP else 0)
 

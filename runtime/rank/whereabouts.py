@@ -30,6 +30,7 @@ from .. import torch_compat
 from ..comm.mailbox import Mailbox
 from ..state.inspection import locals_of
 from . import tcp_traffic
+from .group_timeouts import chosen_s
 
 COMPUTING_NS: Final = 10_000_000
 """A thread that uses more CPU time between two observations is not blocked."""
@@ -156,6 +157,7 @@ def last_collectives(since_ns: int) -> tuple[RecordedCollective, ...]:
             entry["profiling_name"].rpartition(":")[2].lstrip("_"),
             str(entry["input_sizes"][:COLLECTIVES_MAX]),
             done=entry["retired"] or entry["state"] == "completed" or entry["time_created_ns"] < since_ns,
+            timeout_s=chosen_s(entry["profiling_name"].partition(":")[0], entry["timeout_ms"] / 1000),
         )
         for entry in sorted(entries, key=lambda entry: entry["time_created_ns"])
     ]

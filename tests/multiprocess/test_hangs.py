@@ -116,3 +116,22 @@ def test_ranks_may_wait_for_a_slow_rank_for_longer_than_their_lease(api, tmp_pat
     with started(tmp_path, api, "compute", "write", "sleep", "--seconds", "25", options=("--lease-user", "10")) as job:
         assert different(final_states(job), uninterrupted(api)) == []
     assert len(job.events("formed")) == 1
+
+
+@pytest.mark.slow("two hangs and a slow setup on three hosts")
+def test_an_idle_rank_is_replaced_in_the_loop_and_in_the_setup_but_a_working_one_is_awaited(tmp_path, uninterrupted):
+    arguments = ("ddp", "block", "--setups", "block", "delegate", "--seconds", "15")
+    with started(tmp_path, *arguments, options=("--lease-user", "5", "--lease-start", "5")) as job:
+        assert different(final_states(job), uninterrupted("ddp")) == []
+    lost = [(event["rank"], event["phase"]) for event in job.events("rank_lost")]
+    assert lost == [(1, "script"), (0, "starting")], job.output()
+
+
+@pytest.mark.long
+@pytest.mark.slow("rank 0 is idle for longer than its lease")
+@pytest.mark.parametrize("api", ["ddp", "trainer"])
+def test_ranks_may_wait_for_an_idle_rank_within_the_scripts_timeout(api, tmp_path, uninterrupted):
+    arguments = (api, "rest", "--seconds", "40", "--timeout", "3600")
+    with started(tmp_path, *arguments, options=("--lease-user", "5"), hosts=1) as job:
+        assert different(final_states(job), uninterrupted(api)) == []
+    assert len(job.events("formed")) == 1

@@ -1,6 +1,7 @@
 """Asks the kernel what a process without progress is doing. It is read only for ranks that are silent.
 
     /proc/PID/stat of it and its descendants ──▶ CPU time, runnable, waiting for a disk ──┐
+    /proc/PID/io of the same processes       ──▶ bytes written                          ──┤
     /proc/PID/task/TID/status                ──▶ has woken up, a debugger is attached   ──┼─▶ Signs
     /proc/PID/task/TID/syscall               ──▶ timed sleep, endless wait              ──┘
 
@@ -23,6 +24,8 @@ from ...processes import ProcStat, children, read_stat
 LOOK_NS: Final = 1_000_000_000
 BUSY: Final = 0.05
 """The fraction of a core that counts as busy. Threads that only contend for the GIL use 1 or 2 %."""
+WRITTEN_BYTES: Final = 32 << 10
+"""Writing this much between two checks is work, such as a download, which needs little CPU time. Less may be a log."""
 
 _TICK_NS: Final = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 _SLEEPS: Final = {"x86_64": {35, 230}, "aarch64": {101, 115}}.get(os.uname().machine, set())
@@ -82,6 +85,7 @@ class Signs:
     _active_ns: int = 0
     _worked_ns: int = 0
     _ticks: int = 0
+    _written: int = 0
     _woke: str = ""
     _runnable: set[int] = field(default_factory=set)
 
@@ -117,6 +121,9 @@ class Signs:
         # A process may be starved of CPU, or its disk may hang. One that only polls is seldom found like that twice.
         runnable = {pid for pid, stat in family.items() if stat.state in "RD"}
         works = abs(ticks - self._ticks) * _TICK_NS > BUSY * passed_ns or bool(runnable & self._runnable)
+        written = sum(map(_written_bytes, family))
+        works |= written - self._written > WRITTEN_BYTES
+        self._written = written
         active = (
             works
             or self.pid in runnable
@@ -140,9 +147,9 @@ def processor_ns(pid: int) -> int:
 
 
 def _family(pid: int) -> dict[int, ProcStat]:
-    """The process and its descendants."""
+    """The process and its descendants, including those in the background that the agent has inherited."""
     found = {}
-    waiting = [pid]
+    waiting = [pid, *(child for child in children() if child != pid and _is_in_session(child, pid))]
     while waiting:
         member = waiting.pop()
         stat = read_stat(member)
@@ -150,6 +157,21 @@ def _family(pid: int) -> dict[int, ProcStat]:
             found[member] = stat
             waiting += children(member)
     return found
+
+
+def _is_in_session(pid: int, leader: int) -> bool:
+    try:
+        return os.getsid(pid) == leader
+    except OSError:
+        return False
+
+
+def _written_bytes(pid: int) -> int:
+    try:
+        found = re.search(r"wchar: (\d+)", Path(f"/proc/{pid}/io").read_text())
+    except OSError:
+        return 0
+    return int(found[1]) if found else 0
 
 
 def _threads(pid: int) -> list[int]:

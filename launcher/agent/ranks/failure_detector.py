@@ -22,9 +22,9 @@ still while the process is busy:
 Ages in a Sample count only time during which the watcher was running, so a suspended machine or a starved agent does
 not make a rank look hung. Invariants:
 
-* A rank that has not sent a hello is judged only by its kernel state, until its start lease expires.
-* A rank that is blocked on a peer, or may be because it runs its own loop, is not judged hung for lack of progress.
-  The coordinator decides that, from the assessments of all ranks.
+* No guess ends a silence that is shorter than the timeout that the script has chosen for its process groups.
+* A rank that is blocked on a peer, or may be because it runs its setup or its own loop, is not judged hung for lack of
+  progress. The coordinator decides that, from the assessments of all ranks.
 * Exit status 0 means finished, not dead, unless a replacement exits before it has caught up (`ends_early`).
 """
 
@@ -112,6 +112,14 @@ class Sample:
     waited_ns: int = 0  # the part of `idle_ns` until it was last seen blocked on another rank
     on_gpu: bool = False
     whereabouts: Whereabouts = NOWHERE
+    timeout_ns: int = 0  # the longest that the script has chosen for a process group, in any process on this host
+    setup_ns: int = 0  # the longest setup that a process on this host has completed
+    repeats: bool = False  # an earlier process of the rank has run the script
+
+    @property
+    def starts(self) -> bool:
+        """Whether the process has not joined the job yet."""
+        return self.phase is not Phase.DONE and (not self.hello or self.phase is Phase.STARTING)
 
     @property
     def silence_ns(self) -> int:
@@ -158,16 +166,17 @@ def judge(sample: Sample, limits: Limits) -> Verdict:
         return Verdict(Health.HUNG, _hung(sample, sample.idle_ns), proof, "--lease-min")
     if evidence := _device_hang(sample, limits):
         return Verdict(Health.HUNG, f"{GPU_HUNG} for {_seconds(sample.device_stall_ns)}", evidence, "--lease-device")
-    starts = not sample.hello or sample.phase is Phase.STARTING
-    patience_ns = _patience_ns(sample, limits.start_ns if starts else limits.user_ns)
     silence_ns = sample.silence_ns
+    if sample.starts or silence_ns <= sample.timeout_ns:
+        return ALIVE
+    patience_ns = _patience_ns(sample, limits.user_ns)
     if silence_ns > WORKING * patience_ns:
         guess = f"no proof: it is busy, but has made no progress for {WORKING} times the timeout"
     elif min(silence_ns, sample.rest_ns) > patience_ns:
         guess = "no proof: the process has been idle for longer than the timeout"
     else:
         return ALIVE
-    return Verdict(Health.HUNG, _hung(sample, silence_ns), guess, "--lease-start" if starts else "--lease-user")
+    return Verdict(Health.HUNG, _hung(sample, silence_ns), guess, "--lease-user")
 
 
 def _patience_ns(sample: Sample, lease_ns: int) -> int:
@@ -200,16 +209,20 @@ def _device_hang(sample: Sample, limits: Limits) -> str:
 
 def assess(sample: Sample, limits: Limits) -> RankStall:
     """Describe a rank without progress: what it does, and whether it is hung if no other rank is working either."""
+    if sample.starts:
+        return _assess_setup(sample, limits)
     activity, still_ns = _activity(sample)
+    timeout_ns = _timeout_ns(sample, activity)
     gpu_stalled = activity == "waiting" and sample.device_stall_ns > SECOND_NS
     deadlock_ns = max(DEADLOCK_MIN_NS, limits.user_ns // DEADLOCK_PART)
     lease_ns = _patience_ns(sample, limits.user_ns)
     if activity == "waiting" and sample.on_gpu:
-        overdue = still_ns > limits.device_ns  # the kernel does not see transfers between GPUs
+        # The kernel does not see transfers between GPUs. One without a pending collective may be computing.
+        overdue = still_ns > max(limits.device_ns, 0 if sample.whereabouts.pending else timeout_ns)
     elif activity == "waiting":
         # Another thread that computes may yet communicate, and without counters a transfer may only be slow.
         is_sure = sample.whereabouts.connections and sample.unworked_ns > SECOND_NS
-        overdue = still_ns > (deadlock_ns if is_sure else lease_ns)
+        overdue = still_ns > (deadlock_ns if is_sure else max(lease_ns, timeout_ns))
     elif sample.phase is Phase.SCRIPT and activity in ("idle", "sleeping"):
         overdue = min(still_ns, sample.rest_ns) > lease_ns or still_ns > WORKING * lease_ns
     else:
@@ -221,9 +234,34 @@ def assess(sample: Sample, limits: Limits) -> RankStall:
         notable=notable and sample.phase is not Phase.DONE,
         blocked=activity == "waiting" and still_ns > deadlock_ns,
         overdue=overdue,
+        within_timeout=still_ns < timeout_ns,
         gpu_stalled=gpu_stalled,
         whereabouts=sample.whereabouts,
     )
+
+
+def _assess_setup(sample: Sample, limits: Limits) -> RankStall:
+    """A first setup may work for as long as it does under torchrun. A repeated one is expected to end again."""
+    activity, still_ns = _activity(sample)
+    lease_ns = max(limits.start_ns, 2 * sample.setup_ns)
+    active_ns = sample.idle_ns if sample.repeats else still_ns
+    return RankStall(
+        activity=activity,
+        silent_ns=sample.idle_ns,
+        overdue=activity != "debugged" and (sample.rest_ns > lease_ns or active_ns > WORKING * lease_ns),
+        within_timeout=(still_ns or sample.idle_ns) < sample.timeout_ns,
+        starting=True,
+    )
+
+
+def _timeout_ns(sample: Sample, activity: Activity) -> int:
+    """The script's timeout for the collective that the rank waits in, or its longest if that is unknown."""
+    where = sample.whereabouts
+    if where.interruptible:  # a Trainer's own transport
+        return 0
+    if activity == "waiting" and where.pending is not None:
+        return where.pending.timeout_s * SECOND_NS
+    return sample.timeout_ns
 
 
 def _activity(sample: Sample) -> tuple[Activity, int]:

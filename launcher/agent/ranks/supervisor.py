@@ -225,7 +225,7 @@ class Supervisor:
                         self.status.fail(ConfigError(f"rank {rank} {JOINED_TWICE}"))
                         return None
                     self._begin_watching()
-                    slot.hello = True
+                    self.watcher.on_hello(slot)
                     if not any(one.adopted or not one.hello for one in self.watcher.slots.values()):
                         self.spawner.training_since = self.spawner.training_since or time.time()
                     self.replacer.on_hello(slot)

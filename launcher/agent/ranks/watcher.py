@@ -283,6 +283,7 @@ class Slot:
             device_stall_ns=(stall := lease.get(Word.DEVICE_STALL_NS)),
             user_queued=bool(stall & 1),
             on_gpu=self.gpu is not None,
+            repeats=self.repeats,
         )
         return sample if status is not None else self._with_signs(sample, clock_ns)
 
@@ -407,6 +408,8 @@ class Watcher:
         self.rest_s = 0.0
         """How long the next sample may wait, as of the last one."""
         self._samples: dict[Slot, tuple[Marks, Sample]] = {}  # a slot gets new marks with each process
+        self._timeout_ns = 0
+        self._setup_ns = 0
         self.beat = Beat()
         """What the leader needs to know about this host's devices, as of the last full sample."""
 
@@ -424,6 +427,16 @@ class Watcher:
         self.rest_s = max(0.0, min(pause_s, most_s)) if calm else 0.0
         return self.rest_s
 
+    def on_hello(self, slot: Slot) -> None:
+        """Record that a process has completed its setup, which may take as long in the next one."""
+        slot.hello = True
+        self._setup_ns = max(self._setup_ns, time.monotonic_ns() - slot.page.lease.get(Word.PROGRESS_NS))
+
+    def _sample(self, slot: Slot) -> Sample:
+        """Add what earlier processes have shown of the script, because one in its setup reports nothing."""
+        self._timeout_ns = max(self._timeout_ns, slot.page.lease.get(Word.TIMEOUT_S) * 10**9)
+        return replace(slot.sample(self.clock_ns), timeout_ns=self._timeout_ns, setup_ns=self._setup_ns)
+
     def running(self) -> list[Slot]:
         """The slots that hold a process."""
         return [slot for slot in self.slots.values() if slot.state is SlotState.RUNNING]
@@ -432,7 +445,7 @@ class Watcher:
         """Judge every running slot, and yield those that are not alive."""
         if due := self.clock_ns >= self._due_ns:
             self._due_ns = self.clock_ns + JUDGE_NS
-        samples = {slot: slot.sample(self.clock_ns) for slot in self.running() if due or not slot.runs()}
+        samples = {slot: self._sample(slot) for slot in self.running() if due or not slot.runs()}
         if due:
             device = max((slot.page.lease.get(Word.DEVICE) for slot in samples), default=0)
             self.beat = Beat(device="gpu" if device >= ON_GPU else "cpu" if device == ON_CPU else "")
@@ -456,7 +469,7 @@ class Watcher:
         for slot in self.running():
             marks, sample = self._samples.get(slot, (None, Sample()))
             is_silent = max(sample.idle_ns, sample.device_stall_ns) > max(REPORT_NS, slot.page.lease.usual_silence_ns)
-            if marks is slot.marks and is_silent and sample.phase is not Phase.STARTING:
+            if marks is slot.marks and is_silent:
                 stall = assess(sample, self.limits)
                 # The limits use the watcher's clock, which lags on a busy host. The user is shown the real time.
                 real_ns = time.monotonic_ns() - slot.marks.progress[0]

@@ -39,7 +39,16 @@ Begin = Callable[[int, str, dict[str, object]], list[Action]]
 
 def is_hung(stalls: Collection[RankStall]) -> bool:
     """Whether none of a job's ranks will continue."""
-    return all(one.overdue for one in stalls) or (all(one.blocked for one in stalls) and is_mismatched(stalls))
+    if all(stall.blocked for stall in stalls) and is_mismatched(stalls):
+        return True
+    return all(stall.overdue for stall in stalls) and not _is_within_timeout(stalls)
+
+
+def _is_within_timeout(stalls: Collection[RankStall]) -> bool:
+    """Whether the script's timeout gives a rank more time to arrive. None will arrive if all wait for each other."""
+    waiting = [stall for stall in stalls if stall.activity == "waiting" or stall.starting]
+    may_arrive = any(stall.activity != "waiting" for stall in stalls)
+    return may_arrive and any(stall.within_timeout for stall in waiting or stalls)
 
 
 def furthest_behind(stalls: Collection[RankStall]) -> list[RankStall]:
@@ -82,6 +91,19 @@ class HangDetector:
         if now_ns < self._due_ns and self._reports:
             return []
         self._due_ns = now_ns + CHECK_NS
+        return [*self._check_newcomers(now_ns), *self._check_job(now_ns, begin)]
+
+    def _check_newcomers(self, now_ns: int) -> list[Action]:
+        """Judge the setups of ranks that the job trains without. They can only wait for each other."""
+        membership = self._membership
+        if membership.state is not State.RUNNING:
+            return []
+        recent = [report for heard_ns, report in self._reports.values() if now_ns - heard_ns <= RECENT_NS]
+        starting = [stall for report in recent for stall in report.ranks if stall.starting]
+        stalls = [stall for stall in starting if membership.members.get(stall.rank) != stall.incarnation]
+        return [self._kill_in_setup(stalls)] if stalls and is_hung(stalls) else []
+
+    def _check_job(self, now_ns: int, begin: Begin) -> list[Action]:
         stalls, oldest_ns = self._all_ranks()
         if not stalls:
             return self._end_stall()
@@ -91,6 +113,8 @@ class HangDetector:
             self._suspected_ns = now_ns
         elif oldest_ns >= self._suspected_ns + CONFIRM_NS:
             return self._on_hang(now_ns, stalls, begin)
+        if any(stall.starting for stall in stalls):  # Its agent logs a slow setup.
+            return []
         if self._stall is None and not any(one.notable for one in stalls):
             return []
         is_new = self._stall is None
@@ -135,8 +159,10 @@ class HangDetector:
         return [Record(event), Announce(f"the job makes progress again after {stall['seconds']:.0f} s")]
 
     def _on_hang(self, now_ns: int, stalls: list[RankStall], begin: Begin) -> list[Action]:
-        diagnosis, fields = self._diagnose(stalls)
         self._suspected_ns = now_ns + RECENT_NS  # An order that was lost with its stream is sent again.
+        if starting := [stall for stall in stalls if stall.starting]:  # The agent counts the repetitions.
+            return [self._kill_in_setup(starting)]
+        diagnosis, fields = self._diagnose(stalls)
         record = Record({"event": "hang", **fields})
         if behind := furthest_behind(stalls):  # The agent checks the device, and counts the repetitions.
             return [record, self._kill(behind[0], GPU_HUNG, _gpu_evidence(behind), "--lease-device")]
@@ -176,6 +202,12 @@ class HangDetector:
         odd = {one.rank for one in diagnosis.odd} - self._membership.joins.keys()
         return [one for one in stalls if one.rank in odd or not one.whereabouts.interruptible]
 
+    def _kill_in_setup(self, starting: list[RankStall]) -> KillRank:
+        evidence = "no rank makes progress in the setup"
+        if len(starting) > 1:
+            evidence += f", and any of the {len(starting)} ranks that are in it may be the cause"
+        return self._kill(starting[0], "hung in starting", evidence, "--lease-start")
+
     def _kill(self, stall: RankStall, what: str, evidence: str, option: str = "--lease-user") -> KillRank:
         host = self._membership.ranks[stall.rank].host
         reason = f"{what} for {stall.silent_ns / 1e9:.1f} s"
@@ -185,7 +217,7 @@ class HangDetector:
 def _as_joined(stall: RankStall) -> RankStall:
     """A rank that has joined the next generation waits for those that have not."""
     where = replace(stall.whereabouts, interruptible=True)
-    return replace(stall, activity="waiting", blocked=True, overdue=True, whereabouts=where)
+    return replace(stall, activity="waiting", blocked=True, overdue=True, starting=False, whereabouts=where)
 
 
 def _gpu_evidence(behind: list[RankStall]) -> str:

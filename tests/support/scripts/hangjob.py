@@ -5,8 +5,11 @@ import ctypes
 import os
 import socket
 import struct
+import subprocess
+import sys
 import threading
 import time
+from datetime import timedelta
 from pathlib import Path
 
 import psutil
@@ -22,6 +25,8 @@ parser.add_argument("faults", nargs="*", help="the function that is called in st
 parser.add_argument("--out", type=Path, required=True)
 parser.add_argument("--seconds", type=float, default=0, help="how long a slow rank takes")
 parser.add_argument("--always", action="store_true", help="repeat a fault after a recovery")
+parser.add_argument("--setups", nargs="*", default=(), help="what rank 0 calls in its first repeated setup, and so on")
+parser.add_argument("--timeout", type=lambda text: timedelta(seconds=float(text)), help="of the process group")
 arguments = parser.parse_args()
 RANK = int(os.environ["RANK"])
 STEPS = 24
@@ -70,12 +75,26 @@ def sleep():
     time.sleep(arguments.seconds)
 
 
+def delegate():
+    """Let a process in the background download something, and wait without a timer."""
+    code = f"import time\nfor _ in range({int(arguments.seconds * 5)}): print('x' * 50_000); time.sleep(0.2)"
+    command = ["sh", "-c", '"$@" > download &', "sh", sys.executable, "-c", code]
+    subprocess.run(command, cwd=arguments.out, stderr=subprocess.PIPE, check=True)
+
+
+def rest():
+    """Wait without any sign of life, as for a remote service."""
+    answered = threading.Event()
+    threading.Timer(arguments.seconds, answered.set).start()
+    answered.wait()
+
+
 def misbehave(step):
     if step % 5 == 3:
         (arguments.out / f"pid{RANK}").write_text(str(os.getpid()))
     fault = {5 * number: globals()[name] for number, name in enumerate(arguments.faults, 1)}.get(step)
     fired = arguments.out / f"fired{step}"
-    if fault in (compute, write, sleep):
+    if fault in (compute, write, sleep, rest):
         if RANK == 0:
             fault()
         dist.barrier()
@@ -129,7 +148,11 @@ def train_with_protect():
 
 
 arguments.out.mkdir(parents=True, exist_ok=True)
-dist.init_process_group("gloo")
+dist.init_process_group("gloo", timeout=arguments.timeout)
+if setup := dict(enumerate(arguments.setups, 1)).get(int(os.environ["HOLDFAST_INCARNATION"])):
+    if RANK == 0:
+        globals()[setup]()
+    dist.barrier()
 state = train_with_trainer() if arguments.api == "trainer" else train_with_protect()
 torch.save(state, arguments.out / f"state{RANK}.pt")
 dist.destroy_process_group()

@@ -105,14 +105,14 @@ def test_a_waiting_rank_is_declared_hung_when_its_heartbeat_stops_too() -> None:
     assert judge(sample(rest_ns=9 * S, **silent), LIMITS) == ALIVE
 
 
-def test_a_start_has_a_lease_of_its_own() -> None:
-    asleep = {"idle_ns": 601 * S, "rest_ns": 601 * S}
-    for start in ({"hello": False}, {"phase": Phase.STARTING}):
-        assert judge(sample(idle_ns=5999 * S, **start), LIMITS) == ALIVE, (
-            "a large model is read for as long as it takes"
-        )
-        verdict = judge(sample(**asleep, **start), LIMITS)
-        assert (verdict.health, verdict.option) == (Health.HUNG, "--lease-start")
+@pytest.mark.parametrize("start", [{"hello": False}, {"phase": Phase.STARTING}])
+def test_a_silent_setup_is_left_to_the_coordinator(start: dict[str, Any]) -> None:
+    assert judge(sample(idle_ns=99_999 * S, rest_ns=99_999 * S, **start), LIMITS) == ALIVE
+
+
+def test_an_idle_rank_gets_the_timeout_that_its_script_has_chosen() -> None:
+    assert judge(sample(idle_ns=7200 * S, rest_ns=7200 * S, timeout_ns=7200 * S), LIMITS) == ALIVE
+    assert judge(sample(idle_ns=7201 * S, rest_ns=7201 * S, timeout_ns=7200 * S), LIMITS).health is Health.HUNG
 
 
 def test_a_stopped_process_is_suspect_after_the_grace() -> None:

@@ -136,6 +136,67 @@ def test_a_rank_that_blocks_in_its_own_code_is_named_and_replaced_after_its_leas
     assert [order.rank for order in of(KillRank, actions)] == [1]
 
 
+def starting(base, **changes):
+    return lambda seconds: replace(base(seconds), hello=False, whereabouts=Whereabouts(), **changes)
+
+
+@pytest.mark.parametrize("others", ["in a barrier", "joined"])
+@pytest.mark.parametrize(
+    ("slow", "limit_s"),
+    [
+        (starting(BUSY), None),
+        (starting(idle, debugged=True), None),
+        (starting(BUSY, repeats=True), 6000),
+        (starting(BUSY, repeats=True, setup_ns=1000 * S), 20_000),
+        (starting(SLEEPING), 6000),
+        (starting(idle), 600),
+        (starting(idle, timeout_ns=7200 * S), 7200),
+    ],
+)
+def test_a_setup_is_hung_only_when_its_slowest_rank_is(slow, limit_s, others):
+    cluster = Stalled()
+    cluster.job.membership.fence(cluster.now_ns, "recovery")
+    other = starting(idle)
+    if others == "joined":
+        cluster.job.membership.joins = {rank: cluster.joined(rank, 5) for rank in (0, 1)}
+        other = varied(idle, phase=Phase.WAITING)
+    seconds, actions = cluster.watch(other, other, slow, until_s=30_000, every_s=100)
+    if limit_s is None:
+        assert actions == []
+    else:
+        (order,) = actions
+        assert limit_s < seconds < limit_s + 500
+        assert (order.rank, order.option) == (2 if others == "joined" else 0, "--lease-start")
+
+
+def test_a_hung_setup_is_found_while_the_job_trains_without_that_rank():
+    cluster = Stalled(RestartPolicy.REPLACE_ONE)
+    del cluster.job.membership.members[2]
+    seconds, (order,) = cluster.watch(None, None, starting(idle), until_s=1000, every_s=10)
+    assert (seconds > 600, order.rank) == (True, 2)
+
+
+PATIENT = waiting(collectives=(RecordedCollective("0", 1042, "all_reduce", timeout_s=7200),))
+
+
+@pytest.mark.parametrize(
+    ("odd", "others", "limit_s"),
+    [
+        (idle, PATIENT, 7200),
+        (SLEEPING, PATIENT, 7200),
+        (idle, idle, 7200),
+        (on_gpu(waiting(collectives=())), on_gpu(PATIENT), 7200),
+        pytest.param(idle, waiting(), 300, id="the timeout is another group's"),
+        pytest.param(BARRIER, PATIENT, 15, id="mismatch"),
+        pytest.param(PATIENT, PATIENT, 15, id="deadlock"),
+        pytest.param(on_gpu(PATIENT), on_gpu(PATIENT), 120, id="deadlock on GPUs"),
+    ],
+)
+def test_the_scripts_timeout_applies_unless_all_ranks_wait_for_each_other(odd, others, limit_s):
+    ranks = [varied(rank, timeout_ns=7200 * S) for rank in (others, odd, others)]
+    assert limit_s < Stalled().watch(*ranks, until_s=8000, every_s=10)[0] < limit_s + 50
+
+
 def test_a_trainers_rank_has_no_lease_while_it_waits_in_its_own_collective():
     assert judge(varied(BARRIER, phase=Phase.USER)(9000), LIMITS).health is Health.ALIVE
     assert judge(varied(BUSY, phase=Phase.USER, waited_ns=8999 * S)(9000), LIMITS).health is Health.ALIVE
