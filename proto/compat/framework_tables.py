@@ -39,6 +39,7 @@ ACCELERATE: Final = Library(
             "accelerate:Accelerator",
             "self._models self._optimizers self._schedulers self._custom_objects",
         ),
+        Use(_LOOP, "accelerate:Accelerator", "self._save_model_state_pre_hook self._load_model_state_pre_hook"),
         Use(_TRAINER, "accelerate.data_loader:DataLoaderDispatcher", "self._drop_last"),
         Use(
             (LAUNCH_COMMAND,),

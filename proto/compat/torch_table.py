@@ -45,6 +45,8 @@ _LAUNCHER: Final = (
 _TENSORS_AND_MODULES: Final = (
     Use(_BOTH, "torch", "_foreach_norm _foreach_copy_ _foreach_add_ _foreach_mul_ _GLOBAL_DEVICE_CONTEXT"),
     Use(_BOTH, "torch:Tensor", "_version _base"),
+    Use((PROTECT,), "torch:Tensor", "_backward_hooks"),
+    Use((PROTECT,), "torch.nn:Module", "self._backward_hooks"),
     Use(
         (PROTECT,),
         "torch.distributed.algorithms.join:Join",

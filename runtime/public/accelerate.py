@@ -20,6 +20,8 @@ from holdfast.runtime.protect.api import Protected, handle_for
 from holdfast.runtime.protect.data.accelerate_loaders import follow, position_in
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.frameworks.automatic import refuse_unless_supported
+from holdfast.runtime.protect.frameworks.framework_state import held_by
+from holdfast.runtime.protect.frameworks.save_hooks import variables_of_hooks
 from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.snapshot.checkpointing import CheckpointRequest
 from holdfast.runtime.protect.state.objects import labelled
@@ -38,7 +40,8 @@ def protect(
     """Protect an Accelerate training loop, so that it resumes at the last committed step after a failure.
 
     Call this once, after `accelerator.prepare()`. It protects everything that was passed to `prepare()` and
-    `register_for_checkpointing()`, and the gradient scaler. With gradient accumulation, one step spans several batches.
+    `register_for_checkpointing()`, the gradient scaler, and what the hooks of `save_state()` and `load_state()`
+    refer to. With gradient accumulation, one step spans several batches.
 
     Example:
         ```python
@@ -77,6 +80,7 @@ def protect(
     ]
     disk = CheckpointRequest.taken_from(named)
     kept = {**labelled([*prepared, *objects]), **named}
+    kept = held_by(lambda: variables_of_hooks(accelerator), list(kept.values())) | kept
     loop = _AcceleratorLoop(accelerator, kept, every=every, disk=disk, skip=skip_nonfinite)
     loop.look_for_unprotected([*kept.values(), *accelerator._optimizers])
     return handle_for(loop)

@@ -48,3 +48,40 @@ def test_so_does_a_job_with_automatic_snapshots(stack: Stack, tmp_path: Path) ->
     assert [one["exact"] for one in killed.of("recovery")] == [True, True], killed.output
     assert all(one["resume_step"] > 0 for one in killed.of("recovery")), killed.output
     assert killed.files == original.files != {}, killed.output
+
+
+@pytest.mark.slow("two jobs that import the framework")
+@pytest.mark.parametrize("every", ["auto", pytest.param("1", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "stack",
+    [
+        Stack("transformers", "", "trainer_subclass.py", TRANSFORMERS),
+        Stack("lightning", "", "lightning_attributes.py", LIGHTNING),
+    ],
+    ids=lambda stack: stack.name,
+)
+def test_a_subclass_gets_its_attributes_back_after_kills_in_evaluation(
+    stack: Stack, every: str, tmp_path: Path
+) -> None:
+    killed = stacks.protected(stack, tmp_path / "killed", "--snapshot-every", every)
+
+    assert killed.files == stacks.original(stack, tmp_path / "original").files != {}, killed.output
+    assert [event["exact"] for event in killed.of("recovery")] == [True, True], killed.output
+    assert all(event["resume_step"] > 0 for event in killed.of("recovery")), killed.output
+
+
+@pytest.mark.slow("two jobs that import the framework")
+def test_an_everyday_fine_tune_ends_with_torchruns_files_and_one_wandb_run(tmp_path: Path) -> None:
+    if importlib.util.find_spec("wandb") is None:
+        pytest.skip("wandb is not installed: make interop-smoke")
+    stack = Stack("", "", "everyday.py", TRANSFORMERS)
+    killed = stacks.protected(stack, tmp_path / "killed", "--snapshot-every", "auto")
+
+    def saved(job: str) -> dict[str, bytes]:
+        return {file.parent.name: file.read_bytes() for file in (tmp_path / job).rglob("model.safetensors")}
+
+    assert killed.files == stacks.original(stack, tmp_path / "original").files != {}, killed.output
+    assert saved("killed") == saved("original") != {}
+    assert [event["exact"] for event in killed.of("recovery")] == [True, True], killed.output
+    assert min(file.stat().st_size for file in tmp_path.glob("killed/cache/**/*.arrow")) > 0
+    assert len({file.name for file in tmp_path.glob("killed/wandb/offline-run-*/run-*.wandb")}) == 1

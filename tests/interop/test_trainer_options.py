@@ -24,7 +24,7 @@ def stack_of(script: str, modules: tuple[str, ...], *arguments: str) -> Stack:
 @pytest.mark.parametrize(
     ("script", "modules", "arguments", "killed_at"),
     [
-        pytest.param("lightning_metrics.py", LIGHTNING, (), (5, 9, 12, 16), id="metrics"),
+        pytest.param("lightning_metrics.py", LIGHTNING, ("--outputs",), (5, 9, 12, 16), id="metrics"),
         pytest.param("lightning_options.py", LIGHTNING, ("--averaging",), (7, 14, 21), id="averaging"),
         pytest.param("lightning_options.py", LIGHTNING, ("--manual",), (6, 9, 13), id="manual"),
         pytest.param("trainer_options.py", TRANSFORMERS, ("--steps", "24"), (4, 10, 14), id="transformers"),
@@ -44,6 +44,6 @@ def test_a_killed_script_ends_as_its_original(
 @pytest.mark.long
 @pytest.mark.slow("a job")
 def test_a_recovery_names_the_epoch_values_of_lightning_that_it_cannot_restore(tmp_path: Path) -> None:
-    killed = stacks.protected(stack_of("lightning_metrics.py", LIGHTNING, "--large", "--outputs"), tmp_path, *kills(5))
+    killed = stacks.protected(stack_of("lightning_metrics.py", LIGHTNING, "--large"), tmp_path, *kills(5))
     assert [one["exact"] for one in killed.of("recovery")] == [False]
-    assert "not included in any snapshot: the metric seen; the module's list outputs" in killed.output
+    assert "not included in any snapshot: the metric seen" in killed.output

@@ -8,7 +8,7 @@ changed: until then the restarted script recreates it, and a frozen teacher cost
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any, Final
 
@@ -25,11 +25,15 @@ from ...state.dtensor import local_of
 from ...state.inspection import CONTAINERS, few_items
 from ..state.adapters import Implicit, bare, parameters_of, trained_bytes
 from ..state.objects import labelled
-from ..state.values import GENERATORS, Packer, Unpacker, has_state, is_empty, is_storable
+from ..state.values import Packer, Unpacker, is_empty, is_storable
+from .attributes import ProgramAttributes
+from .program_objects import Owners, ProgramObjects, is_stateful
 
 log = logging.getLogger(__name__)
 
 SMALL_BYTES: Final = 16 << 20
+ATTRIBUTES: Final = "callback values"
+"""The name of the program's attributes in snapshots and checkpoints."""
 Extra = Mapping[str, Any] | Sequence[Any]
 
 
@@ -55,7 +59,7 @@ def replace_until(undo: ExitStack, owner: Any, name: str, value: Any) -> Any:
 def with_held(
     kept: Mapping[str, Any],
     extra: Mapping[str, Any],
-    owners: Callable[[], Mapping[str, Any]],
+    owners: Owners,
     elsewhere: Sequence[Any] = (),
 ) -> dict[str, Any]:
     """Collect everything that a framework integration protects, by name.
@@ -70,7 +74,7 @@ def with_held(
         ConfigError: An extra object has the name of a main one.
     """
     named = {name: one for name, one in extra.items() if not any(one is main for main in kept.values())}
-    if taken := sorted(named.keys() & {*kept, "run", "held", "trained"}):
+    if taken := sorted(named.keys() & {*kept, "run", "held", "trained", ATTRIBUTES}):
         raise ConfigError(f"cannot protect an extra object under the name {taken[0]!r}, which is taken: choose another")
     found = {**kept, **named}
     owned = {id(one) for module in found.values() if isinstance(module, nn.Module) for one in module.parameters()}
@@ -78,13 +82,21 @@ def with_held(
     optimizers = [one for one in found.values() if isinstance(one, Optimizer)]
     if loose := [one for optimizer in optimizers for one in parameters_of(optimizer) if id(one) not in owned]:
         found["trained"] = torch_compat.module_of(loose)
-    return {**found, "held": HeldObjects(owners, [*found.values(), *elsewhere])}
+    return {**found, **held_by(owners, [*found.values(), *elsewhere], models=found.values())}
+
+
+def held_by(owners: Owners, protected: Collection[Any], models: Iterable[Any] = ()) -> dict[str, Implicit]:
+    """The state of the owners beyond the `protected` objects, and the attributes of the modules among `models`."""
+    objects = ProgramObjects(owners, protected, [model for model in models if isinstance(model, nn.Module)])
+    # The attributes come first, because they repeat the search whose result the held objects use.
+    return {ATTRIBUTES: ProgramAttributes(objects), "held": HeldObjects(owners, protected, objects)}
 
 
 class HeldObjects(Implicit):
     """The combined state of the stateful attributes of the owners that are not protected otherwise."""
 
-    def __init__(self, owners: Callable[[], Mapping[str, Any]], protected: Collection[Any]) -> None:
+    def __init__(self, owners: Owners, protected: Collection[Any], objects: ProgramObjects) -> None:
+        self._objects = objects
         self._owners = owners
         modules = [one for one in protected if isinstance(one, nn.Module)]
         self._known = {id(one) for one in (*protected, *(part for module in modules for part in module.modules()))}
@@ -95,12 +107,12 @@ class HeldObjects(Implicit):
     def _found(self) -> dict[str, Any]:
         owners, found = self._owners(), dict[str, Any]()
         seen = self._known | {id(owner) for owner in owners.values()}
-        for label, owner in owners.items():
-            for name, thing in _attributes(label, owner):
-                inner = bare(thing) if isinstance(thing, Optimizer) else getattr(thing, "__dict__", {}).get("scheduler")
-                if id(thing) not in seen and (inner is None or id(inner) not in seen):
-                    seen.add(id(thing))
-                    found[name] = self._module(name, thing) if isinstance(thing, nn.Module) else thing
+        direct = [pair for label, owner in owners.items() for pair in _attributes(label, owner)]
+        for name, thing in (*direct, *self._objects.stateful.items()):
+            inner = bare(thing) if isinstance(thing, Optimizer) else getattr(thing, "__dict__", {}).get("scheduler")
+            if id(thing) not in seen and (inner is None or id(inner) not in seen):
+                seen.add(id(thing))
+                found[name] = self._module(name, thing) if isinstance(thing, nn.Module) else thing
         return found
 
     def _module(self, name: str, module: nn.Module) -> _HeldModule:
@@ -143,14 +155,9 @@ def _packed(name: str, thing: Any) -> Any:
 def _attributes(label: str, owner: Any) -> Iterator[tuple[str, Any]]:
     for name, value in vars(owner).items():
         if type(value) in CONTAINERS:
-            yield from ((f"{label} {name}[{key}]", item) for key, item in few_items(value) if _is_stateful(item))
-        elif _is_stateful(value):
+            yield from ((f"{label} {name}[{key}]", item) for key, item in few_items(value) if is_stateful(item))
+        elif is_stateful(value):
             yield f"{label} {name}", value
-
-
-def _is_stateful(thing: Any) -> bool:
-    """Iterables are excluded, because the loop snapshots the position in datasets and loaders."""
-    return isinstance(thing, (nn.Module, *GENERATORS)) or (has_state(thing) and not isinstance(thing, Iterable))
 
 
 class _HeldModule:

@@ -34,7 +34,6 @@ from ..state.adapters import Implicit
 from ..state.objects import labelled
 from ..state.values import Packer, Unpacker
 from .automatic import announcement, refuse, refuse_unless_supported
-from .callback_values import CallbackValues
 from .framework_state import Extra, named_extra, replace_until, with_held
 from .lightning_files import CheckpointFiles, continue_csv_logs
 from .lightning_metrics import EpochMetrics
@@ -134,7 +133,7 @@ class _Keeper:
         self._hooks = _CheckpointHooks(trainer, enabled=self._calls_hooks)
         savers = [one for one in trainer.callbacks if isinstance(one, _package_of(trainer).callbacks.ModelCheckpoint)]
         self._files = {one.state_key: CheckpointFiles(one, self._undo, lists=trainer.is_global_zero) for one in savers}
-        kept |= {"trainer": self, "checkpoint hooks": self._hooks, "callback values": CallbackValues(trainer.callbacks)}
+        kept |= {"trainer": self, "checkpoint hooks": self._hooks}
         kept["epoch metrics"] = EpochMetrics(trainer)
         kept["framework record"] = record_of(trainer, _package_of(trainer).__version__, kept)
         kept = with_held(kept, self._extra, self._owners, self._averages())
@@ -160,7 +159,8 @@ class _Keeper:
     def _owners(self) -> dict[str, Any]:
         """The objects to search for state. state_dict() and _averages() cover Lightning's own callbacks."""
         callbacks = [one for one in self._trainer.callbacks if not _is_ours(one) and not _is_lightnings(type(one))]
-        return {"module": self._trainer.lightning_module, **labelled(callbacks)}
+        data = {} if self._trainer.datamodule is None else {"data module": self._trainer.datamodule}
+        return {"module": self._trainer.lightning_module, **labelled(callbacks), **data}
 
     def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Any) -> None:
         """Wait for the snapshot copy, now that the gradients have been computed."""

@@ -42,7 +42,6 @@ class EpochMetrics(Implicit):
         return {
             "logged": {key: self._packed_result(one) for key, one in logged.items()},
             "metrics": self._packed_metrics(),
-            "lists": self._list_lengths(),
             # Lightning resets the logged values in what it takes for the first batch of an epoch.
             "position": [connector._first_loop_iter, connector._current_fx],
         }
@@ -56,14 +55,8 @@ class EpochMetrics(Implicit):
                 self._results[key] = self._unpacked_result(kept)
             else:
                 lost.append(f"the logged value {key}")
-        now = self._list_lengths()
-        lost += [f"the module's list {name}" for name, length in state["lists"].items() if now.get(name) != length]
         connector, self.missing = self._trainer._logger_connector, lost
         connector._first_loop_iter, connector._current_fx = state["position"]
-
-    def _list_lengths(self) -> dict[str, int]:
-        """Modules collect the outputs of their steps in lists. Those may be large, so they are only compared."""
-        return {name: len(one) for name, one in vars(self._module).items() if type(one) is list and one}
 
     def _packed_metrics(self) -> dict[str, Any]:
         packed = dict[str, Any]()

@@ -41,7 +41,6 @@ from ..snapshot.sequence import repeats_script
 from ..state.adapters import FrameworkRecord
 from ..state.objects import labelled
 from .automatic import SEARCH, announcement, refuse, refuse_unless_supported
-from .callback_values import CallbackValues
 from .framework_state import Extra, named_extra, replace_until, with_held
 from .trl_rollouts import Rollouts, has_rollouts
 
@@ -49,7 +48,7 @@ _STATE: Final = ("epoch", "global_step", "num_input_tokens_seen", "total_flos")
 _BEST: Final = ("best_metric", "best_global_step", "best_model_checkpoint")
 _SETTINGS: Final = ("max_steps", "num_train_epochs", "train_batch_size", "logging_steps", "eval_steps", "save_steps")
 _BEGAN: Final = ("_initial_global_step", "_initial_num_input_tokens_seen")
-_COUNTS: Final = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos", *_BEGAN)
+_COUNTS: Final = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos", "_total_train_tokens", *_BEGAN)
 
 
 def checked_options(trainer: Trainer, options: dict[str, Any]) -> dict[str, Any]:
@@ -131,7 +130,6 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         trainer, self._begun = self._trainer, True
         kept = {"model": trainer.model_wrapped, "optimizer": trainer.optimizer.optimizer, "trainer": self}
         kept["scheduler"] = trainer.lr_scheduler
-        kept["callback values"] = CallbackValues(trainer.callback_handler.callbacks)
         kept["framework record"] = self._record = _record_of(trainer, self._callbacks())
         if has_rollouts(trainer):
             kept["generated completions"] = Rollouts(trainer)
@@ -155,7 +153,12 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         trainer, accelerator = self._trainer, self._trainer.accelerator
         callbacks = labelled(one for one in trainer.callback_handler.callbacks if one is not self)
         prepared = {name: getattr(accelerator, f"_{name}") for name in ("models", "optimizers", "custom_objects")}
-        return {"trainer": trainer, **callbacks, "accelerator": SimpleNamespace(**prepared)}
+        return {
+            "trainer": trainer,
+            "trainer args": trainer.args,
+            **callbacks,
+            "accelerator": SimpleNamespace(**prepared),
+        }
 
     def on_substep_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Count the batch as used."""

@@ -35,6 +35,10 @@ class Implicit:
         """An estimate of the tensors that state_dict() will gain in training. Parity needs room for them in advance."""
         return 0
 
+    def covered(self) -> set[tuple[int, str]]:
+        """The plain attributes that it restores, as the id() of their object and their name."""
+        return set()
+
 
 class FrameworkRecord(Implicit):
     """What a framework needs to continue from a converted checkpoint. It is stored, but never restored or compared."""

@@ -1,4 +1,4 @@
-"""A loop with Accelerate on a tiny GPT-2, with dropout, shuffling and accumulation."""
+"""A loop with Accelerate on a tiny GPT-2, with dropout, shuffling, accumulation, and an average that hooks save."""
 
 import torch
 from accelerate import Accelerator
@@ -14,6 +14,9 @@ scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.95)
 loader = torch.utils.data.DataLoader(texts(32), batch_size=2, shuffle=True)
 model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
 count = given.steps // 4
+average = torch.optim.swa_utils.AveragedModel(accelerator.unwrap_model(model))
+accelerator.register_save_state_pre_hook(lambda models, weights, to: torch.save(average.state_dict(), f"{to}/average"))
+accelerator.register_load_state_pre_hook(lambda models, of: average.load_state_dict(torch.load(f"{of}/average")))
 
 
 def train_on(batch):
@@ -22,6 +25,7 @@ def train_on(batch):
         optimizer.step()
         scheduler.step()
         optimizer.zero_grad()
+    average.update_parameters(model)
 
 
 if given.plain:
@@ -35,5 +39,5 @@ else:
     for _ in run.epochs(count):  # changed
         for _, batch in run.batches(loader):  # changed
             train_on(batch)
-save(given, model)
+save(given, torch.nn.ModuleList([model, average]))
 accelerator.end_training()

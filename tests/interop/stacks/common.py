@@ -5,6 +5,7 @@ import hashlib
 import json
 import os
 import random
+import signal
 import time
 from pathlib import Path
 
@@ -79,3 +80,11 @@ def wait_for_standbys():
     events = Path("events.jsonl")
     while os.environ.get("HOLDFAST_WARM_STANDBYS") and '"warm_standbys"' not in events.read_text():
         time.sleep(0.05)
+
+
+def die_once(given, moment):
+    """Unless the run is the original, kill the last rank when the job first reaches `moment`."""
+    marker = Path(f"killed at {moment}")
+    if not given.plain and int(os.environ["RANK"]) == int(os.environ["WORLD_SIZE"]) - 1 and not marker.exists():
+        marker.touch()
+        os.kill(os.getpid(), signal.SIGKILL)

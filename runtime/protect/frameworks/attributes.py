@@ -1,0 +1,299 @@
+"""The plain attributes that training changes in a program's trainer, modules, losses and callbacks.
+
+Recomputing a step does not reveal that a counter was reset, because it may take effect much later. Only changes since
+the start of training are stored, so a resumed script keeps its own settings. Two rules prevent a state that no run has:
+
+* An object gets back all of its changed attributes or none, because one may describe another. If it gets none, so do
+  the objects that refer to it or that it refers to, and the recovery reports that.
+* A flag that was set together with something that no snapshot holds, such as a hook or an open file, is restored only
+  if this process has that too. Otherwise the program sets it up again.
+"""
+
+from __future__ import annotations
+
+import json
+import weakref
+from collections import deque
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from ...state.inspection import is_of
+from ..state.adapters import Implicit, trained_bytes
+from .ownership import assign, of_framework
+from .plain_values import CannotRebuild, PlainValue, rebuilt
+from .program_objects import Holder, ProgramObjects
+
+GROWTH_BYTES: Final = 512 << 10
+"""The attributes of all objects may together grow by this much. Larger values are mostly outputs or data."""
+GROWTH_TENSORS: Final = 256
+_SMALL_BYTES: Final = 256
+"""A value up to this size is always stored."""
+
+
+class _Initial:
+    """An attribute as it was when training began."""
+
+    def __init__(self, value: PlainValue) -> None:
+        self.tree = value.tree
+        self.nbytes = value.nbytes
+        self.identity = id(value.value)
+        self.arrays = [weakref.ref(array) for array in value.arrays]
+        self.copies = [tensor.clone() for tensor in value.tensors()] if value.nbytes <= GROWTH_BYTES else None
+        self._versions = _versions(value)
+        self._sampled = value.sampled()
+        self._written = False
+
+    def has_arrays_of(self, value: PlainValue) -> bool:
+        return [self.tree] == [value.tree] and [id(array()) for array in self.arrays] == list(map(id, value.arrays))
+
+    def differs(self, value: PlainValue, *, in_model: bool, is_buffer: bool) -> bool:
+        """A write through `.data` is not counted, and DDP's broadcast of a buffer is, so samples decide in those cases.
+
+        Sampling waits for the device, which would be too slow for the constants in every layer of a model.
+        """
+        if not self.has_arrays_of(value):
+            return True
+        if value.arrays and not self._written:
+            is_counted = _versions(value) != self._versions
+            if is_counted and not is_buffer:
+                self._written = True
+            elif is_counted or not in_model:
+                self._written = value.sampled() != self._sampled
+        return self._written
+
+
+def _versions(value: PlainValue) -> list[int]:
+    return [array._version for array in value.arrays if type(array) is torch.Tensor and not array.is_inference()]
+
+
+class ProgramAttributes(Implicit):
+    """The changed attributes of the objects that a search finds."""
+
+    def __init__(self, objects: ProgramObjects) -> None:
+        self._objects = objects
+        holders = objects.search()
+        self._initial = {
+            name: {key: _Initial(value) for key, value in holder.values.items()} for name, holder in holders.items()
+        }
+        self._callback_bytes = sum(
+            value.nbytes for holder in holders.values() if holder.in_callback for value in holder.values.values()
+        )
+        self._copy_bytes = sum(2 * trained_bytes(model.parameters()) for model in objects.models)
+        self._setup = objects.setup() if holders else set()
+        self._needs: dict[str, list[str]] = {}  # For each flag that has changed, the setup that appeared with it.
+        self._room = GROWTH_BYTES
+        self._unstored: set[tuple[int, str]] = set()
+
+    def covered(self) -> set[tuple[int, str]]:
+        """See Implicit."""
+        holders = self._objects.search().values()
+        return {(id(holder.thing), key) for holder in holders for key in holder.values} - self._unstored
+
+    def growth_bytes(self) -> int:
+        """See Implicit. The tensors of callbacks are mostly moving averages, which are stored once they change."""
+        return GROWTH_BYTES + self._callback_bytes if self._initial else 0
+
+    def _changed(self, name: str, holder: Holder) -> dict[str, PlainValue]:
+        initial = self._initial.get(name, {})
+        buffers = holder.thing._buffers if is_of(holder.thing, torch.nn.Module) else ()
+        return {
+            key: value
+            for key, value in holder.values.items()
+            if key not in initial or initial[key].differs(value, in_model=holder.in_model, is_buffer=key in buffers)
+        }
+
+    # ---- capture ------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        """The changes of each object. It is never empty if there are objects, so that a restore undoes later ones."""
+        self._room = GROWTH_BYTES
+        self._unstored = set()
+        holders = self._objects.search()
+        changes = {name: found for name, holder in holders.items() if (found := self._changed(name, holder))}
+        flags = [
+            f"{name} {key}" for name in changes for key, value in changes[name].items() if type(value.tree) is bool
+        ]
+        if new := [flag for flag in flags if flag not in self._needs]:
+            before = self._setup.union(*self._needs.values())  # After a restart, earlier setups are repeated.
+            self._setup = self._objects.setup()
+            self._needs |= dict.fromkeys(new, sorted(self._setup - before)[:GROWTH_TENSORS])
+        stored = {name: self._stored(name, holders[name], found) for name, found in changes.items()}
+        needs = {flag: self._needs[flag] for flag in flags}
+        # A step may create one of torch's losses for itself. Its settings are not state that a restore could miss.
+        layers = [name for name in stored if name not in self._initial and of_framework(type(holders[name].thing))]
+        return {"objects": stored, "needs": json.dumps(needs), "layers": layers} if holders else {}
+
+    def _stored(self, name: str, holder: Holder, changed: Mapping[str, PlainValue]) -> dict[str, Any]:
+        stored: dict[str, Any] = {}
+        large: dict[str, PlainValue] = {}
+        for key, value in changed.items():
+            initial = self._initial.get(name, {}).get(key)
+            if value.is_complete and self._reserve(value, initial, holder):
+                stored[key] = {"tree": value.tree, "tensors": value.tensors()}
+                if initial is not None and (value.arrays or type(value.tree) is tuple):
+                    stored[key]["same"] = [initial.identity == id(value.value), initial.has_arrays_of(value)]
+                if value.is_output:
+                    stored[key]["output"] = True
+            elif not value.is_output:
+                large[key] = value
+        self._unstored.update((id(holder.thing), key) for key in large)
+        compared = [key for key, value in large.items() if stored or is_of(value.value, (list, dict, set, deque))]
+        return stored | {key: {"outline": large[key].outline()} for key in compared}
+
+    def _reserve(self, value: PlainValue, initial: _Initial | None, holder: Holder) -> bool:
+        """Whether there is room for a value. A callback may also keep a copy of the weights, unless it saves that."""
+        if _saves_itself(holder.thing):
+            initial = None
+        elif holder.in_callback and value.nbytes <= self._copy_bytes and any(array.ndim > 1 for array in value.arrays):
+            return True
+        growth = value.nbytes - (initial.nbytes if initial else 0)
+        if len(value.arrays) > GROWTH_TENSORS + (len(initial.arrays) if initial else 0):
+            return False
+        if growth > max(self._room, _SMALL_BYTES):
+            return False
+        self._room -= max(growth, 0)
+        return True
+
+    # ---- restore ------------------------------------------------------------------------------------
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the attributes, and undo other changes to them."""
+        state = state if "needs" in state else _from_earlier_release(state)
+        holders = self._objects.search()
+        self._setup = self._objects.setup()
+        self._needs = json.loads(state["needs"])
+        unset = {flag for flag, setup in self._needs.items() if not self._setup.issuperset(setup)}
+        stored = {
+            name: {key: record for key, record in records.items() if f"{name} {key}" not in unset}
+            for name, records in state["objects"].items()
+        }
+        self.missing = []
+        done: set[str] = set()
+        while waiting := {name: holder for name, holder in holders.items() if name not in done}:
+            self._restore(waiting, stored)
+            done.update(waiting)
+            holders = self._objects.search()  # A defaultdict may have created further objects.
+        absent = [name for name in stored if name not in done and name not in state.get("layers", ())]
+        self.missing = [*self.missing, *(name for name in absent if any(map(_is_data, stored[name].values())))]
+
+    def _restore(self, holders: Mapping[str, Holder], stored: Mapping[str, Any]) -> None:
+        values = {name: _rebuilt_values(stored.get(name, {}), holder) for name, holder in holders.items()}
+        broken = set()
+        for name, found in values.items():
+            records = stored.get(name, {})
+            lost = [records[key] for key in records.keys() - found.keys() if "output" not in records[key]]
+            if lost and any(_is_data(records[key]) for key in found):
+                broken.add(name)
+            if holders[name].in_model and all(key.startswith("_") for key in records):
+                continue  # A layer's private cache starts empty, as it did in the first process.
+            if name in broken or any(record.get("outline", [-1])[0] >= 0 for record in lost):
+                self.missing = [*self.missing, f"{', '.join(records)} of {name}"]
+        withheld = connected(broken, {name: holder.parts for name, holder in holders.items()})
+        for name, holder in holders.items():
+            if name not in withheld:
+                self._undo(name, holder, stored.get(name, {}))
+                for key, value in values[name].items():
+                    self._put(name, holder, key, value, stored[name][key].get("same", [False, False]))
+
+    def _undo(self, name: str, holder: Holder, stored: Collection[str]) -> None:
+        """Reset the attributes that only this process has changed, as in a hook that it has run again."""
+        for key, value in self._changed(name, holder).items():
+            initial = self._initial.get(name, {}).get(key)
+            if key in stored or value.objects:
+                continue
+            if initial is None and hasattr(type(holder.thing), key):
+                vars(holder.thing).pop(key, None)
+            elif initial is not None and initial.copies is not None:
+                with suppress(CannotRebuild):
+                    self._put(name, holder, key, rebuilt(initial.tree, initial.copies, value.value), [True, True])
+
+    def _put(self, name: str, holder: Holder, key: str, value: Any, same: list[bool]) -> None:
+        """Write in place if both processes still have their initial container or arrays, which others may share."""
+        same_container, same_arrays = same
+        initial = self._initial.get(name, {}).get(key)
+        there = holder.values.get(key)
+        if there is not None and there.value is value:
+            return
+        if initial is not None and there is not None:
+            if same_arrays and there.arrays and initial.has_arrays_of(there) and _copied(PlainValue(value), there):
+                return
+            if same_container and initial.identity == id(there.value) and _refilled(there.value, value):
+                return
+        assign(holder.thing, key, value)
+
+
+def connected(names: Collection[str], parts: Mapping[str, Collection[str]]) -> set[str]:
+    """`names`, and all names that references in either direction connect them with."""
+    found = set(names)
+    groups = [{name, *others} for name, others in parts.items()]
+    while more := set[str]().union(*(group for group in groups if group & found)) - found:
+        found |= more
+    return found
+
+
+def _saves_itself(thing: Any) -> bool:
+    """Whether it overrides the state_dict() of a framework's base class, which the framework then calls."""
+    kinds = [kind for kind in type(thing).__mro__ if "state_dict" in vars(kind)]
+    return {of_framework(kind) for kind in kinds} == {True, False} and not is_of(thing, torch.nn.Module)
+
+
+def _is_data(record: Mapping[str, Any]) -> bool:
+    return "tree" in record and not (type(record["tree"]) is tuple and record["tree"][0] == "object")
+
+
+def _rebuilt_values(records: Mapping[str, Any], holder: Holder) -> dict[str, Any]:
+    """The values of those attributes that can be restored, or that this process already has."""
+    found = {}
+    for key, record in records.items():
+        there = holder.values.get(key) or PlainValue(None)
+        if "tree" in record:
+            with suppress(CannotRebuild):
+                found[key] = rebuilt(record["tree"], record["tensors"], there.value)
+        elif there.value is not None and there.outline() == record["outline"]:
+            found[key] = there.value
+    return found
+
+
+def _copied(source: PlainValue, target: PlainValue) -> bool:
+    if [(array.shape, array.dtype) for array in source.arrays] != [
+        (array.shape, array.dtype) for array in target.arrays
+    ]:
+        return False
+    for kept, there in zip(source.tensors(), target.tensors(), strict=True):
+        with torch.inference_mode(there.is_inference()):
+            if not torch.equal(there, kept.to(there.device)):  # An expanded constant cannot be written.
+                there.copy_(kept)
+    return True
+
+
+def _refilled(container: Any, source: Any) -> bool:
+    if type(container) is not type(source) or not is_of(container, (dict, set, list, deque)):
+        return False
+    container.clear()
+    fill = container.update if is_of(container, (dict, set)) else container.extend
+    fill(source)
+    return True
+
+
+def _from_earlier_release(state: Mapping[str, str]) -> dict[str, Any]:
+    """Those stored the scalars of each callback as JSON, with the lengths of its other attributes."""
+    objects = {}
+    for name, text in state.items():
+        values, lengths = json.loads(text)
+        described = {key: PlainValue(_earlier_scalar(value)) for key, value in values.items()}
+        objects[name] = {key: {"tree": value.tree, "tensors": value.tensors()} for key, value in described.items()}
+        objects[name] |= {key: {"outline": [length, 0]} for key, length in lengths.items() if values}
+    return {"objects": objects, "needs": "{}"}
+
+
+def _earlier_scalar(value: Any) -> Any:
+    if not isinstance(value, list):
+        return value
+    number, dtype, place = value
+    if place == "numpy":
+        return np.dtype(dtype).type(number)
+    return torch.tensor(number, dtype=getattr(torch, dtype), device=place)

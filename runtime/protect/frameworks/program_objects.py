@@ -1,0 +1,142 @@
+"""Finds the objects of the user's program that a framework's trainer, model and callbacks hold."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field, is_dataclass
+from typing import Any, Final
+
+import torch
+from torch import nn
+from torch.utils.data import Dataset
+
+from ...state.inspection import WIDE, is_of
+from ..state.values import GENERATORS, has_state
+from .ownership import of_framework, of_program, own_attributes, packages_of, settings_of
+from .plain_values import PlainValue, kind_of
+from .save_hooks import HookVariables
+
+DEPTH: Final = 3
+Owners = Callable[[], Mapping[str, Any]]
+
+
+@dataclass(slots=True)
+class Holder:
+    """An object of the program, with its attributes as they are now."""
+
+    thing: Any
+    values: dict[str, PlainValue]
+    in_callback: bool
+    in_model: bool
+    parts: list[str] = field(default_factory=list)
+    """The names of the holders that it refers to, other than the trainer, the model and the callbacks."""
+
+
+def is_stateful(thing: Any) -> bool:
+    """Iterables are excluded, because the loop snapshots the position in datasets and loaders."""
+    return isinstance(thing, (nn.Module, *GENERATORS)) or (has_state(thing) and not isinstance(thing, Iterable))
+
+
+def _is_callback(thing: Any) -> bool:
+    return any(kind.__name__ in ("Callback", "TrainerCallback") for kind in type(thing).__mro__)
+
+
+def _packages_of_program(owners: Collection[Any]) -> set[str]:
+    """Callbacks do not count, because a tracker's package may have supplied one."""
+    bound = [owner.values().get("self") for owner in owners if type(owner) is HookVariables]
+    return {"__main__"}.union(*(packages_of(type(owner)) for owner in (*owners, *bound) if not _is_callback(owner)))
+
+
+class ProgramObjects:
+    """The search. It is repeated for each snapshot, because programs create and replace objects during training."""
+
+    def __init__(self, owners: Owners, protected: Iterable[Any], models: Iterable[nn.Module]) -> None:
+        """`protected` are snapshotted otherwise. So are the tensors of `models`, but not their other attributes."""
+        self._owners = owners
+        self.models = list(models)
+        given = [*protected, *self.models]
+        modules = [part for thing in given if isinstance(thing, nn.Module) for part in thing.modules()]
+        self._elsewhere = {id(thing): thing for thing in (*given, *modules)}
+        self._tensor_ids = {id(thing) for thing in given if isinstance(thing, torch.Tensor)}
+        self._packages = _packages_of_program(owners().values())
+        parts = {id(part): part for model in self.models for part in model.modules()}.values()
+        own = [part for part in parts if of_program(type(part), self._packages)]
+        self._model_parts = {f"module {number} ({type(part).__name__})": part for number, part in enumerate(own)}
+        self.holders: dict[str, Holder] = {}
+        self.stateful: dict[str, Any] = {}
+        """The modules, generators and objects with a state_dict() that the holders refer to."""
+        self._names: dict[int, str] = {}
+        self._roots: set[int] = set()
+
+    def search(self) -> dict[str, Holder]:
+        """Update `holders` and `stateful`, and return the former."""
+        self.holders = {}
+        self.stateful = {}
+        self._names = {}
+        roots = {id(thing): (name, thing) for name, thing in (*self._model_parts.items(), *self._owners().items())}
+        self._roots = set(roots)
+        for name, thing in roots.values():
+            if not _is_callback(thing) or packages_of(type(thing)):
+                self._visit(name, thing, 0, in_callback=_is_callback(thing))
+        return self.holders
+
+    def _visit(self, name: str, thing: Any, depth: int, *, in_callback: bool) -> None:
+        has_settings = is_dataclass(thing) and any(of_framework(kind) for kind in type(thing).__mro__[:-1])
+        has_settings = has_settings and not is_of(thing, nn.Module) and not _is_callback(thing)
+        attributes = settings_of(thing) if has_settings else own_attributes(thing)
+        values = {key: PlainValue(value, self._tensor_ids) for key, value in attributes.items()}
+        holder = Holder(thing, values, in_callback=in_callback, in_model=name in self._model_parts)
+        self.holders[name] = holder
+        self._names[id(thing)] = name
+        for key, value in values.items() if depth < DEPTH else ():
+            for place, part in value.objects.items() if len(value.objects) <= WIDE else ():
+                self._follow(f"{name} {key}{place}", part, holder, depth + 1)
+
+    def _follow(self, name: str, thing: Any, holder: Holder, depth: int) -> None:
+        if id(thing) in self._elsewhere or id(thing) in self._roots:
+            return
+        if is_stateful(thing):
+            self.stateful[name] = thing
+        for path, part in self._parts_of(thing, holder):
+            if id(part) not in self._names:
+                self._visit(f"{name}.{path}" if path else name, part, depth, in_callback=holder.in_callback)
+            holder.parts.append(self._names[id(part)])
+
+    def _parts_of(self, thing: Any, holder: Holder) -> list[tuple[str, Any]]:
+        """The objects in `thing` whose attributes are state. In a whole network, those are only the program's own."""
+        if is_of(thing, nn.Module):
+            parts = [pair for pair in thing.named_modules() if id(pair[1]) not in self._elsewhere]
+            return [pair for pair in parts if self._has_values(pair[1], is_small=len(parts) <= WIDE)]
+        if is_stateful(thing) or is_of(thing, (type, torch.Tensor)) or hasattr(type(thing), "__iter__"):
+            return []
+        if is_of(thing, Dataset) and not holder.in_callback:  # Reading changes it, and reads are repeated.
+            return []
+        return [("", thing)] if of_program(type(thing), self._packages) else []
+
+    def _has_values(self, module: nn.Module, *, is_small: bool) -> bool:
+        kind = type(module)
+        is_plain = kind.__module__.startswith("torch.nn.modules.") or not of_framework(kind)
+        return of_program(kind, self._packages) or (is_small and is_plain)
+
+    def setup(self) -> set[str]:
+        """Describe what the program has set up and no snapshot holds: objects, layers, their switches, and hooks."""
+        found = {
+            f"{name} {key}{place}: {kind_of(part)}"
+            for name, holder in self.holders.items()
+            for key, value in holder.values.items()
+            for place, part in value.objects.items()
+        }
+        for model in self.models:
+            for path, module in model.named_modules():
+                found.update(f"{path}: {fact}" for fact in self._setup_of(module))
+        return found
+
+    def _setup_of(self, module: nn.Module) -> list[str]:
+        tables = [module._forward_pre_hooks, module._forward_hooks, module._backward_hooks]
+        tables += [parameter._backward_hooks or {} for parameter in module.parameters(recurse=False)]
+        hooks = [getattr(hook, "func", hook) for table in tables for hook in table.values()]
+        theirs = [hook for hook in hooks if not str(getattr(hook, "__module__", "")).startswith("holdfast.")]
+        facts = [type(module).__name__, *map(kind_of, theirs)]
+        if id(module) not in self._names and not type(module).__module__.startswith("torch."):
+            facts += [f"{key}={value}" for key, value in settings_of(module).items() if type(value) is bool]
+        return facts

@@ -1,0 +1,62 @@
+"""A subclass of transformers' Trainer with its own loader, loss and counters. It is killed in two evaluations."""
+
+import torch
+from common import arguments, die_once, gpt2, save, texts, training_arguments
+from torch.utils.data import DataLoader, DistributedSampler
+from transformers import Trainer, TrainerCallback, TrainingArguments
+
+
+class Penalty(torch.nn.Module):
+    strength = 0.0
+
+
+class Ramp(TrainerCallback):
+    def __init__(self):
+        self.done = False
+        self.epochs = []
+
+    def on_epoch_begin(self, args, state, control, **_):
+        self.epochs.append(state.global_step)
+
+    def on_step_end(self, args, state, control, **_):
+        if state.global_step >= 2 and not self.done:
+            trainer.penalty.strength += 0.1
+            args.max_grad_norm /= 2
+            self.done = True
+
+    def on_prediction_step(self, args, state, control, **_):
+        if state.global_step in (10, 12):
+            die_once(given, state.global_step)
+
+
+class Loader(DataLoader):
+    def set_epoch(self, epoch):
+        self.sampler.set_epoch(epoch)
+
+    def __iter__(self):
+        yield from super().__iter__()
+
+
+class Subclass(Trainer):
+    epoch = 0
+    mean = 0.0
+
+    def get_train_dataloader(self):
+        return Loader(self.train_dataset, batch_size=2, sampler=DistributedSampler(self.train_dataset))
+
+    def compute_loss(self, model, inputs, return_outputs=False, **_):
+        outputs = model(**inputs)
+        self.epoch += 0.1
+        self.mean = 0.9 * self.mean + outputs.loss.detach()
+        loss = outputs.loss / self.mean + self.penalty.strength * self.epoch * outputs.logits.square().mean()
+        return (loss, outputs) if return_outputs else loss
+
+
+given = arguments()
+torch.manual_seed(0)
+settings = TrainingArguments(**training_arguments(given), eval_strategy="epoch")
+ramp = Ramp()
+trainer = Subclass(gpt2(), settings, train_dataset=texts(40), eval_dataset=texts(4), callbacks=[ramp])
+trainer.penalty = Penalty()
+trainer.train()
+save(given, trainer.model, ramp.epochs, [entry.get("eval_loss") for entry in trainer.state.log_history])

@@ -1,0 +1,202 @@
+"""A program that is restarted after any step continues as the same program does without a restart."""
+
+from __future__ import annotations
+
+import enum
+import io
+import queue
+import random
+from collections import Counter, defaultdict, deque
+from functools import partial
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from holdfast.ckpt.memory import metadata as blob
+from holdfast.runtime.protect.frameworks.framework_state import ATTRIBUTES, held_by
+from holdfast.runtime.protect.frameworks.save_hooks import HookVariables
+
+Phase = enum.Enum("Phase", "WARM HOT")
+
+
+class Callback(SimpleNamespace):
+    epochs = 0
+
+
+class Layer(nn.Module):
+    def __init__(self, **attributes):
+        super().__init__()
+        self.linear = nn.Linear(400, 400)
+        self.register_buffer("centre", torch.zeros(2), persistent=False)
+        vars(self).update(attributes)
+
+
+class Meter:
+    total = 0
+
+
+def protected(model=None, **owners):
+    models = [model] if model else []
+    return held_by(lambda: owners, models, models)
+
+
+def restart(old, new):
+    """Returns what is reported as lost."""
+    for name, state in old.items():
+        encoded, tensors = blob.encode(state.state_dict(), is_tensor=torch.is_tensor)
+        new[name].load_state_dict(blob.decode(encoded, [tensor.clone() for _, tensor in tensors]))
+    return [name for state in new.values() for name in state.missing]
+
+
+def counters_and_containers():
+    shared = []
+    trainer = SimpleNamespace(count=0, recent=deque(maxlen=2), history=shared, phase=Phase.WARM, counts=np.zeros(3))
+    trainer.meters = defaultdict(Meter)
+    yield protected(trainer=trainer)
+    while True:
+        trainer.count += 1
+        trainer.recent.append(torch.tensor(trainer.count))
+        trainer.history.append(trainer.count / 3)
+        trainer.counts[trainer.count % 3] += 1
+        trainer.meters[trainer.count % 2].total += np.float32(0.1)
+        vars(trainer).setdefault("late", Counter())[trainer.count % 2, "key"] += 1
+        if trainer.count == 2:
+            trainer.phase = Phase.HOT
+        totals = [meter.total for meter in trainer.meters.values()]
+        yield shared, trainer.recent, trainer.phase, trainer.counts, trainer.late, totals
+
+
+def a_callback_that_writes_to_losses_once():
+    model = Layer(is_sharp=False)
+    trainer = SimpleNamespace(losses={"own": Layer(strength=0.0), "torch": nn.CrossEntropyLoss()})
+    callback = Callback(done=False)
+    yield protected(model, trainer=trainer, callback=callback)
+    while True:
+        callback.epochs += 1
+        model.centre += 1
+        if callback.epochs >= 2 and not callback.done:
+            callback.done = model.is_sharp = True
+            trainer.losses["own"].strength += 1
+            trainer.losses["torch"].label_smoothing += 0.1
+        yield model.is_sharp, model.centre, trainer.losses["own"].strength, trainer.losses["torch"].label_smoothing
+
+
+def flags_that_guard_a_setup():
+    model = Layer()
+    callback = Callback(hooked=False, halved=False, scale=1.0)
+    logger = Callback(opened=False, file=None)
+    yield protected(model, callback=callback, logger=logger)
+    while True:
+        callback.epochs += 1
+        if not callback.hooked:
+            model.linear.register_forward_hook(lambda *_: "hooked")
+            callback.hooked = True
+        if not logger.opened:
+            logger.file = io.StringIO()
+            logger.opened = True
+        if callback.epochs >= 2 and not callback.halved:
+            callback.scale /= 2
+            callback.halved = True
+        yield model.linear(torch.ones(400)), logger.file.write("x"), callback.scale
+
+
+def averages_and_a_switch_between_tensors():
+    tables = [torch.zeros(2), torch.ones(2)]
+    callback = Callback(early={"weight": torch.zeros(400, 400)}, late=None, table=tables[0])
+    yield protected(Layer(), callback=callback)
+    while True:
+        callback.early["weight"].data.add_(1)
+        callback.late = [torch.ones(400, 400) + (callback.late or [0])[0]]
+        callback.table = tables[1]
+        yield callback.early["weight"].sum(), callback.late[0].sum(), tables
+
+
+def a_helper_and_the_outputs_of_a_step():
+    model = Layer(_length=0, _cache=None)
+    trainer = SimpleNamespace(count=0, helper=SimpleNamespace(chance=random.Random(0), norm=nn.BatchNorm1d(1)))
+    yield protected(model, trainer=trainer)
+    while True:
+        trainer.count += 1
+        trainer.logits = model.linear(torch.ones(400, 400))
+        trainer.helper.norm(torch.ones(2, 1))
+        if not model._length:
+            model._length = 400
+            model._cache = torch.ones(400, 400)
+        yield trainer.count, trainer.helper.chance.random(), trainer.helper.norm.running_mean, model._cache.shape
+
+
+def the_variables_of_save_hooks():
+    best = 0
+    norm = nn.BatchNorm1d(1)
+    progress = {"seen": 0}
+
+    def write():
+        pytest.fail(f"a hook was called to save {norm}")
+
+    def load(progress, models, folder):
+        nonlocal best
+        best = models.pop()
+
+    yield protected(hooks=HookVariables([lambda *_: write(), partial(load, progress)]))
+    while True:
+        best += 1
+        progress["seen"] += 2
+        norm(torch.ones(2, 1))
+        yield best, progress, norm.running_mean
+
+
+@pytest.mark.parametrize("steps", [1, 3])
+@pytest.mark.parametrize(
+    "program",
+    [
+        counters_and_containers,
+        a_callback_that_writes_to_losses_once,
+        flags_that_guard_a_setup,
+        averages_and_a_switch_between_tensors,
+        a_helper_and_the_outputs_of_a_step,
+        the_variables_of_save_hooks,
+    ],
+)
+def test_a_program_that_is_restarted_twice_continues_as_an_unbroken_one(program, steps):
+    unbroken = program()
+    next(unbroken)
+    old = None
+    for _ in range(3):
+        process = program()
+        state = next(process)
+        assert old is None or restart(old, state) == []
+        for _ in range(steps):
+            assert repr(next(process)) == repr(next(unbroken))
+            state[ATTRIBUTES].state_dict()
+        old = state
+
+
+def test_settings_and_other_libraries_objects_stay_and_a_repeated_hook_is_undone():
+    before = Callback(limit=3, waited=0, seen=[], jobs=queue.Queue())
+    after = Callback(limit=5, waited=0, seen=[], jobs=queue.Queue())
+    states = [protected(callback=callback) for callback in (before, after)]
+    before.waited = 2
+    before.jobs.put(1)
+    after.epochs = 4
+    after.seen.append(1)
+    assert restart(*states) == []
+    assert (after.limit, after.waited, after.epochs, after.seen, after.jobs.qsize()) == (5, 2, 0, [], 0)
+
+
+def test_an_object_that_loses_an_attribute_starts_over_with_its_callback_and_is_reported():
+    before, after = (Callback(written=0, loss=Layer(filled=0, bank=None)) for _ in range(2))
+    states = [protected(ramp=callback) for callback in (before, after)]
+    before.written = before.loss.filled = 1
+    before.loss.bank = list(range(10_000))
+    assert restart(*states) == ["filled, bank of ramp loss"]
+    assert (after.written, after.loss.filled) == (0, 0)
+
+
+def test_the_callback_values_of_an_earlier_release_still_load():
+    callback = Callback(waited=0)
+    stored = {"Patience": '[{"waited": 2, "best": [0.5, "float64", "cpu"], "mean": [3, "int32", "numpy"]}, {}]'}
+    protected(Patience=callback)[ATTRIBUTES].load_state_dict(stored)
+    assert repr(callback) == repr(Callback(waited=2, best=torch.tensor(0.5, dtype=torch.float64), mean=np.int32(3)))
