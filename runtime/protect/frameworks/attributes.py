@@ -83,15 +83,14 @@ class ProgramAttributes(Implicit):
             value.nbytes for holder in holders.values() if holder.in_callback for value in holder.values.values()
         )
         self._copy_bytes = sum(2 * trained_bytes(model.parameters()) for model in objects.models)
-        self._setup = objects.setup() if holders else set()
+        self._setup = objects.setup(holders) if holders else set()
         self._needs: dict[str, list[str]] = {}  # For each flag that has changed, the setup that appeared with it.
         self._room = GROWTH_BYTES
         self._unstored: set[tuple[int, str]] = set()
 
-    def covered(self) -> set[tuple[int, str]]:
+    def restores(self, thing: Any, attribute: str) -> bool:
         """See Implicit."""
-        holders = self._objects.search().values()
-        return {(id(holder.thing), key) for holder in holders for key in holder.values} - self._unstored
+        return self._objects.has_found(thing) and (id(thing), attribute) not in self._unstored
 
     def growth_bytes(self) -> int:
         """See Implicit. The tensors of callbacks are mostly moving averages, which are stored once they change."""
@@ -119,7 +118,7 @@ class ProgramAttributes(Implicit):
         ]
         if new := [flag for flag in flags if flag not in self._needs]:
             before = self._setup.union(*self._needs.values())  # After a restart, earlier setups are repeated.
-            self._setup = self._objects.setup()
+            self._setup = self._objects.setup(holders)
             self._needs |= dict.fromkeys(new, sorted(self._setup - before)[:GROWTH_TENSORS])
         stored = {name: self._stored(name, holders[name], found) for name, found in changes.items()}
         needs = {flag: self._needs[flag] for flag in flags}
@@ -164,7 +163,7 @@ class ProgramAttributes(Implicit):
         """Restore the attributes, and undo other changes to them."""
         state = state if "needs" in state else _from_earlier_release(state)
         holders = self._objects.search()
-        self._setup = self._objects.setup()
+        self._setup = self._objects.setup(holders)
         self._needs = json.loads(state["needs"])
         unset = {flag for flag, setup in self._needs.items() if not self._setup.issuperset(setup)}
         stored = {

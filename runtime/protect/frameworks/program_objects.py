@@ -62,15 +62,15 @@ class ProgramObjects:
         parts = {id(part): part for model in self.models for part in model.modules()}.values()
         own = [part for part in parts if of_program(type(part), self._packages)]
         self._model_parts = {f"module {number} ({type(part).__name__})": part for number, part in enumerate(own)}
-        self.holders: dict[str, Holder] = {}
+        self._holders: dict[str, Holder] = {}
         self.stateful: dict[str, Any] = {}
         """The modules, generators and objects with a state_dict() that the holders refer to."""
         self._names: dict[int, str] = {}
         self._roots: set[int] = set()
 
     def search(self) -> dict[str, Holder]:
-        """Update `holders` and `stateful`, and return the former."""
-        self.holders = {}
+        """Return the holders by name, and update `stateful`. Do not keep the result, which may hold activations."""
+        holders = self._holders
         self.stateful = {}
         self._names = {}
         roots = {id(thing): (name, thing) for name, thing in (*self._model_parts.items(), *self._owners().items())}
@@ -78,7 +78,12 @@ class ProgramObjects:
         for name, thing in roots.values():
             if not _is_callback(thing) or packages_of(type(thing)):
                 self._visit(name, thing, 0, in_callback=_is_callback(thing))
-        return self.holders
+        self._holders = {}
+        return holders
+
+    def has_found(self, thing: Any) -> bool:
+        """Whether it was a holder in the last search."""
+        return id(thing) in self._names
 
     def _visit(self, name: str, thing: Any, depth: int, *, in_callback: bool) -> None:
         has_settings = is_dataclass(thing) and any(of_framework(kind) for kind in type(thing).__mro__[:-1])
@@ -86,7 +91,7 @@ class ProgramObjects:
         attributes = settings_of(thing) if has_settings else own_attributes(thing)
         values = {key: PlainValue(value, self._tensor_ids) for key, value in attributes.items()}
         holder = Holder(thing, values, in_callback=in_callback, in_model=name in self._model_parts)
-        self.holders[name] = holder
+        self._holders[name] = holder
         self._names[id(thing)] = name
         for key, value in values.items() if depth < DEPTH else ():
             for place, part in value.objects.items() if len(value.objects) <= WIDE else ():
@@ -118,11 +123,11 @@ class ProgramObjects:
         is_plain = kind.__module__.startswith("torch.nn.modules.") or not of_framework(kind)
         return of_program(kind, self._packages) or (is_small and is_plain)
 
-    def setup(self) -> set[str]:
+    def setup(self, holders: Mapping[str, Holder]) -> set[str]:
         """Describe what the program has set up and no snapshot holds: objects, layers, their switches, and hooks."""
         found = {
             f"{name} {key}{place}: {kind_of(part)}"
-            for name, holder in self.holders.items()
+            for name, holder in holders.items()
             for key, value in holder.values.items()
             for place, part in value.objects.items()
         }

@@ -35,9 +35,9 @@ class Implicit:
         """An estimate of the tensors that state_dict() will gain in training. Parity needs room for them in advance."""
         return 0
 
-    def covered(self) -> set[tuple[int, str]]:
-        """The plain attributes that it restores, as the id() of their object and their name."""
-        return set()
+    def restores(self, thing: Any, attribute: str) -> bool:
+        """Whether it includes this plain attribute of an object."""
+        return False
 
 
 class FrameworkRecord(Implicit):
