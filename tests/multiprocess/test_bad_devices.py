@@ -112,7 +112,6 @@ def test_a_job_with_no_other_place_saves_its_state_and_blames_the_device(tmp_pat
     assert again.code == 1, f"requeuing it on this host would never end\n{again.err}"
 
 
-@pytest.mark.long
 def test_a_bug_in_a_protected_script_with_no_other_place_ends_the_job_with_one_traceback(tmp_path: Path) -> None:
     ended = jobs.job(tmp_path, 2, SCRIPT, "protect", "--out", "out", "--bug", "1")
     assert (ended.code, ended.err.count("Traceback")) == (1, 1), ended.err

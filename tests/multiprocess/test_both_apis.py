@@ -21,6 +21,7 @@ from support.hosts import Hosts, start_job
 from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob
 from support.protect_jobs import SCRIPTS
+from support.variants import long_except
 from support.waiting import wait_for
 
 SCRIPT = SCRIPTS / "steered.py"
@@ -30,7 +31,7 @@ SAVING = ("--checkpoint-dir", "saved", "--checkpoint-every", "5")
 TRACEBACK = re.compile(r"(?<!:\n\n)Traceback|frame #0")
 """The start of a Python traceback that is not part of a chain, or of a C++ one."""
 
-pytestmark = [pytest.mark.long, pytest.mark.slow("faults one after the other, and an unbroken run")]
+pytestmark = pytest.mark.slow("faults one after the other, and an unbroken run")
 
 
 def digests(folder: Path, ranks: int) -> list[str]:
@@ -107,9 +108,9 @@ def job(tmp_path: Path) -> Iterator[Steered]:
         yield job
 
 
-@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("api", long_except(APIS, "ddp"))
 def test_a_rank_may_exit_crash_hang_or_lose_its_data_worker(job: Steered, api: str) -> None:
-    job.begin(api, flags=("workers",))
+    job.begin(api, flags=("workers", "second-loop"))
     reasons = {"exit": "exit 13", "segv": "SIGSEGV", "hang": "hung", "loop": "hung", "kill-worker": "exit 1"}
     for fault in reasons:
         job.survive(fault)
@@ -120,7 +121,7 @@ def test_a_rank_may_exit_crash_hang_or_lose_its_data_worker(job: Steered, api: s
     job.finish(tracebacks=1)
 
 
-@pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.parametrize("variant", long_except(VARIANTS, "ddp"))
 def test_only_the_failed_rank_is_blamed_when_the_news_is_late(job: Steered, variant: str) -> None:
     job.begin(variant)
     job.survive("raise-after-cleanup")
@@ -133,15 +134,15 @@ def test_only_the_failed_rank_is_blamed_when_the_news_is_late(job: Steered, vari
     assert {one["rank"] for one in job.events("rank_lost")} == {1}, job.output()
 
 
-@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("api", long_except(APIS, "ddp"))
 def test_a_broken_connection_is_survived(job: Steered, api: str) -> None:
-    job.begin(api)
+    job.begin(api, "--host-lease", "3")
     job.survive("disconnect")
     assert bool(job.events("rank_lost")) == (api != "trainer")
     job.finish(tracebacks=int(api != "trainer"))
 
 
-@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("api", long_except(APIS, "ddp"))
 def test_each_service_is_replaced_and_a_rank_may_die_afterwards(job: Steered, api: str) -> None:
     job.begin(api, *SAVING)
     killed = [(what, signal.SIGKILL) for what in ("coordinator", "manager", "saver", "zygote")]
@@ -157,21 +158,15 @@ def test_each_service_is_replaced_and_a_rank_may_die_afterwards(job: Steered, ap
         job.await_checkpoint()
         job.survive("kill")
     assert ["disk" in one["sources"] for one in job.events("recovery")] == [False] * len(faults), job.output()
-    job.finish()
-
-
-@pytest.mark.parametrize("api", APIS)
-def test_state_that_is_lost_with_the_snapshot_manager_comes_from_disk(job: Steered, api: str) -> None:
-    job.begin(api, *SAVING)
     job.await_checkpoint()
     with job.recovering():
         rank = psutil.Process(int((job.folder / "pid-1").read_text()))
         job.send([*job.processes(0, "manager"), rank], signal.SIGKILL)
-    assert "disk" in job.events("recovery")[0]["sources"]
+    assert "disk" in job.events("recovery")[-1]["sources"]
     job.finish()
 
 
-@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("api", long_except(APIS, "trainer"))
 def test_a_replacement_that_exits_with_0_fails_the_job(job: Steered, api: str) -> None:
     job.begin(api, "--checkpoint-dir", "saved")
     job.order("finish", place="setup")
@@ -182,7 +177,7 @@ def test_a_replacement_that_exits_with_0_fails_the_job(job: Steered, api: str) -
     assert list(job.folder.glob("host0/saved/step-*/COMMIT"))
 
 
-@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("api", long_except(APIS, "ddp"))
 def test_a_killed_agent_leaves_a_checkpoint_and_no_process(job: Steered, api: str) -> None:
     job.begin(api, *SAVING)
     job.await_checkpoint()
@@ -193,6 +188,7 @@ def test_a_killed_agent_leaves_a_checkpoint_and_no_process(job: Steered, api: st
     assert max(saved) >= job.step() - 3
 
 
+@pytest.mark.long
 def test_a_diverged_replica_of_a_protected_script_causes_a_warning_about_parity(tmp_path: Path) -> None:
     with Steered(tmp_path, 2) as job:
         job.begin("ddp")
@@ -202,6 +198,7 @@ def test_a_diverged_replica_of_a_protected_script_causes_a_warning_about_parity(
         assert job.events("protection_missing")[0]["cause"] == "parity"
 
 
+@pytest.mark.long
 def test_ranks_of_a_superseded_restart_print_no_traceback(tmp_path: Path) -> None:
     with Steered(tmp_path, 2) as job:
         job.begin("ddp")
@@ -213,6 +210,7 @@ def test_ranks_of_a_superseded_restart_print_no_traceback(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("api", APIS)
+@pytest.mark.long
 def test_two_devices_with_different_errors_on_one_line_are_both_excluded(tmp_path: Path, api: str) -> None:
     with Steered(tmp_path, 2) as job:
         job.begin(api, "--host-lease", "30")
@@ -229,6 +227,7 @@ def test_two_devices_with_different_errors_on_one_line_are_both_excluded(tmp_pat
 @pytest.mark.skipif(Hosts.available() is not None, reason=f"no namespaces: {Hosts.available()}")
 @pytest.mark.parametrize(("fault", "victim"), [("kill", 0), ("cut", 0), ("freeze", 0), ("power_off", 1)])
 @pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.long
 def test_a_lost_host_causes_no_traceback(tmp_path: Path, variant: str, fault: str, victim: int) -> None:
     api, *own = variant.split()
     with Hosts(3) as hosts:

@@ -73,14 +73,13 @@ def interrupted_parts(folder: Path, arguments: str, *points: int, first: int = 4
     return broken
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("parts", "points"),
     [
-        ("bare", (0,)),
-        ("distilled", (1, 4, 7)),
+        pytest.param("bare", (0,), marks=pytest.mark.long),
+        pytest.param("distilled", (1, 4, 7), marks=pytest.mark.long),
         ("accumulating static", (0, 2, 10, 17)),
-        ("compressed exchanging", (1, 11, 13)),
+        pytest.param("compressed exchanging", (1, 11, 13), marks=pytest.mark.long),
     ],
 )
 def test_an_interrupted_step_leaves_nothing_behind(tmp_path: Path, parts: str, points: tuple[int, ...]) -> None:

@@ -28,8 +28,6 @@ STEPS = 700 * ROUNDS
 """Of 0.3 s each while faults come, so that the job outlasts them."""
 
 pytestmark = [
-    pytest.mark.long,
-    pytest.mark.skipif(EmulatedHosts.available() is not None, reason=f"no namespaces: {EmulatedHosts.available()}"),
     pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler"),
 ]
 
@@ -61,6 +59,24 @@ def under_chaos(folder: Path, options: list[str], variant: list[str]) -> tuple[i
     return chaos.returncode, (folder / "output").read_text()
 
 
+@pytest.mark.slow("four faults, and an unbroken run")
+def test_full_descriptors_a_full_disk_a_clock_step_and_a_kill_change_no_bit(tmp_path: Path) -> None:
+    variant = ["--steps", "300"]
+    unbroken = jobs.execute(tmp_path / "unbroken", [*HOLDFAST, "run", *script(tmp_path / "unbroken", variant)])
+    assert unbroken.code == 0, unbroken.err
+    trace = tmp_path / "trace.csv"
+    trace.write_text("0,fd-full,0,2\n1,disk-full,0,1\n2,clock-step,0,0.3\n3,kill,0\n")
+    folder = tmp_path / "chaos"
+    code, output = under_chaos(folder, ["--trace", str(trace)], variant)
+    assert code == 0, output
+    faults = json.loads((folder / "chaos.json").read_text())["faults"]
+    assert [(fault["survived"], fault["generations"] > 0) for fault in faults] == [(True, False)] * 3 + [(True, True)]
+    ours, theirs = (left_in(path / "out", 1, output, []) for path in (folder, unbroken.folder))
+    assert different(ours.states, theirs.states) == [], output
+
+
+@pytest.mark.long
+@pytest.mark.skipif(EmulatedHosts.available() is not None, reason=f"no namespaces: {EmulatedHosts.available()}")
 @pytest.mark.slow("sixteen faults, one after the other")
 @pytest.mark.parametrize("variant", [[], ["--sharded"]], ids=["DDP", "FSDP2"])
 def test_the_final_state_equals_that_of_an_uninterrupted_run(variant: list[str], tmp_path: Path) -> None:

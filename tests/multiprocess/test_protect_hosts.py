@@ -148,7 +148,6 @@ def test_shards_of_columns_survive_a_host_and_resume_from_a_checkpoint(hosts: Ho
     assert different(resumed.states, ended.states) == []
 
 
-@pytest.mark.long
 def test_more_lost_hosts_than_parity_tolerates_end_the_job_with_one_line(hosts: Hosts) -> None:
     job = begin(hosts, "--sharded")
     for pid in [*hosts[1].pids(), *hosts[2].pids()]:  # neither may take part in the recovery from the other

@@ -103,7 +103,6 @@ def test_a_host_may_be_lost_after_managers_and_parity_services_were(kind: str, t
         assert (tmp_path / name).read_text() == (unbroken / name).read_text()
 
 
-@pytest.mark.long
 @pytest.mark.slow("protection is missing for 20 s")
 def test_a_job_warns_while_its_parity_service_keeps_dying_and_reports_when_parity_is_back(tmp_path: Path) -> None:
     with LoopbackJob(tmp_path, 2) as job:

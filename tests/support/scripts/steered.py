@@ -1,4 +1,6 @@
-"""A job with a Trainer, DDP or FSDP2 whose ranks fail when a test asks them to: steered.py API FOLDER [workers].
+"""A job with a Trainer, DDP or FSDP2 whose ranks fail when a test asks them to: steered.py API FOLDER [FLAG ...].
+
+The flag "workers" adds a loader worker. With "second-loop", a protected script first trains in another loop.
 
 A rank carries out the fault named in FOLDER/POINT-RANK when it next passes that point: "start", "setup" or "step". A
 file named "broken" in its working directory holds an error of its device. Steps get ever slower until FOLDER/hurry
@@ -111,6 +113,12 @@ else:
     obey("setup")
     dist.barrier()
     model = (fully_shard if api == "fsdp" else nn.parallel.DistributedDataParallel)(nn.Linear(8, 8))
+    if "second-loop" in sys.argv:
+        warm_up = torch.optim.SGD(model.parameters(), lr=0.1)
+        for step in holdfast.protect(model, warm_up).steps(until=3):
+            model(inputs[step + rank]).square().mean().backward()
+            warm_up.step()
+            warm_up.zero_grad()
     optimizer = torch.optim.AdamW(model.parameters())
     run = holdfast.protect(model, optimizer)
     for step, (x, y) in run.batches(loader, until=STEPS):

@@ -1,9 +1,12 @@
-"""Every row of the fault tables in docs/design/fault-model.md names tests for both APIs, and CI runs one."""
+"""Every row of the fault tables in docs/design/fault-model.md names tests for both APIs, and CI runs one for each."""
 
 from __future__ import annotations
 
 import ast
+import os
 import re
+import subprocess
+import sys
 from functools import cache
 from pathlib import Path
 
@@ -11,19 +14,29 @@ ROOT = Path(__file__).parents[3]
 HEADER = ["fault", "detected by", "within", "response", "`Trainer`", "`protect()`"]
 TEST = r"`((?:[\w/]+/)?test_\w+\.py)::(test_\w+)`"
 CELL = rf"{TEST}(, {TEST})*|Does not apply: \S+( \S+){{2,}}\."
+OTHER_API = {"Trainer": r"\b(ddp|fsdp2?|protect|script)\b", "protect()": r"\btrainer\b"}
+"""A test whose parameters match this says nothing about the API."""
+
+
+def path_of(file: str) -> Path:
+    return Path("tests", "" if "/" in file else "multiprocess", file)
 
 
 @cache
-def functions_of(file: str) -> dict[str, bool]:
-    """The functions of a test file, each with whether it or the whole file is marked `long`."""
-    body = ast.parse((ROOT / "tests" / ("" if "/" in file else "multiprocess") / file).read_text()).body
-    assigned = [ast.unparse(node) for node in body if isinstance(node, ast.Assign)]
-    all_long = any(line.startswith("pytestmark") and "mark.long" in line for line in assigned)
-    return {
-        node.name: all_long or "pytest.mark.long" in map(ast.unparse, node.decorator_list)
-        for node in body
-        if isinstance(node, ast.FunctionDef)
-    }
+def functions_of(file: str) -> set[str]:
+    body = ast.parse((ROOT / path_of(file)).read_text()).body
+    return {node.name for node in body if isinstance(node, ast.FunctionDef)}
+
+
+def collected_in_ci(paths: set[Path]) -> list[tuple[str, str, str]]:
+    """The path, the function and the parameters of each test that is not marked `long`."""
+    environment = {name: value for name, value in os.environ.items() if name != "HOLDFAST_LONG"}
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", *sorted(paths)]
+    listed = subprocess.run(
+        command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=300, check=False
+    )
+    assert listed.returncode == 0, listed.stdout + listed.stderr
+    return re.findall(r"^(\S+)::(\w+)(.*)", listed.stdout, re.MULTILINE)
 
 
 def rows() -> list[list[str]]:
@@ -43,7 +56,18 @@ def test_every_fault_names_a_test_for_each_api_or_says_why_it_does_not_apply():
                 assert function in functions_of(file), f"no function {function!r} in {file}: {fault}"
 
 
-def test_every_fault_has_a_test_that_ci_runs():
-    for fault, *_, trainer, protect in rows():
-        tests = [(file, name) for file, name in re.findall(TEST, trainer + protect) if not file.startswith("interop/")]
-        assert not all(functions_of(file)[name] for file, name in tests), f"no test in CI: {fault}"
+def test_ci_runs_a_test_of_every_fault_for_each_api():
+    named = {
+        (fault, api): {
+            (path_of(file), name) for file, name in re.findall(TEST, cell) if not file.startswith("interop/")
+        }
+        for fault, *_, trainer, protect in rows()
+        for api, cell in (("Trainer", trainer), ("protect()", trainer if protect == "same test" else protect))
+        if not cell.startswith("Does not apply")
+    }
+    collected = collected_in_ci({path for tests in named.values() for path, _ in tests})
+    in_ci = {
+        api: {(Path(path), name) for path, name, parameters in collected if not re.search(other, parameters, re.I)}
+        for api, other in OTHER_API.items()
+    }
+    assert [(fault, api) for (fault, api), tests in named.items() if not tests & in_ci[api]] == []
