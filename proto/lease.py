@@ -51,13 +51,25 @@ class StepValues(NamedTuple):
 
 VALUES: Final = struct.Struct("<iqddQ")
 """StepValues in their ring, and in their record on disk."""
+
+
+class StepNote(NamedTuple):
+    """The digest of one part of a step, with which the rank's next process compares its own."""
+
+    key: int  # a hash of the step and the part
+    digest: int
+    origin: int  # the step from which the writer had resumed
+
+
+NOTE: Final = struct.Struct("<QQq")
 RING: Final = 256
 _RING_AT: Final = 1024
 _VALUES_AT: Final = _RING_AT + RING * COMMIT.size
 _NUMERICS_AT: Final = _VALUES_AT + RING * VALUES.size
 _STACK_AT: Final = _NUMERICS_AT + 512
 _WHEREABOUTS_AT: Final = 7 * 4096
-PAGE_BYTES: Final = _WHEREABOUTS_AT + (128 << 10)
+_NOTES_AT: Final = _WHEREABOUTS_AT + (128 << 10)
+PAGE_BYTES: Final = _NOTES_AT + 2 * 4096
 
 
 class Phase(IntEnum):
@@ -138,6 +150,7 @@ class Word(IntEnum):
     TIMEOUT_S = 46  # the longest timeout that the script has chosen for a process group; 0: none
     VALUES = 50  # number of StepValues written to their ring
     NUMERICS = 51  # number of the trainer whose numerics identity the page holds; 0: none
+    NOTES = 52  # number of StepNotes written to their ring, at first by the agent from the previous page
     REJOINING = 118  # 1: the rank is recovering, or has only waited for peers since it was
     EXIT_LOCKED = 119  # 1: the monitor thread holds EXIT_LOCK
     EXIT_LOCK = 120  # the first of 8 words that hold a mutex (exit_lock.py)
@@ -212,6 +225,15 @@ class LeasePage:
     def values(self, since: int) -> tuple[int, bytes]:
         """Like commits(), for the steps' values."""
         return self._entries(Word.VALUES, _VALUES_AT, VALUES.size, since)
+
+    def add_note(self, note: StepNote) -> None:
+        """Like add_commit(), for a note."""
+        self._add(Word.NOTES, _NOTES_AT, NOTE, note)
+
+    def notes(self) -> list[StepNote]:
+        """The notes that are still held, oldest first."""
+        _, packed = self._entries(Word.NOTES, _NOTES_AT, NOTE.size, 0)
+        return [StepNote(*fields) for fields in NOTE.iter_unpack(packed)]
 
     def _add(self, counter: Word, at: int, form: struct.Struct, entry: tuple[float, ...]) -> None:
         count = self._words[counter]

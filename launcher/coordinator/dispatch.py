@@ -19,7 +19,7 @@ from holdfast.proto.messages.agent import (
     StopJob,
 )
 from holdfast.proto.messages.bad_steps import StepRedone
-from holdfast.proto.messages.fingerprint import Fingerprint
+from holdfast.proto.messages.fingerprint import Compared, Fingerprint
 from holdfast.proto.messages.rank import (
     Address,
     CannotStay,
@@ -86,6 +86,8 @@ def on_rank_message(
         case Holds():
             actions = job.recoveries.on_fingerprint(now_ns, rank, message.fingerprint) if message.fingerprint else []
             return [*actions, *rank_events.on_holds(job, rank, message), *job.recoveries.amended_keep()]
+        case Compared():
+            return [*job.recoveries.on_compared(now_ns, rank, message), *job.recoveries.amended_keep()]
         case Fingerprint():
             return [*job.recoveries.on_fingerprint(now_ns, rank, message), *job.recoveries.amended_keep()]
     return []

@@ -329,6 +329,8 @@ class RunModel:
             case "inexact":
                 self.inexact.setdefault(trainer, int(event["since"]))
                 self._differs(time, event)
+            case "doubts_cleared":
+                self._cleared(time, trainer, event)
             case "straggler":
                 slow = f"rank {event['rank']} on {event['host']} takes {event['slowdown']} times as long as expected"
                 self.log.append(LogLine(time, "straggler", slow))
@@ -399,6 +401,13 @@ class RunModel:
         if not outage.exact:
             only_found = "differs" in event and "inexact" not in event
             self.inexact.setdefault(trainer, int(event["differs"]["step"]) if only_found else outage.resume_step + 1)
+
+    def _cleared(self, time: float, trainer: int, event: Fields) -> None:
+        self.inexact.pop(trainer, None)
+        if event["since"]:
+            self.inexact[trainer] = int(event["since"])
+        self.outcomes.add("restored")  # The doubted recovery itself was never verified.
+        self.log.append(LogLine(time, "doubts cleared", "; ".join(map(str, event["cleared"]))))
 
     def _differs(self, time: float, event: Fields) -> None:
         if found := event.get("differs"):

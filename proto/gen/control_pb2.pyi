@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RankMessage(_message.Message):
-    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "step_redone", "non_finite", "can_stay", "cannot_stay")
+    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "compared", "step_redone", "non_finite", "can_stay", "cannot_stay")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -20,6 +20,7 @@ class RankMessage(_message.Message):
     WHERE_ARE_FIELD_NUMBER: _ClassVar[int]
     PACE_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    COMPARED_FIELD_NUMBER: _ClassVar[int]
     STEP_REDONE_FIELD_NUMBER: _ClassVar[int]
     NON_FINITE_FIELD_NUMBER: _ClassVar[int]
     CAN_STAY_FIELD_NUMBER: _ClassVar[int]
@@ -36,11 +37,12 @@ class RankMessage(_message.Message):
     where_are: WhereAre
     pace: Pace
     fingerprint: Fingerprint
+    compared: Compared
     step_redone: StepRedone
     non_finite: NonFinite
     can_stay: CanStay
     cannot_stay: CannotStay
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[Holds, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[Holds, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ...) -> None: ...
 
 class HostMessages(_message.Message):
     __slots__ = ("messages",)
@@ -322,7 +324,7 @@ class Fetched(_message.Message):
     def __init__(self, kind: _Optional[str] = ..., nbytes: _Optional[int] = ..., pieces: _Optional[int] = ...) -> None: ...
 
 class Restored(_message.Message):
-    __slots__ = ("generation", "step", "sources", "note", "inexact_since", "restored_ns", "doubt", "choice")
+    __slots__ = ("generation", "step", "sources", "note", "inexact_since", "restored_ns", "doubt", "choice", "unprotected", "compares")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     SOURCES_FIELD_NUMBER: _ClassVar[int]
@@ -331,6 +333,8 @@ class Restored(_message.Message):
     RESTORED_NS_FIELD_NUMBER: _ClassVar[int]
     DOUBT_FIELD_NUMBER: _ClassVar[int]
     CHOICE_FIELD_NUMBER: _ClassVar[int]
+    UNPROTECTED_FIELD_NUMBER: _ClassVar[int]
+    COMPARES_FIELD_NUMBER: _ClassVar[int]
     generation: int
     step: int
     sources: _containers.RepeatedCompositeFieldContainer[Fetched]
@@ -339,7 +343,9 @@ class Restored(_message.Message):
     restored_ns: int
     doubt: str
     choice: RebuildChoice
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sources: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., note: _Optional[str] = ..., inexact_since: _Optional[int] = ..., restored_ns: _Optional[int] = ..., doubt: _Optional[str] = ..., choice: _Optional[_Union[RebuildChoice, _Mapping]] = ...) -> None: ...
+    unprotected: _containers.RepeatedScalarFieldContainer[str]
+    compares: bool
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sources: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., note: _Optional[str] = ..., inexact_since: _Optional[int] = ..., restored_ns: _Optional[int] = ..., doubt: _Optional[str] = ..., choice: _Optional[_Union[RebuildChoice, _Mapping]] = ..., unprotected: _Optional[_Iterable[str]] = ..., compares: _Optional[bool] = ...) -> None: ...
 
 class Committed(_message.Message):
     __slots__ = ("generation", "step", "loss", "first", "protected_placement", "protected_step", "replica_mismatch", "committed_ns", "sealed_step", "due_step", "snapshot_every")
@@ -494,6 +500,24 @@ class Fingerprint(_message.Message):
     peers: _containers.RepeatedScalarFieldContainer[int]
     passive: bool
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., parts: _Optional[_Mapping[str, int]] = ..., peers: _Optional[_Iterable[int]] = ..., passive: _Optional[bool] = ...) -> None: ...
+
+class Compared(_message.Message):
+    __slots__ = ("generation", "step", "equal", "different", "equal_state", "other_state", "data_sources")
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    EQUAL_FIELD_NUMBER: _ClassVar[int]
+    DIFFERENT_FIELD_NUMBER: _ClassVar[int]
+    EQUAL_STATE_FIELD_NUMBER: _ClassVar[int]
+    OTHER_STATE_FIELD_NUMBER: _ClassVar[int]
+    DATA_SOURCES_FIELD_NUMBER: _ClassVar[int]
+    generation: int
+    step: int
+    equal: _containers.RepeatedScalarFieldContainer[str]
+    different: _containers.RepeatedScalarFieldContainer[str]
+    equal_state: _containers.RepeatedScalarFieldContainer[str]
+    other_state: _containers.RepeatedScalarFieldContainer[str]
+    data_sources: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., equal: _Optional[_Iterable[str]] = ..., different: _Optional[_Iterable[str]] = ..., equal_state: _Optional[_Iterable[str]] = ..., other_state: _Optional[_Iterable[str]] = ..., data_sources: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Holds(_message.Message):
     __slots__ = ("generation", "step", "steps", "placement", "parity", "due", "protected", "last", "fingerprint", "stalled", "every")

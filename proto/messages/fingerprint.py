@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from typing import Final
 
 BATCH: Final = "batch"
+INPUTS: Final = "model inputs"
+LOSS: Final = "loss"
 WEIGHTS: Final = "weights"
 BUFFERS: Final = "buffers"
 OPTIMIZER_STATE: Final = "optimizer state"
@@ -20,6 +22,7 @@ COMPARED_STEPS: Final = 4
 
 _CAUSES: Final = {
     BATCH: "the loader returned different data, so its position or one of its random generators is not protected",
+    INPUTS: "the loop passed other data to the model, so the position of its data or a variable is not protected",
     OPTIMIZER_SETTINGS: "a scheduler, or a counter that sets the learning rate, is not protected",
     GENERATORS: "the step drew different random numbers, for example to refill a buffer that is not protected",
 }
@@ -38,6 +41,22 @@ class Fingerprint:
     """Its neighbours among the ranks that share a snapshot with it, and so must have the same state."""
     passive: bool = False
     """Whether the user has asked that no step is recomputed only to compare it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Compared:
+    """A rank has compared parts of a step with its notes from before a recovery (runtime/snapshot/step_notes.py)."""
+
+    generation: int
+    step: int
+    equal: tuple[str, ...] = ()
+    different: tuple[str, ...] = ()
+    equal_state: tuple[str, ...] = ()
+    """The names in `Restored.unprotected` whose values were equal."""
+    other_state: tuple[str, ...] = ()
+    """Those whose values were not."""
+    data_sources: tuple[str, ...] = ()
+    """Those from which the model's inputs come."""
 
 
 def likely_cause(parts: Collection[str]) -> str:

@@ -11,7 +11,7 @@ from ..ids import NO_STEP
 from ..planning.plan import INITIAL_PARTITION, Partition, Stage
 from ..recovery.choice import RebuildChoice
 from .bad_steps import StepRedone
-from .fingerprint import Fingerprint
+from .fingerprint import Compared, Fingerprint
 
 SourceKind = Literal["live", "peer", "snapshot", "parity", "disk", "ready", "stale", "neighbours"]
 
@@ -210,8 +210,12 @@ class Restored:
     """First inexact step in the history of the state; 0 if there is none."""
     restored_ns: int = 0
     doubt: str = ""
-    """Why the following steps may not be exact. It counts as a note unless a recomputed step is verified."""
+    """Why the following batches may differ. It counts as a note unless a comparison shows that they do not."""
     choice: RebuildChoice | None = None  # with the source "neighbours"
+    unprotected: tuple[str, ...] = ()
+    """The names of state that is in no snapshot. Each counts as a note unless a comparison shows that it is back."""
+    compares: bool = False
+    """Whether the rank will send a Compared, for which the report of the recovery should wait."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -353,7 +357,7 @@ class CannotStay:
     """Whether it cannot continue at all, and waits to be ended."""
 
 
-_Progress = Restored | Committed | Pace | Holds | Fingerprint | StepRedone | NonFinite | CanStay | CannotStay
+_Progress = Restored | Committed | Pace | Holds | Fingerprint | Compared | StepRedone | NonFinite | CanStay | CannotStay
 RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | _Progress
 
 

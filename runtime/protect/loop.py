@@ -145,12 +145,13 @@ class ProtectedLoop:
 
     def _on_keep(self, keep: Keep) -> None:
         """Handle the coordinator's reply to a snapshot, on any thread. Its verdict is stored in later checkpoints."""
-        self.progress.inexact_since = self.progress.inexact_since or keep.inexact_since
+        self.progress.inexact_since = keep.inexact_since
         self._retention.on_keep(keep)
 
     def _register_hooks(self, objects: list[Any]) -> None:
         """Register the hooks that observe optimizer updates and DDP wrappers that are created later."""
         self._modules = [value for value in objects if isinstance(value, torch.nn.Module)]
+        self._retention.reporter.comparison.attach(self._modules)
         self._wrapper_hook = register_module_module_registration_hook(self._refuse_later_wrapper)
         optimizers = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
         # An optimizer wrapper may have no hooks, or never call them.
@@ -164,6 +165,7 @@ class ProtectedLoop:
         for hook in (self._wrapper_hook, *self.copy_hooks):
             hook.remove()
         self._guard.detach()
+        self._retention.reporter.comparison.detach()
         self._snapshots.leave()
 
     @property
@@ -324,6 +326,7 @@ class ProtectedLoop:
     def _run_step(self) -> Iterator[int]:
         self._turn.may_train()
         number = self.step
+        self._retention.reporter.comparison.step_begins()
         with self.keeper.step():
             yield number
         if self.step == number:
@@ -385,6 +388,7 @@ class ProtectedLoop:
             session.look_for_forgotten(state.outside, protected, state.step + 1, "pass it to protect()")
         if keep:  # Before the step is reported, so that observers wait for its copy.
             session.lease.set_snapshot_pending(True)
+        self._retention.reporter.comparison.committing()
         state.step += 1
         state.born = session.generation
         now = time.monotonic()

@@ -198,7 +198,9 @@ class Restorer:
         if formed.partition.number and self._loop.ranks_before != ranks:
             note = f"the world size is now {ranks}, so batches, random numbers and sums of gradients differ"
             self._loop.inexact_since = self._loop.inexact_since or self.step + 1
-        return Restored(formed.generation, formed.resume_step, tuple(sources), note, self._loop.inexact_since)
+        compares = self._retention.reporter.comparison.resume(formed)
+        since = self._loop.inexact_since
+        return Restored(formed.generation, formed.resume_step, tuple(sources), note, since, compares=compares)
 
     # ---- between the restore and the first step -------------------------------------------------------
 

@@ -92,7 +92,7 @@ class RankProtocol:
             case Addresses(generation) if generation == self.current:
                 return order
             case Keep(generation, inexact_since=since) if generation == self.current:
-                self._hello = replace(self._hello, inexact_since=since or self._hello.inexact_since)
+                self._hello = replace(self._hello, inexact_since=since)
                 return order
             case Form(generation) if isinstance(join, Join) and join.generation == generation == self.target:
                 del self._holds[Join]

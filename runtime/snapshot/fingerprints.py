@@ -89,8 +89,8 @@ class Fingerprinter:
 
     def note_batch(self, batch: Any) -> None:
         """Include `batch` in the next fingerprint, unless that has enough batches already."""
-        for tensor in islice(_tensors(batch), BATCH_TENSORS - len(self._batches)):
-            self._batches.append(sample(tensor, 4 * MIN_SAMPLES).clone(memory_format=torch.contiguous_format))
+        views = _data_views(batch, BATCH_TENSORS - len(self._batches))
+        self._batches += [view.clone(memory_format=torch.contiguous_format) for view in views]
 
     def skip(self) -> None:
         """Discard the noted batches, because this step gets no fingerprint."""
@@ -114,9 +114,24 @@ class Fingerprinter:
             tensor = entry.tensor
             parts[part].append(sample_by_index(tensor, SMALL_BYTES if tensor.nbytes <= SMALL_BYTES else MIN_SAMPLES))
         small = _digests({part: _alike(views) for part, views in parts.items() if views}, self._device)
-        settings = [sorted(item for item in group.items() if isinstance(item[1], float)) for group in groups]
-        known = {OPTIMIZER_SETTINGS: hash_of([repr(settings).encode()])}
+        known = {OPTIMIZER_SETTINGS: settings_digest(groups)}
         return lambda: known | large() | small()
+
+
+def settings_digest(groups: Iterable[Mapping[str, Any]]) -> int:
+    """The digest of the floating-point settings of these parameter groups."""
+    settings = [sorted(item for item in group.items() if isinstance(item[1], float)) for group in groups]
+    return hash_of([repr(settings).encode()])
+
+
+def sample_data(part: str, data: Any, device: Device) -> Digests:
+    """Sample a batch or a model's arguments as they are now. Data without tensors has no digest."""
+    views = _data_views(data, BATCH_TENSORS)
+    return _digests({part: _alike(views)}, device) if views else dict
+
+
+def _data_views(data: Any, count: int) -> list[torch.Tensor]:
+    return [sample(tensor, 4 * MIN_SAMPLES) for tensor in islice(_tensors(data), count)]
 
 
 def _digests(parts: Mapping[str, list[list[torch.Tensor]]], device: Device) -> Digests:

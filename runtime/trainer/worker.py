@@ -41,12 +41,13 @@ from .gather_shards import ShardGatherer
 from .gather_weights import WeightGatherer
 from .guard.redo import Halted
 from .guard.repeatability import check_repeatable
-from .guard.state_check import StateCheck
+from .guard.state_check import NOT_FINITE, StateCheck
 from .initial_weights import fill_divided, share_initial_weights
 from .layer_builder import setup_of
 from .recovery.candidates import Candidates
 from .recovery.final_weights import keep_final_weights, restore_final_weights
 from .recovery.migration import Live, Migration
+from .recovery.repeated_losses import RepeatedLosses
 from .recovery.restore import choose_weights, restore_state
 from .recovery.trial import check_swap
 from .retention import BarrierRetention
@@ -75,6 +76,7 @@ class Worker:
         self.snapshots.arenas.reserve()
         self._retention = BarrierRetention(self.snapshots, session, engine.device.device)
         self._state_check = StateCheck(engine, self.snapshots, session)
+        self._losses = RepeatedLosses(engine, session)
         self.memory = Memory(engine, self.snapshots, session)
         self._candidates = Candidates(engine, self.checkpoints, session.lease)
         self.gatherer: WeightGatherer | None = None
@@ -132,6 +134,7 @@ class Worker:
         self._began = step if first else self._began
         lease.committed(step, gathered.loss, seconds, gathered.tokens, session.trainer)
         self._record_values()
+        self._losses.committed(step, gathered.loss)
         urgent = first or durability.protected_under() != before.protected_under()
         urgent = urgent or before.sealed < self._began <= durability.sealed  # a planned membership change may start
         session.committed(
@@ -337,7 +340,9 @@ class Worker:
         self.runner.connect()  # last, because it takes seconds in which the state should have a snapshot
         session.announced = "; ".join(filter(None, (inexact, ahead)))
         note = "; ".join(filter(None, (restored.note, ahead)))
-        return replace(restored, note=note, inexact_since=engine.lossy.since)
+        starts_over = formed.fresh and not engine.deterministic_start
+        compares = self._losses.resume(comparable=not starts_over and NOT_FINITE not in session.reason)
+        return replace(restored, note=note, inexact_since=engine.lossy.since, compares=compares)
 
     def _prepare_weights(self, group: Group) -> None:
         """Gather restored shards, and before the first step give all ranks the job's initial weights. Collective."""

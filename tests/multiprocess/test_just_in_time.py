@@ -50,6 +50,7 @@ def test_a_survivor_saves_the_last_step_unless_there_is_doubt(unbroken, tmp_path
     assert 37 <= in_update <= 45
     assert 37 <= all_at_once < 55
     assert [event["outcome"] for event in broken.of("recovery")[:2]] == ["restored"] * 2, "nothing was recomputed"
+    assert [event["equal"]["model inputs"] for event in broken.of("recovery")[:2]] == [2, 2]
     assert max(event["every"] for event in broken.of("snapshot_interval")) >= 8
 
 
@@ -122,3 +123,4 @@ def test_a_trainer_ends_with_the_same_bits(tmp_path, case, layout, just_in_time)
     assert broken.told() == unbroken.told()
     (recovery,) = (event for event in broken.events if event["event"] == "recovery")
     assert recovery["resume_step"] == (21 if just_in_time else 16), broken.err
+    assert (recovery["outcome"], recovery.get("equal")) == ("exact", None if just_in_time else {"loss": 2})

@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.launcher.cli import main
 
-from support import warm
+from support import jobs, warm
 
 HELPERS = Path(__file__).resolve().parents[1] / "support"
 KILLS = "rank=1,step=9,at=commit,kind=kill;rank=0,step=14,at=commit,kind=kill"
@@ -59,3 +59,25 @@ def test_a_generator_that_is_not_protected_is_found_by_recomputing(tmp_path, eve
     page = report_of(tmp_path / "broken")
     assert f"NOT exact since step {step}" in page
     assert f"step {step}, rank {first['differs']['rank']}: optimizer state, weights; likely cause" in page
+
+
+def recover_with_own_state(folder, every, *arguments):
+    """Return the recovery and the output."""
+    options = ("--snapshot-every", every, "--mtbf", "999d")
+    ended = jobs.job(folder, 2, HELPERS / "scripts" / "own_state.py", *arguments, options=options)
+    assert ended.code == 0, ended.err
+    (recovery,) = (event for event in ended.events if event["event"] == "recovery")
+    return recovery, ended.err
+
+
+def test_data_that_starts_again_is_found_in_the_interrupted_step(tmp_path):
+    recovery, output = recover_with_own_state(tmp_path, "auto", "protect", "schedule")
+    assert (recovery["resume_step"], recovery["differs"]["parts"]) == (21, ["model inputs"]), output
+    assert "done, NOT exact since step 22" in output
+
+
+def test_a_trainer_reports_a_repeated_step_with_another_loss(tmp_path):
+    recovery, output = recover_with_own_state(tmp_path, "8", "trainer")
+    assert (recovery["resume_step"], recovery["outcome"]) == (16, "differs"), output
+    assert (recovery["differs"]["step"], recovery["differs"]["parts"]) == (18, ["loss"])
+    assert "done, NOT exact since step 18" in output

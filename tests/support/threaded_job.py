@@ -152,6 +152,7 @@ class FakeSession:
     """In the place of a Session without an agent."""
 
     transport_note = ""
+    reason = ""
 
     def __init__(self, identity: Identity) -> None:
         self.identity, self.generation, self.solo, self.managed, self.trainer = identity, 1, False, False, 1

@@ -193,9 +193,12 @@ class Slot:
         """Give the slot to the next incarnation, with a new lease page."""
         self.close()
         fired = self.page.lease.get(Word.FIRED_MASK)
+        notes = self.page.lease.notes()
         self.page.close()
         self.incarnation += 1
         self.page, self.proc = Page.create(time.monotonic_ns(), fired), proc
+        for note in notes:
+            self.page.lease.add_note(note)
         self.open(clock_ns)
         self.state, self.repeats = SlotState.RUNNING, True
 

@@ -88,7 +88,7 @@ def on_rank_hello(job: Job, now_ns: int, hello: Hello) -> list[Action]:
     lost_host = is_news and job.book.lost_founder()
     lost_rank = is_news and any(one.pid and not (one.alive or one.ended) for one in job.ranks.values())
     job.managed = True
-    job.recoveries.exactness.record(hello.inexact_since)
+    job.recoveries.exactness.carried(hello.inexact_since)
     membership.policy = max(membership.policy, hello.policy)
     actions = _admit(job, now_ns, hello)
     if lost_host or lost_rank:

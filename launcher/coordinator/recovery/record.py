@@ -8,7 +8,7 @@ Detection includes any election. All times are monotonic nanoseconds on the lead
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from holdfast.proto.ids import NO_STEP
@@ -16,6 +16,7 @@ from holdfast.proto.messages.rank import Restored
 from holdfast.proto.recovery.resume_step import Resume
 
 from ..placement.repartition import Division
+from ..script.evidence import LOADER, Evidence
 from ..script.verification import Difference
 from ..state.exactness import Formation, InexactRank
 
@@ -44,7 +45,10 @@ class Recovery:
     notes: dict[int, str] = field(default_factory=dict)
     """Rank -> how its inexact state was produced."""
     doubts: dict[int, str] = field(default_factory=dict)
-    """Rank -> why its steps may not be exact, unless they are verified."""
+    """Rank -> why its batches may differ."""
+    unprotected: dict[int, list[str]] = field(default_factory=dict)
+    """Rank -> the names of its state that is in no snapshot."""
+    evidence: Evidence = field(default_factory=Evidence)
     recomputed: list[int] | None = None
     """Steps of a script that were recomputed with the same result; None where a Trainer owns the whole step."""
     difference: Difference | None = None
@@ -71,6 +75,9 @@ class Recovery:
     def _verdict(self) -> str:
         if self.outcome == "restored" and not self.resume_step:
             return "restored: there was no snapshot yet, so the script started again"
+        if self.outcome == "restored" and (equal := self.evidence.equal):
+            parts = ", ".join(f"{part} ({ranks} rank{'s' * (ranks > 1)})" for part, ranks in sorted(equal.items()))
+            return f"restored: step {self.resume_step + 1} began with the same {parts}; its result was not compared"
         if self.outcome == "restored":
             return "restored: the protected state is back, and no step could be compared"
         if self.outcome == "verified" and (steps := self.recomputed):
@@ -91,6 +98,7 @@ class Recovery:
     def begin_again(self, now_ns: int, cause: dict[str, object] | None) -> None:
         """Begin a generation of this recovery: its first, or one that supersedes another."""
         self.formed_ns, self.restored_ns, self.sources = 0, 0, {}
+        self.evidence = Evidence()
         if cause is not None:
             self.causes.append(cause)
             detected = cause.get("detected_ns")
@@ -113,6 +121,10 @@ class Recovery:
             self.sources[one.kind] = ranks + 1, nbytes + one.nbytes, pieces + one.pieces
         if restored.doubt:
             self.doubts[rank] = restored.doubt
+        if restored.unprotected:
+            self.unprotected.setdefault(rank, []).extend(restored.unprotected)
+        if restored.compares:
+            self.evidence.awaited.add(rank)
         if not restored.note:
             return
         self.notes[rank] = restored.note
@@ -124,14 +136,19 @@ class Recovery:
             chosen = InexactRank(restored.choice.line(int(str(facts["stage"]))), facts | restored.choice.fields())
             self.inexact = Formation({**self.inexact.ranks, rank: chosen}, self.inexact.since)
 
-    def compared(self, verified: list[int], difference: Difference | None) -> int:
-        """Record the comparison of a script's recomputed steps. Returns the first inexact step, or 0 if none."""
-        self.recomputed, self.difference = list(verified), difference
-        if verified and difference is None:
-            return 0
-        for rank, doubt in self.doubts.items():
-            self.record(rank, Restored(0, self.resume_step, note=doubt, inexact_since=self.resume_step + 1))
-        return difference.step if difference is not None else (self.resume_step + 1) * bool(self.doubts)
+    def uphold_doubts(self, settled: Collection[str]) -> set[str]:
+        """Make the recovery inexact for each doubt whose subject is not `settled`, and return those subjects."""
+        subjects: set[str] = set()
+        for rank in sorted(self.doubts.keys() | self.unprotected.keys()):
+            reasons = []
+            if names := [name for name in dict.fromkeys(self.unprotected.get(rank, ())) if name not in settled]:
+                subjects.update(names)
+                reasons.append(f"not included in any snapshot: {'; '.join(names)}")
+            if rank in self.doubts and LOADER not in settled:
+                subjects.add(LOADER)
+                reasons.append(self.doubts[rank])
+            self.record(rank, Restored(0, self.resume_step, (), "; ".join(reasons), self.resume_step + 1))
+        return subjects
 
     def _kept(self) -> tuple[dict[str, object], str]:
         """Whether a script's ranks kept running, as fields of the event and as a part of the line."""
@@ -173,6 +190,8 @@ class Recovery:
             }
         if self.recomputed is not None:
             event["verified_steps"] = self.recomputed
+        if self.evidence.equal:
+            event["equal"] = dict(sorted(self.evidence.equal.items()))
         if self.difference is not None:
             event["differs"] = self.difference.fields()
         kept_fields, kept_words = self._kept()
@@ -192,7 +211,7 @@ class Recovery:
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """A recovery whose first step is committed. With `protect()`, its report waits for the recomputed steps."""
+    """A recovery whose first step is committed. Its report waits for the recomputed steps."""
 
     recovery: Recovery
     generation: int

@@ -1,4 +1,4 @@
-"""Follows each recovery from the failure to its report, and verifies it where the script uses `protect()`. No I/O.
+"""Follows each recovery from the failure to its report, and weighs what its ranks have compared. No I/O.
 
 failure ─▶ in progress ─ first step committed ─▶ resumed ─ recomputed steps compared ─▶ event and terminal line
 """
@@ -9,12 +9,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from holdfast.proto.messages.agent import Announce
-from holdfast.proto.messages.fingerprint import Fingerprint
+from holdfast.proto.messages.fingerprint import Compared, Fingerprint
 from holdfast.proto.messages.rank import Committed, Holds, Join, Keep, NonFinite, Restored
 from holdfast.proto.recovery.fallback import stages
 from holdfast.proto.recovery.resume_step import Reachable, Resume, decide_before
 
 from ..placement.repartition import Division
+from ..script.evidence import LOADER, difference_in
 from ..script.redo import ScriptRedo
 from ..script.retention import Retention
 from ..script.verification import Difference, Verifier
@@ -54,6 +55,15 @@ class RecoveryTracker:
         """When the outage of the recovery in progress began, or 0."""
         return self._recovery.began_ns if self._recovery is not None else 0
 
+    @property
+    def _unreported(self) -> Recovery | None:
+        return self._recovery or (self._resumed.recovery if self._resumed is not None else None)
+
+    @property
+    def _is_comparing(self) -> bool:
+        recovery = self._unreported
+        return self._verifier.pending or (recovery is not None and bool(recovery.evidence.awaited))
+
     def on_loss(self, now_ns: int, cause: dict[str, object] | None) -> None:
         """Begin a recovery, or extend the one in progress. Nothing is lost before a generation has been formed."""
         if self._membership.members and self._recovery is None:
@@ -75,10 +85,10 @@ class RecoveryTracker:
 
     def begin_trainer(self, now_ns: int) -> list[Action]:
         """Move on to the script's next trainer, which loses no state. Call before the membership does."""
-        reported: list[Action] = []
+        reported = self._report(now_ns)
         if not self._membership.policy.owns_step:  # its ranks send no Goodbye, which would have ended a recovery
             formed = self._recovery is not None and self._recovery.formed_ns
-            reported = [*(self.on_resumed(None, now_ns) if formed else []), *self._report(now_ns)]
+            reported += [*(self.on_resumed(None, now_ns) if formed else []), *self._report(now_ns)]
             self._verifier, self.redo = Verifier(), ScriptRedo()
         self._recovery, self.by_hand = None, ()
         self._every = 0
@@ -115,12 +125,15 @@ class RecoveryTracker:
     def on_restored(self, rank: int, restored: Restored) -> list[Action]:
         """Record that a member has loaded the state of the resume step."""
         before = self.exactness.since
-        self.exactness.record(restored.inexact_since)
-        recovery = self._recovery or (self._resumed.recovery if self._resumed is not None else None)
+        if restored.note:
+            self.exactness.record(restored.inexact_since)
+        else:
+            self.exactness.carried(restored.inexact_since)
+        recovery = self._unreported
         if restored.generation == self._membership.generation and recovery is not None:
             recovery.record(rank, restored)
-        elif restored.doubt:
-            self.exactness.record(restored.step + 1)
+        else:
+            self.exactness.doubt([LOADER] if restored.doubt else restored.unprotected, restored.step + 1)
         since = self.exactness.since  # a checkpoint or a data loader may change it outside any recovery
         return [Record({"event": "inexact", "since": since})] if since != before else []
 
@@ -129,7 +142,7 @@ class RecoveryTracker:
         assert self._recovery is not None
         self._resumed = Resumed(self._recovery, self._membership.generation, step, committed_ns)
         self._recovery, self.by_hand = None, ()
-        return [] if self._verifier.pending else self._report(committed_ns)
+        return [] if self._is_comparing else self._report(committed_ns)
 
     def on_finished(self, now_ns: int) -> list[Action]:
         """End a recovery that resumed from the last step once all members have finished, since no commit follows."""
@@ -146,8 +159,18 @@ class RecoveryTracker:
             return []
         difference = self._verifier.record(rank, fingerprint)
         if self._resumed is not None:
-            return [] if self._verifier.pending else self._report(now_ns)
+            return [] if self._is_comparing else self._report(now_ns)
         return self._report_late(difference) if difference is not None and self._recovery is None else []
+
+    def on_compared(self, now_ns: int, rank: int, compared: Compared) -> list[Action]:
+        """Record what a rank has compared by itself."""
+        if not self._membership.is_running(compared.generation):
+            return []
+        if (recovery := self._unreported) is not None:
+            recovery.evidence.record(rank, compared)
+            return [] if self._is_comparing else self._report(now_ns)
+        difference = difference_in(rank, compared)
+        return self._report_late(difference) if difference is not None and not self.exactness.differed else []
 
     def on_holds(self, rank: int, holds: Holds, placement: int, fallback: int) -> Keep | None:
         """Record the snapshots of a rank of a `protect()` script. Returns what all must retain, once it is decided."""
@@ -208,17 +231,35 @@ class RecoveryTracker:
         resumed, self._resumed = self._resumed, None
         if resumed is None:
             return []
-        recovery, verifier = resumed.recovery, self._verifier
-        if not self._membership.policy.owns_step:
-            recovery.differed_at = self.exactness.since if self.exactness.differed else 0
-            self.exactness.record(recovery.compared(verifier.verified, verifier.difference))
-            self.exactness.differed |= verifier.difference is not None
+        recovery = resumed.recovery
+        cleared = self._weigh(recovery)
         self.count += not recovery.planned
         self.exactness.recovered(recovery.inexact, recovery.outcome, recovery.why_not_exact)
         event, line = recovery.ended(resumed.generation, resumed.step, resumed.committed_ns)
         if not self._membership.policy.owns_step:
             event["verify_ms"] = span_ms(resumed.committed_ns, now_ns)
-        return [Record(event), Announce(line)]
+        return [Record(event), Announce(line), *cleared]
+
+    def _weigh(self, recovery: Recovery) -> list[Action]:
+        """Apply the comparisons to the recovery and to the run. Reports the earlier doubts that they clear."""
+        exactness = self.exactness
+        evidence = recovery.evidence
+        first = recovery.resume_step + 1
+        recovery.differed_at = exactness.known_since if exactness.differed else 0
+        recovery.difference = self._verifier.difference or evidence.difference
+        if not self._membership.policy.owns_step:
+            recovery.recomputed = list(self._verifier.verified)
+        if recovery.difference is not None:
+            exactness.record(recovery.difference.step)
+            exactness.differed = True
+        settled = set() if exactness.differed else evidence.settled(verified=bool(recovery.recomputed))
+        # An earlier recovery from the same step has lost the same state, so agreeing with it shows nothing.
+        settled -= {subject for subject, since in exactness.doubts.items() if since == first}
+        upheld = recovery.uphold_doubts(settled)
+        exactness.doubt(upheld, first)
+        for subject in upheld & evidence.refuted():
+            exactness.record(exactness.doubts[subject])
+        return exactness.clear_doubts(settled)
 
     def _report_late(self, difference: Difference) -> list[Action]:
         """Report a step that differs after its recovery has been reported."""

@@ -5,18 +5,21 @@
 
 Ranks store `since` with their state and report it whenever they join or connect, so it survives a change of coordinator
 and carries over to a run that resumes from a checkpoint. Invariant: `since` is reset only if all ranks go back to a
-state from before it.
+state from before it, or if it rests only on doubts that evidence has settled.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from holdfast.proto.messages.agent import Announce
 from holdfast.proto.recovery.fallback import INEXACT, announce
 from holdfast.proto.recovery.resume_step import Resume
+
+from .actions import Action, Record
 
 WHAT_HELPS: Final = (
     "To survive such a loss, use snapshots (--recovery auto), --recovery neighbours+ for the first and last layers, "
@@ -52,8 +55,10 @@ class Formation:
 class Exactness:
     """The exactness of one job."""
 
-    since: int = 0
-    """First inexact step; 0 if there is none."""
+    known_since: int = 0
+    """First step that no evidence can make exact again; 0 if there is none."""
+    doubts: dict[str, int] = field(default_factory=dict)
+    """Something that a recovery may have lost -> the first step that it would have changed."""
     count: int = 0
     """Number of inexact recoveries that this coordinator has seen."""
     last: str = ""
@@ -64,11 +69,37 @@ class Exactness:
     """Whether a recomputed step differed. Going back cannot undo that, because the lost state is in no snapshot."""
     outcomes: Counter[str] = field(default_factory=Counter)
     """How many recoveries had each outcome."""
+    _doubted_steps: set[int] = field(default_factory=set)
+
+    @property
+    def since(self) -> int:
+        """First step that is inexact or in doubt; 0 if there is none."""
+        return min(filter(None, (self.known_since, *self.doubts.values())), default=0)
 
     def record(self, since: int) -> None:
-        """Record the first inexact step that a rank reports for its state."""
+        """Record a step that is known to be inexact."""
         if since:
-            self.since = min(self.since or since, since)
+            self.known_since = min(self.known_since or since, since)
+
+    def carried(self, since: int) -> None:
+        """Record the first inexact step that a rank has stored, unless it only repeats one of the doubts."""
+        if since not in self._doubted_steps:
+            self.record(since)
+
+    def doubt(self, subjects: Collection[str], since: int) -> None:
+        """Count the run as inexact from `since` on, until these subjects are cleared."""
+        for subject in subjects:
+            self.doubts[subject] = min(self.doubts.get(subject, since), since)
+            self._doubted_steps.add(since)
+
+    def clear_doubts(self, subjects: Collection[str] | None = None) -> list[Action]:
+        """Withdraw the doubts about `subjects`, or all of them. Returns the event and the line that report it."""
+        cleared = sorted(subject for subject in self.doubts if subjects is None or subject in subjects)
+        for subject in cleared:
+            del self.doubts[subject]
+        event = {"event": "doubts_cleared", "cleared": cleared, "since": self.since}
+        line = f"no longer in doubt, because a later comparison agreed: {'; '.join(cleared)}"
+        return [Record(event), Announce(line)] if cleared else []
 
     def formed(
         self, decision: Resume, carried: Mapping[int, int], stages: Mapping[int, int], before: Formation | None = None
@@ -80,8 +111,8 @@ class Exactness:
         """
         live = {rank for rank, source in decision.sources.items() if source.kind in ("live", "ready")}
         kept = [carried[rank] for rank in live]
-        if self.since > decision.step and not any(kept) and not self.differed:
-            self.since = 0  # all ranks are back at a state from before the first inexact step
+        if self.known_since > decision.step and not any(kept) and not self.differed:
+            self.known_since = 0  # all ranks are back at a state from before the first inexact step
         for since in kept:
             self.record(since)
         earlier = before.ranks if before is not None else {}

@@ -22,6 +22,7 @@ from ...rank.session import Session
 from ...snapshot.fingerprints import Digests, Fingerprinter
 from ...state.owner import Entry
 from ..state.script_state import ScriptState
+from .comparison import StepComparison
 
 
 def verification_mode() -> str:
@@ -43,6 +44,7 @@ class Reporter:
         self._passive = passive or mode == "passive"
         self._enabled = mode != "off" and session.managed and session.identity.snapshots
         self._fingerprinter = Fingerprinter(device)
+        self.comparison = StepComparison(state, session, device, enabled=self._enabled, passive=self._passive)
         self._updates = 0  # Since the last snapshot.
         waits = self._enabled and device.mark() is not None
         self._thread = ThreadPoolExecutor(1, "holdfast-reporter") if waits else None
@@ -56,6 +58,7 @@ class Reporter:
         """Include `batch` in the next fingerprint."""
         if self._enabled:
             self._fingerprinter.note_batch(batch)
+            self.comparison.note_batch(batch)
 
     def forget(self) -> None:
         """Discard what was noted in steps that will be computed again."""

@@ -11,6 +11,7 @@ Each replica scans all of its state, not only the share that it snapshots, becau
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Final
 
 from holdfast.proto.errors import PeerLost
 from holdfast.proto.ids import NO_STEP
@@ -24,6 +25,9 @@ from ...snapshot.finite import FiniteCheck, metadata_entries
 from ...snapshot.writer import Snapshots
 from ...state.owner import Entry
 from ..engine import Engine
+
+NOT_FINITE: Final = "is not finite"
+"""Part of the reason for a generation that redoes an update. Its steps should differ from their first computation."""
 
 
 class StateCheck:
@@ -70,7 +74,7 @@ class StateCheck:
         elif redoing is not None:
             self._session.stop_at(replace(found, cause="data"))
         elif self.discard():
-            raise PeerLost(f"its state after step {found.step} is not finite")
+            raise PeerLost(f"its state after step {found.step} {NOT_FINITE}")
         else:
             self._session.stop_at(found)
 

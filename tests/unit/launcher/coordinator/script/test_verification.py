@@ -9,7 +9,9 @@ from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.events import rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Record
+from holdfast.launcher.observe.model import RunModel
 from holdfast.proto.messages.agent import Announce, RankExited, StopJob
+from holdfast.proto.messages.fingerprint import Compared
 from holdfast.proto.messages.rank import Fingerprint, Form, Hello, Holds, Join, Keep, RestartPolicy, Restored
 from holdfast.runtime.device.backend import CpuDevice
 from holdfast.runtime.protect.snapshot.quiet_steps import QuietSteps
@@ -61,6 +63,20 @@ class Script:
             self.actions += job.recoveries.on_fingerprint(
                 1, rank, Fingerprint(job.membership.generation, step, digests, neighbours, self.passive)
             )
+
+    def recover(self, step, unprotected=(), compared=({}, {}), carried=0):
+        """Restart from `step`, and return the outcome after the ranks have reported what they have `compared`."""
+        self.restart(step)
+        generation = self.coordinator.membership.generation
+        for rank in RANKS:
+            self.send(rank, Restored(generation, step, inexact_since=carried, unprotected=unprotected, compares=True))
+        self.step(step + 1)
+        for rank in RANKS:
+            self.send(rank, Compared(generation, step + 1, **compared[rank]))
+        return self.events()[-1]["outcome"]
+
+    def send(self, rank, message):
+        self.actions += dispatch.on_rank_message(self.coordinator, rank, 0, message, 1, foreign=False)
 
     def train(self, *steps):
         for step in steps:
@@ -217,6 +233,59 @@ def test_a_doubt_about_the_data_makes_the_run_inexact_unless_a_step_is_verified(
     job.step(step + 1)
     assert job.events()[0]["outcome"] == outcome
     assert job.coordinator.recoveries.exactness.since == (0 if outcome == "verified" else 7)
+
+
+def test_equal_inputs_are_reported_for_the_ranks_that_had_them_and_verify_nothing():
+    job = Script(passive=True)
+    job.train(5, 6)
+    assert job.recover(6, compared=({}, {"equal": ("model inputs",)})) == "restored"
+    assert job.line.endswith("step 7 began with the same model inputs (1 rank); its result was not compared")
+
+
+SAME = {"equal_state": ("it",)}
+OTHER = {"other_state": ("it",)}
+SOURCE = {"data_sources": ("it",)}
+
+
+@pytest.mark.parametrize(
+    ("step", "compared", "outcome"),
+    [
+        (5, ({}, {}), "differs"),
+        (5, (SAME, SAME), "verified"),
+        (5, (SAME, OTHER), "differs"),
+        (5, (SOURCE, SOURCE), "verified"),
+        (6, (SOURCE, SOURCE), "differs"),
+        (6, (SOURCE, SOURCE | {"equal": ("model inputs",)}), "restored"),
+        (6, ({}, {"equal": ("model inputs",)}), "differs"),
+    ],
+)
+def test_only_a_comparison_that_sees_unprotected_state_settles_the_doubt(step, compared, outcome):
+    job = Script(passive=True)
+    job.train(4, 5, 6)
+    assert job.recover(step, ("it",), compared) == outcome
+
+
+@pytest.mark.parametrize(("first", "step", "since"), [({}, 8, 0), (OTHER, 8, 7), ({}, 6, 7)])
+def test_a_recovery_from_a_later_step_clears_a_doubt_that_was_not_confirmed(first, step, since):
+    job = Script(passive=True)
+    job.train(5, 6)
+    assert job.recover(6, ("it",), (first, first)) == "differs"
+    job.train(8)
+    job.recover(step, ("it",), (SAME, SAME), carried=7)
+    model = RunModel()
+    for action in job.actions:
+        if isinstance(action, Record):
+            model.add_event({"time": 1.0, **action.event})
+    assert job.keep(step).inexact_since == model.inexact.get(1, 0) == since
+
+
+@pytest.mark.parametrize(("different", "since"), [((), 0), (("batch",), 7)])
+def test_clearing_all_doubts_leaves_a_known_difference(different, since):
+    job = Script(passive=True)
+    job.train(5, 6)
+    job.recover(6, ("it",), ({}, {"different": different}))
+    record, _ = job.coordinator.recoveries.exactness.clear_doubts()
+    assert record.event == {"event": "doubts_cleared", "cleared": ["it"], "since": since}
 
 
 def test_replicas_that_differ_stop_sharing_and_their_mixed_snapshot_is_never_called_exact():

@@ -1,0 +1,44 @@
+"""Observes the training calls of a script's models.
+
+Only wrappers get a hook: DDP and the result of torch.compile(). A hook on the user's own module would keep
+torch.jit.script() from exporting it. The hooks stay for the entire loop, so that no compiled code sees them change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
+
+Observer = Callable[[nn.Module, Any], None]
+
+
+def watch_inputs(models: Iterable[nn.Module], observe: Observer) -> list[RemovableHandle]:
+    """Pass each wrapper and the arguments of its calls with gradients to `observe`, except inside compiled code."""
+    wrappers = {id(model): model for model in models if _is_wrapper(model)}.values()
+    return [model.register_forward_pre_hook(_Hook(observe), prepend=True, with_kwargs=True) for model in wrappers]
+
+
+def _is_wrapper(model: nn.Module) -> bool:
+    return isinstance(model, DistributedDataParallel) or "_orig_mod" in model._modules
+
+
+class _Hook:
+    def __init__(self, observe: Observer) -> None:
+        self._observe = observe
+
+    def __call__(self, model: nn.Module, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
+        if torch.compiler.is_compiling() or not torch.is_grad_enabled() or torch.jit.is_tracing():
+            return
+        if not (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()):
+            self._observe(model, [named, *arguments])
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy of the model gets a function that does nothing, and that can be unpickled without Holdfast."""
+        return partial, (nullcontext.__exit__,)

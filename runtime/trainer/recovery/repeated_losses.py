@@ -1,0 +1,42 @@
+"""Compares the loss of each step that a Trainer repeats after a recovery with the loss that it had before."""
+
+from __future__ import annotations
+
+import math
+
+from holdfast.proto.messages.fingerprint import COMPARED_STEPS, LOSS
+
+from ...rank.session import Session
+from ...snapshot.step_notes import StepNotes
+from ...state.digest import digest
+from ..engine import Engine
+
+
+class RepeatedLosses:
+    """One rank's comparison. Steps of a run that is known to be inexact are neither noted nor compared."""
+
+    def __init__(self, engine: Engine, session: Session) -> None:
+        self._engine = engine
+        self._session = session
+        self._notes = StepNotes(session.lease.page, session.trainer)
+        self._awaited = 0  # The report of the recovery waits for this step.
+
+    def resume(self, *, comparable: bool) -> bool:
+        """Begin a generation. Returns whether its first steps will be compared."""
+        step = self._engine.step
+        self._notes.resume(step, comparable=comparable and not self._engine.lossy.since)
+        first_steps = range(step + 1, step + 1 + COMPARED_STEPS)
+        self._awaited = max((number for number in first_steps if self._notes.expects(number, LOSS)), default=0)
+        return bool(self._awaited)
+
+    def committed(self, step: int, loss: float) -> None:
+        """Note the loss of a step, before the step is reported or snapshotted."""
+        lossy = self._engine.lossy
+        if math.isfinite(loss) and not lossy.since:
+            self._notes.note(step, {LOSS: digest(loss)})
+        compared = self._notes.finish(self._session.generation, step)
+        if compared.different:
+            lossy.began(step)
+        if compared.different or step == self._awaited:
+            self._awaited = 0
+            self._session.send(compared)
