@@ -3,6 +3,7 @@
 from typing import Final
 
 JOB: Final = "HOLDFAST_JOB"  # job id; names the abstract sockets
+SEED: Final = "HOLDFAST_SEED"  # drawn at the job's start, so unlike the job id it is never used again
 TOKEN: Final = "HOLDFAST_TOKEN"  # the job's token, which every gRPC call carries
 AGENT: Final = "HOLDFAST_AGENT"  # abstract unix socket of the host's agent, without the leading NUL
 SNAPSHOT_MANAGER: Final = "HOLDFAST_SMP"  # abstract unix socket of the host's snapshot manager, without the NUL
@@ -59,6 +60,6 @@ OF_RANK: Final = (
     *(JOB, TOKEN, AGENT, SNAPSHOT_MANAGER, PARITY_SERVICE, SAVER, COORDINATOR, RUN_DIR, ADDRESS, HOST, HOST_LEASE),
     *(INCARNATION, FAULTS, PRELOADED, MIN_RANKS, MAX_RANKS, CHECKPOINTS, RESUME, TRANSPORT, ZERO, RECOVERY, MEMORY),
     *(SNAPSHOT_EVERY, SNAPSHOTS, PROTECT, HANDOVER, WARM_STANDBYS, KEEP_RANKS, SETUP_RECORDS, SETUP_ALONE),
-    *(TRAINING_SINCE, OWNER, TRACE, MTBF),
+    *(SEED, TRAINING_SINCE, OWNER, TRACE, MTBF),
 )
 """The variables that describe one rank of one job. A program that the rank starts must not act on them."""

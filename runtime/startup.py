@@ -4,7 +4,7 @@
     before_script() ──▶ the setup, alone from that record ──▶ end_setup(), where a warm standby waits
 
 The launcher calls before_script() only in jobs with --protect, --warm-standbys or --keep-ranks. It imports this module
-by name, in forks and in fresh processes alike.
+by name, before the script runs in a fork, and when the script has imported torch in a fresh process.
 """
 
 from __future__ import annotations

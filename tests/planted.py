@@ -218,7 +218,7 @@ blind, in-memory snapshots: buffers are copied during the next step without bein
     step, clone=True, ─▶ step,
 blind, environment: an unseeded script's random numbers are keyed by LOCAL_RANK instead of RANK
     launcher/agent/forkserver/run_script.py ─▶ unit/launcher/agent/forkserver/test_run_script.py
-    (env.JOB, "RANK") ─▶ (env.JOB, "LOCAL_RANK")
+    os.environ.get("RANK", "")] ─▶ os.environ.get("LOCAL_RANK", "")]
 blind, exit codes: a stop by a signal exits with 75 although the state could not be saved
     launcher/cli/run.py ─▶ multiprocess/test_ends.py
     not (run.host or run.memory or arguments.run_path) ─▶ not (run.memory or arguments.run_path)

@@ -56,6 +56,9 @@ STUCK_S: Final = 60.0
 """The event loop runs at least once a second. After this long without an iteration, the agent counts as stuck."""
 STATUS_S: Final = 2.0
 GLOO: Final = "GLOO_SOCKET_IFNAME"
+NCCL_ERRORS: Final = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+EXIT_WITHOUT_ABORT: Final = "3"
+"""torchrun's default aborts the collective first. The GPU then continues with garbage, which might be snapshotted."""
 
 
 class HostServices:
@@ -72,6 +75,9 @@ class HostServices:
         self.site = site
         self.job = job = bootstrap.job if bootstrap is not None else run.options.job
         run.use_folder_of(job)
+        self._received = bootstrap
+        run.seed = bootstrap.seed if bootstrap is not None else run.seed
+        os.environ[env.SEED] = run.seed  # The coordinator passes it to the hosts that use --join.
         self.token = token = bootstrap.token if bootstrap is not None else run.admission.token
         check_tls(site.address, bootstrap.tls_options if bootstrap is not None else None)
         run.admission.warn()
@@ -133,6 +139,7 @@ class HostServices:
     def bootstrap(self) -> Bootstrap:
         """The information that other hosts need to join the job."""
         saving = self._parts.daemons.saving
+        spawner = self.supervisor.spawner
         return Bootstrap(
             self.job,
             self.token,
@@ -143,6 +150,9 @@ class HostServices:
             checkpoints=saving.by_option,
             max_ranks=self._max_ranks,
             tls_options=tls_options(),
+            seed=self.run.seed,
+            import_settings=spawner.settings,
+            training_since=spawner.training_since or spawner.first_hello,
         )
 
     def environment(self, incarnation: int) -> dict[str, str]:
@@ -150,6 +160,8 @@ class HostServices:
         options, site, daemons = self.run.options, self.site, self._parts.daemons
         variables = {
             env.JOB: self.job,
+            env.SEED: self.run.seed,
+            NCCL_ERRORS: os.environ.get(NCCL_ERRORS, EXIT_WITHOUT_ABORT),
             env.TOKEN: self.token,
             env.AGENT: self._agent_socket,
             env.COORDINATOR: self.supervisor.spawner.coordinator,
@@ -309,12 +321,16 @@ class HostServices:
 
     def _start_standbys(self, supervisor: Supervisor) -> None:
         options = self.run.options
+        if self._received is not None and self.site.index < 0:
+            supervisor.spawner.training_since = self._received.training_since
+            if self._received.import_settings is not None:
+                supervisor.spawner.settings = self._received.import_settings
         if options.standbys and self.site.python:
             supervisor.spawner.pool = StandbyPool(
                 self._parts.loop,
                 target=options.standbys,
                 preload=options.preload,
-                settings=self.run.settings,
+                settings=supervisor.spawner.settings or {},
                 argv=self.site.argv,
                 environment={**os.environ},
                 on_ready=self._parts.daemons.manager.rank_started,

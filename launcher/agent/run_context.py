@@ -18,7 +18,6 @@ from holdfast.proto.log import job_log
 
 from ..options import JobOptions
 from .exit_code import OnDisk
-from .forkserver.import_env import Setting
 from .forkserver.standby_pool import ForkServer
 from .memory_dir.folder import MemoryFolder
 from .rendezvous.admission import Admission
@@ -66,8 +65,8 @@ class LocalRun:
     options: JobOptions
     admission: Admission
     saving: Saving
-    settings: tuple[Setting, ...] = ()
-    """Changes that the script makes to its environment, which the fork server applies before it imports torch."""
+    seed: str = field(default_factory=lambda: os.urandom(8).hex())
+    """HOLDFAST_SEED. The first host's value applies to the job."""
     local: bool = False
     """Whether this is a one-host job that listens on loopback only."""
     ranks_open_store: bool = False

@@ -74,7 +74,7 @@ def _ask(coordinator: str, admission: Admission) -> Bootstrap:
         raise ConfigError(
             f"--join: the coordinator at {coordinator} is not the leader; holdfast status shows the leader"
         )
-    known = {name: state[name] for name in ("world_size", "max_ranks", "tls_options")}
+    known = {name: state[name] for name in ("world_size", "max_ranks", "tls_options", "seed")}
     return Bootstrap(state["job"], token, coordinator, coordinator, **known)
 
 

@@ -40,7 +40,7 @@ class StartupGuard:
     """Guards one agent's start-up. Its methods are called by torch's main thread."""
 
     def __init__(self, options: JobOptions, *, protects: bool) -> None:
-        """`protects` is whether the script's source shows that it will protect its state. If not, see `_stranded`."""
+        """`protects` is whether --protect shows that the script will protect its state. If not, see `_stranded`."""
         self._options = options
         self._protects = protects
         self._waiting: tuple[float, str] | None = None  # the deadline, and the message for missing it

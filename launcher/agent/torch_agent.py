@@ -1,8 +1,8 @@
 """A subclass of torch's elastic agent that replaces single ranks and forks them from the fork server.
 
 In a managed job, one in which a rank has sent a hello on the agent socket, a lost rank is replaced while the others
-keep running. Other jobs behave as under torchrun. Python programs are forked where possible, so that torch is imported
-once and not by every rank.
+keep running. Other jobs behave as under torchrun. The first ranks are fresh processes. Later ones are forked
+where possible, so that they need not import torch.
 
     torchrun's loop ──▶ _start_workers ──▶ start the host's services, let torch start the ranks, attach the supervisor
                     ──▶ _monitor_workers ─▶ managed: HEALTHY during a replacement; otherwise torch's own result
@@ -21,31 +21,34 @@ import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, WorkerState
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.api import SignalException, SubprocessContext
 
-from holdfast.proto import env
-
 from . import torch_compat
-from .forkserver.fresh import fresh_arguments
-from .forkserver.import_env import may_protect_state, opens_store, path_of_program, protects_state
+from .forkserver.fresh import fresh_start
 from .forkserver.run_script import Assignment
 from .forkserver.standby_pool import Standby
 from .host import HostServices
 from .host_spec import Site
 from .ranks.spawner import Program, may_fork, python_argv
-from .rendezvous.bootstrap import ALONE, MANAGED, MEETING, PLAIN, announce, is_awaited, own_address, publish, receive
+from .rendezvous.bootstrap import (
+    ALONE,
+    MEETING,
+    PLAIN,
+    admit_spares,
+    announce,
+    is_awaited,
+    own_address,
+    publish,
+    receive,
+)
 from .rendezvous.loopback import LOOPBACK, UNSHARED_STORE, bound_store
 from .restarts import Restarts
 from .run_context import LocalRun
 from .startup_guard import StartupGuard
-
-NCCL_ERRORS: Final = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
-EXIT_WITHOUT_ABORT: Final = "3"
-"""torchrun's default aborts the collective first. The GPU then continues with garbage, which might be snapshotted."""
 
 
 class HoldfastAgent(LocalElasticAgent):
@@ -62,16 +65,9 @@ class HoldfastAgent(LocalElasticAgent):
         self._stopped = False  # by a signal
         self._restarting = False
         spec = self._worker_group.spec
-        python = python_argv(spec.entrypoint, tuple(spec.args)) if isinstance(spec.entrypoint, str) else None
-        self._owner: dict[str, str] = {}
-        if python is not None and protects_state(python[0][0], is_module=python[1]):
-            self._owner = {env.OWNER: f"{os.getpid()}:{path_of_program(python[0][0], is_module=python[1])}"}
-        protects = run.options.protect or bool(self._owner)
-        self._may_protect = protects or (python is not None and may_protect_state(python[0][0], is_module=python[1]))
-        ranks_open = run.ranks_open_store or (python is not None and opens_store(python[0][0], is_module=python[1]))
         # The store that c10d would open for the ranks, or that rank 0 opens otherwise, listens on all addresses.
-        self._opens_rank_store = run.local and not ranks_open and spec.rdzv_handler.get_backend() == "c10d"
-        self._guard = StartupGuard(run.options, protects=protects)
+        self._opens_rank_store = run.local and not run.ranks_open_store and spec.rdzv_handler.get_backend() == "c10d"
+        self._guard = StartupGuard(run.options, protects=run.options.protect)
         # torch restarts all ranks when a host is waiting, but a managed job keeps its surviving ranks.
         torch_compat.wrap_nodes_waiting(
             spec.rdzv_handler, lambda waiting: 0 if self._managed() else waiting() or self._awaited()
@@ -121,9 +117,7 @@ class HoldfastAgent(LocalElasticAgent):
             phase = ALONE if self._host.site.hosts == 1 else PLAIN
             publish(self._restarts.store, self._host.bootstrap(), phase, self._local_run.admission)
         self._restarts.begin(self._host)
-        supervisor, ours = self._host.supervisor, self._host.environment(self._epoch) | sharing | self._owner
-        if self._may_protect and NCCL_ERRORS not in os.environ:
-            ours[NCCL_ERRORS] = EXIT_WITHOUT_ABORT
+        supervisor, ours = self._host.supervisor, self._host.environment(self._epoch) | sharing
         supervisor.attached = False
         standbys = supervisor.spawner.first_standbys(spec.local_world_size) if self._host.site.python else []
         with (
@@ -164,7 +158,8 @@ class HoldfastAgent(LocalElasticAgent):
 
     def _leave_rendezvous(self) -> None:
         """Stop using torch's rendezvous, which would log an error every few seconds once the first host is lost."""
-        announce(self._worker_group.store, MANAGED)
+        assert self._host is not None
+        admit_spares(self._worker_group.store, self._host.bootstrap(), self._local_run.admission)
         self._restarts.close()
         torch_compat.detach_rendezvous(self._worker_group.spec.rdzv_handler)
 
@@ -282,7 +277,8 @@ def _forked(standbys: list[Standby], on_started: Callable[[int], None]) -> Itera
             if (handler := standbys.pop().become(given["local_rank_id"], assignment, **logs)) is not None:
                 return handler
         on_started(0)
-        fresh = start_fresh(**given | {"args": fresh_arguments(given["args"], os.environ)})
+        command, environment = fresh_start((given["entrypoint"], *map(str, given["args"])), os.environ | given["env"])
+        fresh = start_fresh(**given | {"args": command[1:], "env": environment})
         on_started(fresh.proc.pid)
         return fresh
 

@@ -9,7 +9,6 @@ ends the process after the step (runtime/replay/). The run's folder and its chec
 from __future__ import annotations
 
 import argparse
-import importlib
 import os
 import shlex
 import tempfile
@@ -28,7 +27,7 @@ from holdfast.proto.log import job_log
 from holdfast.proto.recovery.fallback import MODES
 from holdfast.proto.replay import Expected, ReplayRequest, TrainerRecord
 
-from ..agent.forkserver import import_env
+from ..agent.forkserver.program_path import source_of
 from ..agent.forkserver.run_script import Assignment, become
 from ..observe.model import RunModel
 from ..observe.records import RUN_HELP, RunRecords, open_run
@@ -140,7 +139,7 @@ def _command(recorded: RecordedCommand | None, given: Sequence[str], model: RunM
 def _check_script(command: RecordedCommand) -> list[str]:
     """Return a doubt if the script has changed. Raises ConfigError if it is missing from the current folder."""
     name = command.argv[0]
-    script = import_env.source_of(name, is_module=command.is_module)
+    script = source_of(name, is_module=command.is_module)
     if script is None or not script.exists():
         raise ConfigError(f"cannot find {name} from {command.cwd}: {SCRIPT_HINT}")
     if command.script_digest in ("", digest_of_script(script)):
@@ -237,11 +236,6 @@ def _run(command: RecordedCommand, request: ReplayRequest) -> None:
     (file := Path(request.scratch, "request.json")).write_text(request.encode())
     os.environ.update({name: value for name, value in command.variables.items() if name in OF_SCRIPT})
     os.environ.update({"RANK": "0", "LOCAL_RANK": "0", env.REPLAY: str(file), env.RUN_DIR: request.scratch})
-    settings = import_env.settings_of_program(command.argv[0], is_module=command.is_module)
-    if not settings.open:  # as in the fork server: become() seeds only the libraries that are already loaded
-        import_env.apply(settings.given)
-        for name in ("numpy.random", "torch"):
-            importlib.import_module(name)
     try:
         become(Assignment(dict(os.environ), list(command.argv), command.is_module, command.cwd))()
     except SystemExit as ended:

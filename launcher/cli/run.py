@@ -42,7 +42,6 @@ from holdfast.proto.log import LEVELS, apply_level, job_log
 from .. import job_registry, scheduler_env
 from ..agent import memlock, torch_compat
 from ..agent.exit_code import JobInterrupted, after_finish, after_interruption, after_stop
-from ..agent.forkserver.import_env import Settings, settings_of_program
 from ..agent.forkserver.standby_pool import begin_early
 from ..agent.host_daemons import parity_address
 from ..agent.rendezvous.bootstrap import Bootstrap, await_name, own_address, place
@@ -132,9 +131,6 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     _check_script(arguments)
     if any(one.job == options.job for one in job_registry.list_jobs()):
         raise ConfigError(f"a job {options.job!r} is already running on this machine; choose another --job-id")
-    settings = _settings(arguments)
-    if settings.open:
-        options = replace(options, standbys=0)
     saving = plan_saving(arguments, most)
     end_time = scheduler_env.end_time(os.environ)
     local = is_local_job(arguments, most)
@@ -143,9 +139,7 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
         job_log.warning(f"warning: {problem}; {memlock.REMEDY}")
     if unused:
         job_log.warning(f"warning: {'; '.join(unused)}")
-    return arguments, LocalRun(
-        options=options, admission=admission, local=local, saving=saving, settings=settings.given, end_time=end_time
-    )
+    return arguments, LocalRun(options=options, admission=admission, local=local, saving=saving, end_time=end_time)
 
 
 def _check_versions(arguments: argparse.Namespace) -> None:
@@ -218,26 +212,6 @@ def _check_script(arguments: argparse.Namespace) -> None:
             raise ConfigError(f"no module named {script}")
     elif not arguments.no_python and not os.path.exists(script):
         raise ConfigError(f"no such script: {script}")
-
-
-def _settings(arguments: argparse.Namespace) -> Settings:
-    """Find the variables that the script sets before it imports torch. Log it if a value is known only at run time."""
-    script, settings = arguments.training_script, Settings()
-    imports_torch_first = arguments.protect or arguments.warm_standbys or arguments.keep_ranks
-    if (arguments.standbys or imports_torch_first) and not arguments.no_python:
-        settings = settings_of_program(script, is_module=arguments.module)
-    if settings.open and imports_torch_first:
-        job_log.warning(
-            f"warning: {script} sets {settings.open} at run time, but --protect, --warm-standbys and --keep-ranks "
-            "import torch before the script starts; set the variable outside the script"
-        )
-        return replace(settings, open="")
-    if settings.open:
-        job_log.warning(
-            f"{script} sets {settings.open} at run time, and torch reads it on import, so ranks start as fresh "
-            "processes, which takes seconds; set the variable outside the script to avoid this"
-        )
-    return settings
 
 
 def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = ()) -> None:

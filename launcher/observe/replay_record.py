@@ -27,11 +27,11 @@ from .records import PORTION, RunRecords
 COMMAND: Final = "command.json"
 HIDDEN: Final = "<not recorded>"
 OF_SCRIPT: Final = (
-    *("WORLD_SIZE", "LOCAL_WORLD_SIZE", env.JOB),
+    *("WORLD_SIZE", "LOCAL_WORLD_SIZE", env.JOB, env.SEED),
     *("OMP_NUM_THREADS", "MKL_NUM_THREADS", "MKL_CBWR", "ATEN_CPU_CAPABILITY"),
     *("CUBLAS_WORKSPACE_CONFIG", "NVIDIA_TF32_OVERRIDE", "TORCH_ALLOW_TF32_CUBLAS_OVERRIDE"),
 )
-"""The variables that a replayed script sees as rank 0 saw them. The job's name seeds a script that sets no seed."""
+"""The variables that a replayed script sees as rank 0 saw them. HOLDFAST_SEED seeds a script that sets no seed."""
 VARIABLES: Final = (*OF_SCRIPT, env.RECOVERY, env.CHECKPOINTS, env.RESUME)
 _SECRET: Final = r"[\w.+-]*(?:token|secret|password|passwd|credentials?|(?:api|access|secret|private|wandb)[-_]?key)"
 

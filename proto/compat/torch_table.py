@@ -38,6 +38,7 @@ _LAUNCHER: Final = (
         (RUN,), f"{_ELASTIC}.rendezvous.dynamic_rendezvous:DynamicRendezvousHandler", "_stop_heartbeats self._settings"
     ),
     Use((RUN,), f"{_ELASTIC}.rendezvous.utils", "_matches_machine_hostname"),
+    Use((RUN,), "torch.distributed.rendezvous", "_create_c10d_store"),
     Use((RUN,), "torch.cuda", "_device_count_nvml _device_count_amdsmi _raw_device_uuid_nvml"),
     Use((NUMA_BINDING,), "torch.numa.binding", "_maybe_wrap_command_args_with_numa_binding>=2.11"),
 )

@@ -13,21 +13,51 @@ Hook = Callable[[ModuleType], None]
 
 def after_import(hooks: Mapping[str, Hook]) -> None:
     """Call each hook with the module of its name: now if it is already imported, otherwise when it has been."""
-    for name in hooks.keys() & sys.modules.keys():
-        hooks[name](sys.modules[name])
-    if waiting := {name: hook for name, hook in hooks.items() if name not in sys.modules}:
-        sys.meta_path.insert(0, _HookFinder(waiting))
+    for name, hook in hooks.items():
+        if (module := sys.modules.get(name)) is None:
+            _finder().hooks.setdefault(name, []).append(hook)
+        elif is_importing(name):
+            _call_when_finished(module, hook)
+        else:
+            hook(module)
+
+
+def is_importing(name: str) -> bool:
+    """Whether the code of this module has begun to run and has not finished."""
+    return bool(getattr(getattr(sys.modules.get(name), "__spec__", None), "_initializing", False))
+
+
+def _call_when_finished(module: ModuleType, hook: Hook) -> None:
+    """The import system offers no callback for a running module, but it clears a flag of the module's spec."""
+    spec: Any = module.__spec__
+    kind = type(spec)
+
+    def set_attribute(self: Any, name: str, value: Any) -> None:
+        if finished := name == "_initializing" and not value:
+            object.__setattr__(self, "__class__", kind)
+        kind.__setattr__(self, name, value)
+        if finished and spec.name in sys.modules:  # A module that has failed is removed first.
+            hook(module)
+
+    spec.__class__ = type(kind.__name__, (kind,), {"__setattr__": set_attribute})
+
+
+def _finder() -> _HookFinder:
+    if isinstance(first := sys.meta_path[0], _HookFinder):
+        return first
+    sys.meta_path.insert(0, finder := _HookFinder())
+    return finder
 
 
 class _HookFinder:
     """Finds a module with the other finders, and wraps its loader."""
 
-    def __init__(self, hooks: Mapping[str, Hook]) -> None:
-        self._hooks = hooks
+    def __init__(self) -> None:
+        self.hooks: dict[str, list[Hook]] = {}
         self._searching: set[str] = set()  # Another finder may delegate to all others too.
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in self._hooks or name in self._searching:
+        if name not in self.hooks or name in self._searching:
             return None
         self._searching.add(name)
         try:
@@ -36,15 +66,16 @@ class _HookFinder:
         finally:
             self._searching.remove(name)
         if spec is not None and spec.loader is not None:
-            spec.loader = _HookLoader(spec, self._hooks[name])
+            spec.loader = _HookLoader(spec, self.hooks[name])
         return spec  # type: ignore[no-any-return]
 
 
 class _HookLoader:
     """Stands in for a module's loader until the module runs."""
 
-    def __init__(self, spec: ModuleSpec, hook: Hook) -> None:
-        self._spec, self._hook = spec, hook
+    def __init__(self, spec: ModuleSpec, hooks: Sequence[Hook]) -> None:
+        self._spec = spec
+        self._hooks = hooks
         self._loader: Any = spec.loader
 
     def __getattr__(self, name: str) -> Any:
@@ -53,4 +84,5 @@ class _HookLoader:
     def exec_module(self, module: ModuleType) -> None:
         module.__loader__ = self._spec.loader = self._loader
         self._loader.exec_module(module)
-        self._hook(module)
+        for hook in self._hooks:
+            hook(module)

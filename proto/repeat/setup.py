@@ -39,11 +39,12 @@ class SetupRun:
         self._journal = SetupJournal(
             folder / f"journal-{os.environ.get('RANK', '0')}", repeats=self._repeats, alone=self._alone
         )
-        self._joined = self._saves_atomically = False
+        self.joined = self._saves_atomically = False
         if self._repeats:
             atomic_save.remove_torn(folder)
             self._make_saves_atomic()
         after_import(frameworks.hooks(self._first_value, repeats=self._repeats))
+        self.at_joining: list[Callable[[], None]] = []
         self._in_setup = True
         self._guard = self._new_guard(since)
 
@@ -60,7 +61,9 @@ class SetupRun:
 
     def joining(self) -> None:
         """See joining()."""
-        self._joined = True
+        self.joined = True
+        while self.at_joining:
+            self.at_joining.pop(0)()
         self._make_saves_atomic()
         if isinstance(self._guard, FileGuard):
             self._guard.joining()
@@ -83,7 +86,7 @@ class SetupRun:
     def ended_by(self, error: BaseException) -> None:
         """See ended_by()."""
         if self._repeats and self._in_setup and os.getpid() == self._pid:
-            if not self._joined and not isinstance(error, KeyboardInterrupt):
+            if not self.joined and not isinstance(error, KeyboardInterrupt):
                 # If another rank is lost, the agent ends this process meanwhile.
                 time.sleep(news_patience_s(error, os.environ))
             with contextlib.suppress(OSError, ValueError):
@@ -91,7 +94,7 @@ class SetupRun:
 
     def _first_value(self, key: str, choose: Callable[[], Any]) -> Any:
         value = self._journal.first_value(key, choose)
-        if self._joined and os.getpid() == self._pid:
+        if self.joined and os.getpid() == self._pid:
             self._journal.save()
         return value
 
@@ -121,6 +124,17 @@ def joining() -> None:
         begin()
     if _current is not None:
         _current.joining()
+
+
+def at_joining(call: Callable[[], None]) -> None:
+    """Have joining() make this call, before the agent hears from the rank."""
+    if _current is not None:
+        _current.at_joining.append(call)
+
+
+def has_joined() -> bool:
+    """Whether joining() has been called in a rank."""
+    return _current is not None and _current.joined
 
 
 def checkpoints_to(folder: str) -> None:

@@ -1,4 +1,4 @@
-"""A script sees the same under `holdfast run` as under torchrun, although it was forked with torch already loaded.
+"""A script sees the same under `holdfast run` as under torchrun, and so does the fork that replaces its rank.
 
 `observe.py` records everything that it can observe, and each recorded value is compared without being listed here.
 Exit behaviour is compared in tests/unit/launcher/agent/forkserver/test_run_script.py.
@@ -21,7 +21,13 @@ from support import jobs
 SCRIPTS = Path(__file__).parents[1] / "support" / "scripts"
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 HOLDFAST = [sys.executable, "-m", "holdfast.launcher.cli", "run"]
-OURS = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "TORCHELASTIC_USE_AGENT_STORE", "MASTER_ADDR", "GLOO_SOCKET_IFNAME"}
+OURS = {
+    "TORCH_DISABLE_SHARE_RDZV_TCP_STORE",
+    "TORCHELASTIC_USE_AGENT_STORE",
+    "MASTER_ADDR",
+    "GLOO_SOCKET_IFNAME",
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING",
+}
 """Variables that differ, beside HOLDFAST_*: docs/reference/torchrun-compatibility.md."""
 PER_RUN = {"MASTER_PORT", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_RUN_ID"}
 
@@ -39,7 +45,7 @@ def observed(folder: Path, launcher: list[str]) -> list[dict[str, Any]]:
 @pytest.mark.slow("two launchers, and processes that start as they do for users")
 def test_a_rank_sees_what_it_sees_under_torchrun(tmp_path: Path) -> None:
     under_torchrun, under_holdfast = (observed(tmp_path, launcher) for launcher in (TORCHRUN, HOLDFAST))
-    assert all(rank.pop("command").startswith("holdfast rank") for rank in under_holdfast), "they were forked"
+    assert all(rank.pop("command").startswith("holdfast rank") for rank in under_holdfast)
     assert all(str(SCRIPTS) in rank.pop("command") for rank in under_torchrun)
     assert all(rank["meta path"].pop(0) == "_HookFinder" for rank in under_holdfast), "it waits for Hydra and Lightning"
     drawn = [rank.pop("drawn") for rank in (*under_torchrun, *under_holdfast)]
@@ -52,6 +58,38 @@ def test_a_rank_sees_what_it_sees_under_torchrun(tmp_path: Path) -> None:
                 del rank["environment"][name]
             rank["environment"] |= dict.fromkeys(PER_RUN & rank["environment"].keys())
         assert seen == expected
+
+
+CHOOSES = """
+import json, os, random, subprocess, sys
+getattr(os, "putenv")("OMP_NUM_THREADS", str(len(sys.argv) + 1))
+from holdfast import protect
+import numpy, torch
+os.environ["TORCHINDUCTOR_MAX_" + "AUTOTUNE"] = "1"
+os.environ["ATEN_CPU_CAPABILITY"] = "default"
+import torch._inductor.config as config
+
+chosen = [torch.get_num_threads(), config.max_autotune, torch.backends.cpu.get_cpu_capability()]
+chosen.append(os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"])
+chosen.append(subprocess.getoutput("echo $HOLDFAST_OWNER").endswith("chooses.py"))
+print(json.dumps([chosen, hash("text"), random.random(), numpy.random.rand(), torch.rand(1).item()]))
+for step in protect(torch.nn.Linear(1, 1)).steps(until=6):
+    if step == 3 and os.environ["HOLDFAST_INCARNATION"] == "0":
+        os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.slow("processes start as they do for users")
+def test_a_fork_has_the_settings_and_the_random_numbers_of_the_fresh_rank_that_it_replaces(tmp_path: Path) -> None:
+    (tmp_path / "chooses.py").write_text(CHOOSES)
+    command = ["env", *HOLDFAST, "--standalone", "--protect", "--events", "events.jsonl", "chooses.py"]
+    ended = jobs.execute(tmp_path, command, env={"OMP_NUM_THREADS": "1", "MKL_DYNAMIC": "false"})
+    assert ended.code == 0, ended.err
+    events = map(json.loads, (tmp_path / "events.jsonl").read_text().splitlines())
+    assert [event["source"] for event in events if event["event"] == "rank_started"] == ["fresh", "standby"]
+    first, second = map(json.loads, ended.out.splitlines())
+    assert first[0] == [2, True, "DEFAULT", "3", True]
+    assert second == first
 
 
 ENDS_IN_CPP = """

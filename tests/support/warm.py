@@ -10,6 +10,7 @@ The image is the launcher's own fork server module plus the agent's imports. A f
 standby becomes a rank. Other programs, and `python -c`, are started as by subprocess.Popen. Tests of the start-up
 itself use subprocess.Popen. /proc/PID/environ of a fork shows the environment of its image.
 
+Its agents assume that the script sets no variable for torch, so they also fork the first ranks.
 The image exits with the test process.
 """
 
@@ -179,8 +180,10 @@ def _be(request: list[Any], descriptors: list[int]) -> NoReturn:
     """Become the requested program."""
     from holdfast.launcher.agent.forkserver import server as fork_server
     from holdfast.launcher.agent.forkserver import standby_pool as standby
+    from holdfast.launcher.agent.ranks.spawner import Spawner
 
     environment, argv, is_module, cwd, session, enter = request
+    Spawner.settings = {}
     if session:
         os.setsid()
     for number, descriptor in enumerate(descriptors[:3]):

@@ -1,10 +1,11 @@
-"""Runs a program in a fresh process as a standby would, so that the runtime can prepare the process first.
+"""Runs a program in a fresh process, in which the program itself imports torch. A job's first ranks start this way.
 
-python -u -m holdfast.launcher.agent.forkserver.fresh [-m] PROGRAM [ARGUMENT ...]
+python -u -m holdfast.launcher.agent.forkserver.fresh [--hide-hash-seed] [-m] PROGRAM [ARGUMENT ...]
 """
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 from collections.abc import Mapping, Sequence
@@ -12,30 +13,50 @@ from typing import Final, NoReturn
 
 from holdfast.proto import env
 
-from .import_env import apply, settings_of_program
-from .run_script import Assignment, become, has_startup, run_to_exit
+from .import_env import ImportObserver
+from .run_script import Assignment, become, run_to_exit, show_assignment
 
 MODULE: Final = "holdfast.launcher.agent.forkserver.fresh"
+HASH_SEED: Final = "PYTHONHASHSEED"
+HIDE: Final = "--hide-hash-seed"
 
 
-def fresh_arguments(arguments: Sequence[str], environment: Mapping[str, str]) -> tuple[str, ...]:
-    """The interpreter's arguments for a fresh rank, given torchrun's: `-u [-m] PROGRAM ...`."""
-    may_repeat = env.OWNER in environment or env.TRAINING_SINCE in environment
-    if (has_startup(environment) or may_repeat) and arguments and arguments[0] == "-u":
-        return ("-u", "-m", MODULE, *arguments[1:])
-    return tuple(arguments)
+@functools.cache
+def _hash_seed() -> str:
+    return str(int.from_bytes(os.urandom(4)) or 1)
+
+
+def with_hash_seed(environment: Mapping[str, str]) -> dict[str, str]:
+    """Give a process this agent's hash seed, so that sets have the same order in a rank and in its replacement."""
+    is_chosen = environment.get(HASH_SEED, "") not in ("", "random")
+    return dict(environment) if is_chosen else {**environment, HASH_SEED: _hash_seed()}
+
+
+def fresh_start(command: Sequence[str], environment: Mapping[str, str]) -> tuple[tuple[str, ...], dict[str, str]]:
+    """The command and the environment of a fresh rank, given torchrun's. Only `python -u [-m] PROGRAM` is changed."""
+    program = "".join(command[2:3])
+    is_ours = command[0] == sys.executable or env.PROTECT in environment or env.TRAINING_SINCE in environment
+    if not is_ours or not program or command[1] != "-u" or (program.startswith("-") and program != "-m"):
+        return tuple(command), dict(environment)
+    hide = [] if HASH_SEED in environment else [HIDE]
+    return (command[0], "-u", "-m", MODULE, *hide, *command[2:]), with_hash_seed(environment)
 
 
 def main() -> NoReturn:
     """Entry point."""
-    is_module = sys.argv[1] == "-m"
-    argv, environment = sys.argv[1 + is_module :], dict(os.environ)
+    words = sys.argv[1:]
+    if words[0] == HIDE:
+        del words[0], os.environ[HASH_SEED]
+    is_module = words[0] == "-m"
+    assignment = Assignment(dict(os.environ), words[is_module:], is_module, os.getcwd())
     if not sys.flags.safe_path:
         sys.path.pop(0)  # `python -m` put the working directory there, but a script gets its own folder
-    if has_startup(environment):
-        apply(settings_of_program(argv[0], is_module=is_module).given)
-        __import__("torch")  # with the variables that the script sets for it
-    run_to_exit(become(Assignment(environment, argv, is_module, os.getcwd())))
+    os.environ["SPT_NOENV"] = "1"  # otherwise setproctitle overwrites the environment, which /proc shows
+    show_assignment(assignment)
+    program = become(assignment)
+    if folder := os.environ.get(env.SETUP_RECORDS):
+        ImportObserver(folder).install()
+    run_to_exit(program, is_fork=False)
 
 
 if __name__ == "__main__":

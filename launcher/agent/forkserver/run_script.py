@@ -1,4 +1,4 @@
-"""Runs a program in a process forked with libraries loaded, so that it behaves as under `python -u script.py`.
+"""Runs a program in this process, which may be a fork, so that it behaves as under `python -u script.py`.
 
     become()       sets the environment, working directory, arguments and RNG state that a process starts with
     run_to_exit()  runs the program as __main__, then every part of interpreter shutdown that a program can observe:
@@ -33,12 +33,17 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NoReturn
 
 from holdfast.proto import env
+from holdfast.proto.children.sitecustomize import watching
 from holdfast.proto.repeat import setup
+from holdfast.proto.repeat.import_hooks import after_import, is_importing
 
+from .early_children import watch_children
+from .own_store import allow_own_store
 from .recorded_imports import repeat_effects
 
 HEADER: Final = struct.Struct("!I")
 STARTUP: Final = "holdfast.runtime.startup"
+IN_USE: Final = sys.stdlib_module_names | {"holdfast", "torch", "numpy", "grpc", "google"}
 UNFLUSHED: Final = 120  # the interpreter's exit code if a standard stream cannot be flushed
 
 
@@ -67,8 +72,23 @@ class Assignment:
         return Assignment(*json.loads(body))
 
 
+def show(what: str) -> None:
+    """Set the title that `ps` shows, cut to the length of the process's arguments. The environment is left intact."""
+    try:
+        from setproctitle import setproctitle
+    except ImportError:
+        return
+    setproctitle(f"holdfast {what}")
+
+
+def show_assignment(assignment: Assignment) -> None:
+    """Show the rank and its program in `ps`."""
+    role = "standby for rank" if assignment.waits else "rank"
+    show(f"{role} {assignment.environment.get('RANK', '?')}: {' '.join(assignment.argv)}")
+
+
 def has_startup(environment: Mapping[str, str]) -> bool:
-    """Whether the runtime must prepare a process with this environment before the program runs."""
+    """Whether the runtime must prepare a process with this environment as soon as torch is imported."""
     return any(environment.get(name) for name in (env.PROTECT, env.WARM_STANDBYS, env.KEEP_RANKS))
 
 
@@ -88,12 +108,17 @@ def become(assignment: Assignment, await_promotion: Callable[[], None] | None = 
     sys.orig_argv = [sys.executable, "-u", *(["-m"] if assignment.is_module else []), *argv]
     for folder in [folder for folder, finder in sys.path_importer_cache.items() if finder is None]:
         del sys.path_importer_cache[folder]  # it did not exist when the libraries were loaded, but may now
-    startup = importlib.import_module(STARTUP) if has_startup(os.environ) else None
     _reset_inherited_state()
     repeat_effects()
     setup.begin()
-    if startup is not None:
-        startup.before_script(await_promotion)
+    if env.AGENT in os.environ:
+        watch_children()
+        if env.SETUP_ALONE not in os.environ:
+            allow_own_store()
+    if os.environ.get(env.PROTECT):
+        os.environ.update(watching(os.environ))
+    if has_startup(os.environ):
+        after_import({"torch": lambda _: _start_runtime(await_promotion)})
     if assignment.is_module:
         _put_first_on_path(cwd)
         return lambda: _run_module(argv[0])
@@ -105,20 +130,28 @@ def become(assignment: Assignment, await_promotion: Callable[[], None] | None = 
     return lambda: _run_script(path)
 
 
+def _start_runtime(await_promotion: Callable[[], None] | None) -> None:
+    """torch is imported. If a module that the runtime needs has imported it, that module must finish first."""
+    needed = [name for name in list(sys.modules) if name.startswith(("holdfast.", "safetensors"))]
+    waits_for = next(filter(is_importing, needed), "sys")
+    after_import({waits_for: lambda _: importlib.import_module(STARTUP).before_script(await_promotion)})
+
+
 def _reset_inherited_state() -> None:
     """Reset the RNG states and other per-process values from import time, which all forks would otherwise share.
 
-    The seeds depend on the job and rank, so a restarted rank draws the same numbers, and a script that sets no seed
-    splits its data as before. Of torch's generators, only the CPU one exists at this point.
+    The seeds depend on the rank and on a number that the job has drawn at its start. A restarted rank therefore draws
+    the same numbers, and a script that sets no seed splits its data as before. Of torch's generators, only the CPU one
+    exists at this point. Recorded commands of earlier versions have only the job's name.
     """
     loaded: dict[str, Any] = sys.modules
-    identity = [os.environ.get(name, "") for name in (env.JOB, "RANK")]
+    identity = [os.environ.get(env.SEED) or os.environ.get(env.JOB, ""), os.environ.get("RANK", "")]
     chance = random.Random(" ".join(identity) if all(identity) else None)
     random.seed(chance.getrandbits(64))
-    if "numpy.random" in loaded:
-        loaded["numpy.random"].seed(chance.getrandbits(32))
-    if "torch" in loaded:
-        loaded["torch"].default_generator.manual_seed(chance.getrandbits(63))
+    numpy_seed = chance.getrandbits(32)
+    torch_seed = chance.getrandbits(63)
+    after_import({"numpy.random": lambda module: module.seed(numpy_seed)})
+    after_import({"torch": lambda torch: torch.default_generator.manual_seed(torch_seed)})
     if "tempfile" in loaded:
         loaded["tempfile"].tempdir = None
     if "multiprocessing.process" in loaded:
@@ -163,13 +196,15 @@ def _run_module(name: str) -> None:
 # ---- shutdown--------------------------------------------------------------------------------------------
 
 
-def run_to_exit(program: Callable[[], object]) -> NoReturn:
-    """Run the program, then exit as the interpreter would."""
+def run_to_exit(program: Callable[[], object], *, is_fork: bool = True) -> NoReturn:
+    """Run the program, then exit as the interpreter would. A fresh process without Holdfast's threads just exits."""
     loaded = frozenset(sys.modules) - {"__main__", "__mp_main__"}
     code, interrupted = 0, False
-    _order_ddp_destruction()
+    after_import({"torch.nn.parallel.distributed": _order_ddp_destruction})
     try:
         program()
+        if os.environ.get(env.PROTECT):
+            importlib.import_module("torch")  # The runtime then reports if nothing was protected.
     except SystemExit as error:
         setup.ended_by(error)
         code = _exit_code(error)
@@ -177,7 +212,10 @@ def run_to_exit(program: Callable[[], object]) -> NoReturn:
         setup.ended_by(error)
         interrupted = isinstance(error, KeyboardInterrupt)
         code = _show(error)
-    _order_ddp_destruction()  # a fresh process may not have had torch before
+    if not (is_fork or interrupted or setup.has_joined()):
+        sys.exit(code)
+    if not is_fork:  # Holdfast's threads still use these, as in a fork.
+        loaded |= {name for name in list(sys.modules) if name.partition(".")[0] in IN_USE}
     code = _finish(loaded) or code
     if interrupted:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -185,7 +223,7 @@ def run_to_exit(program: Callable[[], object]) -> NoReturn:
     os._exit(code)
 
 
-def _order_ddp_destruction() -> None:
+def _order_ddp_destruction(module: types.ModuleType) -> None:
     """Make DDP release its reducer before its process group, which avoids a deadlock in torch.
 
     After destroy_process_group(), the reducer would hold the last reference to the group. It would wait for gloo's
@@ -196,8 +234,7 @@ def _order_ddp_destruction() -> None:
     def release_reducer(ddp: object) -> None:
         vars(ddp).update(logger=None, reducer=None)
 
-    module = sys.modules.get("torch.nn.parallel.distributed")
-    if module is not None and not hasattr(module.DistributedDataParallel, "__del__"):
+    if not hasattr(module.DistributedDataParallel, "__del__"):
         module.DistributedDataParallel.__del__ = release_reducer
 
 

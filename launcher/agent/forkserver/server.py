@@ -35,9 +35,9 @@ from holdfast.proto.linux import ProcessHandle
 from holdfast.proto.log import job_log
 from holdfast.proto.repeat.patches import search_in_advance
 
-from .import_env import apply
+from .import_env import import_with
 from .recorded_imports import Imported, driver_is_initialised, import_recorded, script_arguments
-from .run_script import HEADER, Assignment, become, run_to_exit
+from .run_script import HEADER, Assignment, become, run_to_exit, show, show_assignment
 
 FORK: Final = b"fork"
 LEARN: Final = b"learn"
@@ -156,15 +156,6 @@ def _await_end(parent: int) -> None:
             process.exited(None)
 
 
-def show(what: str) -> None:
-    """Set the title that `ps` shows, cut to the length of the server's arguments. The environment is left intact."""
-    try:
-        from setproctitle import setproctitle
-    except ImportError:
-        return
-    setproctitle(f"holdfast {what}")
-
-
 # ---- standby ---------------------------------------------------------------------------------------------
 
 
@@ -244,12 +235,7 @@ def await_promotion(agent: socket.socket, first: Assignment) -> None:
         stream.flush()
     final = await_assignment(agent, first=False)
     os.environ.update({name: now for name, now in final.environment.items() if first.environment.get(name) != now})
-    _show_assignment(final)
-
-
-def _show_assignment(assignment: Assignment) -> None:
-    role = "standby for rank" if assignment.waits else "rank"
-    show(f"{role} {assignment.environment.get('RANK', '?')}: {' '.join(assignment.argv)}")
+    show_assignment(final)
 
 
 def _receive(agent: socket.socket, size: int) -> bytes:
@@ -269,7 +255,7 @@ def main() -> NoReturn:
     parser.add_argument("--preload", default="", help="modules to import besides Holdfast's, separated by commas")
     parser.add_argument("--recorded", type=int, default=-1, help="descriptor of a file that lists the ranks' imports")
     parser.add_argument("--without", action="append", default=[], help="a package that must not be imported here")
-    parser.add_argument("--settings", type=json.loads, default=(), help="the script's changes to its environment")
+    parser.add_argument("--settings", type=json.loads, default={}, help="the script's changes to its environment")
     parser.add_argument("--argv", type=json.loads, default=(), help="the script's name and arguments")
     parser.add_argument("--room", help="padding: a rank's title in `ps` cannot be longer than these arguments")
     arguments = parser.parse_args()
@@ -283,7 +269,8 @@ def main() -> NoReturn:
     modules = [name for name in arguments.preload.split(",") if name and name not in arguments.without]
     if modules and not sys.flags.safe_path:
         sys.path.insert(0, os.getcwd())
-    apply(arguments.settings)
+    with uncollected():
+        import_with(arguments.settings)
 
     def restart_without(names: Collection[str], *options: str) -> NoReturn:
         # Each restart excludes more modules, so this terminates.
@@ -314,7 +301,7 @@ def main() -> NoReturn:
     if assignment.waits:
         os.register_at_fork(after_in_child=agent.close)  # otherwise the agent would not notice this process's death
     program = become(assignment, partial(await_promotion, agent, assignment) if assignment.waits else None)
-    _show_assignment(assignment)
+    show_assignment(assignment)
     run_to_exit(program)
 
 

@@ -25,13 +25,15 @@ from itertools import pairwise
 from typing import Final
 
 from holdfast.ckpt.ipc.daemon import stop_signals_blocked
+from holdfast.proto import env
 from holdfast.proto.linux import memory_file
 from holdfast.proto.log import job_log
 
 from ...option_table import OPTIONS
 from ...processes import AdoptedProcess, RankHandler, append_logs, is_stopped, kill_group
 from ..event_loop import Loop
-from .import_env import Setting, settings_of_program
+from .fresh import with_hash_seed
+from .import_env import Settings
 from .recorded_imports import Imported
 from .run_script import Assignment
 from .server import FORK, LEARN
@@ -40,7 +42,7 @@ FORK_SERVER_STARTS: Final = 3  # this many consecutive starts without a standby 
 FORK_SERVER_RETRY_MAX_S: Final = 60.0
 STOPPED_S: Final = 2.0  # a process that is stopped at two checks this far apart is killed
 ASSIGN_TIMEOUT_S: Final = 2.0
-SET_BY_TORCHRUN: Final = {"TORCHELASTIC_SIGNALS_TO_HANDLE"}  # in the agent's process, after parsing the arguments
+SET_LATER: Final = {"TORCHELASTIC_SIGNALS_TO_HANDLE", env.SEED}  # in the agent's process, after parsing the arguments
 _TORCHRUN_FLAGS: Final = "-h --help -m --module --no-python --run-path --virtual-local-rank --standalone"
 FLAGS: Final = frozenset([*_TORCHRUN_FLAGS.split(), *(option.flag for option in OPTIONS if not option.value)])
 """The options without a value. A test compares them with the parser's."""
@@ -68,7 +70,7 @@ class ForkServer:
         self,
         environment: Mapping[str, str],
         preload: Sequence[str] = (),
-        settings: Sequence[Setting] = (),
+        settings: Settings | None = None,
         recorded: Imported | None = None,
         argv: Sequence[str] = (),
     ) -> None:
@@ -78,7 +80,6 @@ class ForkServer:
         """
         self.environment = dict(environment)
         self.preload = tuple(preload)
-        self.settings = tuple(settings)
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         command = [
             sys.executable,
@@ -98,7 +99,7 @@ class ForkServer:
             if recorded is not None:
                 descriptors.append(stack.enter_context(_file_of(recorded)))
                 command += ["--recorded", str(descriptors[1])]
-            self.process = self.start(command, descriptors, {**environment, **FORK_SERVER_ENVIRONMENT})
+            self.process = self.start(command, descriptors, with_hash_seed(environment) | FORK_SERVER_ENVIRONMENT)
         ours.setblocking(False)
         self.control = ours
 
@@ -113,10 +114,10 @@ class ForkServer:
         with _file_of(recorded) as descriptor:
             socket.send_fds(self.control, [LEARN], [descriptor])
 
-    def fits(self, environment: Mapping[str, str], preload: Sequence[str], settings: Sequence[Setting] = ()) -> bool:
-        """Whether this server was started with the given environment, modules and settings."""
+    def fits(self, environment: Mapping[str, str], preload: Sequence[str]) -> bool:
+        """Whether this server was started with the given environment and modules."""
         differs = {name for name, _ in self.environment.items() ^ environment.items()}
-        return differs <= SET_BY_TORCHRUN and (self.preload, self.settings) == (tuple(preload), tuple(settings))
+        return differs <= SET_LATER and self.preload == tuple(preload)
 
     def close(self) -> None:
         """Kill the process. Idempotent."""
@@ -129,14 +130,13 @@ class ForkServer:
 def begin_early(argv: Sequence[str], environment: Mapping[str, str]) -> ForkServer | None:
     """Start a fork server for `holdfast run` before torch is available to parse `argv`. None if it would be unused.
 
-    The server imports torch at the same time as the agent. It is used only if the settings guessed here were right.
+    The server imports torch at the same time as the agent. It is used only if the environment expected here was right.
     """
     guessed = early_environment(argv, environment)
     _, program = early_arguments(argv)
     if guessed is None or program in ([], ["-m"]):
         return None
-    settings = settings_of_program(program[-1], is_module=len(program) > 1)
-    return ForkServer(guessed, settings=settings.given) if not settings.open else None
+    return ForkServer(guessed)
 
 
 def program_at(argv: Sequence[str], is_flag: Callable[[str], bool]) -> int:
@@ -242,12 +242,12 @@ class StandbyPool:
     environment: Mapping[str, str] = field(repr=False)  # it may hold secrets
     on_ready: Callable[[int], None]
     on_change: Callable[[], None]
-    settings: Sequence[Setting] = ()
+    settings: Settings = field(default_factory=dict)
     argv: Sequence[str] = ()
     early: ForkServer | None = None
 
     def __post_init__(self) -> None:
-        if self.early is not None and not self.early.fits(self.environment, self.preload, self.settings):
+        if self.early is not None and (self.settings or not self.early.fits(self.environment, self.preload)):
             self.early.close()
             self.early = None
         self._fork_server: ForkServer | None = None
@@ -259,6 +259,21 @@ class StandbyPool:
         self._claim: Claim | None = None
         self._recorded: Imported | None = None
         self._lessons = self._delivered = 0  # lists sent to the fork server, and those that its newest standby has
+
+    def configure(self, settings: Settings) -> None:
+        """Replace the fork server and its standbys, unless it has imported torch with these settings."""
+        if settings == self.settings:
+            return
+        self.settings = settings
+        self._lessons += 1
+        control = self._control
+        for watched in (control, *(standby.socket for standby in (*self._ready, *self._pending))):
+            if watched is not None:
+                self.loop.unwatch(watched.fileno())
+        self.close()
+        self._warm = False
+        if control is not None:  # Otherwise its next start is already scheduled.
+            self.start()
 
     def learn(self, recorded: Imported) -> None:
         """Have the fork server import the ranks' modules. Existing standbys stay in use until new ones are ready."""
@@ -272,6 +287,11 @@ class StandbyPool:
     def learning(self) -> bool:
         """Whether the fork server is importing modules that a rank would otherwise import itself, starting later."""
         return self._control is not None and self._delivered < self._lessons
+
+    @property
+    def starting(self) -> bool:
+        """Whether the first fork server is still importing torch. A fresh process would finish later."""
+        return self._control is not None and not self._warm and self._starts == 1
 
     @property
     def warm(self) -> bool:

@@ -16,10 +16,12 @@ import sys
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 from holdfast.proto import env
 from holdfast.proto.lease import Word
+from holdfast.proto.log import job_log
 from holdfast.proto.messages.agent import Adopt
 from holdfast.proto.messages.rank import RestartPolicy
 from holdfast.proto.net.address import join, split
@@ -27,7 +29,8 @@ from holdfast.proto.repeat import setup
 from holdfast.proto.repeat.files.set_aside import SetAside
 
 from ...processes import RankHandler, has_descriptors, spawn_rank
-from ..forkserver.fresh import fresh_arguments
+from ..forkserver.fresh import fresh_start
+from ..forkserver.import_env import Settings, observed, read_records
 from ..forkserver.recorded_imports import Imported
 from ..forkserver.run_script import Assignment
 from ..forkserver.standby_pool import Standby, StandbyPool
@@ -105,6 +108,9 @@ class Started:
 class Spawner:
     """Starts rank processes. Methods are called by the loop thread unless they say otherwise."""
 
+    settings: Settings | None = None
+    """How the script imports torch. While that is unknown, or differs between ranks, no rank is forked."""
+
     def __init__(self) -> None:
         self.pool: StandbyPool | None = None
         self.warm: WarmStandbys | None = None
@@ -120,6 +126,9 @@ class Spawner:
         """HOST:PORT of the store at which ranks that restart together meet. If empty, they use torchrun's."""
         self.training_since: float | None = None
         """When all ranks on this host had first reached protect() or a Trainer, in seconds since the epoch."""
+        self.first_hello: float | None = None
+        """When the first of them had."""
+        self._conflicts: set[str] = set()
         self._sizes: tuple[int, ...] = ()
         self._opened: Any = None
         self._replaced: tuple[Slot, float] | None = None  # the last replaced slot, and the refill's deadline
@@ -141,7 +150,7 @@ class Spawner:
         if not self.store and self.warm is None:
             # A Trainer's rank starts alone, so the script's own init_process_group() must not wait for the others.
             changed["TORCH_GLOO_LAZY_INIT"] = "1"
-        # A spare does not know when the job began to train, so it assumes that any file may be the job's.
+        # A spare that does not know when the job began to train assumes that any file may be the job's.
         changed[env.TRAINING_SINCE] = repr(self.training_since or (0.0 if slot.adopted else math.inf))
         return {**self.programs[slot.local_rank].environment, **changed, **self._rendezvous(slot.incarnation + 1)}
 
@@ -155,12 +164,12 @@ class Spawner:
     def _start(self, slot: Slot) -> Started | None:
         program, environment = self.programs[slot.local_rank], self._environment(slot)
         logs = {"stdout": program.stdout, "stderr": program.stderr}
-        if self.pool is not None and program.python is not None:
+        if self.pool is not None and program.python is not None and self.settings is not None:
             assignment = self._assignment(slot)
             warm = self.warm if self.alone else None
             if warm is not None and (handler := warm.promote(slot.local_rank, assignment, **logs)) is not None:
                 return Started(handler, "warm")
-            if self.pool.learning and self._may_wait(slot.local_rank, FIRST_FORKS_S):
+            if (self.pool.learning or self.pool.starting) and self._may_wait(slot.local_rank, FIRST_FORKS_S):
                 self.pool.refill(at_least=len(self._asked))
                 return None
             handler = self.pool.assign(slot.local_rank, assignment, **logs)
@@ -174,7 +183,7 @@ class Spawner:
                 self.pool.refill(at_least=len(self._asked))
                 return None
         self._asked.pop(slot.local_rank, None)
-        command = (program.command[0], *fresh_arguments(program.command[1:], environment))
+        command, environment = fresh_start(program.command, environment)
         with numa_bound(command, slot.local_rank, program.numa_options) as bound:
             self.on_started(0)
             handler = spawn_rank(slot.local_rank, bound, environment, **logs)
@@ -230,7 +239,33 @@ class Spawner:
 
     def first_standbys(self, count: int) -> list[Standby]:
         """Standbys for all ranks of a start, or none if unavailable (main thread, without the supervisor's lock)."""
-        return self.pool.claim(count, FIRST_FORKS_S) if self.pool is not None else []
+        self._read_settings()
+        if self.pool is None or self.settings is None:
+            return []
+        self.pool.loop.post(partial(self.pool.configure, self.settings))
+        return self.pool.claim(count, FIRST_FORKS_S)
+
+    def on_hello(self) -> None:
+        """A rank has finished its setup, so make the fork server import torch as the ranks did."""
+        self.first_hello = self.first_hello or time.time()
+        self._read_settings()
+        if self.settings is None and not self._conflicts:  # The rank is a child of a script that has no use for torch.
+            self.settings = {}
+        if self.pool is not None and self.settings is not None:
+            self.pool.configure(self.settings)
+
+    def _read_settings(self) -> None:
+        folders = {program.environment.get(env.SETUP_RECORDS) for program in list(self.programs.values())}
+        records = [record for folder in folders if folder for record in read_records(folder)]
+        if self.pool is None or self._conflicts or not records:
+            return
+        settings, self._conflicts = observed(records)
+        self.settings = None if self._conflicts else settings
+        if self._conflicts:
+            job_log.warning(
+                f"each rank sets {min(self._conflicts)} for itself before it imports torch, so standbys are not used "
+                "and a recovery takes seconds longer; set it outside the script to avoid this"
+            )
 
     def learn(self, local_rank: int, modules: list[str], environment: Mapping[str, str], ranks: int) -> None:
         """Record a rank's imports. Once all `ranks` of this host have reported, standbys import them in advance."""
@@ -243,7 +278,7 @@ class Spawner:
 
     def prepare_warm_standbys(self, slots: Collection[Slot]) -> None:
         """Start the missing warm standbys, once the ranks are training and the fork server has all their modules."""
-        if self.warm is None or self.pool is None or self.pool.learning:
+        if self.warm is None or self.pool is None or self.pool.learning or self.settings is None:
             return
         slots = [slot for slot in slots if slot.state is not SlotState.RETIRED]
         missing = [slot for slot in slots if self.warm.wants(slot.local_rank)]

@@ -224,6 +224,7 @@ class Supervisor:
                     if slot.hello:
                         self.status.fail(ConfigError(f"rank {rank} {JOINED_TWICE}"))
                         return None
+                    self.spawner.on_hello()
                     self._begin_watching()
                     self.watcher.on_hello(slot)
                     if not any(one.adopted or not one.hello for one in self.watcher.slots.values()):

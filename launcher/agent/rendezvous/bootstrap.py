@@ -24,6 +24,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.log import job_log
 from holdfast.proto.net.address import bare_host, join, split
 
+from ..forkserver.import_env import Settings
 from ..torch_compat import guesses_store_is_local
 from .admission import Admission
 from .store_deadlines import JOIN_S, RENDEZVOUS_PORT, await_answer, bound_connecting, deadline, join_timeout_s
@@ -60,6 +61,12 @@ class Bootstrap:
     """The number of ranks that the job may grow to."""
     tls_options: str = ""
     """The TLS options that every host must pass."""
+    seed: str = ""
+    """HOLDFAST_SEED."""
+    import_settings: Settings | None = None
+    """How the script imports torch, if a rank has shown that."""
+    training_since: float | None = None
+    """When training began, if it has."""
 
     def encoded(self, admission: Admission) -> str:
         """Encode everything except the token, so that other hosts can verify it."""
@@ -81,6 +88,14 @@ def publish(store: Any, bootstrap: Bootstrap, phase: bytes, admission: Admission
     announce(store, phase)
     store.set(KEY, text)
     _base(store).set(KEY, text)
+
+
+def admit_spares(store: Any, bootstrap: Bootstrap, admission: Admission) -> None:
+    """Publish what the first ranks have shown, and then that the job is MANAGED."""
+    with contextlib.suppress(RuntimeError):  # as in announce()
+        if bootstrap.import_settings is not None:
+            _base(store).set(KEY, bootstrap.encoded(admission))
+        announce(store, MANAGED)
 
 
 def announce(store: Any, phase: bytes) -> None:

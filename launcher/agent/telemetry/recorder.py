@@ -29,7 +29,7 @@ from ...observe.model import HostState, RankState
 from ...observe.records import RunRecords, replacing
 from ...observe.replay_record import COMMAND, RecordedCommand, numerics_name
 from ...observe.summary import counted, number, summarize
-from ..forkserver.import_env import source_of
+from ..forkserver.program_path import source_of
 from ..ranks.spawner import Program
 from ..ranks.watcher import Slot, SlotState
 

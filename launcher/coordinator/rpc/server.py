@@ -8,6 +8,7 @@ the loop's clock          ═══════════════▶ on_ti
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
@@ -17,6 +18,7 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
+from holdfast.proto import env
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
 from holdfast.proto.messages.agent import Beat
@@ -125,7 +127,8 @@ class Control(control_pb2_grpc.ControlServicer):
         job = self.protocol.job
         if job is None:
             return pb.StatusReply(job=self._name, standby=True)
-        return pb.StatusReply(job=self._name, tls_options=tls_options(), **dispatch.status(job))
+        seed = os.environ.get(env.SEED, "")
+        return pb.StatusReply(job=self._name, tls_options=tls_options(), seed=seed, **dispatch.status(job))
 
     async def Inject(self, request: Any, context: Any) -> Any:
         """Forward a fault order to the agent of the rank's host."""

@@ -30,7 +30,7 @@ class SetAside:
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._private = environment[env.SETUP_RECORDS]
-        name = PREFIX + environment.get(env.JOB, "")
+        name = PREFIX + environment.get(env.SEED, "")
         self.folder = Path(environment.get(env.RUN_DIR) or self._private, name).resolve()
 
     @contextlib.contextmanager

@@ -66,7 +66,6 @@ class AutomaticProtection:
         )
         continue_csv_logs()
         after_import({children.TORCHRUN: children.wrap_torchrun})
-        os.environ.update(children.watching(os.environ))
         register_optimizer_step_pre_hook(self._before_update)
         atexit.register(self._at_exit)
 

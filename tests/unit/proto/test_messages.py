@@ -130,7 +130,7 @@ def test_a_placement_comes_back_from_its_message() -> None:
 def test_the_status_reply_has_all_fields_of_the_job_in_order() -> None:
     job = Job(2)
     dispatch.on_agent_hello(job, 1, Host(-1, "a", domain="rack"), [(0, 0, 5), (1, 0, 6)])
-    state = dispatch.status(job) | {"tls_options": "--encrypt-transfers"}  # which the server adds
+    state = dispatch.status(job) | {"tls_options": "--encrypt-transfers", "seed": "5e"}  # which the server adds
     shown = state_of(pb.StatusReply(job="j", **state))
     del shown["loss"], state["loss"]  # still NaN, which equals nothing
     assert shown == {"job": "j", **state}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import math
 import os
 import shutil
@@ -202,6 +203,13 @@ def test_a_repeated_setup_makes_the_choices_of_the_first() -> None:
     first.save()
     again = SetupJournal(Path("private/choices"), repeats=True)
     assert [again.first_value("version", lambda: 6) for _ in range(3)] == [4, 5, 6]
+
+
+def test_a_hook_for_a_module_that_is_being_imported_waits_for_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    hook = "after_import({__name__: lambda module: module.calls.append(len(module.calls))})\n"
+    Path("halfway.py").write_text(f"from holdfast.proto.repeat.import_hooks import after_import\n{hook * 2}calls = []")
+    monkeypatch.syspath_prepend(os.getcwd())
+    assert importlib.import_module("halfway").calls == [0, 1]
 
 
 def test_a_failure_is_located_in_the_users_code() -> None:

@@ -13,7 +13,6 @@ from holdfast.launcher.agent.control.liveness_port import LivenessPort
 from holdfast.launcher.agent.control.protocol import AgentProtocol, Ping
 from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
 from holdfast.launcher.agent.event_loop import Loop
-from holdfast.launcher.agent.forkserver.import_env import protects_state
 from holdfast.launcher.agent.rendezvous.store_deadlines import disconnect_from, join_timeout_s
 from holdfast.launcher.messages import ClusterState, Host
 from holdfast.proto.net.address import split
@@ -62,22 +61,6 @@ def test_a_host_counts_as_lost_until_it_is_back():
 )
 def test_the_join_timeout_is_the_one_that_the_backend_reads(backend, conf, seconds):
     assert join_timeout_s(backend, conf) == seconds
-
-
-@pytest.mark.parametrize(
-    ("text", "protects"),
-    [
-        ("import holdfast\nrun = holdfast.protect(model)", True),
-        ("from holdfast.runtime import Trainer", True),
-        ("from holdfast import (\n    build,\n    protect,\n)", True),
-        ("import holdfast.lightning", True),
-        ("import holdfast.dcp\nfrom transformers import Trainer", False),
-        ("# run = holdfast.protect(model)", False),
-    ],
-)
-def test_a_scripts_source_shows_whether_it_will_protect_its_state(text, protects, tmp_path):
-    (tmp_path / "train.py").write_text(text)
-    assert protects_state(str(tmp_path / "train.py"), is_module=False) is protects
 
 
 def test_only_the_connections_to_the_rendezvous_are_shut_down():

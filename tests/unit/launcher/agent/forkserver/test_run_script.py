@@ -177,7 +177,7 @@ def test_an_unseeded_script_gets_random_numbers_that_depend_only_on_its_job_and_
     (given / "draw.py").write_text("import random\nprint(random.random())")
 
     def drawn(job: str, rank: int, local_rank: int) -> str:
-        for name, value in {env.JOB: job, "RANK": rank, "LOCAL_RANK": local_rank}.items():
+        for name, value in {env.JOB: "same name", env.SEED: job, "RANK": rank, "LOCAL_RANK": local_rank}.items():
             monkeypatch.setitem(forks.environment, name, str(value))
         return forks.both("draw.py")[1].out
 

@@ -85,7 +85,8 @@ class FakeForkServer(ForkServer):
     """A fake fork server. The test holds the other end of the socket, and nothing is forked."""
 
     def __init__(self) -> None:
-        self.environment, self.preload, self.settings = {"A": "b"}, (), ()
+        self.environment = {"A": "b"}
+        self.preload = ()
         self.control, self.theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.theirs.settimeout(10.0)
         self.process: Any = SimpleNamespace(pid=0)
@@ -185,6 +186,7 @@ def test_a_restart_waits_for_the_fork_server_that_is_importing_the_ranks_modules
         return result.result(60.0)
 
     spawner.pool.start()
+    spawner.on_hello()
     loop.start()
     try:
         fork_server.fork()
@@ -209,7 +211,6 @@ def test_a_fork_server_with_another_environment_is_not_used() -> None:
     assert fake.fits({"A": "b"}, ())
     assert not fake.fits({"A": "b", "OMP_NUM_THREADS": "1"}, ())
     assert not fake.fits({"A": "b"}, ("numpy",))
-    assert not fake.fits({"A": "b"}, (), [("set", "OMP_NUM_THREADS", "2")])
     StandbyPool(
         Loop(print),
         target=1,

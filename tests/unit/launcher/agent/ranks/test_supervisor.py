@@ -162,8 +162,9 @@ def test_ranks_that_arrive_together_wait_for_forks_while_forks_keep_arriving(mon
     monkeypatch.setattr(starter_module, "time", SimpleNamespace(monotonic=lambda: now[0]))
     monkeypatch.setattr(starter_module, "spawn_rank", lambda *_, **__: fresh)
     spawner = starter_module.Spawner()
+    spawner.settings = {}
     spawner.pool = SimpleNamespace(
-        warm=True, learning=False, assign=lambda *_, **__: forks.pop() if forks else None, refill=dict
+        warm=True, learning=False, starting=False, assign=lambda *_, **__: forks.pop() if forks else None, refill=dict
     )
     program = starter_module.Program(
         command=("python",), environment={}, stdout="", stderr="", error_file="", python=((), False)
