@@ -146,7 +146,8 @@ interop:
 	$(MAKE) venv VENV=$(VENV)/interop
 	DS_BUILD_OPS=0 $(VENV)/interop/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
 	$(VENV)/interop/bin/pip install -q 'transformers==5.27.1' 'accelerate==1.16.0' 'lightning==2.6.6' 'peft==0.22.0' \
-		'trl==1.20.0' datasets 'sentence-transformers==6.3.0' 'torchdata==0.11.0' 'diffusers==0.43.0' tyro tomli einops
+		'trl==1.20.0' datasets 'sentence-transformers==6.3.0' 'torchdata==0.11.0' 'diffusers==0.43.0' tyro tomli einops \
+		'wandb==0.32.0'
 	$(VENV)/interop/bin/pip install -q --no-deps 'torchtitan==0.2.2'  # later releases need a newer torch
 	$(VENV)/interop/bin/pip install -q --no-deps 'megatron-core==0.16.1'
 
@@ -156,17 +157,29 @@ stacks: interop  ## run each training stack with a kill, and write the table in 
 test-interop: interop  ## test against real DeepSpeed, FSDP2, transformers, Accelerate and Lightning
 	HOLDFAST_INTEROP=1 $(VENV)/interop/bin/pytest -q tests/interop $(ARGS)
 
-# LLaMA-Factory pins its own libraries. It needs torchvision and torchaudio, so this environment takes about 8 GB.
-.PHONY: test-llama-factory
-test-llama-factory:  ## fine-tune SmolLM2 with an unmodified LLaMA-Factory, with and without a kill
-	$(MAKE) $(VENV)/llama/.package VENV=$(VENV)/llama TORCH='torch==2.9.1 torchvision==0.24.1 torchaudio==2.9.1'
-	$(VENV)/llama/bin/pip install -q 'llamafactory==0.9.5' pytest hypothesis
-	HOLDFAST_INTEROP=1 $(VENV)/llama/bin/pytest -q tests/interop/test_launch_commands.py -k llama_factory $(ARGS)
+# Each program pins its own libraries, so it has an environment. LLaMA-Factory's takes about 8 GB, because torchvision
+# and torchaudio need a CUDA build of torch.
+PROGRAMS ?= trl llama swift
+PROGRAM_trl := trl==1.20.0 transformers==5.27.1 peft==0.22.0
+PROGRAM_llama := llamafactory==0.9.5
+PROGRAM_swift := ms-swift==4.6.0
+TORCH_llama := torch==2.9.1 torchvision==0.24.1 torchaudio==2.9.1
+
+.PHONY: programs test-llama-factory
+programs:  ## fine-tune SmolLM2 with the commands of TRL, LLaMA-Factory and ms-swift, with and without a kill
+	$(MAKE) --keep-going $(addprefix program-,$(PROGRAMS))
+
+test-llama-factory: program-llama  ## the same with LLaMA-Factory only
+
+program-%:
+	$(MAKE) $(VENV)/$*/.package VENV=$(VENV)/$* TORCH='$(or $(TORCH_$*),$(TORCH))'
+	$(VENV)/$*/bin/pip install -q $(PROGRAM_$*) pytest hypothesis
+	HOLDFAST_INTEROP=1 $(VENV)/$*/bin/pytest -q --strict-skips tests/interop/test_programs.py -k test_$* $(ARGS)
 
 # The quick subset of test-interop. Its environment reuses the packages of $(VENV).
 interop-smoke: venv  ## train with each framework through a kill, and convert checkpoints to the universal format and back
 	$(call UPON,$(VENV)/smoke)
-	$(VENV)/smoke/bin/pip install -q 'setuptools>=77' 'diffusers==0.43.0'
+	$(VENV)/smoke/bin/pip install -q 'setuptools>=77' 'diffusers==0.43.0' 'datasets==5.2.0' 'wandb==0.32.0'
 	DS_BUILD_OPS=0 $(VENV)/smoke/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
 	HOLDFAST_INTEROP=1 HOLDFAST_INTEROP_QUICK=1 $(VENV)/smoke/bin/python -m pytest -q -n 2 --dist loadfile --durations 10 \
 		tests/interop/test_recovery.py tests/interop/test_smoke.py tests/interop/test_private_names.py \

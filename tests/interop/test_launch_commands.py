@@ -2,11 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
-import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -14,48 +9,14 @@ import pytest
 from holdfast.launcher.cli.inner_command import unwrap
 from holdfast.proto.errors import ConfigError
 
-from support.stacks import SCRIPTS, kills
+from support.commands import assert_survives_a_kill, environment, run, written
+from support.stacks import SCRIPTS
 
 pytestmark = [pytest.mark.usefixtures("lab"), pytest.mark.slow("starts real launchers")]
-DEADLINE_S = 1200
 ONE_HOST = {"compute_environment": "LOCAL_MACHINE", "num_processes": 2, "num_machines": 1}
 TWO_HOSTS = {"num_processes": 4, "num_machines": 2, "machine_rank": 1, "main_process_ip": "127.0.0.1"}
 TWO_HOSTS |= {"main_process_port": 29555}
 SECOND_OF_TWO = "--nnodes=2 --nproc-per-node=2 --node-rank=1"
-
-
-def environment(folder: Path, **variables: str) -> dict[str, str]:
-    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    modules = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(SCRIPTS)]))
-    own = {"PATH": path, "PYTHONPATH": modules, "OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu"}
-    return {**os.environ, **own, "GLOO_SOCKET_IFNAME": "lo", "HF_DATASETS_CACHE": str(folder / "cache"), **variables}
-
-
-def run(folder: Path, command: list[str], code: int = 0, **variables: str) -> str:
-    folder.mkdir(exist_ok=True)
-    with open(log := folder / "output.log", "w") as file:
-        streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
-        ended = subprocess.run(command, cwd=folder, env=environment(folder, **variables), timeout=DEADLINE_S, **streams)
-    assert ended.returncode == code, log.read_text()
-    return log.read_text()
-
-
-def assert_survives_a_kill(tmp_path: Path, command: list[str], result: str, step: int = 8, **variables: str) -> None:
-    run(tmp_path / "original", command, **variables)
-    holdfast = ["python", "-m", "holdfast.launcher.cli", "run", "--protect", "--events", "events.jsonl", *kills(step)]
-    output = run(tmp_path / "killed", [*holdfast, *command], **variables)
-    events = map(json.loads, (tmp_path / "killed" / "events.jsonl").read_text().splitlines())
-    (recovery,) = [event for event in events if event["event"] == "recovery"]
-    assert recovery["exact"]
-    assert recovery["resume_step"] > 0
-    assert "--protect:" not in output
-    assert (tmp_path / "killed" / result).read_bytes() == (tmp_path / "original" / result).read_bytes()
-
-
-def written(path: Path, **fields: object) -> str:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(json.dumps(fields))  # JSON is also YAML
-    return str(path)
 
 
 @pytest.mark.usefixtures("deepspeed")
@@ -87,36 +48,6 @@ def test_lightning_devices_that_cannot_be_ranks_are_refused(
 ) -> None:
     holdfast = ["python", "-m", "holdfast.launcher.cli", "run", "--protect", *options]
     assert reason in run(tmp_path, [*holdfast, str(SCRIPTS / "lightning_devices.py"), "--out", "out", *arguments], 2)
-
-
-def smollm2_in_float32(folder: Path) -> str:
-    """LLaMA-Factory computes in the dtype of the model's configuration, and bfloat16 is very slow on most CPUs."""
-    from huggingface_hub import snapshot_download
-
-    name, patterns = "HuggingFaceTB/SmolLM2-135M-Instruct", ["*.json", "*.txt", "model.safetensors"]
-    folder.mkdir()
-    for file in Path(snapshot_download(name, allow_patterns=patterns)).iterdir():
-        if file.name == "config.json":
-            written(folder / file.name, **json.loads(file.read_text()) | {"torch_dtype": "float32"})
-        else:
-            (folder / file.name).symlink_to(file)
-    return str(folder)
-
-
-def test_llama_factory_survives_a_kill_with_the_same_adapter(tmp_path: Path) -> None:
-    """LLaMA-Factory pins its own libraries, so it has its own environment: make test-llama-factory."""
-    if importlib.util.find_spec("llamafactory") is None:
-        pytest.skip("llamafactory is not installed: make test-llama-factory")
-    sums = [{"instruction": f"What is {one} plus 3?", "input": "", "output": f"{one + 3}."} for one in range(12)]
-    (tmp_path / "sums.json").write_text(json.dumps(sums))
-    written(tmp_path / "dataset_info.json", sums={"file_name": "sums.json"})
-    model = {"model_name_or_path": smollm2_in_float32(tmp_path / "model"), "template": "alpaca", "default_system": ""}
-    lora = {"stage": "sft", "do_train": True, "finetuning_type": "lora", "lora_rank": 4, "lora_dropout": 0.1}
-    data = {"dataset": "sums", "dataset_dir": str(tmp_path), "cutoff_len": 64, "per_device_train_batch_size": 1}
-    steps = {"max_steps": 6, "learning_rate": 0.001, "use_cpu": True, "report_to": "none", "output_dir": "out"}
-    command = ["llamafactory-cli", "train", written(tmp_path / "lora.yaml", **model, **lora, **data, **steps)]
-    adapter = "out/adapter_model.safetensors"
-    assert_survives_a_kill(tmp_path, command, adapter, step=4, FORCE_TORCHRUN="1", NPROC_PER_NODE="2")
 
 
 @pytest.mark.parametrize(

@@ -36,14 +36,39 @@ def finish(job: subprocess.Popen[str], code: int = 0) -> str:
 
 
 @pytest.mark.slow("the program runs twice, then its job")
-def test_a_program_that_starts_torchrun_survives_a_kill_and_continues_after_its_job(tmp_path: Path) -> None:
-    output = finish(start(tmp_path, *stacks.kills(8), *PARENT))
+@pytest.mark.parametrize("how", [(), ("--as-function",)], ids=["child", "function"])
+def test_a_program_that_starts_torchrun_survives_a_kill_and_continues_after_its_job(
+    how: tuple[str, ...], tmp_path: Path
+) -> None:
+    output = finish(start(tmp_path, *stacks.kills(8), *PARENT, *how))
     (events,) = tmp_path.glob("holdfast-runs/*/events.jsonl")
     recoveries = [one for one in map(json.loads, events.read_text().splitlines()) if one["event"] == "recovery"]
     assert [one["exact"] for one in recoveries] == [True], output
     assert (tmp_path / "afterwards").read_text() == "not a rank"
     original = stacks.original(stacks.Stack("", "", "own_loops.py", ()), tmp_path / "original")
     assert (tmp_path / "out" / "final.json").read_bytes() == original.files["final.json"]
+
+
+@pytest.mark.slow("the child imports the framework, and then its job does")
+@pytest.mark.parametrize(
+    ("ranks", "varying"),
+    [(1, "''"), *(pytest.param(*case, marks=pytest.mark.long) for case in [(2, "''"), (1, "os.getpid()")])],
+)
+def test_a_child_that_calls_a_trainer_becomes_the_job(ranks: int, varying: str, tmp_path: Path) -> None:
+    """A command that varies between the program's runs is recognized only when it trains again."""
+    stack = stacks.Stack("", "", "lightning_fit.py", stacks.LIGHTNING, ranks=ranks)
+    (tmp_path / "parent.py").write_text(
+        "import os, subprocess, sys\n"
+        "os.environ.setdefault('WORLD_SIZE', '1')\n"
+        f"out = 'out' + str({varying})\n"
+        "subprocess.run([sys.executable, '-m', 'lightning_fit', '--out', out], check=True)\n"
+        "os.rename(out, 'result')\n"
+    )
+    options = [f"--nproc-per-node={ranks}"] if ranks > 1 else []
+    output = finish(start(tmp_path, *options, *stacks.kills(8, rank=0), "parent.py"))
+    assert "recomputed with the same result" in output
+    original = stacks.original(stack, tmp_path / "original")
+    assert (tmp_path / "result" / "final.json").read_bytes() == original.files["final.json"]
 
 
 @LONG

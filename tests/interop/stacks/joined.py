@@ -1,5 +1,8 @@
 """A loop under torch's Join. Its evaluation always has uneven inputs."""
 
+import random
+
+import numpy as np
 import torch
 import torch.distributed as dist
 from common import arguments, save
@@ -10,6 +13,8 @@ import holdfast
 given = arguments("--uneven", "--unsized", "--one-epoch")
 dist.init_process_group("gloo")
 torch.manual_seed(0)
+random.seed(0)
+np.random.seed(0)
 model = DistributedDataParallel(torch.nn.Linear(4, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 batches = list(torch.randn(2, 8, 3, 4)[dist.get_rank(), : 5 + 3 * given.uneven * dist.get_rank()])
