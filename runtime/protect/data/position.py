@@ -54,7 +54,10 @@ class Sharding:
         self.is_torchs = isinstance(inner, DataLoader)
         self._inner = inner
         self._items: Any = items_of(inner) if indexed else None
-        self._dealer = self._items if name_of(self._items) == "BatchSamplerShard" else None  # Accelerate's
+        is_dealer = name_of(self._items) == "BatchSamplerShard" and type(self._items).__module__.startswith(
+            "accelerate."
+        )
+        self._dealer = self._items if is_dealer else None
         batcher = self._items if self._dealer is None else self._dealer.batch_sampler
         self._batcher: Any = batcher if isinstance(batcher, BatchSampler) and of_torch(batcher) else None
         samplers = nested(self._items)

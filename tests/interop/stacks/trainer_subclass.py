@@ -29,9 +29,13 @@ class Ramp(TrainerCallback):
             die_once(given, state.global_step)
 
 
+class BatchSamplerShard(torch.utils.data.BatchSampler):
+    """Named like Accelerate's, as ms-swift's is."""
+
+
 class Loader(DataLoader):
     def set_epoch(self, epoch):
-        self.sampler.set_epoch(epoch)
+        self.batch_sampler.sampler.set_epoch(epoch)
 
     def __iter__(self):
         yield from super().__iter__()
@@ -42,7 +46,8 @@ class Subclass(Trainer):
     mean = 0.0
 
     def get_train_dataloader(self):
-        return Loader(self.train_dataset, batch_size=2, sampler=DistributedSampler(self.train_dataset))
+        batches = BatchSamplerShard(DistributedSampler(self.train_dataset), 2, drop_last=False)
+        return Loader(self.train_dataset, batch_sampler=batches)
 
     def compute_loss(self, model, inputs, return_outputs=False, **_):
         outputs = model(**inputs)
