@@ -21,7 +21,7 @@ from support.hosts import Hosts, start_job
 from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob
 from support.protect_jobs import SCRIPTS
-from support.variants import long_except
+from support.variants import LONG, long_except
 from support.waiting import wait_for
 
 SCRIPT = SCRIPTS / "steered.py"
@@ -146,7 +146,7 @@ def test_a_broken_connection_is_survived(job: Steered, api: str) -> None:
 def test_each_service_is_replaced_and_a_rank_may_die_afterwards(job: Steered, api: str) -> None:
     job.begin(api, *SAVING)
     killed = [(what, signal.SIGKILL) for what in ("coordinator", "manager", "saver", "zygote")]
-    faults = [*killed, ("coordinator", signal.SIGSTOP), ("manager", signal.SIGSTOP)]
+    faults = [*killed, ("coordinator", signal.SIGSTOP), ("manager", signal.SIGSTOP)] if LONG else killed
     for what, number in faults:
         job.await_checkpoint()
         (old,) = job.processes(0, what)

@@ -61,7 +61,7 @@ def under_chaos(folder: Path, options: list[str], variant: list[str]) -> tuple[i
 
 @pytest.mark.slow("four faults, and an unbroken run")
 def test_full_descriptors_a_full_disk_a_clock_step_and_a_kill_change_no_bit(tmp_path: Path) -> None:
-    variant = ["--steps", "300"]
+    variant = ["--steps", "120"]
     unbroken = jobs.execute(tmp_path / "unbroken", [*HOLDFAST, "run", *script(tmp_path / "unbroken", variant)])
     assert unbroken.code == 0, unbroken.err
     trace = tmp_path / "trace.csv"

@@ -10,6 +10,8 @@ import sys
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[3]
 HEADER = ["fault", "detected by", "within", "response", "`Trainer`", "`protect()`"]
 TEST = r"`((?:[\w/]+/)?test_\w+\.py)::(test_\w+)`"
@@ -56,6 +58,7 @@ def test_every_fault_names_a_test_for_each_api_or_says_why_it_does_not_apply():
                 assert function in functions_of(file), f"no function {function!r} in {file}: {fault}"
 
 
+@pytest.mark.slow("collects most test files of real jobs")
 def test_ci_runs_a_test_of_every_fault_for_each_api():
     named = {
         (fault, api): {
