@@ -41,6 +41,7 @@ LOG_LEVEL: Final = "HOLDFAST_LOG_LEVEL"  # --log-level
 REPORT: Final = "HOLDFAST_REPORT"  # set by the user; "0": no report is written when a job ends
 VERIFY: Final = "HOLDFAST_VERIFY"  # set by the user; "on", "passive" or "off": how recoveries are verified
 CHECK_FINITE: Final = "HOLDFAST_CHECK_FINITE"  # set by the user; "off": a script's state may contain NaNs
+SAME_RUN: Final = "HOLDFAST_SAME_RUN"  # set by the user; "off": trackers and output folders are left to the script
 FILE_GUARD: Final = "HOLDFAST_FILE_GUARD"  # set by the user; "off": no file function is wrapped
 SNAPSHOTS: Final = "HOLDFAST_SNAPSHOTS"  # "off": no snapshots in memory
 TRACE: Final = "HOLDFAST_TRACE"  # STEPS:FOLDER, set by `holdfast check`: ranks trace to FOLDER and exit after STEPS

@@ -14,6 +14,7 @@ from typing import Final
 
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.repeat.output_folders import remove_links
 
 from .. import job_registry
 from ..processes import kill_leaders
@@ -128,6 +129,8 @@ class HostShutdown:
                 stack.callback(session.await_others, self._run.options.host_lease_s)
             if stopped:
                 stack.callback(self._save_snapshot, finished=finished, idle=idle)
+            if finished:  # Otherwise the job may continue on other hosts.
+                stack.callback(remove_links, str(daemons.local.directory))
             if supervisor is not None:
                 stack.callback(supervisor.close)
             stack.callback(daemons.restore_directory)

@@ -1,4 +1,4 @@
-"""Makes Hydra and Lightning choose the same folder in a repeated setup as in the first, and accept it."""
+"""Makes frameworks keep in a repeated setup the folder that they chose in the first, and accept it."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ from datetime import datetime
 from types import ModuleType, SimpleNamespace
 from typing import Any, Final
 
+from ..compat.repeated_setup import OUTPUT_FOLDERS
 from .import_hooks import Hook
+from .output_folders import OutputFolders
 
 FirstValue = Callable[[str, Callable[[], Any]], Any]
-"""See SetupJournal.first_value()."""
+"""See Choices.first_value()."""
 _LOGGERS: Final = {
     **dict.fromkeys(("lightning.fabric.loggers.csv_logs", "lightning_fabric.loggers.csv_logs"), "CSVLogger"),
     **{
@@ -21,9 +23,30 @@ _LOGGERS: Final = {
 }
 
 
+def folder_hooks(folders: OutputFolders) -> dict[str, Hook]:
+    """The import hooks for the classes that the script gives an output folder."""
+    return {module: functools.partial(_keep_folders, folders, *names) for module, names in OUTPUT_FOLDERS.items()}
+
+
+def _keep_folders(folders: OutputFolders, name: str, attributes: str, module: ModuleType) -> None:
+    owner: Any = getattr(module, name, None)
+    if owner is None:
+        return
+    create = owner.__init__
+
+    @functools.wraps(create)
+    def create_and_keep(self: Any, *given: Any, **named: Any) -> None:
+        create(self, *given, **named)
+        for part, _, attribute in (path.rpartition(".") for path in attributes.split()):
+            folders.keep(getattr(self, part, None) if part else self, attribute)
+
+    owner.__init__ = create_and_keep
+
+
 def hooks(first_value: FirstValue, *, repeats: bool) -> dict[str, Hook]:
     """The import hooks, by module. A library that lacks a name is left alone, since the script may not need it."""
     found: dict[str, Hook] = {"hydra.core.utils": functools.partial(_repeat_clock, first_value)}
+    found["swift.utils.utils"] = functools.partial(_repeat_swift_version, first_value)
     found |= {module: functools.partial(_repeat_version, first_value, name) for module, name in _LOGGERS.items()}
     return found | dict.fromkeys(("lightning.pytorch.cli", "pytorch_lightning.cli") if repeats else (), _keep_config)
 
@@ -48,6 +71,18 @@ def _repeat_version(first_value: FirstValue, name: str, module: ModuleType) -> N
             return first_value(f"version in {self.root_dir} of {self.name}", lambda: choose(self))
 
         logger._get_next_version = same_version
+
+
+def _repeat_swift_version(first_value: FirstValue, module: ModuleType) -> None:
+    """ms-swift appends `vN-TIME` to its output folder."""
+    if (choose := getattr(module, "add_version_to_work_dir", None)) is not None:
+
+        @functools.wraps(choose)
+        def same_folder(work_dir: str) -> Any:
+            chosen = choose(work_dir)  # It is a collective, which a rank without a record also calls.
+            return first_value(f"version in {work_dir}", lambda: chosen)
+
+        vars(module)["add_version_to_work_dir"] = same_folder
 
 
 def _keep_config(module: ModuleType) -> None:

@@ -1,4 +1,4 @@
-"""What a rank's setup has done and chosen, for the processes that repeat it on the same host."""
+"""What a rank's setup has done, for the processes that repeat it on the same host."""
 
 from __future__ import annotations
 
@@ -6,12 +6,8 @@ import contextlib
 import json
 import os
 import time
-from collections import Counter
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
-
-Value = TypeVar("Value")
+from typing import Any
 
 
 class SetupJournal:
@@ -41,16 +37,6 @@ class SetupJournal:
         with contextlib.suppress(OSError, ValueError):
             self._interrupted.update(map(json.loads, self._unfinished.read_text().splitlines()))
         self._files: dict[str, int] = found.get("files", {})
-        self._values: dict[str, list[Any]] = found.get("values", {})
-        self._asked = Counter[str]()
-
-    def first_value(self, key: str, choose: Callable[[], Value]) -> Value:
-        """What the same call returned in the rank's first process. The value must be one that JSON preserves."""
-        values, index = self._values.setdefault(key, []), self._asked[key]
-        self._asked[key] += 1
-        if index == len(values):
-            values.append(choose())
-        return values[index]  # type: ignore[no-any-return]
 
     def note_written(self, path: str) -> None:
         """Call before the setup writes a file, so that a kill cannot make a partial file look like training's."""
@@ -88,7 +74,6 @@ class SetupJournal:
             "folders": list(filter(os.path.isdir, self.folders.copy())),
             "checkpoint_folders": list(self.checkpoint_folders),
             "files": self._files,
-            "values": self._values,
         }
         partial = self._path.with_suffix(f".{os.getpid()}")
         with contextlib.suppress(OSError):

@@ -20,12 +20,15 @@ from typing import Any, Final
 from .. import env
 from ..lost_peer import news_patience_s
 from . import atomic_save, frameworks
+from .choices import Choices
 from .files.guard import FileGuard, FolderRecorder
 from .files.ownership import Repetition, is_below
 from .files.set_aside import SetAside
 from .import_hooks import after_import
 from .journal import SetupJournal
+from .output_folders import OutputFolders
 from .patches import replace_everywhere
+from .trackers import Trackers
 
 NOTE_LIMIT: Final = 400
 
@@ -33,7 +36,7 @@ NOTE_LIMIT: Final = 400
 class SetupRun:
     """The setup of this process. `since` is None in a rank's first process, else when training began."""
 
-    def __init__(self, folder: Path, since: float | None) -> None:
+    def __init__(self, folder: Path, since: float | None, *, waits: bool) -> None:
         self._folder, self._repeats, self._pid = folder, since is not None, os.getpid()
         self._alone = os.environ.get(env.SETUP_ALONE) == "1"
         self._journal = SetupJournal(
@@ -43,7 +46,12 @@ class SetupRun:
         if self._repeats:
             atomic_save.remove_torn(folder)
             self._make_saves_atomic()
-        after_import(frameworks.hooks(self._first_value, repeats=self._repeats))
+        self.choices = Choices(os.environ)
+        self._outputs = OutputFolders(self.choices, folder)
+        self._trackers = Trackers(self.choices, self._outputs, waits=waits)
+        after_import(frameworks.hooks(self.choices.first_value, repeats=self._repeats))
+        if os.environ.get(env.SAME_RUN) != "off":
+            after_import(frameworks.folder_hooks(self._outputs) | self._trackers.hooks())
         self.at_joining: list[Callable[[], None]] = []
         self._in_setup = True
         self._guard = self._new_guard(since)
@@ -62,11 +70,13 @@ class SetupRun:
     def joining(self) -> None:
         """See joining()."""
         self.joined = True
+        self._trackers.promoted()
         while self.at_joining:
             self.at_joining.pop(0)()
         self._make_saves_atomic()
         if isinstance(self._guard, FileGuard):
             self._guard.joining()
+        self.choices.save()
         self._journal.record_files()
         self._journal.save()
 
@@ -82,6 +92,7 @@ class SetupRun:
             if self._guard is not None:
                 self._guard.close()
             self._journal.finish()
+            self._outputs.resumed()
 
     def ended_by(self, error: BaseException) -> None:
         """See ended_by()."""
@@ -91,12 +102,6 @@ class SetupRun:
                 time.sleep(news_patience_s(error, os.environ))
             with contextlib.suppress(OSError, ValueError):
                 (self._folder / f"failed-{self._pid}").write_text(describe(error))
-
-    def _first_value(self, key: str, choose: Callable[[], Any]) -> Any:
-        value = self._journal.first_value(key, choose)
-        if self.joined and os.getpid() == self._pid:
-            self._journal.save()
-        return value
 
     def _make_saves_atomic(self) -> None:
         def patch(torch: Any) -> None:
@@ -110,12 +115,12 @@ class SetupRun:
 _current: SetupRun | None = None
 
 
-def begin() -> None:
-    """Call before the script runs, in the environment of a rank."""
+def begin(*, waits: bool = False) -> None:
+    """Call before the script runs, in the environment of a rank. `waits` is true in a warm standby."""
     global _current
     if folder := os.environ.get(env.SETUP_RECORDS):
         since = os.environ.get(env.TRAINING_SINCE)
-        _current = SetupRun(Path(folder), None if since is None else float(since))
+        _current = SetupRun(Path(folder), None if since is None else float(since), waits=waits)
 
 
 def joining() -> None:
@@ -147,6 +152,12 @@ def resumed() -> None:
     """The script has reached the point at which the job continues."""
     if _current is not None:
         _current.resumed()
+
+
+def looping(inside: bool) -> None:
+    """The script is inside its training loop, or has left it."""
+    if _current is not None:
+        _current.choices.in_loop = inside
 
 
 def ended_by(error: BaseException) -> None:

@@ -203,6 +203,7 @@ class ProtectedLoop:
         self.other_loaders.loop_begins()
         for epoch in (one for one in range(until) if one >= self.epoch):
             self._open_epoch = epoch
+            setup.looping(True)
             self._joins.epoch_begins()
             self.progress.epoch_generators = rng.capture(self._device.devices)
             yield epoch
@@ -357,6 +358,7 @@ class ProtectedLoop:
 
     def commit(self, loss: float = math.nan, metrics: dict[str, float] | None = None) -> None:
         """See Protected.commit()."""
+        setup.looping(True)
         if not self.keeper.discards_step:
             self._state.metrics = (self.step + 1, metrics or {})
             self._commit(loss, keep=True)

@@ -386,11 +386,13 @@ class Session:
     def done(self, over: bool = True) -> None:
         """Report that all steps are done, so the script may now take any time. `over=False` means more follow."""
         self.over = over
+        setup.looping(not over)
         self.notify_agent(done=over)
 
     def goodbye(self, step: int, ledger: int = 0) -> None:
         """Leave the job. The last step is snapshotted on all ranks."""
         self.leave, self.over = lambda: None, True
+        setup.looping(False)
         if self._seat is not None:
             self._seat.late = self.solo and self._overtaken
         if self._member is not None:
@@ -487,6 +489,8 @@ class Session:
         member.restored(rank.enter(formed, group))
         if not (formed.solo and formed.overtaken):  # Otherwise the code up to the next trainer is repeated too.
             setup.resumed()
+            if not self.identity.own_loop and not formed.solo:
+                setup.looping(True)
 
     def _disconnect(self) -> None:
         """Reuse no connection in the next generation: an idle one may be as stuck as the one that hung the job."""

@@ -110,7 +110,7 @@ def become(assignment: Assignment, await_promotion: Callable[[], None] | None = 
         del sys.path_importer_cache[folder]  # it did not exist when the libraries were loaded, but may now
     _reset_inherited_state()
     repeat_effects()
-    setup.begin()
+    setup.begin(waits=assignment.waits)
     if env.AGENT in os.environ:
         watch_children()
         if env.SETUP_ALONE not in os.environ:

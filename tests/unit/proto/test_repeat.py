@@ -23,10 +23,12 @@ import torch
 from holdfast.proto import env
 from holdfast.proto.repeat import patches
 from holdfast.proto.repeat.atomic_save import atomic, remove_torn
+from holdfast.proto.repeat.choices import Choices
 from holdfast.proto.repeat.files.guard import FileGuard, FolderRecorder
 from holdfast.proto.repeat.files.ownership import Repetition
 from holdfast.proto.repeat.files.set_aside import SetAside
 from holdfast.proto.repeat.journal import SetupJournal
+from holdfast.proto.repeat.output_folders import OutputFolders, remove_links
 from holdfast.proto.repeat.setup import describe
 
 LOG = Path("out/log")
@@ -197,12 +199,31 @@ def test_only_a_folder_of_the_first_setup_can_be_created_again() -> None:
             Path("of another job").mkdir()
 
 
-def test_a_repeated_setup_makes_the_choices_of_the_first() -> None:
-    first = SetupJournal(Path("private/choices"), repeats=False)
+def test_a_repeated_setup_makes_the_choices_of_the_first_also_on_another_host() -> None:
+    first = Choices({env.SETUP_RECORDS: "private", env.RUN_DIR: "out"})
     assert [first.first_value("version", lambda n=n: n) for n in (4, 5)] == [4, 5]
     first.save()
-    again = SetupJournal(Path("private/choices"), repeats=True)
+    again = Choices({env.SETUP_RECORDS: "elsewhere", env.RUN_DIR: "out", env.TRAINING_SINCE: "0"})
     assert [again.first_value("version", lambda: 6) for _ in range(3)] == [4, 5, 6]
+
+
+def test_a_new_output_folder_joins_the_first_unless_it_belongs_to_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(env.SETUP_RECORDS, "private")
+    OutputFolders(choices := Choices(os.environ), Path("private")).first("output", "out")
+    choices.save()
+    monkeypatch.setenv(env.TRAINING_SINCE, "0")
+    folders = OutputFolders(choices := Choices(os.environ), Path("private"))
+    os.makedirs("later/samples")
+    Path("later/log").write_text("header")
+    choices.in_loop = True
+    assert folders.first("output", "step-7") is None
+    choices.in_loop = False
+    assert folders.first("output", "later") == "out"
+    folders.resumed()
+    Path("later/final").touch()
+    remove_links("private")
+    assert contents() == {"empty": True, "samples": True, "log": "step 1\n", "log.later": "header", "final": ""}
+    assert not os.path.lexists("later")
 
 
 def test_a_hook_for_a_module_that_is_being_imported_waits_for_its_end(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,42 @@
+"""A job that recovers twice has the runs and the output folder of one that never fails. The trackers are offline."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from support import jobs
+
+SCRIPT = Path(__file__).parent / "fixtures" / "tracked.py"
+OFFLINE = {
+    "WANDB_MODE": "offline",
+    "WANDB_ERROR_REPORTING": "false",
+    "MLFLOW_DISABLE_TELEMETRY": "true",
+    "MLFLOW_ALLOW_FILE_STORE": "true",
+}
+
+
+@pytest.mark.usefixtures("lab")
+@pytest.mark.slow("three processes start three trackers")
+@pytest.mark.parametrize(
+    ("how", "option", "runs"),
+    [
+        ("directly", "--warm-standbys", 2),
+        ("with_transformers", "--protect", 1),
+        pytest.param("with_accelerate", "--standalone", 1, marks=pytest.mark.long),
+        pytest.param("with_lightning", "--protect", 1, marks=pytest.mark.long),
+    ],
+)
+def test_the_trackers_continue_their_runs_in_one_folder(tmp_path: Path, how: str, option: str, runs: int) -> None:
+    variables = {**OFFLINE, "MLFLOW_TRACKING_URI": (tmp_path / "mlruns").as_uri()}
+    ended = jobs.job(tmp_path, 1, SCRIPT, how, options=(option, "--lease-min", "300"), env=variables)
+    assert ended.code == 0, ended.err
+    assert ended.started() == {0: 3}
+    assert len({path.name for path in tmp_path.rglob("run-*.wandb")}) == runs
+    assert len(list(tmp_path.glob("mlruns/*/*/metrics"))) == runs
+    assert len({path.parent for path in tmp_path.rglob("events.out.tfevents.*")}) == runs
+    assert not any(path.is_symlink() for path in (tmp_path / "out").rglob("*"))
+    (folder,) = os.listdir(tmp_path / "out")
+    assert (tmp_path / "out" / folder / "final").exists()
