@@ -147,7 +147,7 @@ interop:
 	DS_BUILD_OPS=0 $(VENV)/interop/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
 	$(VENV)/interop/bin/pip install -q 'transformers==5.27.1' 'accelerate==1.16.0' 'lightning==2.6.6' 'peft==0.22.0' \
 		'trl==1.20.0' datasets 'sentence-transformers==6.3.0' 'torchdata==0.11.0' 'diffusers==0.43.0' tyro tomli einops \
-		'wandb==0.32.0'
+		'wandb==0.32.0' 'mlflow-skinny==3.19.0'
 	$(VENV)/interop/bin/pip install -q --no-deps 'torchtitan==0.2.2'  # later releases need a newer torch
 	$(VENV)/interop/bin/pip install -q --no-deps 'megatron-core==0.16.1'
 
@@ -179,11 +179,12 @@ program-%:
 # The quick subset of test-interop. Its environment reuses the packages of $(VENV).
 interop-smoke: venv  ## train with each framework through a kill, and convert checkpoints to the universal format and back
 	$(call UPON,$(VENV)/smoke)
-	$(VENV)/smoke/bin/pip install -q 'setuptools>=77' 'diffusers==0.43.0' 'datasets==5.2.0' 'wandb==0.32.0'
+	$(VENV)/smoke/bin/pip install -q 'setuptools>=77' 'diffusers==0.43.0' 'datasets==5.2.0' 'wandb==0.32.0' 'mlflow-skinny==3.19.0'
 	DS_BUILD_OPS=0 $(VENV)/smoke/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
 	HOLDFAST_INTEROP=1 HOLDFAST_INTEROP_QUICK=1 $(VENV)/smoke/bin/python -m pytest -q -n 2 --dist loadfile --durations 10 \
 		tests/interop/test_recovery.py tests/interop/test_smoke.py tests/interop/test_private_names.py \
-		tests/interop/test_leaving.py tests/interop/test_arriving.py tests/interop/test_real_folders.py $(ARGS)
+		tests/interop/test_leaving.py tests/interop/test_arriving.py tests/interop/test_real_folders.py \
+		tests/interop/test_trackers.py $(ARGS)
 
 # Each end of the supported range has an environment with conda-forge's Python; tests/versions lists its packages.
 ENDS ?= oldest newest
