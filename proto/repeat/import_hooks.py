@@ -30,7 +30,7 @@ def is_importing(name: str) -> bool:
 def _call_when_finished(module: ModuleType, hook: Hook) -> None:
     """The import system offers no callback for a running module, but it clears a flag of the module's spec."""
     spec: Any = module.__spec__
-    kind = type(spec)
+    kind: Any = type(spec)
 
     def set_attribute(self: Any, name: str, value: Any) -> None:
         if finished := name == "_initializing" and not value:
