@@ -98,8 +98,15 @@ def name_of(value: Any) -> str:
 
 def is_plain_loader(loader: Any) -> bool:
     """Whether it iterates exactly as torch's DataLoader does, without a subclass's overrides."""
-    names = ("__iter__", "_get_iterator", "_index_sampler", "_auto_collation")
-    return isinstance(loader, DataLoader) and all(getattr(type(loader), n) is getattr(DataLoader, n) for n in names)
+    return has_torchs_iterator(loader) and type(loader).__iter__ is DataLoader.__iter__
+
+
+def has_torchs_iterator(loader: Any) -> bool:
+    """Whether it is a DataLoader for which torch's __iter__() does what it does for its own class."""
+    names = ("_get_iterator", "_index_sampler", "_auto_collation")
+    return isinstance(loader, DataLoader) and all(
+        getattr(type(loader), n, None) is getattr(DataLoader, n) for n in names
+    )
 
 
 def has_state(thing: Any) -> bool:

@@ -16,6 +16,7 @@ from holdfast.proto.errors import ConfigError
 from ...data.hugging_face import loses_samples
 from ...data.loaders import (
     has_state,
+    has_torchs_iterator,
     is_map_style,
     is_plain_loader,
     items_of,
@@ -99,6 +100,14 @@ def check(loader: Any) -> None:
 def has_indices(loader: Any) -> bool:
     """Whether the samples of each batch are known without loading it."""
     return is_plain_loader(loader) and is_map_style(loader) and not has_state(loader)
+
+
+def needs_stand_in(loader: Any) -> bool:
+    """Whether it has persistent workers that a StandIn can replace. A subclass may wrap torch's __iter__()."""
+    if not is_map_style(loader) or not loader.persistent_workers or has_state(loader):
+        return False
+    # A stand-in calls the dataset's set_epoch() in the workers, which a subclass may do in its own way.
+    return is_plain_loader(loader) or (has_torchs_iterator(loader) and not hasattr(loader.dataset, "set_epoch"))
 
 
 def unseen(loader: DataLoader[Any], wrappers: Sequence[Any] = ()) -> str:

@@ -23,7 +23,7 @@ from ... import torch_compat
 from ...data.hugging_face import forget_loaded_state
 from ...data.loaders import is_map_style, items_of, layers, length_of, name_of, nested, of_torch
 from ...data.stream import END
-from .introspection import DataDoubt, has_history, has_indices, keeper_of, own_generators, unseen, unsure
+from .introspection import DataDoubt, has_history, keeper_of, needs_stand_in, own_generators, unseen, unsure
 from .map_style import Around, StandIn
 from .rng_log import OPENING, DrawLog, Generators, States, of_process
 from .worker_seeds import seeded_by, signature
@@ -102,7 +102,7 @@ class Streamed:
         self._inner: Any = inner if isinstance(inner, DataLoader) else None
         self._indexed = is_map_style(inner)
         # Persistent workers continue their random numbers over the epochs, so reading one epoch again is not enough.
-        self._stand_in = StandIn(inner) if has_indices(inner) and inner.persistent_workers else None
+        self._stand_in = StandIn(inner) if needs_stand_in(inner) else None
         self._workers: tuple[int | None, dict[int, States]] = (None, {})
         self._note_workers()
         self._epoch, self._number, self._early, self._lost = 0, OPENING, False, False

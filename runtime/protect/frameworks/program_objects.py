@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, field, is_dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import torch
@@ -39,6 +39,10 @@ def is_stateful(thing: Any) -> bool:
 
 def _is_callback(thing: Any) -> bool:
     return any(kind.__name__ in ("Callback", "TrainerCallback") for kind in type(thing).__mro__)
+
+
+def _is_arguments(thing: Any) -> bool:
+    return any(kind.__name__ == "TrainingArguments" and of_framework(kind) for kind in type(thing).__mro__)
 
 
 def _packages_of_program(owners: Collection[Any]) -> set[str]:
@@ -86,9 +90,7 @@ class ProgramObjects:
         return id(thing) in self._names
 
     def _visit(self, name: str, thing: Any, depth: int, *, in_callback: bool) -> None:
-        has_settings = is_dataclass(thing) and any(of_framework(kind) for kind in type(thing).__mro__[:-1])
-        has_settings = has_settings and not is_of(thing, nn.Module) and not _is_callback(thing)
-        attributes = settings_of(thing) if has_settings else own_attributes(thing)
+        attributes = settings_of(thing) if _is_arguments(thing) else own_attributes(thing)
         values = {key: PlainValue(value, self._tensor_ids) for key, value in attributes.items()}
         holder = Holder(thing, values, in_callback=in_callback, in_model=name in self._model_parts)
         self._holders[name] = holder

@@ -41,13 +41,20 @@ class Loader(DataLoader):
         yield from super().__iter__()
 
 
+def rolled(rows):
+    shift = int(torch.randint(8, ()))
+    return {name: batch.roll(shift, 1) for name, batch in torch.utils.data.default_collate(rows).items()}
+
+
 class Subclass(Trainer):
     epoch = 0
     mean = 0.0
 
     def get_train_dataloader(self):
         batches = BatchSamplerShard(DistributedSampler(self.train_dataset), 2, drop_last=False)
-        return Loader(self.train_dataset, batch_sampler=batches)
+        return Loader(
+            self.train_dataset, batch_sampler=batches, collate_fn=rolled, num_workers=1, persistent_workers=True
+        )
 
     def compute_loss(self, model, inputs, return_outputs=False, **_):
         outputs = model(**inputs)
