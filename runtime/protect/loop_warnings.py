@@ -85,7 +85,7 @@ class LoopWarnings:
             state.outside.names += others
         if (line := differences.line()) and not restarted:
             self._notify(line)
-        state.outside.look()
+        state.outside.look(state.restores)
         self._unhooked += 1
         if self._unhooked == UNHOOKED + 1 and hooked and self._device.device.type != "cpu":
             self._notify(

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import torch
@@ -55,12 +55,13 @@ class UntrackedState:
         self.names += found
         return found
 
-    def look(self) -> None:
+    def look(self, restores: Callable[[nn.Module, str], bool] = lambda module, name: False) -> None:
         """Check the modules after a step. Does nothing after the first few calls."""
         if self._looks >= LOOKS:
             return
         now = {key: value for layer, module in self._modules.items() for key, value in _remembered(layer, module)}
         changed = {key for key, value in now.items() if key in self._last and _differs(self._last[key], value)}
+        changed = {key for key in changed if not restores(self._modules[key[0]].get_submodule(key[1]), key[2])}
         self._moving = changed if self._looks < 2 else self._moving & changed
         self._looks, self._last = self._looks + 1, now
         if self._looks == LOOKS and self._moving:

@@ -391,6 +391,10 @@ class ScriptState:
         """Restore the modules' numeric attributes from the loaded state. Returns the names that could not be set."""
         return self._attributes.restore(self._kept_attributes)
 
+    def restores(self, holder: Any, attribute: str) -> bool:
+        """Whether snapshots include this plain attribute of a module, or of a framework's trainer or callback."""
+        return any(other.restores(holder, attribute) for other in self.others.values() if isinstance(other, Implicit))
+
     def extra_states(self) -> dict[str, Any]:
         """Return get_extra_state() of each module that defines it, by name."""
         return {name: module.get_extra_state() for name, module in self._named.with_extra_state.items()}
