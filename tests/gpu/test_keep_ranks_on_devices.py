@@ -68,6 +68,7 @@ def test_survivors_save_the_last_step_while_their_devices_wait_for_the_lost_rank
     broken = job(tmp_path, ("--meet", "12"), *AUTO, "--faults", "rank=1,step=12,at=backward")
     assert different(unbroken(()), broken.states) == []
     assert [one["resume_step"] for one in broken.of("recovery")] == [11], broken.output
+    assert "model inputs" in broken.of("recovery")[0]["equal"], broken.output
 
 
 @pytest.mark.slow("a job with a kill")

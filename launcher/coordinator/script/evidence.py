@@ -35,7 +35,7 @@ class Evidence:
     difference: Difference | None = None
     _equal_state: set[str] = field(default_factory=set)
     _other_state: set[str] = field(default_factory=set)
-    _data_sources: set[str] = field(default_factory=lambda: {LOADER})
+    _data_sources: set[str] = field(default_factory=set)
 
     def record(self, rank: int, compared: Compared) -> None:
         """Add a rank's report."""
@@ -51,8 +51,10 @@ class Evidence:
         """The subjects that have come back. `verified` means that all ranks have recomputed a step equally."""
         if self.awaited or self.difference is not None:
             return set()
-        same_data = verified or BATCH in self.equal or INPUTS in self.equal
-        return (self._equal_state - self._other_state) | (self._data_sources if same_data else set())
+        settled = self._equal_state - self._other_state
+        if verified or INPUTS in self.equal:
+            return settled | self._data_sources | {LOADER}
+        return settled | {LOADER} if BATCH in self.equal else settled
 
     def refuted(self) -> set[str]:
         """The subjects that are known to be lost. A source of data may express the same position in another way."""

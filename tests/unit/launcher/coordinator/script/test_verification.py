@@ -254,7 +254,7 @@ SOURCE = {"data_sources": ("it",)}
         (5, (SAME, SAME), "verified"),
         (5, (SAME, OTHER), "differs"),
         (5, (SOURCE, SOURCE), "verified"),
-        (6, (SOURCE, SOURCE), "differs"),
+        (6, (SOURCE, SOURCE | {"equal": ("batch",)}), "differs"),
         (6, (SOURCE, SOURCE | {"equal": ("model inputs",)}), "restored"),
         (6, ({}, {"equal": ("model inputs",)}), "differs"),
     ],
