@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
@@ -117,18 +117,36 @@ def unseen(loader: DataLoader[Any], wrappers: Sequence[Any] = ()) -> str:
         return f"{name_of(collator)}.generator {resets}"  # The collators of transformers create it lazily.
     kept = [*of_process(CPU).values(), *own_generators(loader).values(), *nested(loader)]
     roots = [(name_of(one) + name, part) for one in wrappers for name, part in parts_of(one)]
-    seen, queue = set(map(id, kept)), deque[tuple[str, Any]]([("", loader.dataset), ("", collator), *roots])
-    seen.update(map(id, wrappers))
-    seen.update(id(one) for wrapper in wrappers for one in own_generators(wrapper).values())
+    kept += [*wrappers, *(generator for wrapper in wrappers for generator in own_generators(wrapper).values())]
+    if keeps_reading_generators(loader):
+        kept += reading_generators(loader.dataset, collator).values()
+    found = _generators_in([("", loader.dataset), ("", collator), *roots], kept)
+    return next((f"{name} {resets}" for name, _ in found), "")
+
+
+def keeps_reading_generators(loader: Any) -> bool:
+    """Whether only the reads of persistent workers advance the generators in its dataset and collator."""
+    return needs_stand_in(loader) and not hasattr(loader.dataset, "set_epoch")
+
+
+def reading_generators(dataset: Any, collator: Any) -> dict[str, Any]:
+    """The generators in a dataset and a collator, by name. A persistent worker's copies of them are snapshotted."""
+    found = enumerate(_generators_in([("", dataset), ("", collator)], list(of_process(CPU).values())))
+    return {f"{number} {name}": value for number, (name, value) in found if not isinstance(value, random.SystemRandom)}
+
+
+def _generators_in(roots: Sequence[tuple[str, Any]], without: Sequence[Any]) -> Iterator[tuple[str, Any]]:
+    seen = set(map(id, without))
+    queue = deque(roots)
     while queue and len(seen) < OBJECTS_MAX:
         name, thing = queue.popleft()
         if id(thing) not in seen:
             seen.add(id(thing))
             if isinstance(thing, KINDS):
-                return f"{name} {resets}"
+                yield name, thing
+                continue
             owner = name if type(thing) in (list, tuple, dict) else name_of(thing)
             queue += ((owner + key, value) for key, value in parts_of(thing))
-    return ""
 
 
 def keeper_of(loader: Any) -> Any:

@@ -26,7 +26,7 @@ from ...data.stream import CPU, END
 from ...device import rng
 from ...device.backend import pinned_as
 from ..state import differences
-from .introspection import DataDoubt, has_history, own_generators, unseen
+from .introspection import DataDoubt, has_history, keeps_reading_generators, own_generators, reading_generators, unseen
 from .rng_log import OPENING, DrawLog, Generators, States, changed, of_process
 from .worker_seeds import seeded_by
 
@@ -51,6 +51,9 @@ class TaskReader(SampleReader):
     """The context for reads without workers."""
     epoch = -1
     """The epoch in which this copy of the dataset was made or last used."""
+    sources: tuple[Any, Any] = (None, None)
+    """The dataset and collator of persistent workers. Other workers copy their generators again in each epoch."""
+    _own: dict[str, Any] | None = None
     _states: States | None = None
 
     def __getitem__(self, task: _Task | None) -> tuple[Any, States]:  # type: ignore[override]
@@ -61,7 +64,9 @@ class TaskReader(SampleReader):
                 return self.read(task.indices), {}
         if self.epoch != task.epoch:  # A persistent worker has a copy of the dataset from its first epoch.
             set_epoch(self.dataset, task.epoch)
-        generators = Generators(of_process(CPU))
+        if self._own is None:  # Not earlier, because worker_init_fn may replace them.
+            self._own = reading_generators(*self.sources)
+        generators = Generators(of_process(CPU) | self._own)
         generators.put(task.states)
         before = generators.get() if self._states is None or task.states else self._states
         batch = self.read(task.indices)
@@ -119,6 +124,8 @@ class StandIn:
         if self._copy is None:
             reader = TaskReader(loader.dataset, loader.collate_fn, 0, batched=loader.batch_sampler is None)
             reader.epoch, reader.around = epoch, None if loader.num_workers else self._around
+            if keeps_reading_generators(loader):
+                reader.sources = (loader.dataset, loader.collate_fn)
             settings = {"persistent_workers": loader.persistent_workers, **pinned_as(loader)}
             self._copy = loading(reader, loader, self._tasks, **settings)
         with seeded_by(self):

@@ -232,8 +232,26 @@ WITH_WORKERS = {
     "persistent": (lambda: shuffled(14, 2, num_workers=2, persistent_workers=True), {"ahead": 1}),
     "persistent, epochs cut short": (lambda: shuffled(20, 2, num_workers=2, persistent_workers=True), {"limit": 3}),
     "persistent, wrapped": (lambda: Prefetcher(shuffled(num_workers=2, persistent_workers=True)), {}),
+    "persistent, subclass": (lambda: Forwarding(OwnGenerator(), num_workers=2, persistent_workers=True), {}),
+    "persistent, own generator": (lambda: DataLoader(OwnGenerator(), num_workers=2, persistent_workers=True), {}),
     "persistent, stream": (lambda: DataLoader(Numbers(), num_workers=1, persistent_workers=True), {}),
 }
+
+
+class Forwarding(DataLoader):
+    def __iter__(self):
+        yield from super().__iter__()
+
+
+class OwnGenerator:
+    def __init__(self):
+        self.generator = np.random.RandomState(0)
+
+    def __len__(self):
+        return 6
+
+    def __getitem__(self, index):
+        return index + self.generator.rand()
 
 
 class Numbers(IterableDataset):
