@@ -270,6 +270,11 @@ def generators(devices: Devices) -> dict[str, torch.Generator]:
     return found
 
 
+def is_capturing() -> bool:
+    """Whether this thread's kernels are being recorded in a CUDA graph instead of run."""
+    return uses_gpu() and torch.cuda.is_available() and torch.cuda.is_current_stream_capturing()
+
+
 def uses_gpu() -> bool:
     """Whether this process has initialized its accelerator, after which a forked child cannot use it."""
     kind = _accelerator_type()

@@ -16,6 +16,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
+from ...device.backend import is_capturing
+
 Observer = Callable[[nn.Module, Any], None]
 
 
@@ -34,9 +36,9 @@ class _Hook:
         self._observe = observe
 
     def __call__(self, model: nn.Module, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
-        if torch.compiler.is_compiling() or not torch.is_grad_enabled() or torch.jit.is_tracing():
+        if torch.compiler.is_compiling() or not torch.is_grad_enabled():
             return
-        if not (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()):
+        if not (is_capturing() or torch.jit.is_tracing()):  # type: ignore[attr-defined, no-untyped-call]
             self._observe(model, [named, *arguments])
 
     def __reduce__(self) -> tuple[Any, ...]:
