@@ -91,6 +91,11 @@ GROUPS: Final = {
             variable=env.PROTECT,
         ),
         Option(
+            "--drill",
+            "",
+            "rehearse a recovery in the first steps, and exit with code 2 if the script does not recover correctly",
+        ),
+        Option(
             "--redundancy",
             "CODE",
             "how snapshots survive the loss of hosts: rs:K+M (any M of K+M hosts), xor, mirror, none, or auto (the "

@@ -72,6 +72,7 @@ class JobOptions:
     standbys: int = 1
     preload: tuple[str, ...] = ()
     protect: bool = False
+    drill: bool = False
     warm_standbys: bool = False
     keep_ranks: bool = False
     budget: int = MANAGED_BUDGET

@@ -1,4 +1,4 @@
-"""The trace that ranks write and `holdfast check` compares: one file per process, and one JSON line per record.
+"""The trace that ranks write and `holdfast check` and `--drill` compare: one JSON line per record.
 
 The format is private to one version of Holdfast, and traces are not kept.
 """
@@ -9,7 +9,27 @@ import json
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
-VariableKind = Literal["value", "generator", "weights", "optimizer", "scheduler", "container", "code", "object"]
+VariableKind = Literal[
+    "value",
+    "tensor",
+    "generator",
+    "iterator",
+    "weights",
+    "optimizer",
+    "scheduler",
+    "stateful",
+    "container",
+    "code",
+    "object",
+]
+KIND_NAMES: Final = {
+    "generator": "a random generator",
+    "iterator": "an iterator",
+    "weights": "a copy of weights",
+    "optimizer": "an optimizer",
+    "scheduler": "a scheduler",
+    "stateful": "an object with a state_dict()",
+}
 MEMORY_NAME: Final = "memory"
 """The prefix of names in `TraceRecord.state` that are in run.memory or trainer.memory."""
 GENERATORS_NAME: Final = "rng"
@@ -23,6 +43,11 @@ class Variable(NamedTuple):
     kind: VariableKind = "value"
     own: bool = True
     """False for an attribute of an object whose class is defined by an installed package."""
+    covered: bool = False
+    """Whether it is a protected object, or inside one."""
+    tensors: int = 0
+    magnitude: float = 0.0
+    """The number of its tensors, and the sum of the absolute values of their sampled elements."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -220,7 +220,7 @@ def _ranked(lost: Iterable[LostVariable], reference: Trace) -> list[LostVariable
 
     def unlikeliness(one: LostVariable) -> tuple[bool, ...]:
         values = {record.variables.get(one.key) for record in reference if record.rank == one.rank}
-        return not one.lasting, not one.own, len(values) == 1, one.kind == "value"
+        return not one.lasting, not one.own, len(values) == 1, one.kind in ("value", "tensor")
 
     return sorted(lost, key=unlikeliness)
 
@@ -228,7 +228,7 @@ def _ranked(lost: Iterable[LostVariable], reference: Trace) -> list[LostVariable
 def _is_missing_attribute(key: str, variable: Variable, variables: Mapping[str, Variable]) -> bool:
     """Whether the object exists, but lacks this attribute."""
     owner = variables.get(key.rpartition(".")[0])
-    return owner is not None and variable.kind in ("value", "generator", *RESULTS) and not key.endswith("]")
+    return owner is not None and variable.kind in ("value", "tensor", "generator", *RESULTS) and not key.endswith("]")
 
 
 def _never_recovers(lost: LostVariable, pairs: Pairs) -> bool:

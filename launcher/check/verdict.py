@@ -7,18 +7,12 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from holdfast.proto.faults import ScriptedFault
-from holdfast.proto.trace import GENERATORS_NAME
+from holdfast.proto.trace import GENERATORS_NAME, KIND_NAMES
 
 from .compare import Determinism, Divergence, LostVariable, Reproduction
 
 NAMES_SHOWN: Final = 4
 CAUSES_SHOWN: Final = 8
-KINDS: Final = {
-    "generator": "a random generator",
-    "weights": "a copy of weights",
-    "optimizer": "an optimizer",
-    "scheduler": "a scheduler",
-}
 GENERATORS: Final = {"python": "Python's random", "numpy": "numpy.random", "torch": "torch's default generator"}
 SEED_ADVICE: Final = (
     "Seed every generator that training uses, and call torch.use_deterministic_algorithms(True) on a GPU. Also look "
@@ -175,7 +169,7 @@ def _name(variable: LostVariable) -> str:
 
 
 def _described(variable: LostVariable) -> str:
-    kind = f" ({KINDS[variable.kind]})" if variable.kind in KINDS else ""
+    kind = f" ({KIND_NAMES[variable.kind]})" if variable.kind in KIND_NAMES else ""
     if variable.restarted is None or variable.unbroken is None:
         return f"{_name(variable)}{kind}"
     return f"{_name(variable)}: {variable.restarted} instead of {variable.unbroken} after step {variable.step}"

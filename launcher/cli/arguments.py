@@ -195,6 +195,10 @@ def _check(arguments: argparse.Namespace) -> None:
         raise ConfigError(f"--standbys {arguments.standbys} is above the limit of {limits.PROCESSES_PER_HOST}")
     if arguments.min_ranks and (arguments.recovery != "exact" or arguments.snapshots == "off"):
         raise ConfigError("--min-ranks needs the state of the lost ranks: use --snapshots on and --recovery exact")
+    if arguments.drill and (arguments.recovery not in ("exact", "auto") or arguments.snapshots == "off"):
+        raise ConfigError("--drill restores all ranks from a snapshot: use --snapshots on and --recovery exact or auto")
+    if arguments.drill and arguments.max_restarts == 0:
+        raise ConfigError("--drill rehearses a recovery, but --max-restarts 0 allows none: remove one of them")
     for name in ("coordinator_bind", "join"):
         try:
             split(getattr(arguments, name) or "none:0")

@@ -97,6 +97,8 @@ def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
         raise ConfigError("holdfast check runs on one host: use --nnodes 1, without --join or --spare")
     if arguments.faults:
         raise ConfigError("holdfast check chooses the faults itself: remove --faults and use --kills")
+    if arguments.drill:
+        raise ConfigError("holdfast check rehearses recoveries itself: remove --drill")
     at = len(words) - len(arguments.training_script_args) - 1
     at -= words[at] == "--"  # torchrun's parser drops a "--" that follows the script
     at -= words[at - 1 : at] == ["--"]

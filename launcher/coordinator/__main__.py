@@ -113,6 +113,7 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
     job = Job(arguments.world_size, generation=generation, members=members, **options) if leads else None
     if job is not None:
         job.book.reserved = arguments.hosts
+        job.drill.wanted = asked.drill and not has_formed(lines)
     server = grpc.aio.server(interceptors=[TokenCheck(token)], options=SERVER)
     protocol = CoordinatorProtocol(arguments.world_size, job, options)
     control = Control(arguments.job, protocol, log, token)

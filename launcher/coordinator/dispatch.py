@@ -19,6 +19,7 @@ from holdfast.proto.messages.agent import (
     StopJob,
 )
 from holdfast.proto.messages.bad_steps import StepRedone
+from holdfast.proto.messages.drill import DrillReport
 from holdfast.proto.messages.fingerprint import Compared, Fingerprint
 from holdfast.proto.messages.rank import (
     Address,
@@ -79,6 +80,9 @@ def on_rank_message(
             return rank_events.redo_if_due(job, now_ns)
         case CanStay() | CannotStay():
             return rank_events.on_keep_report(job, now_ns, rank, incarnation, message)
+        case DrillReport():
+            actions, replaces = job.drill.on_report(now_ns, rank, message)
+            return [*actions, *start.replace_all(job, now_ns)] if replaces else actions
         case Ready():
             return elastic.on_ready(job, now_ns, rank)
         case Goodbye(_, step, ledger):

@@ -14,6 +14,7 @@ from .placement.parity_placement import ParityPlacements
 from .placement.planned_change import PlannedChange
 from .placement.rank_assignment import RankAssignment
 from .placement.repartition import Partitioner
+from .recovery.drill import Drill
 from .recovery.hangs import HangDetector
 from .recovery.host_wait import HostWait
 from .recovery.tracker import RecoveryTracker
@@ -61,6 +62,7 @@ class Job:
         )
         self.planned = PlannedChange(partitioner)
         self.recoveries = RecoveryTracker(membership)
+        self.drill = Drill(membership)
         self.parity = parity = ParityPlacements(membership, book, partitioner, redundancy)
         self.publisher = publisher = ClusterPublisher(membership, book, partitioner, assignment, parity)
         self.restart = ScriptRestart(membership, assignment, publisher)

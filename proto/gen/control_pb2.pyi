@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RankMessage(_message.Message):
-    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "compared", "step_redone", "non_finite", "can_stay", "cannot_stay")
+    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "compared", "step_redone", "non_finite", "can_stay", "cannot_stay", "drill_report")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -25,6 +25,7 @@ class RankMessage(_message.Message):
     NON_FINITE_FIELD_NUMBER: _ClassVar[int]
     CAN_STAY_FIELD_NUMBER: _ClassVar[int]
     CANNOT_STAY_FIELD_NUMBER: _ClassVar[int]
+    DRILL_REPORT_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     join: Join
     address: Address
@@ -42,7 +43,8 @@ class RankMessage(_message.Message):
     non_finite: NonFinite
     can_stay: CanStay
     cannot_stay: CannotStay
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[Holds, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ...) -> None: ...
+    drill_report: DrillReport
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[Holds, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ..., drill_report: _Optional[_Union[DrillReport, _Mapping]] = ...) -> None: ...
 
 class HostMessages(_message.Message):
     __slots__ = ("messages",)
@@ -419,6 +421,26 @@ class NonFinite(_message.Message):
     may_skip: bool
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., tensor: _Optional[str] = ..., since: _Optional[int] = ..., epoch: _Optional[int] = ..., batch: _Optional[int] = ..., computed: _Optional[bool] = ..., sharded: _Optional[bool] = ..., can_redo: _Optional[bool] = ..., may_skip: _Optional[bool] = ...) -> None: ...
 
+class DrillReport(_message.Message):
+    __slots__ = ("generation", "base_step", "last_step", "outcome", "difference", "lost", "equal", "unrepeatable")
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    BASE_STEP_FIELD_NUMBER: _ClassVar[int]
+    LAST_STEP_FIELD_NUMBER: _ClassVar[int]
+    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    DIFFERENCE_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    EQUAL_FIELD_NUMBER: _ClassVar[int]
+    UNREPEATABLE_FIELD_NUMBER: _ClassVar[int]
+    generation: int
+    base_step: int
+    last_step: int
+    outcome: str
+    difference: str
+    lost: _containers.RepeatedScalarFieldContainer[str]
+    equal: _containers.RepeatedScalarFieldContainer[str]
+    unrepeatable: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, generation: _Optional[int] = ..., base_step: _Optional[int] = ..., last_step: _Optional[int] = ..., outcome: _Optional[str] = ..., difference: _Optional[str] = ..., lost: _Optional[_Iterable[str]] = ..., equal: _Optional[_Iterable[str]] = ..., unrepeatable: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class Pace(_message.Message):
     __slots__ = ("generation", "seconds", "busy")
     class SecondsEntry(_message.Message):
@@ -546,16 +568,26 @@ class Holds(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., placement: _Optional[int] = ..., parity: _Optional[int] = ..., due: _Optional[int] = ..., protected: _Optional[int] = ..., last: _Optional[bool] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., stalled: _Optional[bool] = ..., every: _Optional[int] = ...) -> None: ...
 
 class RankOrder(_message.Message):
-    __slots__ = ("fence", "form", "addresses", "keep")
+    __slots__ = ("fence", "form", "addresses", "keep", "drill_order")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     FORM_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     KEEP_FIELD_NUMBER: _ClassVar[int]
+    DRILL_ORDER_FIELD_NUMBER: _ClassVar[int]
     fence: Fence
     form: Form
     addresses: Addresses
     keep: Keep
-    def __init__(self, fence: _Optional[_Union[Fence, _Mapping]] = ..., form: _Optional[_Union[Form, _Mapping]] = ..., addresses: _Optional[_Union[Addresses, _Mapping]] = ..., keep: _Optional[_Union[Keep, _Mapping]] = ...) -> None: ...
+    drill_order: DrillOrder
+    def __init__(self, fence: _Optional[_Union[Fence, _Mapping]] = ..., form: _Optional[_Union[Form, _Mapping]] = ..., addresses: _Optional[_Union[Addresses, _Mapping]] = ..., keep: _Optional[_Union[Keep, _Mapping]] = ..., drill_order: _Optional[_Union[DrillOrder, _Mapping]] = ...) -> None: ...
+
+class DrillOrder(_message.Message):
+    __slots__ = ("generation", "proceed")
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    PROCEED_FIELD_NUMBER: _ClassVar[int]
+    generation: int
+    proceed: bool
+    def __init__(self, generation: _Optional[int] = ..., proceed: _Optional[bool] = ...) -> None: ...
 
 class Fence(_message.Message):
     __slots__ = ("generation", "reason")
@@ -566,7 +598,7 @@ class Fence(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Form(_message.Message):
-    __slots__ = ("generation", "members", "resume_step", "fresh", "solo", "placement", "inexact", "inexact_since", "overtaken", "partition", "kept", "spans", "addresses", "by_hand", "fallback_step", "superseded_step", "suspect_step", "skipped_steps", "store")
+    __slots__ = ("generation", "members", "resume_step", "fresh", "solo", "placement", "inexact", "inexact_since", "overtaken", "partition", "kept", "spans", "addresses", "by_hand", "fallback_step", "superseded_step", "suspect_step", "skipped_steps", "store", "drill_pass")
     class AddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -593,6 +625,7 @@ class Form(_message.Message):
     SUSPECT_STEP_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_STEPS_FIELD_NUMBER: _ClassVar[int]
     STORE_FIELD_NUMBER: _ClassVar[int]
+    DRILL_PASS_FIELD_NUMBER: _ClassVar[int]
     generation: int
     members: _containers.RepeatedCompositeFieldContainer[Participant]
     resume_step: int
@@ -612,7 +645,8 @@ class Form(_message.Message):
     suspect_step: int
     skipped_steps: _containers.RepeatedScalarFieldContainer[int]
     store: str
-    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: _Optional[bool] = ..., solo: _Optional[bool] = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: _Optional[bool] = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., superseded_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., store: _Optional[str] = ...) -> None: ...
+    drill_pass: int
+    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: _Optional[bool] = ..., solo: _Optional[bool] = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: _Optional[bool] = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., superseded_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., store: _Optional[str] = ..., drill_pass: _Optional[int] = ...) -> None: ...
 
 class Participant(_message.Message):
     __slots__ = ("rank", "incarnation", "host", "source")
@@ -862,7 +896,7 @@ class RankStarted(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., source: _Optional[str] = ..., store: _Optional[str] = ...) -> None: ...
 
 class RankExited(_message.Message):
-    __slots__ = ("rank", "incarnation", "reason", "detected_ns", "last_progress_ns", "finished", "phase", "proof", "stack", "fired", "step", "in_loop")
+    __slots__ = ("rank", "incarnation", "reason", "detected_ns", "last_progress_ns", "finished", "phase", "proof", "stack", "fired", "step", "in_loop", "raised", "from_outside")
     RANK_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -875,6 +909,8 @@ class RankExited(_message.Message):
     FIRED_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     IN_LOOP_FIELD_NUMBER: _ClassVar[int]
+    RAISED_FIELD_NUMBER: _ClassVar[int]
+    FROM_OUTSIDE_FIELD_NUMBER: _ClassVar[int]
     rank: int
     incarnation: int
     reason: str
@@ -887,7 +923,9 @@ class RankExited(_message.Message):
     fired: int
     step: int
     in_loop: bool
-    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., detected_ns: _Optional[int] = ..., last_progress_ns: _Optional[int] = ..., finished: _Optional[bool] = ..., phase: _Optional[str] = ..., proof: _Optional[str] = ..., stack: _Optional[str] = ..., fired: _Optional[int] = ..., step: _Optional[int] = ..., in_loop: _Optional[bool] = ...) -> None: ...
+    raised: str
+    from_outside: bool
+    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., detected_ns: _Optional[int] = ..., last_progress_ns: _Optional[int] = ..., finished: _Optional[bool] = ..., phase: _Optional[str] = ..., proof: _Optional[str] = ..., stack: _Optional[str] = ..., fired: _Optional[int] = ..., step: _Optional[int] = ..., in_loop: _Optional[bool] = ..., raised: _Optional[str] = ..., from_outside: _Optional[bool] = ...) -> None: ...
 
 class RecordedCollective(_message.Message):
     __slots__ = ("group", "number", "name", "sizes", "done", "timeout_s")

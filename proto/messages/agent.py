@@ -104,6 +104,8 @@ class RankExited:
     fired: int = 0  # Word.FIRED_MASK, which Adopt passes on, so that a scripted fault does not follow a rank that moves
     step: int = 0  # the last step that it committed
     in_loop: bool = False  # whether it had state, and had not reported the end of its training loop
+    raised: str = ""  # its uncaught exception, with the line of the script
+    from_outside: bool = False  # whether a signal or an injected fault has ended it, and not its own code
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,13 +126,12 @@ class Promise:
 
 @dataclass(frozen=True, slots=True)
 class Adopt:
-    """An order to start a process for a rank on this host, for example for a rank of a lost host."""
+    """An order to start a process for a rank on this host, in place of any that runs it there."""
 
     host: int
     rank: int
     incarnation: int
     policy: RestartPolicy = RestartPolicy.REPLACE_ONE
-    """If it is coordinated, any process that currently runs this rank is terminated first."""
     store: str = ""
     """Address of the store through which they find each other. If empty, this host must open one."""
     on_hosts: tuple[int, ...] = ()

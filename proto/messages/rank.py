@@ -11,6 +11,7 @@ from ..ids import NO_STEP
 from ..planning.plan import INITIAL_PARTITION, Partition, Stage
 from ..recovery.choice import RebuildChoice
 from .bad_steps import StepRedone
+from .drill import DrillReport
 from .fingerprint import Compared, Fingerprint
 
 SourceKind = Literal["live", "peer", "snapshot", "parity", "disk", "ready", "stale", "neighbours"]
@@ -358,7 +359,7 @@ class CannotStay:
 
 
 _Progress = Restored | Committed | Pace | Holds | Fingerprint | Compared | StepRedone | NonFinite | CanStay | CannotStay
-RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | _Progress
+RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | DrillReport | _Progress
 
 
 # ---- coordinator to ranks ---------------------------------------------------------------------------------
@@ -450,6 +451,7 @@ class Form:
     skipped_steps: tuple[int, ...] = ()
     """The steps whose update that script must skip."""
     store: str = ""  # CanStay.store, if that script's ranks have kept running
+    drill_pass: int = 0  # which pass of --drill this generation makes; 0 for none
 
     @property
     def ranks(self) -> tuple[int, ...]:
@@ -504,4 +506,13 @@ class Keep:
         return self.awaited > self.decided
 
 
-RankOrder = Fence | Form | Addresses | Keep
+@dataclass(frozen=True, slots=True)
+class DrillOrder:
+    """The answer to all ranks' DrillReports. Unless they may `proceed`, their processes are about to be ended."""
+
+    generation: int
+    proceed: bool
+    ranks: tuple[int, ...] = local(())
+
+
+RankOrder = Fence | Form | Addresses | Keep | DrillOrder

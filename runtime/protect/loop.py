@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import torch
 from torch.nn.modules.module import register_module_module_registration_hook
@@ -31,9 +31,12 @@ from holdfast.proto.recovery.interval import Every, checked_every
 from holdfast.proto.repeat import setup
 
 from .. import startup
+from ..data.loaders import length_of
 from ..data.stream import END
 from ..device import rng
 from ..device.backend import device_of
+from ..drill.rehearsal import DrilledLoop, Rehearsal
+from ..trace.unprotected import Protection
 from ..trace.writer import Tracer
 from .data.loader import Batches
 from .data.loop_state import LoopState
@@ -52,11 +55,11 @@ from .state.adapters import layers_of, without_containers
 from .state.deepspeed_state import DeepSpeedState
 from .state.objects import tensors_in
 from .state.registration import OWN_NAME, Registration, register, register_in_advance
-from .state.unprotected import COMMITS
 from .uneven_inputs import JoinWatch
 
 Batch = TypeVar("Batch")
 AnyBatches = TypeVar("AnyBatches", bound=Batches)
+NOT_GIVEN: Final = "protect() was not given {}: this state resets after a failure, which changes the results"
 
 
 class ProtectedLoop:
@@ -80,6 +83,7 @@ class ProtectedLoop:
         self.other_loaders = OtherLoaders()
         self._objects = list(objects.values())
         self._imports = ImportReporter(session)
+        self._given: list[Any] = []  # The arguments of protect(). Empty if a framework's integration has chosen them.
         self._first = True
         self._loader: Any = None
         self._loop: Iterator[tuple[int, Any]] | None = None
@@ -123,6 +127,8 @@ class ProtectedLoop:
         self._register_hooks(self._objects)
         self._guard = Guard(session, state, self._retention, self._objects, skip=skip)
         self.restorer = Restorer(session, registered, device, self._retention, self._guard, self.keeper, self.notify)
+        self._rehearsal = self._create_rehearsal()
+        self.restorer.on_entering = self._rehearsal.entering
         if isinstance(state, DeepSpeedState):
             self.keeper.refuse("trains with DeepSpeed")
         self.keeper.attach(state, self._retention, self._objects, traced=self._tracer is not None)
@@ -137,11 +143,35 @@ class ProtectedLoop:
             self.notify(f"resuming from step {self.step} in {session.identity.checkpoints}")
         if self._tracer is not None:
             self._tracer.await_forward()
+        self._rehearsal.restored()
         session.lease.renew(Phase.SCRIPT)
 
     def look_for_unprotected(self, given: Iterable[Any]) -> None:
-        """Warn during the job's first commits about state that is not among the `given` objects."""
-        self._warnings.given = [] if self.step >= COMMITS else list(given)
+        """Declare that the script has chosen what to protect, and may have forgotten some of its state."""
+        self._given = list(given)
+
+    def _protection(self) -> Protection:
+        state = self._state
+        return Protection(
+            entries=state.entries(),
+            objects=[*self._objects, *self._given, *self._turn.trained_with, *state.others.values(), self],
+            restores=state.restores,
+            by_script=bool(self._given),
+            reads=lambda dataset: self.progress.batches is not None and self.progress.batches.may_read(dataset),
+            steps=self._loop,
+        )
+
+    def _create_rehearsal(self) -> Rehearsal:
+        loop = DrilledLoop(
+            snapshots=self._snapshots,
+            device=self._device.device,
+            outside=lambda: self._state.outside,
+            protection=self._protection,
+            seal=self._retention.complete,
+            snapshot=lambda: self._retention.begin(self.step, must=True),
+            models=self._modules,
+        )
+        return Rehearsal(self._session, loop)
 
     def _on_keep(self, keep: Keep) -> None:
         """Handle the coordinator's reply to a snapshot, on any thread. Its verdict is stored in later checkpoints."""
@@ -200,6 +230,7 @@ class ProtectedLoop:
         if self.progress.epoch_generators is not None:
             rng.restore(self.progress.epoch_generators, self._device.devices)
         self._epoch_count = until
+        self._rehearsal.epochs_begin()
         self.other_loaders.loop_begins()
         for epoch in (one for one in range(until) if one >= self.epoch):
             self._open_epoch = epoch
@@ -207,7 +238,7 @@ class ProtectedLoop:
             self._joins.epoch_begins()
             self.progress.epoch_generators = rng.capture(self._device.devices)
             yield epoch
-        self._warnings.end_search()
+        self._state.outside.close()
         self.keeper.refuse("has finished its loop")
         self._session.done()
 
@@ -238,12 +269,17 @@ class ProtectedLoop:
             )
         return self._open_epoch
 
+    def _ends_epoch(self) -> bool:
+        """Whether the last batch of an epoch of epochs() has been read, as far as the loader's length shows."""
+        return self._open_epoch is not None and self.batch + 1 == length_of(self._loader)
+
     def _end_epoch(self, epoch: int) -> None:
         if self._first:
             self.notify(f"epoch {epoch} has no batch left: the loop body does not run, so only run.memory is restored")
         if epoch + 1 < self._epoch_count:
             self._retention.flush()  # The code after the epoch may change the state.
         else:
+            self._rehearsal.ending()
             self._guard.ends()
             self._retention.complete()
 
@@ -264,6 +300,7 @@ class ProtectedLoop:
     def note_batch(self, batch: Batch) -> Batch:
         """Include a batch of the current step in the step's fingerprint, and return it."""
         self._retention.reporter.note_batch(batch)
+        self._rehearsal.note_batch(batch)
         return batch
 
     def inexact(self, why: str) -> None:
@@ -279,6 +316,7 @@ class ProtectedLoop:
             rng.restore(self.restorer.generators, self._device.devices)
         if self._tracer is not None:
             self._tracer.resumed()
+        self._rehearsal.watch_step()
 
     def wait_for_copy(self, *_: Any) -> None:
         """Wait until the snapshot copy is complete, because an optimizer is about to change the state."""
@@ -323,6 +361,7 @@ class ProtectedLoop:
         self.progress.announces_start = True
         self.restorer.generators = None
         self.keeper.loop_begins()
+        self._rehearsal.loop_begins()
 
     def _run_step(self) -> Iterator[int]:
         self._turn.may_train()
@@ -349,7 +388,8 @@ class ProtectedLoop:
 
     def end(self) -> None:
         """See Protected.end()."""
-        self._warnings.end_search()
+        self._state.outside.close()
+        self._rehearsal.ending()
         self._guard.ends()
         self._retention.complete()
         self.keeper.check()
@@ -379,15 +419,14 @@ class ProtectedLoop:
         if self._first:
             self._imports.report()
             self.restorer.end_setup()
-            self._warnings.start_search(self._modules, self._turn.trained_with, self._loop)
+            self._warnings.check_devices(self._modules)
         restarted = self._first and self.restorer.source in ("memory", "parity")
         self._warnings.committing(restarted=restarted, hooked=bool(self.copy_hooks))
         if keep:
             state.reshard()
             self._retention.wait_before_update()  # Normally already copied, unless no optimizer has stepped since.
         if self._guard.committing(loss, updated=keep):
-            protected = (*state.others.values(), self)
-            session.look_for_forgotten(state.outside, protected, state.step + 1, "pass it to protect()")
+            state.outside.report(session, state.step + 1, self._protection, NOT_GIVEN)
         if keep:  # Before the step is reported, so that observers wait for its copy.
             session.lease.set_snapshot_pending(True)
         self._retention.reporter.comparison.committing()
@@ -405,6 +444,7 @@ class ProtectedLoop:
                 session.lease.set_snapshot_pending(False)
         if self._tracer is not None:
             self._tracer.committed(loss, self.end)
+        self._rehearsal.committed(updated=keep, ends_epoch=self._ends_epoch)
         state.gradients.next_step()
         session.stopping.border()  # Not earlier: another rank's loop may already have continued past this step.
         session.lease.renew(Phase.SCRIPT)

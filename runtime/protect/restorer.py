@@ -62,6 +62,7 @@ class Restorer:
         """Where the initial state came from: "fresh", "memory", "parity" (other hosts' memory) or "disk"."""
         self.generators: Any = None
         """The RNG state with which the loop must resume."""
+        self.on_entering: Callable[[Form], None] = lambda formed: None
         self._session = session
         self._state = state = registered.state
         self._built = registered.built
@@ -176,6 +177,7 @@ class Restorer:
 
     def enter(self, formed: Form, group: Group | None) -> Restored:
         """Restore the state that the generation resumes from."""
+        self.on_entering(formed)
         self._keeper.connect(formed, self._device.device)
         self._snapshots.redundancy.placement = formed.placement
         self._snapshots.redundancy.keep(formed.fallback_step)

@@ -29,7 +29,8 @@ from holdfast.proto import exit_lock
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
-from holdfast.proto.lease import PAGE_BYTES, LeasePage, Word
+from holdfast.proto.lease import HELD, PAGE_BYTES, LeasePage, Word
+from holdfast.proto.messages.drill import DrillReport
 from holdfast.proto.messages.rank import (
     Addresses,
     Committed,
@@ -55,6 +56,7 @@ from .hang_probe import offer_stack
 from .heartbeat import Lease
 from .protocol import RankProtocol
 
+STOP_POLL_S = 0.1
 COORDINATOR_DEADLINE_S = 600.0
 """Longest wait for the coordinator's answer. Other ranks may be running slow user code meanwhile."""
 
@@ -191,6 +193,15 @@ class Member:
         """Whether the generation is over or ends within `patience_s` (any thread)."""
         with self._lock:
             return self._lock.wait_for(lambda: self._protocol.target > self._protocol.current, patience_s)
+
+    def report_drill(self, report: DrillReport) -> bool:
+        """Report a pass of the drill, and wait for the answer. Returns whether this process is about to be ended."""
+        with self._lock:
+            self.send(report)
+            while not (self._protocol.drill_order or self.fenced or self.agent.page.get(Word.HOLD) == HELD):
+                self._lock.wait(STOP_POLL_S)  # If another rank never reports, the job's hang detection ends this wait.
+            order = self._protocol.drill_order
+            return order is not None and not order.proceed
 
     def goodbye(self, step: int, ledger: int = 0) -> None:
         """Leave the job. The state after `step` is fully snapshotted."""

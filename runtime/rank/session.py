@@ -19,7 +19,7 @@ import mmap
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import replace
 from typing import ClassVar, NoReturn, Protocol, TypeVar
 
@@ -32,6 +32,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
 from holdfast.proto.log import apply_level
 from holdfast.proto.messages.bad_steps import StepRedone
+from holdfast.proto.messages.drill import DrillReport
 from holdfast.proto.messages.rank import (
     Committed,
     Form,
@@ -55,8 +56,6 @@ from ..comm.communicator import Communicators
 from ..comm.endpoint import Endpoint
 from ..comm.group import Group
 from ..device.backend import device_count
-from ..state.forgotten import UPDATES
-from ..state.untracked import UntrackedState
 from . import excepthook, ownership
 from .client import AgentLink, Member
 from .config import Identity
@@ -207,6 +206,8 @@ class Session:
         self.stopping = seat.stopping if seat is not None else Stopping(lease.page)
         self.announced = ""
         """Why the newest generation is not exact. Empty if it is exact."""
+        self.withheld_notes: list[str] | None = None
+        """While a drill repeats steps, the reasons why they may be inexact. The drill shows whether they are."""
         self.snapshot_due = NO_STEP
         """Newest step for which a snapshot was due, whether or not it was taken."""
         self.snapshot_every = self._reported_every = 0
@@ -360,26 +361,38 @@ class Session:
 
     def inexact(self, step: int, note: str) -> None:
         """Report that the steps after the restored `step` may differ from an uninterrupted run."""
+        if self.withheld_notes is not None:
+            self.withheld_notes.append(note)
+            return
         log.warning("%s", note)
         if self._member is not None:
             self._member.restored(Restored(self.generation, step, (), note, step + 1))
 
-    def look_for_forgotten(self, outside: UntrackedState, objects: Iterable[object], step: int, advice: str) -> None:
-        """After the update of `step`, warn about modules that change but are not among the snapshotted `objects`."""
-        if found := outside.forgotten(objects):
-            line = f"{', '.join(found)} changes in every step, but a failure would reset it: {advice}"
-            if self.identity.incarnation and step > UPDATES:  # The lost process had not found it yet.
-                self.inexact(step - UPDATES, line)
-            elif not (self.identity.own_loop and self.identity.rank):
-                log.warning("%s", line)
-        if outside.names:
-            self.lease.page.set(Word.UNPROTECTED, 1)
+    def unprotected(self, line: str, *, resumed_from: int) -> None:
+        """Warn about state that is in no snapshot. `resumed_from` is the step of a recovery that has lost it, or 0."""
+        if resumed_from:
+            self.inexact(resumed_from, line)
+        elif not (self.identity.own_loop and self.identity.rank):
+            log.warning("%s", line)
+
+    def report_drill(self, report: DrillReport) -> None:
+        """Report a pass of the drill. Returns if training continues, the job is stopped or another rank is lost."""
+        assert self._member is not None
+        sys.stdout.flush()
+        phase = self.lease.page.phase
+        self.lease.renew(Phase.WAITING)
+        if not self._member.report_drill(replace(report, generation=self.generation)):
+            self.lease.renew(phase)
+            return
+        self.lease.page.set(Word.PARKED, 1)
+        time.sleep(excepthook.END_S)
+        os._exit(1)  # The order to end this process was lost with its coordinator.
 
     def doubt(self, step: int, why: str) -> None:
         """Like inexact(), but withdrawn if the steps recomputed after `step` turn out to be identical."""
         if self._member is None:
             log.warning("%s", why)
-        else:
+        elif self.withheld_notes is None:
             log.info("%s", why)
             self._member.restored(Restored(self.generation, step, doubt=why))
 

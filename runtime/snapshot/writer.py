@@ -84,6 +84,8 @@ class Snapshots:
         """What all ranks held at the last decision."""
         self.admits: Callable[[CopyJob], bool] = lambda job: True
         """Whether a state may become a snapshot. The copy thread asks before it touches a buffer."""
+        self.paused = False
+        """Whether a drill will return to the newest snapshot. Steps are then only held, for a stop or an exit."""
         self.skipped = 0
         self.has_spare = False
         """Whether a spare buffer has taken the last submitted job."""
@@ -197,6 +199,19 @@ class Snapshots:
         self._session.lease.on_hold = self._stopped
         held = replace(live, replicas=replicas) if live is not None and self.holds_steps else None
         return self.just_in_time.hold(step, held, recorded=recorded and len(replicas) > 1)
+
+    def hold_paused(self, live: LiveState, keep: Keep) -> None:
+        """Hold a step that is committed while snapshots are paused."""
+        self.just_in_time.keep = keep
+        self._session.lease.on_hold = self._stopped
+        self.just_in_time.hold(live.step, live, recorded=False)
+
+    def unpause(self) -> None:
+        """End the pause, and let go of the held step."""
+        if self.paused:
+            self.paused = False
+            self.just_in_time.release()
+            self.just_in_time.nothing_to_save()
 
     @contextmanager
     def charged(self) -> Iterator[None]:

@@ -1,1 +1,1 @@
-"""The trace that ranks write for `holdfast check`: digests of the state and of the script's variables at each step."""
+"""What a script holds: one search of its variables, for the warnings of every job, `holdfast check` and `--drill`."""

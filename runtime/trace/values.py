@@ -6,6 +6,8 @@ holds neither training data nor strings.
 
 from __future__ import annotations
 
+import contextlib
+import math
 import random
 from collections import deque
 from collections.abc import Iterable
@@ -14,7 +16,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from ..state.digest import hash_of, host_bytes, sample_with_ends
+from ..state.digest import hash_of, host_bytes, sample_by_index, sample_with_ends
 from ..state.dtensor import local_of
 from ..state.inspection import all_items, is_of
 
@@ -49,6 +51,18 @@ def tensor_digest(tensor: torch.Tensor, *, sampled: bool = False) -> str:
     if sampled and tensor.numel() > 3 * SAMPLE_ELEMENTS:
         tensor = torch.cat([part.cpu() for part in sample_with_ends(tensor.detach().reshape(-1), SAMPLE_ELEMENTS)])
     return combined([header, host_bytes(tensor).numpy()] if tensor.numel() else [header])
+
+
+def magnitude(array: Any) -> float:
+    """The sum of the absolute values of some elements of a tensor or array; 0 if that is not a finite number."""
+    total = 0.0
+    if (tensor := plain_tensor(array)) is None:
+        if array.dtype.kind == "f":
+            total = sum(np.abs(array.flat[:: array.size // SAMPLE_ELEMENTS + 1]).tolist())
+    elif tensor.is_floating_point():
+        with contextlib.suppress(RuntimeError):  # torch cannot convert every dtype.
+            total = sample_by_index(tensor, SAMPLE_ELEMENTS).cpu().double().abs().sum().item()
+    return total if math.isfinite(total) else 0.0
 
 
 def _array_digest(value: Any) -> str:

@@ -10,7 +10,7 @@ import contextlib
 import os
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, Literal, NoReturn
 
@@ -22,7 +22,8 @@ from holdfast.proto import env
 from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, TraceRecord
 
 from ..snapshot.writer import Snapshots
-from ..state.owner import MODEL_STATES, StateOwner
+from ..state.inspection import all_items, instances_in
+from ..state.owner import MODEL_STATES, Entry, StateOwner
 from .values import combined, simple_digest, tensor_digest
 from .variables import script_variables
 
@@ -87,10 +88,7 @@ class Tracer:
         self._remove_hook()
         self._resuming = False
         entries = self._owner.entries()
-        tensors = {
-            entry.name if entry.state in MODEL_STATES else f"{entry.state} of {entry.name}": tensor_digest(entry.tensor)
-            for entry in entries
-        }
+        tensors = entry_digests(entries)
         state, logged = map(leaf_digests, split_metadata(self._owner.metadata()))
         logged["loss"] = repr(float(loss))
         self._write("commit", tensors=tensors, state=state, logged=logged, variables=script_variables(entries))
@@ -115,6 +113,24 @@ class Tracer:
         record = TraceRecord(event=event, step=self._owner.step, snapshot_every=self._snapshot_every, **fields)
         with self._path.open("a", encoding="ascii") as file:
             file.write(record.encode())
+
+
+def entry_digests(entries: Iterable[Entry]) -> dict[str, str]:
+    """Digests of all bytes of the weights, buffers and optimizer state, by user-facing names."""
+    return {
+        entry.name if entry.state in MODEL_STATES else f"{entry.state} of {entry.name}": tensor_digest(entry.tensor)
+        for entry in entries
+    }
+
+
+def object_tensors(state: Mapping[str, Any]) -> dict[str, str]:
+    """Digests of the floating-point tensors, other than scalars, in each part of split_metadata()'s state."""
+    found = {}
+    for name, value in state.items():
+        tensors = instances_in([("", value)], torch.Tensor, 8, all_items)
+        if digests := [simple_digest(part) or "" for part in tensors if part.is_floating_point() and part.numel() > 1]:
+            found[name] = combined(sorted(digests))
+    return found
 
 
 def split_metadata(metadata: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -32,7 +32,7 @@ from ..rank.config import Identity
 from ..rank.fault_injection import Injector
 from ..rank.heartbeat import Lease
 from ..state.owner import Entry, Region, Tensors
-from ..state.untracked import UntrackedState
+from ..trace.unprotected import UnprotectedState
 from .config import TrainerConfig
 from .guard.suspicion import Judgement, judge
 from .layer_builder import LayerBuilder, origin_of
@@ -136,7 +136,7 @@ class Engine:
         first = not identity.incarnation and self.division is INITIAL_PARTITION
         self.state = self._builder.build(self.plan.hosted(self.rank), filled=filled, first=first)
         self.ties, self._filled = self._builder.ties, filled
-        self.outside = UntrackedState(self.state.modules if self.model is None else {"the model": self.model.module})
+        self.outside = UnprotectedState(self.state.modules if self.model is None else {"the model": self.model.module})
         adapted = hasattr(config.model, "peft_config")  # Its base weights are constant, and most of its state.
         self.state.shard(self.plan, self.rank, proven=identity.incarnation > 0, stage=config.zero or 0, frozen=adapted)
         self.adjustments.watch(self.state)
@@ -330,7 +330,7 @@ class Engine:
             "scaler": self.scaler.state_dict(),
             **_topics(self.prefetcher.metadata(self.step)),
             "rng": rng.capture(self.device.device),
-            "outside": self.outside.names,
+            "outside": self.outside.stored(),
             "by_hand": self.adjustments.newest,
             **_topics(self.lossy.metadata()),
             **_topics(self.loop.metadata(self.step)),
@@ -350,7 +350,7 @@ class Engine:
         self.scaler.load_state_dict(saved["scaler"])
         self.prefetcher.load(step, metadata)
         rng.restore(saved["rng"], self.device.device)
-        self.outside.names = sorted({*self.outside.names, *saved.get("outside", ())})
+        self.outside.load(saved.get("outside", ()))
         self.roll_forward.forget()
         self.lossy.load(metadata)
         self.loop.load(step, metadata)

@@ -46,6 +46,10 @@ class BarrierRetention:
         snapshots = self._snapshots
         steps = self._arenas.steps()
         snapshots.saver.publish(self._session.identity.rank, steps, snapshots.durability)
+        if snapshots.paused and not must:
+            keep = barrier_keep(steps, step, snapshots.durability, must=True)
+            snapshots.hold_paused(snapshots.capture(step), keep)
+            return
         if not snapshots.enabled or not ((due := snapshots.committed(step, must=must)) or snapshots.schedule.auto):
             return
         keep = barrier_keep(steps, step, snapshots.durability, must=must, former=self._arenas.table.former)

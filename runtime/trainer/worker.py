@@ -15,7 +15,7 @@ import logging
 import time
 from collections.abc import Callable, Collection
 from dataclasses import replace
-from typing import NoReturn
+from typing import Final, NoReturn
 
 from holdfast.proto.errors import DeviceFault, Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
@@ -27,6 +27,7 @@ from holdfast.proto.recovery.durability import Holdings
 
 from ..comm.group import Group
 from ..device.determinism import is_repeatable
+from ..drill.rehearsal import DrilledLoop, Rehearsal
 from ..model.split import Collected
 from ..rank.session import Session
 from ..recovery.disk import Checkpoints
@@ -34,6 +35,7 @@ from ..recovery.memory import Memory
 from ..snapshot.writer import Snapshots
 from ..state.owner import Entry
 from ..state.skipped_updates import NEVER_UPDATED, collapse, skip_warning
+from ..trace.unprotected import Protection
 from ..trace.writer import Tracer
 from .config import TrainerConfig
 from .engine import Engine
@@ -56,6 +58,10 @@ from .step_timing import PaceWindow
 from .weight_sync import recall, refresh_weights, spread, sync_initial_weights
 
 log = logging.getLogger(__name__)
+UNPROTECTED: Final = (
+    "{}: changed by training but not snapshotted, so a recovery would not be exact. In a layer, use a persistent "
+    "buffer or get_extra_state(); elsewhere, use state= or trainer.memory"
+)
 
 
 class Worker:
@@ -85,6 +91,15 @@ class Worker:
         self.final_entries: list[Entry] | None = None
         """The state after the loop, if the model's parameters then no longer hold it."""
         self.tracer = Tracer.from_environment(engine, self.snapshots, session.trainer)
+        drilled = DrilledLoop(
+            snapshots=self.snapshots,
+            device=engine.device.device,
+            outside=lambda: engine.outside,
+            protection=self._protection,
+            seal=lambda: self._retention.finish(engine.group, self.step),
+            snapshot=lambda: self._retention.begin(self.step, must=True),
+        )
+        self.rehearsal = Rehearsal(session, drilled)
         self._divisions: tuple[Partition, ...] = (INITIAL_PARTITION,)
         self._migration: Migration | None = None
         """Set until the optimizer state of migrated layers has arrived."""
@@ -147,10 +162,8 @@ class Worker:
             kept.forget(durability.reached() if snapshots.enabled else step - 2)
         if self.gatherer is not None:
             self.gatherer.publish()
-        engine.outside.look()
         if engine.report is not None and not engine.report.skipped:
-            kept_objects = (*engine.state.modules.values(), *engine.state.user.values(), engine.loop)
-            session.look_for_forgotten(engine.outside, kept_objects, step, "keep its tensors in trainer.memory")
+            engine.outside.report(session, step, self._protection, UNPROTECTED)
         try:
             engine.prefetcher.begin(step + 1, engine.group)
         finally:  # The step is already reported, so snapshot it even if prefetching fails.
@@ -159,7 +172,15 @@ class Worker:
             lease.set_snapshot_pending(False)
         if self.tracer is not None:
             self.tracer.committed(gathered.loss)
+        self.rehearsal.committed(loss=gathered.loss)
         self._check_skips()
+
+    def _protection(self) -> Protection:
+        engine = self.engine
+        objects = [*engine.state.modules.values(), *engine.state.user.values(), engine.loop, engine.prefetcher]
+        objects += [engine.state.optimizer, engine.state.scheduler, engine.config.data, engine.config.validation]
+        objects += [engine.model.module] if engine.model is not None else []
+        return Protection(entries=engine.entries(), objects=objects, variables=self.session.managed)
 
     def _check_skips(self) -> None:
         """Warn about a long run of skipped updates, and end the job if the loss scale has collapsed."""
@@ -304,6 +325,7 @@ class Worker:
     def enter(self, formed: Form, group: Group | None) -> Restored:
         """Restore the generation's resume state and attach to `group`, which is None if this rank is alone."""
         engine, session, snapshots = self.engine, self.session, self.snapshots
+        self.rehearsal.entering(formed)
         self._retention.formed(formed)
         self._divisions = tuple(dict.fromkeys((formed.kept, formed.partition)))
         moved = self._follow(formed, group)
@@ -338,6 +360,7 @@ class Worker:
         if snapshots.settled:
             session.lease.set_snapshot_pending(False)
         self.runner.connect()  # last, because it takes seconds in which the state should have a snapshot
+        self.rehearsal.restored()
         session.announced = "; ".join(filter(None, (inexact, ahead)))
         note = "; ".join(filter(None, (restored.note, ahead)))
         starts_over = formed.fresh and not engine.deterministic_start
@@ -395,6 +418,7 @@ class Worker:
         def attempt() -> None:
             nonlocal collected
             self.advance(self.until)  # a failure here may have rolled all ranks back a step
+            self.rehearsal.ending()
             self.settle()
             session.lease.renew(Phase.SNAPSHOT)
             self._state_check.check(scan=True)

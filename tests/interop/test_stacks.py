@@ -1,4 +1,4 @@
-"""Each training stack ends with the original's result, with and without a kill. Generates the guide's table.
+"""Each training stack ends with the original's result, also after a drill and a kill. Generates the guide's table.
 
     HOLDFAST_LONG=1 HOLDFAST_UPDATE_TABLE=1 pytest tests/interop/test_stacks.py [-k NAME]
 
@@ -67,8 +67,11 @@ def test_a_stack_ends_as_its_original_with_and_without_a_kill(stack: Stack, tmp_
             pytest.skip(f"{package} is not installed: make test-interop")
     original = stacks.original(stack, tmp_path / "original")
     unbroken = stacks.protected(stack, tmp_path / "unbroken")
-    killed = stacks.protected(stack, tmp_path / "killed", *stacks.kills(stack.kill_step))
+    killed = stacks.protected(stack, tmp_path / "killed", "--drill", *stacks.kills(stack.kill_step))
     assert original.files
+    assert [(drill["outcome"], drill["unrepeatable"]) for drill in killed.of("drill")] == [("passed", [])], (
+        killed.output
+    )
     (recovery,) = killed.of("recovery")
     row = {
         "lines": stack.lines_changed(),

@@ -35,6 +35,7 @@ from holdfast.runtime.comm.data_plane import SocketPlane
 from holdfast.runtime.comm.mailbox import complete
 from holdfast.runtime.rank.config import Identity
 from holdfast.runtime.rank.heartbeat import Lease
+from holdfast.runtime.rank.session import Session
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.engine import Engine
 from holdfast.runtime.trainer.worker import Worker
@@ -174,8 +175,9 @@ class FakeSession:
     def fail(self, reason: str) -> None:
         raise JobFailed(reason)
 
-    def look_for_forgotten(self, *given: object) -> None:
-        """The other ranks' modules are in this process too."""
+    unprotected = Session.unprotected
+
+    def inexact(self, step: int, note: str) -> None: ...
 
     def send(self, message: object) -> None:
         """Nobody listens."""

@@ -28,6 +28,7 @@ class Raised:
     def __init__(self) -> None:
         self._shown: set[tuple[object, str]] = set()  # (log file, or rank and step; the exception's identity)
         self._last: dict[int, str] = {}
+        self._messages: dict[int, str] = {}
         self._of_device: set[str] = set()
 
     def record(
@@ -40,6 +41,7 @@ class Raised:
         """
         where, trace = str(message["where"]), str(message["trace"])
         self._last[rank] = where
+        self._messages[rank] = str(message["what"]).partition(": ")[2]
         if message.get("device"):
             self._of_device.add(where)
         if self._is_new(log, where) and (log or not shown_elsewhere):
@@ -51,6 +53,10 @@ class Raised:
                 file.write(trace)
         if self._is_new((rank, step), where):
             job_log.warning(f"rank {rank}: {message['what']}")
+
+    def describe(self, rank: int) -> str:
+        """What `take` will return, with the exception's message."""
+        return f"{self._last[rank]}: {self._messages[rank]}".removesuffix(": ") if rank in self._last else ""
 
     def take(self, rank: int) -> str:
         """Where the process that just exited raised its fatal exception, or an empty string if it reported none."""

@@ -25,7 +25,16 @@ from ..control.client import CoordinatorSession
 from .device_blame import Failure, Remedy, after_check, choose_place, has_other_place, signature, suspect_device
 from .devices import DeviceChecks, HostDevices
 from .exit_reason import OUT_OF_MEMORY, OomKills, Raised
-from .failure_detector import Death, Health, Milestone, ScriptPosition, Verdict, ends_early, why_not_replace
+from .failure_detector import (
+    FROM_OUTSIDE,
+    Death,
+    Health,
+    Milestone,
+    ScriptPosition,
+    Verdict,
+    ends_early,
+    why_not_replace,
+)
 from .job_status import JobStatus
 from .process_table import ProcessTable
 from .spawner import Program, Spawner
@@ -143,7 +152,8 @@ class Replacer:
         slot.deaths.append(Death(self.best_step, verdict.reason, slot.injected, raised))
         refusal = why_not_replace(slot.rank, slot.deaths, self._used, self.options.budget)
         refusal = refusal and refusal + self._circumstances(slot, in_setup)
-        if verdict.reason == EARLY_EXIT:
+        may_end_drill = self.options.drill and len(slot.deaths) == 1  # The coordinator then gives the verdict.
+        if verdict.reason == EARLY_EXIT and not may_end_drill:
             early = f"rank {slot.rank} exited with code 0 before it resumed training, so the job is unfinished"
             self._give_up(slot, early + self._circumstances(slot, in_setup), raised=True)
             return
@@ -192,7 +202,11 @@ class Replacer:
         if verdict.reason == "SIGKILL" and not slot.injected and self._oom.one_more():
             verdict = Verdict(verdict.health, OUT_OF_MEMORY)
             job_log.warning(f"rank {slot.rank} was {OUT_OF_MEMORY}")
-        exited = exit_of(slot, verdict, now_ns)
+        exited = replace(
+            exit_of(slot, verdict, now_ns),
+            raised=self._raised.describe(slot.rank) or self.spawner.setup_failure(slot),
+            from_outside=slot.injected or verdict.reason in FROM_OUTSIDE,
+        )
         if verdict.proof:
             job_log.warning(describe_end(verdict, exited))
         self.session.send(exited)
@@ -320,6 +334,9 @@ class Replacer:
                 self._rejoining[known.local_rank] = incarnation if order.policy is RestartPolicy.KEEP_HEALTHY else -1
                 self._restart(known, incarnation)
                 return
+        if known is not None and known.state is SlotState.RUNNING:
+            self._restart(known, incarnation)
+            return
         local_rank = known.local_rank if known is not None else self._free_place(rank)
         self._checks.cancel(local_rank)
         fired = max((s.page.lease.get(Word.FIRED_MASK) for s in slots if s.rank == rank), default=0)

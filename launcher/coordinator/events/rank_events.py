@@ -48,6 +48,8 @@ def on_rank_exited(job: Job, now_ns: int, exited: RankExited) -> list[Action]:
         return []
     record.alive = record.connected = False
     record.fired |= exited.fired
+    if (stop := job.drill.on_exited(exited)) or job.drill.failed:
+        return stop
     if exited.finished and job.restart.kept.replaced is not None and job.membership.state is State.FORMING:
         return start.fall_back(job, now_ns, f"rank {rank} exited instead of rejoining")
     if exited.finished:
@@ -58,6 +60,7 @@ def on_rank_exited(job: Job, now_ns: int, exited: RankExited) -> list[Action]:
         if job.assignment.is_over():
             if why := unfinished(job.ranks):
                 return [*actions, StopJob(1, why)]
+            actions += job.drill.on_done()
             line = job.recoveries.exactness.last_line()
             actions += [Announce(line), JobDone()] if line else [JobDone()]
         return [*actions, *forming.form_if_waiting(job, now_ns)]
@@ -193,6 +196,7 @@ def on_committed(
         actions += bad_devices.on_progress(job, step) if rank == 0 else []
     if first and job.recoveries.in_progress and job.membership.is_running(generation):
         elastic.on_recovered(job, parity_deferred=job.parity.is_deferred)
+        job.drill.on_resumed(committed_ns)
         actions += job.recoveries.on_resumed(step, committed_ns)
     return [*actions, *elastic.on_committed(job, committed_ns, rank, generation, step, first=first)]
 

@@ -192,6 +192,7 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         suspect_step=job.recoveries.redo.suspect_step,
         skipped_steps=job.recoveries.redo.skipped,
         store=job.restart.kept.store,
+        drill_pass=0 if solo else job.drill.on_formed(decision.step),
     )
     return [*actions, *job.publisher.propose(form)]
 

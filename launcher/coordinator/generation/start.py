@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from holdfast.proto.messages.agent import StopJob
+from holdfast.proto.messages.agent import Adopt, StopJob
 
 from ..job import Job
+from ..recovery.drill import DRILL
 from ..script.restart import IDLE_RESTARTS
 from ..state.actions import Action
 from ..state.membership import State
@@ -53,6 +54,20 @@ def begin_planned(job: Job, now_ns: int) -> list[Action]:
         return []
     reason = job.planned.reason
     return begin(job, now_ns, reason, {"rank": None, "reason": reason, "planned": True, "detected_ns": now_ns})
+
+
+def replace_all(job: Job, now_ns: int) -> list[Action]:
+    """Give every member a new process, for the drill."""
+    cause: dict[str, object] = {"rank": None, "reason": DRILL, "planned": True, "detected_ns": now_ns}
+    if job.membership.policy.coordinated:
+        return begin(job, now_ns, DRILL, cause)
+    orders = []
+    for rank in job.membership.members:
+        record = job.ranks[rank]
+        record.advance_to(record.incarnation + 1)
+        record.alive = record.connected = False
+        orders.append(Adopt(record.host, rank, record.incarnation))
+    return [*begin(job, now_ns, DRILL, cause), job.publisher.publish(), *orders]
 
 
 def place_waiting(job: Job, now_ns: int) -> list[Action]:

@@ -22,6 +22,7 @@ from ..script.verification import Difference, Verifier
 from ..state.actions import Action, Record
 from ..state.exactness import Exactness, Formation
 from ..state.membership import Membership
+from .drill import DRILL
 from .record import Recovery, Resumed, span_ms
 
 
@@ -238,6 +239,8 @@ class RecoveryTracker:
         event, line = recovery.ended(resumed.generation, resumed.step, resumed.committed_ns)
         if not self._membership.policy.owns_step:
             event["verify_ms"] = span_ms(resumed.committed_ns, now_ns)
+        if [cause["reason"] for cause in recovery.causes] == [DRILL]:  # It has its own line.
+            return [Record(event), *cleared]
         return [Record(event), Announce(line), *cleared]
 
     def _weigh(self, recovery: Recovery) -> list[Action]:

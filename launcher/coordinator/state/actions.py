@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from holdfast.proto.messages.agent import Adopt, AgentWelcome, Announce, JobDone, Retire, StopJob
-from holdfast.proto.messages.rank import Addresses, Fence, Form, Keep
+from holdfast.proto.messages.rank import Addresses, DrillOrder, Fence, Form, Keep
 from holdfast.proto.messages.stalls import KillRank
 
 from ...messages import ClusterState, Topology
@@ -47,6 +47,7 @@ Action = (
     | Form
     | Addresses
     | Keep
+    | DrillOrder
     | StopJob
     | Record
     | Announce

@@ -22,7 +22,7 @@ from torch import nn
 from holdfast.proto.compat.library import methods_of
 
 from ...state.inspection import attributes_of, is_of
-from ...state.untracked import ZERO_COUNTERS
+from ...trace.objects import ZERO_COUNTERS
 from .plain_values import SCALARS
 from .save_hooks import HookVariables
 

@@ -89,6 +89,9 @@ class ScriptRetention:
         snapshots = self.snapshots
         if not snapshots.enabled:
             return
+        if snapshots.paused:
+            snapshots.hold_paused(self._capture(step), self._keep)
+            return
         last_good = snapshots.schedule.auto and step == self.suspect_step - 1  # The job may stop at the next one.
         due = snapshots.committed(step, must=must or last_good)
         live = self._capture(step) if due or snapshots.holds_steps else None
@@ -124,7 +127,8 @@ class ScriptRetention:
 
     def flush(self) -> None:
         """Snapshot the last committed step if only its live state is held, because the script may now change that."""
-        self.snapshots.just_in_time.save_own()
+        if not self.snapshots.paused:
+            self.snapshots.just_in_time.save_own()
         self.wait_before_update()
         self.snapshots.just_in_time.nothing_to_save()
 

@@ -16,7 +16,7 @@ import torch
 
 from ...state.dtensor import like, local_of
 from ...state.optimizer import MASTER_MARK, OptimizerState
-from ...state.untracked import ZERO_COUNTERS
+from ...trace.objects import ZERO_COUNTERS
 from .adapters import parameters_of
 
 Tensors = Mapping[str, torch.Tensor]
@@ -62,6 +62,11 @@ class Attributes:
             for key, value in vars(module).items()
             if type(value) in _NUMBERS and key not in ("training", *ZERO_COUNTERS) and not key.startswith("_")
         }
+        self._places = {(id(module), key) for module, key, _ in self._first.values()}
+
+    def restores(self, module: torch.nn.Module, key: str) -> bool:
+        """Whether restore() would set this attribute to the value that it has now."""
+        return (id(module), key) in self._places and _is_restored(module, vars(module).get(key))
 
     def capture(self) -> dict[str, Any]:
         """The attributes that have changed."""
@@ -75,10 +80,14 @@ class Attributes:
         """Restore the result of capture(), and return the names of the attributes that still differ."""
         for name in (kept.keys() | self.capture().keys()) & self._first.keys():
             module, key, first = self._first[name]
-            if isinstance(kept.get(name, first), float) or type(module).__module__.startswith("torch.nn."):
+            if _is_restored(module, kept.get(name, first)):
                 setattr(module, key, kept.get(name, first))
         now = self.capture()
         return [name for name in self._first if repr(now.get(name)) != repr(kept.get(name))]
+
+
+def _is_restored(module: torch.nn.Module, value: Any) -> bool:
+    return isinstance(value, float) or type(module).__module__.startswith("torch.nn.")
 
 
 def _has_dense_gradient(parameter: torch.Tensor) -> bool:

@@ -41,7 +41,7 @@ from ...state.dtensor import local_of, placement_of
 from ...state.optimizer import is_frozen, local_optimizer
 from ...state.owner import MODEL_STATES, Entry, Region, Tensors, needed
 from ...state.script import InitialSettings, ScriptSetup
-from ...state.untracked import UntrackedState
+from ...trace.unprotected import UnprotectedState
 from .adapters import FrameworkRecord, HookStates, Implicit, TrackedGenerators
 from .changes import ParameterChanges, SetupChanges
 from .megatron import tracker_of
@@ -103,7 +103,7 @@ class ScriptState:
         if (tracker := tracker_of(self._named.modules)) is not None:
             found.others["Megatron generators"] = TrackedGenerators(tracker)
         self.others = found.others  # the objects with state_dict(), by name
-        self.outside = UntrackedState(self.objects.modules)
+        self.outside = UnprotectedState(self.objects.modules)
         self.gradients = WaitingGradients(list(self.objects.optimizers.values()))
         self._flags = [Flags(self._named.modules, "training"), Flags(self._found.by_name.values(), "requires_grad")]
         # DDP skips the buffer broadcast after a no-grad forward, such as a validation before the loop.
@@ -304,7 +304,7 @@ class ScriptState:
             "report": None,
             "scaler": {},
             "rng": rng.capture(self._devices),
-            "outside": self.outside.names,
+            "outside": self.outside.stored(),
             "flags": [flags.capture() for flags in self._flags],
             "attributes": self._attributes.capture(),
             "gradients": self.gradients.capture(self._found.optimizer_states, self.untrained),
@@ -363,7 +363,7 @@ class ScriptState:
             flags.restore(text)
         self._kept_attributes = metadata.get("attributes", {})
         self.set_attributes()
-        self.outside.names = list(metadata.get("outside", ()))
+        self.outside.load(metadata.get("outside", ()))
         self.metrics = (step, metadata.get("metrics", {}))
         for name in self._named.with_extra_state.keys() & metadata["extra"].keys():
             self._named.with_extra_state[name].set_extra_state(metadata["extra"][name])
@@ -393,6 +393,8 @@ class ScriptState:
 
     def restores(self, holder: Any, attribute: str) -> bool:
         """Whether snapshots include this plain attribute of a module, or of a framework's trainer or callback."""
+        if self._attributes.restores(holder, attribute):
+            return True
         return any(other.restores(holder, attribute) for other in self.others.values() if isinstance(other, Implicit))
 
     def extra_states(self) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""A protect() script that keeps one kind of state outside of what it protects, for the tests of `holdfast check`.
+"""A protect() script that keeps one kind of state outside of what it protects, for the tests of `check` and `--drill`.
 
 The kinds in HARMLESS lose nothing that training depends on. Every run would take a million steps.
 """
@@ -31,8 +31,14 @@ LOST = {
     "rollout": "rollout",
 }
 """Kind -> the variable that holds it."""
+LOST_IN_DRILL = LOST | {
+    "stream": "stream",
+    "late_counter": "updates",
+    "epoch_scheduler": "scheduler",
+    "decay": "weight",
+}
 HARMLESS = ("nothing", "clock")
-BROKEN = ("unseeded", "raises", "cannot_restart")
+BROKEN = ("unseeded", "raises", "cannot_restart", "setup_raises", "setup_exits")
 
 
 class Normaliser:
@@ -83,18 +89,23 @@ class CentredLoss(nn.Module):
 
 def main():
     parser = argparse.ArgumentParser()
-    parser.add_argument("--kind", choices=(*LOST, *HARMLESS, *BROKEN), required=True)
+    parser.add_argument("--kind", choices=(*LOST_IN_DRILL, *HARMLESS, *BROKEN), required=True)
     parser.add_argument("--steps", type=int, default=1_000_000)
     parser.add_argument("--every", type=int, default=1)
     parser.add_argument("--checkpoint-dir")
     parser.add_argument("--commit", action="store_true", help="loop with run.commit() instead of run.steps()")
+    parser.add_argument("--noisy", action="store_true", help="make the backward pass nondeterministic")
     arguments = parser.parse_args()
     kind = arguments.kind
 
+    if kind.startswith("setup_") and os.environ["HOLDFAST_INCARNATION"] != "0":
+        raise SystemExit(0) if kind == "setup_exits" else OSError("the port is in use")
     if kind != "unseeded":
         torch.manual_seed(0)
     random.seed(0)
     model = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Dropout(0.1), nn.Linear(16, 1))
+    if arguments.noisy:
+        model[0].weight.register_hook(lambda gradient: gradient * (1 + 1e-3 * random.SystemRandom().random()))
     trained, average = model, copy.deepcopy(model).requires_grad_(False)
     if int(os.environ["WORLD_SIZE"]) > 1:
         dist.init_process_group("gloo")
@@ -107,7 +118,8 @@ def main():
     noise, updates, replay = np.random.default_rng(1), 0, collections.deque(maxlen=6)
     normaliser, pendulum, rollout = Normaliser(), Pendulum(), None
     criterion = CentredLoss() if kind == "centre" else nn.MSELoss()
-    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5) if kind == "scheduler" else None
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5) if kind.endswith("scheduler") else None
+    stream, weight = (torch.full((8,), 1 / number) for number in range(1, 1_000_000)), 1.0
     began, printed_loss = time.time(), 0.0
 
     for step in range(run.step, arguments.steps) if arguments.commit else run.steps(arguments.steps):
@@ -120,23 +132,30 @@ def main():
         elif kind == "simulator":
             x += pendulum.observe()
         elif kind == "rollout":
-            x = rollout = x if rollout is None or step % 4 == 0 else rollout
+            x = rollout = x if rollout is None or step % 5 == 0 else rollout
+        elif kind == "stream":
+            x += next(stream)
         elif kind == "raises" and step == 3:
             raise ValueError("a batch is malformed")
         target = x.sum(1, keepdim=True) + 1
         loss = criterion(trained(x), normaliser(target) if kind == "normaliser" else target)
-        loss.backward()
+        (weight * loss).backward()
         optimizer.step()
         optimizer.zero_grad()
         if kind == "counter":
             updates += 1
             optimizer.param_groups[0]["lr"] *= 0.5 if updates % 5 == 0 else 1.0
-        elif kind == "scheduler":
+        elif kind == "late_counter":
+            updates += 1
+            optimizer.param_groups[0]["lr"] *= 0.5 if updates % 1000 == 0 else 1.0
+        elif kind == "decay":
+            weight *= 0.9999
+        elif kind == "scheduler" or (kind == "epoch_scheduler" and step % 1000 == 999):
             scheduler.step()
         elif kind == "ema":
             with torch.no_grad():
-                for mean, weight in zip(average.parameters(), model.parameters(), strict=True):
-                    mean.lerp_(weight, 0.1)
+                for mean, parameter in zip(average.parameters(), model.parameters(), strict=True):
+                    mean.lerp_(parameter, 0.1)
         elif kind == "clock":
             printed_loss += loss.item()
             run.memory.setdefault("log", []).append({"step": step, "seconds": time.time() - began})
@@ -145,7 +164,7 @@ def main():
                 average.load_state_dict(model.state_dict())  # a scratch copy, as for an evaluation
         if arguments.commit:
             run.commit(loss.item())
-    Path("final.txt").write_text(repr(printed_loss))
+    Path("final.txt").write_text(repr([parameter.tolist() for parameter in model.parameters()]))
 
 
 if __name__ == "__main__":

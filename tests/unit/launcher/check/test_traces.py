@@ -19,8 +19,9 @@ from holdfast.launcher.check.verdict import CheckVerdict
 from holdfast.launcher.cli.check import split_command
 from holdfast.proto.trace import TraceRecord, Variable
 from holdfast.runtime.state.owner import Entry
+from holdfast.runtime.trace.search import VARIABLES_MAX
 from holdfast.runtime.trace.values import tensor_digest
-from holdfast.runtime.trace.variables import VARIABLES_MAX, script_variables
+from holdfast.runtime.trace.variables import script_variables
 from holdfast.runtime.trace.writer import leaf_digests, split_metadata
 
 STEPS, RESUME = 8, 4
@@ -200,7 +201,7 @@ def script(monkeypatch):
     """Runs source text as the only user code; `look()` in it returns the variables."""
     main = types.ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", main)
-    monkeypatch.setattr("holdfast.runtime.trace.variables._is_own", lambda name: name == "__main__")
+    monkeypatch.setattr("holdfast.runtime.trace.objects._is_own_module", lambda name: name == "__main__")
     vars(main).update(np=np, torch=torch, nn=nn, random=random, collections=collections, itertools=itertools)
     vars(main).update(Entry=Entry, look=lambda entries=(): script_variables(entries))
 
@@ -224,7 +225,7 @@ def script(monkeypatch):
         ("b = np.zeros((10**6, 2))", "b[3] = 1", ":b"),
         ("class A: n = 0", "A.n += 1", ":A.n"),
         ("class A: pass\nenvs = [A(), A()]\nenvs[1].t = 0", "envs[1].t = 1", ":envs[1].t"),
-        ("def f():\n for i in range(9): yield i\nit = f(); next(it)", "next(it)", ":it.i"),
+        ("def f():\n for i in range(9): yield i\nit = f(); next(it)", "next(it)", ":it"),
         ("def f(n=[0]):\n return lambda: n.append(1)\nhook = f()", "hook()", ":hook.n"),
         ("m = nn.Sequential(nn.ReLU()); m[0].register_buffer('c', torch.ones(1), False)", "m[0].c += 1", ":m.0.c"),
         ("m = nn.Linear(2, 2)", "m.bias.data += 1", ":m"),

@@ -499,7 +499,7 @@ def test_a_recovery_is_not_reported_as_exact_if_a_layer_has_untracked_state(
     layers = [nn.Embedding(WORDS, DIM), nn.Sequential(Counting(where)), block(), nn.Linear(DIM, WORDS)]
     ranks = threaded(layers, {"stages": 2}, keep_every=1)
     ranks.train(5)
-    assert [record.message.partition(": changed by forward")[0] for record in caplog.records] == [named] * bool(named)
+    assert [record.message.partition(": changed by training")[0] for record in caplog.records] == [named] * bool(named)
     ranks.train(9, ["rank=0,step=7,at=backward"])
     ranks.recover()
     assert [engine.lossy.since for engine in ranks.engines] == ([7, 7] if named else [0, 0])

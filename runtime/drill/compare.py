@@ -1,0 +1,303 @@
+"""Decides from one rank's passes over the drill's steps whether a recovery is right. No I/O.
+
+    first pass ──▶ second pass ─┬─ equal, or clearly wrong ──▶ verdict
+                                └─ differs for no known reason ──▶ third pass ─┬─ equals the second: state is lost
+                                                                               └─ differs again: nondeterministic
+
+A variable is *lost* if training had changed it, and the new process begins with another value. That fails the drill if
+the repeated steps differ, or if the variable is of a kind that matters later. Other lost variables are only listed.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Any, Final
+
+from holdfast.proto.messages.drill import REPEATED_UPDATES, DrillReport
+from holdfast.proto.trace import GENERATORS_NAME, KIND_NAMES, MEMORY_NAME, TraceRecord, Variable
+
+BATCH: Final = "batch"
+LOSS: Final = "loss"
+"""The keys of TraceRecord.logged."""
+LOSS_TOLERANCE: Final = 0.01
+"""Nondeterministic kernels change the loss of equal weights and batches by far less than this fraction."""
+CARRIED: Final = 0.1
+"""A tensor that keeps this fraction of its difference through a step accumulates. Otherwise the step overwrites it."""
+FIRST_LOSS: Final = "the first loss"
+WEIGHTS: Final = "the updated weights and optimizer state"
+_STATE_KINDS: Final = ("weights", "optimizer", "scheduler", "stateful", "generator", "iterator", "tensor")
+Steps = Sequence[TraceRecord]
+
+
+@dataclass(slots=True, kw_only=True)
+class Pass:
+    """What one process has recorded."""
+
+    start: TraceRecord
+    """The variables before its first step."""
+    outer: list[str] = field(default_factory=list)
+    """The names of those that existed before the outermost loop. The others begin again with each epoch."""
+    base: TraceRecord
+    """The state at the step that the drill returns to: committed in the first pass, and restored in the others."""
+    steps: list[TraceRecord] = field(default_factory=list)
+    """The later steps. Only those with an update have state and variables."""
+
+    def encode(self) -> str:
+        """The text of a file."""
+        return (
+            json.dumps(self.outer) + "\n" + "".join(record.encode() for record in (self.start, self.base, *self.steps))
+        )
+
+    @staticmethod
+    def decode(text: str) -> Pass:
+        """Inverse of encode()."""
+        outer, *lines = text.splitlines()
+        start, base, *steps = map(TraceRecord.decode, lines)
+        return Pass(start=start, outer=json.loads(outer), base=base, steps=steps)
+
+
+@dataclass(frozen=True, slots=True)
+class _Lost:
+    key: str
+    text: str
+    own: bool
+    lasting: bool
+    """Whether it differs after every repeated step."""
+    matters: bool
+
+
+def judge(passes: Sequence[Pass], *, deterministic: bool, by_script: bool) -> DrillReport:
+    """Compare the passes so far.
+
+    Args:
+        passes: The first pass, and up to two repetitions.
+        deterministic: False if the kernels are known not to be, which spares the job a third pass.
+        by_script: Whether the script chooses what to protect. Otherwise a framework's integration or a Trainer does.
+    """
+    if len(passes) == 1:
+        return DrillReport(outcome="repeat")
+    first, second = passes[:2]
+    differing = _differing(first.steps, second.steps)
+    lost = _lost(first, second, exact=WEIGHTS not in differing, by_script=by_script)
+    difference = _certain_difference(first, second)
+    if difference or any(variable.matters for variable in lost):
+        return _failed(difference, lost if any(variable.own for variable in lost) else _recreated(first, second) + lost)
+    is_traceable = WEIGHTS not in differing and any(variable.own and variable.lasting for variable in lost)
+    drifting = _drifting(first.steps, second.steps) if is_traceable else []
+    if len(passes) > 2:
+        if names := [name for name in drifting if _values(second.steps, name) == _values(passes[2].steps, name)]:
+            return _failed(f"the protected state differed ({names[0]})", lost)
+        noisy = _differing(second.steps, passes[2].steps)
+        # Once the weights differ, whatever depends on them may differ too, and be equal again by chance.
+        count = 1 if WEIGHTS in noisy else None
+        for part, where in _differing(first.steps[:count], second.steps[:count]).items():
+            if part not in noisy and (deterministic or part not in (FIRST_LOSS, WEIGHTS)):
+                return _failed(f"{part} differed {where}", lost)
+    elif drifting or differing.keys() - (() if deterministic else (WEIGHTS, FIRST_LOSS)):
+        return DrillReport(outcome="repeat")
+    observed = [part for part, read in _PARTS.items() if any(read(first.steps))]
+    return DrillReport(
+        outcome="passed",
+        lost=tuple(_name(variable.key) for variable in lost if variable.own and variable.lasting),
+        equal=("the restored state", *(part for part in observed if part not in differing)),
+        unrepeatable=tuple(differing),
+    )
+
+
+def _failed(difference: str, lost: Sequence[_Lost]) -> DrillReport:
+    causes = [variable for variable in lost if variable.matters or (difference and variable.own)] or lost
+    return DrillReport(outcome="failed", difference=difference, lost=tuple(variable.text for variable in causes))
+
+
+# ---- the steps ----------------------------------------------------------------------------------------
+
+
+def _state(prefix: str) -> Callable[[Steps], list[Mapping[str, str]]]:
+    def read(steps: Steps) -> list[Mapping[str, str]]:
+        return [{name: text for name, text in step.state.items() if name.startswith(prefix)} for step in steps]
+
+    return read
+
+
+def _logged(key: str, count: int | None = None) -> Callable[[Steps], list[Mapping[str, str]]]:
+    return lambda steps: [{"": step.logged[key]} if key in step.logged else {} for step in steps[:count]]
+
+
+_PARTS: Final[Mapping[str, Callable[[Steps], Sequence[Mapping[str, str]]]]] = {
+    "the batches": _logged(BATCH),
+    "the optimizer's settings": _state("param_groups"),
+    "the random generators": _state(GENERATORS_NAME),
+    FIRST_LOSS: _logged(LOSS, 1),
+    WEIGHTS: lambda steps: [step.tensors for step in steps],
+}
+"""An earlier difference explains the later ones."""
+
+
+def _differing(steps: Steps, others: Steps) -> dict[str, str]:
+    """The parts that differ, each with the first step and value that do."""
+    found: dict[str, str] = {}
+    for part, read in _PARTS.items():
+        for step, before, after in zip(steps, read(steps), read(others), strict=False):
+            if names := _names(before, after):
+                found.setdefault(part, f"in step {step.step} ({names[0]})".removesuffix(" ()"))
+    return found
+
+
+def _drifting(steps: Steps, others: Steps) -> list[str]:
+    """The values in the script's protected objects and memory that change in each update, and differ. Times do."""
+    names = [name for name in steps[-1].state if name.startswith(MEMORY_NAME) or ".state_dict()" in name]
+    changing = [name for name in names if len(set(_values(steps, name))) == REPEATED_UPDATES]
+    return [name for name in changing if _values(steps, name) != _values(others, name)]
+
+
+def _values(steps: Steps, name: str) -> list[str | None]:
+    return [step.state.get(name) for step in steps if step.state]
+
+
+def _names(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
+    return [name for name in {**before, **after} if before.get(name) != after.get(name)]
+
+
+def _certain_difference(first: Pass, second: Pass) -> str:
+    """A difference that no nondeterministic kernel explains; empty if there is none."""
+    restored = second.base.tensors
+    if names := [name for name, digest in first.base.tensors.items() if restored.get(name) != digest]:
+        return f"the restored state of step {first.base.step} differed ({names[0]})"
+    if len(second.steps) < len(first.steps):
+        return f"training ended before step {first.steps[len(second.steps)].step}"
+    before = first.steps[0]
+    after = second.steps[0]
+    if before.logged.get(BATCH) != after.logged.get(BATCH):
+        return f"step {before.step} got another batch"
+    was, now = (float(step.logged.get(LOSS, "nan")) for step in (before, after))
+    if math.isfinite(was) and not math.isclose(was, now, rel_tol=LOSS_TOLERANCE, abs_tol=1e-4):
+        return f"the loss of step {before.step} was {now:.4g} instead of {was:.4g}"
+    return ""
+
+
+# ---- the variables ------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _History:
+    """One variable in the first two passes. None stands for a moment at which it did not exist."""
+
+    initial: Variable | None
+    base: Variable
+    resumed: Variable | None
+    later: list[tuple[Variable | None, Variable | None]]
+
+    @property
+    def is_trained(self) -> bool:
+        """Whether the first pass has changed it."""
+        return _digest(self.initial) != self.base.digest
+
+    @property
+    def is_lost(self) -> bool:
+        """A time, or a generator without a seed, differs in every process. So those count only if they were reset."""
+        if not self.is_trained or _digest(self.resumed) == self.base.digest:
+            return False
+        is_reset = _digest(self.resumed) == _digest(self.initial)
+        return is_reset or self.base.kind not in ("value", "container", "generator")
+
+    @property
+    def is_counter(self) -> bool:
+        """Whether it is an integer that every update moves by the same amount."""
+        digests = [self.base.digest, *(_digest(before) or "" for before, _ in self.later)]
+        if not all(digest.removeprefix("-").isdecimal() for digest in digests):
+            return False
+        strides = {int(after) - int(before) for before, after in pairwise(digests)}
+        return len(strides) == 1 and strides != {0}
+
+    def lasts(self, *, exact: bool) -> bool:
+        """Unless the steps were `exact`, a tensor that they overwrite differs too, though only slightly."""
+        if not self.later or any(_digest(before) == _digest(after) for before, after in self.later):
+            return False
+        before, after = self.later[0]
+        if exact or not self.base.tensors or before is None or after is None:
+            return True
+        reference = self.resumed if self.resumed is not None and self.resumed.tensors else before
+        return abs(after.magnitude - before.magnitude) > CARRIED * abs(reference.magnitude - self.base.magnitude)
+
+
+def _digest(variable: Variable | None) -> str | None:
+    return None if variable is None else variable.digest
+
+
+def _lost(first: Pass, second: Pass, *, exact: bool, by_script: bool) -> list[_Lost]:
+    """The lost variables, most likely cause first. The parts of one that matters are left out."""
+    outer = set(first.outer)
+    found: list[_Lost] = []
+    inside: tuple[str, ...] = ()
+    for key, history in _histories(first, second):
+        base = history.base
+        if by_script and base.kind == "scheduler" and base.own and not base.covered and not history.is_trained:
+            found.append(_Lost(key, _described(key, history), own=True, lasting=True, matters=True))
+        is_summary = base.covered and base.kind in ("stateful", "iterator")  # Its parts are compared one by one.
+        if key.startswith(inside) or is_summary or not history.is_lost:
+            continue
+        lasting = history.lasts(exact=exact)
+        may_hide = by_script and base.covered and base.own and not exact  # Noise could mask its effect on the update.
+        matters = lasting and (may_hide or _matters(key, history, outer, by_script=by_script))
+        if history.resumed is not None or matters or _holder(key) in second.start.variables:
+            found.append(_Lost(key, _described(key, history), own=base.own, lasting=lasting, matters=matters))
+            inside += (f"{key}.", f"{key}[") if matters else ()
+    return sorted(found, key=lambda lost: (not lost.matters, not lost.lasting))
+
+
+def _recreated(first: Pass, second: Pass) -> list[_Lost]:
+    """Data that training has not changed, but that the new process has built differently. Numbers are mostly times."""
+    return [
+        _Lost(key, _name(key), own=True, lasting=True, matters=False)
+        for key, history in _histories(first, second)
+        if history.base.own and history.base.digest.startswith("#") and not history.is_trained
+        if _digest(history.resumed) != history.base.digest
+    ]
+
+
+def _histories(first: Pass, second: Pass) -> Iterator[tuple[str, _History]]:
+    pairs = zip(first.steps, second.steps, strict=False)
+    updates = [(before.variables, after.variables) for before, after in pairs if before.variables and after.variables]
+    for key, base in first.base.variables.items():
+        later = [(before.get(key), after.get(key)) for before, after in updates]
+        initial = first.start.variables.get(key)
+        yield key, _History(initial=initial, base=base, resumed=second.start.variables.get(key), later=later)
+
+
+def _matters(key: str, history: _History, outer: Collection[str], *, by_script: bool) -> bool:
+    """Whether the loss of a variable is likely to change the job's result, even if the repeated steps are equal."""
+    base = history.base
+    if key not in outer and _holder(key) not in outer:
+        return base.own and base.kind in ("generator", "iterator", "scheduler") and history.resumed is not None
+    if base.kind == "weights":
+        return True
+    if not base.own:
+        return False
+    if base.kind == "tensor":  # A list that grows is a log.
+        return all(before is not None and before.tensors == base.tensors for before, _ in history.later)
+    return base.kind in _STATE_KINDS or (history.is_counter and (by_script or not base.covered))
+
+
+def _holder(key: str) -> str:
+    """The key of the object or container that a variable is in."""
+    return key.rpartition("[" if key.endswith("]") else ".")[0]
+
+
+def _name(key: str) -> str:
+    scope, _, name = key.partition(":")
+    return f"{name} in {scope}" if scope else name
+
+
+def _described(key: str, history: _History) -> str:
+    base = history.base
+    resumed = _digest(history.resumed) or "#"
+    notes = [KIND_NAMES[base.kind]] if base.kind in KIND_NAMES else []
+    if not (base.digest.startswith("#") or resumed.startswith("#")):
+        notes.append(f"{resumed} instead of {base.digest}")
+    if base.covered:
+        notes.append("its protected owner must save and load it")
+    return f"{_name(key)} ({'; '.join(notes)})" if notes else _name(key)

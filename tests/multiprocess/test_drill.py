@@ -1,0 +1,126 @@
+"""`holdfast run --drill` stops a job that would recover wrongly, and leaves the bits of any other unchanged."""
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from support import jobs
+from support.scripts.forgetful import LOST_IN_DRILL
+
+FORGETFUL = Path(__file__).resolve().parents[1] / "support" / "scripts" / "forgetful.py"
+WEIGHTS = "the updated weights and optimizer state"
+TRAINER = """
+import sys, holdfast, torch
+from torch import nn
+
+data = torch.utils.data.TensorDataset(torch.linspace(0, 1, 256).view(64, 4), torch.ones(64, 1))
+trainer = holdfast.Trainer(
+    layers=[lambda: nn.Sequential(nn.Linear(4, 4), nn.Dropout(0.1)), lambda: nn.Linear(4, 1)], data=data,
+    loss=nn.functional.mse_loss, optimizer=torch.optim.AdamW, microbatch_size=2, microbatches=2,
+)
+trainer.memory["losses"], smoothed = [], 9.0
+for step in trainer.steps(until=16):
+    loss = step.run().loss
+    smoothed += 0.1 * (loss - smoothed)
+    trainer.memory["losses"].append(smoothed if "forgets" in sys.argv else loss)
+if trainer.rank == 0:
+    print(trainer.memory["losses"])
+"""
+
+
+def drilled(folder, kind, *arguments, ranks=1, options=(), faults=None):
+    arguments = ("--kind", kind, "--steps", "16", *arguments)
+    return jobs.job(folder, ranks, FORGETFUL, *arguments, options=("--drill", *options), faults=faults)
+
+
+def verdict(ended):
+    (event,) = [event for event in ended.events if event["event"] == "drill"]
+    return event
+
+
+def in_ci(cases, *chosen):
+    return [pytest.param(case, marks=() if case in chosen else pytest.mark.long) for case in cases]
+
+
+@pytest.fixture(scope="module")
+def torchruns_weights(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("torchrun")
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(FORGETFUL)]
+    ended = jobs.execute(folder, [*command, "--kind", "nothing", "--steps", "16"])
+    assert ended.code == 0, ended.err
+    return (folder / "final.txt").read_text()
+
+
+@pytest.mark.parametrize("kind", in_ci(LOST_IN_DRILL, "ema", "stream", "late_counter", "decay"))
+@pytest.mark.parametrize("mode", in_ci(["--every=1", "--noisy", "--commit"], "--every=1"))
+def test_lost_state_is_named_with_its_remedy(tmp_path, kind, mode):
+    ended = drilled(tmp_path, kind, mode)
+    assert ended.code == 2, ended.err
+    (error,) = ended.errors
+    assert f"drill failed: a restart of rank 0 lost {LOST_IN_DRILL[kind]} in main()" in error
+    assert "run.memory" in error
+    assert not (tmp_path / "final.txt").exists()
+
+
+@pytest.mark.parametrize(
+    ("kind", "said"),
+    [
+        ("setup_raises", r"OSError at forgetful.py:\d+: the port is in use"),
+        pytest.param("setup_exits", r"sys.exit\(\) at forgetful.py:\d+", marks=pytest.mark.long),
+        pytest.param("cannot_restart", r"FileExistsError at forgetful.py:\d+: the log", marks=pytest.mark.long),
+    ],
+)
+def test_a_line_that_fails_in_a_new_process_is_named(tmp_path, kind, said):
+    ended = drilled(tmp_path, kind, ranks=2)
+    assert ended.code == 2, ended.err
+    (error,) = ended.errors
+    assert re.search(f"drill failed: .*{said}.*HOLDFAST_INCARNATION", error)
+
+
+@pytest.mark.parametrize(
+    "option",
+    in_ci(["--snapshot-every=auto", "--snapshot-every=5", "--keep-ranks", "--warm-standbys"], "--snapshot-every=auto"),
+)
+def test_a_drill_survives_real_failures_and_changes_no_bit(tmp_path, torchruns_weights, option):
+    """One kill interrupts the first pass, and one follows the verdict. The script also keeps times and statistics."""
+    ended = drilled(tmp_path, "clock", ranks=2, options=(option,), faults=["rank=1,step=6", "rank=0,step=15"])
+    assert ended.code == 0, ended.err
+    assert (tmp_path / "final.txt").read_text() == torchruns_weights
+    assert (verdict(ended)["lost"], verdict(ended)["unrepeatable"]) == (["printed_loss in main()"], [])
+    assert len(re.findall(r"drill passed: a recovery took [\d.]+ s", ended.err)) == 1
+    assert [event["exact"] for event in ended.events if event["event"] == "recovery"] == [True, True]
+
+
+def test_with_a_noisy_backward_pass_the_drill_says_what_it_has_compared(tmp_path):
+    ended = drilled(tmp_path, "nothing", "--noisy", ranks=2)
+    assert ended.code == 0, ended.err
+    assert {"the restored state", "the batches", "the first loss"} <= set(verdict(ended)["equal"])
+    assert f"not deterministic, so not compared: {WEIGHTS}" in ended.err
+
+
+@pytest.mark.parametrize(
+    ("arguments", "outcome"),
+    [
+        pytest.param(["--steps", "4"], "skipped", marks=pytest.mark.long),
+        pytest.param(["--steps", "6"], "passed", marks=pytest.mark.long),
+        (["--steps", "6", "--commit"], "skipped"),
+    ],
+)
+def test_a_job_that_ends_during_the_drill_saves_its_last_step(tmp_path, arguments, outcome):
+    ended = drilled(tmp_path, "nothing", *arguments, ranks=2, options=("--checkpoint-dir", "saved"))
+    assert (ended.code, verdict(ended)["outcome"]) == (0, outcome), ended.err
+    assert (tmp_path / "saved" / f"step-0000000{arguments[1]}" / "COMMIT").exists()
+
+
+def test_a_trainer_is_drilled_with_unchanged_losses_and_a_variable_that_it_loses_is_named(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(TRAINER)
+    ended = jobs.job(tmp_path / "right", 2, script, options=("--drill", "--snapshot-every", "auto"))
+    assert (ended.code, ended.started()) == (0, {0: 2, 1: 2}), ended.err
+    assert WEIGHTS in verdict(ended)["equal"]
+    assert ended.out == jobs.reference(tmp_path / "plain", script).out != ""
+    ended = jobs.job(tmp_path / "forgets", 2, script, "forgets", options=("--drill",))
+    assert ended.code == 2, ended.err
+    assert re.search(r"lost smoothed \(.*memory.losses.*trainer.memory", ended.errors[0])
