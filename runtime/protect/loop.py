@@ -181,7 +181,7 @@ class ProtectedLoop:
     def _register_hooks(self, objects: list[Any]) -> None:
         """Register the hooks that observe optimizer updates and DDP wrappers that are created later."""
         self._modules = [value for value in objects if isinstance(value, torch.nn.Module)]
-        self._retention.reporter.comparison.attach(self._modules)
+        self._retention.reporter.comparison.attach(self._modules, self._protection)
         self._wrapper_hook = register_module_module_registration_hook(self._refuse_later_wrapper)
         optimizers = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
         # An optimizer wrapper may have no hooks, or never call them.

@@ -252,6 +252,6 @@ class Restorer:
         self._checkpoints.report = ResumeReport()
 
     def report_unprotected(self, names: list[str]) -> None:
-        """Report the run as inexact if any state, given by its `names`, was not restored."""
+        """Report any state, given by its `names`, that was not restored."""
         if names:
-            self._session.inexact(self.step, f"not included in any snapshot: {'; '.join(names)}")
+            self._session.doubt_state(self.step, names)

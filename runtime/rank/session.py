@@ -396,6 +396,15 @@ class Session:
             log.info("%s", why)
             self._member.restored(Restored(self.generation, step, doubt=why))
 
+    def doubt_state(self, step: int, names: list[str]) -> None:
+        """Like doubt(), for state that is in no snapshot. The script may have restored it itself."""
+        note = f"not included in any snapshot: {'; '.join(names)}"
+        if self._member is None or self.withheld_notes is not None:
+            self.inexact(step, note)
+        else:
+            log.warning("%s", note)
+            self._member.restored(Restored(self.generation, step, unprotected=tuple(names)))
+
     def done(self, over: bool = True) -> None:
         """Report that all steps are done, so the script may now take any time. `over=False` means more follow."""
         self.over = over

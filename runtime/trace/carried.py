@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import torch
@@ -12,6 +12,9 @@ from ..state.inspection import few_items, instances_in
 from ..state.model_inputs import ModelInputs
 from .coverage import Coverage
 from .search import Found
+
+CARRIED: Final = " (use run.memory)"
+"""The end of the name of such a variable."""
 
 
 class CarriedTensors:
@@ -26,7 +29,7 @@ class CarriedTensors:
         """Call after each of the first updates with the result of the search. Returns the carried variables."""
         if update > 2:
             self.close()
-            return [f"the variable {name} (use run.memory)" for name in sorted(self._carried)]
+            return [f"the variable {name}{CARRIED}" for name in sorted(self._carried)]
         old = self._variables
         self._variables = WeakKeyDictionary()
         for found in everything:

@@ -30,8 +30,9 @@ from ..layers.tied_weights import living
 from ..rank.session import Session
 from ..state.inspection import is_of
 from ..state.owner import Entry
-from .carried import CarriedTensors
+from .carried import CARRIED, CarriedTensors
 from .coverage import Coverage
+from .doubted import DoubtedState, may_yield_data
 from .objects import attributes, is_own
 from .search import VARIABLES_MAX, Found, Search, script_roots
 from .variables import digest_of
@@ -41,6 +42,7 @@ LATER_UPDATES: Final = frozenset(4**power for power in range(3, 16))
 STATISTIC_ELEMENTS: Final = 8
 """A tensor variable up to this size is taken for a sum of losses and counts."""
 _HEAP: Final = "heap"
+_ANY_LOADER: Final = "the position of a DataLoader (use run.batches)"
 _CLEARED: Final = "cleared: "
 _NOUNS: Final = {
     "weights": "the copy of the weights",
@@ -127,19 +129,38 @@ class UnprotectedState:
         if self.names:
             session.lease.page.set(Word.UNPROTECTED, 1)
 
+    def locate(self, protection: Protection) -> DoubtedState:
+        """Find the state in `names` among the variables of this process."""
+        search = Search(Coverage(protection.entries, [*self._modules.values(), *protection.objects]))
+        places: dict[str, list[Found]] = {name: [] for name in self.names}
+        for found in self._walk(search, protection):
+            name = type(found.value).__name__ if found.kind == "scheduler" else self._described(found)
+            if name in places and not found.covered:
+                places[name].append(found)
+        sources = [name for name in places if name.endswith(CARRIED)]
+        iterators = [name for name in places if name == _ANY_LOADER or any(map(may_yield_data, places[name]))]
+        # Beside another source of data, an iterator may have had no part in the compared step.
+        if len(iterators) == 1 and protection.by_script and protection.steps is None:
+            sources += iterators
+        doubted = DoubtedState(tuple(sources), frozenset(map(id, protection.objects)))
+        doubted.watch(places)
+        return doubted
+
     def close(self) -> None:
         """Remove the search's hooks, because training has ended."""
         self._carried.close()
+
+    def _walk(self, search: Search, protection: Protection) -> Iterator[Found]:
+        yield from search.walk([Found(f"{label}:", module) for label, module in self._modules.items()], VARIABLES_MAX)
+        if protection.variables:
+            yield from search.walk(script_roots(libraries=protection.by_script, modules=False))
 
     def _search(self, protection: Protection) -> Iterator[str]:
         coverage = Coverage(protection.entries, [*self._modules.values(), *protection.objects])
         search = Search(coverage)
         before = self._seen
         self._seen = {}
-        roots = [Found(f"{label}:", module) for label, module in self._modules.items()]
-        everything = list(search.walk(roots, VARIABLES_MAX))
-        if protection.variables:
-            everything += search.walk(script_roots(libraries=protection.by_script, modules=False))
+        everything = list(self._walk(search, protection))
         if protection.by_script and self._searches_heap and self.updates <= 2:
             everything += search.walk(_loader_iterators(protection))
         if protection.by_script:
@@ -159,7 +180,7 @@ class UnprotectedState:
     def _changes_needed(self, found: Found, protection: Protection) -> int:
         """How many searches in a row must see a change before this is reported; 0 if it never is."""
         in_module = is_of(found.holder, nn.Module)
-        if found.covered or (in_module and _is_saved_attribute(found, protection)):
+        if found.covered or (found.holder is not None and _is_saved_attribute(found, protection)):
             return 0
         is_users = found.own or is_own(type(found.value).__module__)
         if found.kind == "weights":
@@ -183,7 +204,7 @@ class UnprotectedState:
     def _described(self, found: Found) -> str:
         scope, _, path = found.name.partition(":")
         if scope == _HEAP:
-            return "the position of a DataLoader (use run.batches)"
+            return _ANY_LOADER
         if scope in self._modules:
             inner, _, attribute = path.removeprefix(".").rpartition(".")
             place = f" of {inner}" if inner else ""
@@ -215,7 +236,9 @@ def _loader_iterators(protection: Protection) -> Iterator[Found]:
 
 
 def _is_saved_attribute(found: Found, protection: Protection) -> bool:
-    declares_state = type(found.holder).get_extra_state is not nn.Module.get_extra_state
+    declares_state = (
+        is_of(found.holder, nn.Module) and type(found.holder).get_extra_state is not nn.Module.get_extra_state
+    )
     return declares_state or protection.restores(found.holder, found.name.rpartition(".")[2].partition("[")[0])
 
 

@@ -81,3 +81,20 @@ def test_a_trainer_reports_a_repeated_step_with_another_loss(tmp_path):
     assert (recovery["resume_step"], recovery["outcome"]) == (16, "differs"), output
     assert (recovery["differs"]["step"], recovery["differs"]["parts"]) == (18, ["loss"])
     assert "done, NOT exact since step 18" in output
+
+
+@pytest.mark.parametrize(
+    ("every", "outcome"), [("auto", "restored"), pytest.param("8", "verified", marks=pytest.mark.long)]
+)
+def test_state_that_the_script_restores_itself_is_cleared_by_the_comparison(tmp_path, every, outcome):
+    recovery, output = recover_with_own_state(tmp_path, every, "protect", "data", "schedule")
+    assert "not included in any snapshot: StepLR; the position of the iterator batches" in output
+    assert recovery["outcome"] == outcome, output
+    assert "NOT exact" not in output
+
+
+def test_equal_steps_do_not_clear_an_average_or_a_schedule_that_has_no_effect_yet(tmp_path):
+    recovery, output = recover_with_own_state(tmp_path, "8", "protect", "data", "average")
+    assert (recovery["outcome"], recovery["verified_steps"]) == ("differs", [17, 18, 19, 20]), output
+    assert recovery["inexact"]["0"]["how"] == "not included in any snapshot: StepLR; the module average (AveragedModel)"
+    assert "done, NOT exact since step 17" in output

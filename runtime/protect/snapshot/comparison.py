@@ -1,6 +1,7 @@
 """Notes how each step of a script begins, so that a recovery which repeats no finished step has something to compare.
 
     the batch, the models' inputs, the optimizers' settings ──▶ samples ──▶ StepNotes ── first commit ──▶ Compared
+    unprotected state, before, in and after the step       ──▶ digests ──┘
 
 On an accelerator the samples are ready only when the device has reached them. A thread waits for that, so the training
 loop does not. Invariant: the notes are used only through `_in_order`.
@@ -12,24 +13,29 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from holdfast.proto.messages.fingerprint import BATCH, INPUTS, OPTIMIZER_SETTINGS
+from holdfast.proto.messages.fingerprint import BATCH, INPUTS, OPTIMIZER_SETTINGS, Compared
 from holdfast.proto.messages.rank import Form
 
 from ...device.backend import Device
 from ...rank.session import Session
 from ...snapshot.fingerprints import sample_data, settings_digest
 from ...snapshot.step_notes import StepNotes
+from ...trace.doubted import DoubtedState
+from ...trace.unprotected import Protection
 from ..state.script_state import ScriptState
 from .input_hooks import watch_inputs
 
 CALLS_MAX: Final = 4
 """Only this many batches and model calls of a step are sampled."""
+_MOMENT: Final = "\0"
+"""Separates the name of unprotected state from the moment of the step at which it was noted."""
 
 
 class StepComparison:
@@ -47,14 +53,18 @@ class StepComparison:
         waits = self._notes_data and device.mark() is not None
         self._thread = ThreadPoolExecutor(1, "holdfast-notes") if waits else None
         self._hooks: list[RemovableHandle] = []
+        self._protection: Callable[[], Protection] = Protection
+        self._doubted = DoubtedState()
+        self._located: list[str] = []
         self._calls = Counter[str]()
         self._announced = (
             0  # The last step whose start the loop has announced. A loop of commit() calls announces none.
         )
         self._awaited = 0  # The report of the recovery waits for this step.
 
-    def attach(self, models: Iterable[nn.Module]) -> None:
-        """Begin to observe the inputs of these models."""
+    def attach(self, models: Iterable[nn.Module], protection: Callable[[], Protection]) -> None:
+        """Begin to observe the inputs of these models, and the state outside the `protection`."""
+        self._protection = protection
         if self._notes_data:
             self._hooks = watch_inputs([*models, *self._state.replicated], self._on_inputs)
 
@@ -76,6 +86,8 @@ class StepComparison:
         """Call before the loop's body. What the script computes between two steps may not be repeated."""
         self._announced = self._state.step + 1
         self._calls.clear()
+        self._locate_state()
+        self._note_state("start")
 
     def note_batch(self, batch: Any) -> None:
         """Note a batch of the current step."""
@@ -86,6 +98,8 @@ class StepComparison:
         in_step = self._announced == self._state.step + 1 if self._announced else model.training
         if not in_step:
             return
+        if not self._calls[INPUTS]:
+            self._note_state("call")
         if self._calls[INPUTS] < CALLS_MAX:
             self._note({OPTIMIZER_SETTINGS: settings_digest(self._state.param_groups)}.copy)
         self._note_data(INPUTS, inputs)
@@ -95,6 +109,17 @@ class StepComparison:
         if self._calls[part] <= CALLS_MAX:
             with suppress(RuntimeError):  # A tensor inside a transform such as vmap() has no readable memory.
                 self._note(sample_data(part, data, self._device))
+
+    def _locate_state(self) -> None:
+        """Search when more state is in doubt, and in a recovery's first step, which may create that state."""
+        names = self._state.outside.names
+        if self._enabled and names and (names != self._located or self._state.step + 1 == self._awaited):
+            self._located = list(names)
+            self._doubted = self._state.outside.locate(self._protection())
+
+    def _note_state(self, moment: str) -> None:
+        if digests := {f"{name}{_MOMENT}{moment}": digest for name, digest in self._doubted.digests().items()}:
+            self._note(digests.copy)
 
     def _note(self, digests: Callable[[], dict[str, int]]) -> None:
         step = self._state.step + 1
@@ -106,11 +131,14 @@ class StepComparison:
         generation = self._session.generation
         is_awaited = step == self._awaited
         self._calls.clear()
+        self._locate_state()
+        self._note_state("end")
+        sources = self._doubted.data_sources
 
         def report() -> None:
-            compared = self._notes.finish(generation, step)
+            compared = _with_state_apart(self._notes.finish(generation, step))
             if is_awaited or compared.different:
-                self._session.send(compared)
+                self._session.send(replace(compared, data_sources=sources))
 
         self._in_order(report)
 
@@ -119,3 +147,19 @@ class StepComparison:
             call()
         else:
             self._thread.submit(call)
+
+
+def _with_state_apart(compared: Compared) -> Compared:
+    """Judge unprotected state by the last moment that both processes have noted: a script may set it in the step."""
+    is_equal = {}
+    for moment in ("start", "call", "end"):
+        for part in (*compared.equal, *compared.different):
+            if part.endswith(_MOMENT + moment):
+                is_equal[part.partition(_MOMENT)[0]] = part in compared.equal
+    return replace(
+        compared,
+        equal=tuple(part for part in compared.equal if _MOMENT not in part),
+        different=tuple(part for part in compared.different if _MOMENT not in part),
+        equal_state=tuple(name for name, equal in is_equal.items() if equal),
+        other_state=tuple(name for name, equal in is_equal.items() if not equal),
+    )

@@ -1,5 +1,6 @@
 """A job that keeps state outside its snapshots: own_state.py API [NAME ...]. It restores the named parts itself.
 
+With the name "average", it also has a moving average of the weights, which it loses.
 Rank 1 dies once in step 22, after all ranks have begun it.
 """
 
@@ -33,6 +34,7 @@ def train_with_protect():
     model = nn.parallel.DistributedDataParallel(nn.Linear(4, 4))
     optimizer = torch.optim.Adam(model.parameters())
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 26)
+    average = torch.optim.swa_utils.AveragedModel(model.module)
     run = holdfast.protect(model, optimizer)
     batches = stream(run.step if "data" in restored else 0)
     if "schedule" in restored:
@@ -45,6 +47,8 @@ def train_with_protect():
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
+        if "average" in restored:
+            average.update_parameters(model.module)
 
 
 def train_with_trainer():
