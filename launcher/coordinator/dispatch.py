@@ -26,6 +26,7 @@ from holdfast.proto.messages.rank import (
     CannotStay,
     CanStay,
     Committed,
+    EmptyEpoch,
     Goodbye,
     Holds,
     Join,
@@ -81,8 +82,9 @@ def on_rank_message(
         case CanStay() | CannotStay():
             return rank_events.on_keep_report(job, now_ns, rank, incarnation, message)
         case DrillReport():
-            actions, replaces = job.drill.on_report(now_ns, rank, message)
-            return [*actions, *start.replace_all(job, now_ns)] if replaces else actions
+            return rank_events.on_drill_report(job, now_ns, rank, message)
+        case EmptyEpoch():
+            job.recoveries.epoch_ends.on_empty(message)
         case Ready():
             return elastic.on_ready(job, now_ns, rank)
         case Goodbye(_, step, ledger):

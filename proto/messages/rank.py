@@ -358,8 +358,16 @@ class CannotStay:
     """Whether it cannot continue at all, and waits to be ended."""
 
 
+@dataclass(frozen=True, slots=True)
+class EmptyEpoch:
+    """A rank has resumed from `step`, with which an epoch ends, so the body of its loop has not run in that epoch."""
+
+    generation: int
+    step: int
+
+
 _Progress = Restored | Committed | Pace | Holds | Fingerprint | Compared | StepRedone | NonFinite | CanStay | CannotStay
-RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | DrillReport | _Progress
+RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | DrillReport | EmptyEpoch | _Progress
 
 
 # ---- coordinator to ranks ---------------------------------------------------------------------------------

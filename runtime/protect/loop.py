@@ -26,7 +26,7 @@ from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Phase
 from holdfast.proto.log import terminal
-from holdfast.proto.messages.rank import Keep
+from holdfast.proto.messages.rank import EmptyEpoch, Keep
 from holdfast.proto.recovery.interval import Every, checked_every
 from holdfast.proto.repeat import setup
 
@@ -275,9 +275,11 @@ class ProtectedLoop:
 
     def _end_epoch(self, epoch: int) -> None:
         if self._first:
+            self._session.send(EmptyEpoch(self._session.generation, self.step))
             self.notify(f"epoch {epoch} has no batch left: the loop body does not run, so only run.memory is restored")
         if epoch + 1 < self._epoch_count:
             self._retention.flush()  # The code after the epoch may change the state.
+            self._retention.epoch_end = self.step
         else:
             self._rehearsal.ending()
             self._guard.ends()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from holdfast.proto.messages.agent import Announce, JobDone, RankExited, StopJob
 from holdfast.proto.messages.bad_steps import StepRedone
+from holdfast.proto.messages.drill import DrillReport
 from holdfast.proto.messages.rank import CannotStay, CanStay, Fence, Hello, Holds, Join, Restored
 
 from ..generation import forming, start
@@ -72,6 +73,8 @@ def on_rank_exited(job: Job, now_ns: int, exited: RankExited) -> list[Action]:
         "detected_ns": exited.detected_ns,
         "last_progress_ns": exited.last_progress_ns,
     }
+    if job.recoveries.in_progress and not exited.from_outside:
+        job.recoveries.epoch_ends.on_script_failed(job.membership.generation)
     proof = {"proof": exited.proof, "stack": exited.stack.splitlines()} if exited.proof else {}
     actions = [Record({"event": "rank_lost", **cause, **proof})]
     if record.finished:  # it had passed the final barrier, so its replacement restores alone
@@ -215,6 +218,16 @@ def on_keep_report(job: Job, now_ns: int, rank: int, incarnation: int, message: 
     if incarnation < job.ranks[rank].incarnation or job.restart.pending:
         return []
     return start.fall_back(job, now_ns) if job.restart.kept.record(rank, message) else []
+
+
+def on_drill_report(job: Job, now_ns: int, rank: int, report: DrillReport) -> list[Action]:
+    """A rank has finished a pass of the drill. A flawless one also settles the doubts of earlier recoveries."""
+    actions, replaces = job.drill.on_report(now_ns, rank, report)
+    if replaces:
+        return [*actions, *start.replace_all(job, now_ns)]
+    if job.drill.flawless:
+        return [*actions, *job.recoveries.exactness.clear_doubts(), *job.recoveries.amended_keep()]
+    return actions
 
 
 def redo_if_due(job: Job, now_ns: int) -> list[Action]:

@@ -49,6 +49,8 @@ class Drill:
         self.wanted = False
         """Whether a verdict is still to come."""
         self.failed = False
+        self.flawless = False
+        """Whether it has passed with everything equal, and nothing lost."""
         self._pass = 0
         self._reports: dict[int, DrillReport] = {}
         self._expected: tuple[int, dict[int, int]] | None = None  # while ranks are replaced: the step, and their hosts
@@ -133,6 +135,7 @@ class Drill:
         unrepeatable = _united(report.unrepeatable for report in reports)
         equal = [part for part in _united(report.equal for report in reports) if part not in unrepeatable]
         lost = _united(report.lost for report in reports)
+        self.flawless = not (lost or unrepeatable)
         first = reports[0].base_step + 1
         last = reports[0].last_step
         line = f"drill passed: a recovery took {self._recovery_s:.1f} s; steps {first} to {last} were repeated"

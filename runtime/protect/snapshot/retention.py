@@ -79,6 +79,8 @@ class ScriptRetention:
         self._keep = Keep()
         self._quiet = QuietSteps()
         self._late = False  # a decision was late, so do not wait again until one arrives
+        self.epoch_end: int | None = None
+        """The last step of the previous epoch. A script may fail to resume from it, so another snapshot follows."""
         self.suspect_step = 0
         """The step that this generation redoes because its state was not finite; 0 for none."""
         self.interrupted: Callable[[], bool] = lambda: False
@@ -93,7 +95,8 @@ class ScriptRetention:
             snapshots.hold_paused(self._capture(step), self._keep)
             return
         last_good = snapshots.schedule.auto and step == self.suspect_step - 1  # The job may stop at the next one.
-        due = snapshots.committed(step, must=must or last_good)
+        begins_epoch = snapshots.schedule.auto and snapshots.submitted == self.epoch_end
+        due = snapshots.committed(step, must=must or last_good or begins_epoch)
         live = self._capture(step) if due or snapshots.holds_steps else None
         if live is not None and due:
             job = snapshots.describe(live)
