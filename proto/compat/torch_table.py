@@ -59,6 +59,7 @@ _TENSORS_AND_MODULES: Final = (
         "_has_storage _storage_Use_Count _is_fwd_grad_enabled DisableTorchFunctionSubclass _len_torch_function_stack "
         "_pop_torch_function_stack _push_on_torch_function_stack",
     ),
+    Use((PROTECT,), "torch.autograd", "backward"),  # wrapped in the steps of --drill, to see the loss
     Use(_BOTH, "torch.autograd.grad_mode", "_unsafe_preserve_version_counter"),
     Use(
         _BOTH,

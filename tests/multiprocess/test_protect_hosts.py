@@ -52,6 +52,14 @@ def same(one: Ended, other: Ended) -> bool:
 
 
 @pytest.mark.long
+@pytest.mark.slow("three hosts start, then all ranks do again, and an unbroken run")
+def test_a_drill_on_three_hosts_leaves_no_trace(hosts: Hosts, tmp_path: Path) -> None:
+    ended = end(begin(hosts, options=("--drill", "--snapshot-every", "auto")), lost=-1)
+    assert [(drill["outcome"], drill["unrepeatable"]) for drill in ended.of("drill")] == [("passed", [])], ended.output
+    assert same(ended, run(tmp_path)), ended.output
+
+
+@pytest.mark.long
 @pytest.mark.slow("three hosts start, then all ranks do twice, and an unbroken run")
 def test_a_rank_and_then_a_host_lost_leave_no_trace_in_replicated_state(hosts: Hosts, tmp_path: Path) -> None:
     job = begin(hosts, options=("--faults", "rank=0,step=4,at=backward,kind=kill"))
