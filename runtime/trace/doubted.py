@@ -98,7 +98,7 @@ def _is_small_on_host(array: Any) -> bool:
     if is_of(array, np.ndarray):
         return bool(array.size <= ELEMENTS_MAX and not array.dtype.hasobject)
     tensor = plain_tensor(array)
-    return tensor is not None and tensor.is_cpu and tensor.numel() <= ELEMENTS_MAX
+    return tensor is not None and tensor.device.type == "cpu" and tensor.numel() <= ELEMENTS_MAX
 
 
 def _items(value: Any) -> list[tuple[Any, Any]] | None:

@@ -182,7 +182,7 @@ class UnprotectedState:
         in_module = is_of(found.holder, nn.Module)
         if found.covered or (found.holder is not None and _is_saved_attribute(found, protection)):
             return 0
-        is_users = found.own or is_own(type(found.value).__module__)
+        is_users = found.own or is_own(type(found.value).__module__) or (in_module and found.kind == "generator")
         if found.kind == "weights":
             return 2 if is_users or is_of(found.value, nn.Module) else 0
         if found.kind in ("stateful", "generator", "iterator"):
