@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import itertools
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -182,6 +183,8 @@ class UnprotectedState:
         in_module = is_of(found.holder, nn.Module)
         if found.covered or (found.holder is not None and _is_saved_attribute(found, protection)):
             return 0
+        if type(found.value) is itertools.count:  # It is a plain number in another form.
+            return 0
         is_users = found.own or is_own(type(found.value).__module__) or (in_module and found.kind == "generator")
         if found.kind == "weights":
             return 2 if is_users or is_of(found.value, nn.Module) else 0
@@ -249,7 +252,7 @@ def _identities(found: Found) -> tuple[Any, ...]:
     if is_of(found.holder, nn.Module) and is_of(value, torch.Tensor):
         if any(buffer is value for buffer in attributes(found.holder)["_buffers"].values()):
             return (tuple(value.shape),)
-    elif found.kind != "tensor" or not is_of(found.holder, nn.Module):
+    elif found.kind in ("value", "weights") or (found.kind == "tensor" and not is_of(found.holder, nn.Module)):
         objects.append(found.holder)
     references: list[Any] = []
     for thing in objects:

@@ -85,6 +85,7 @@ HARMLESS = [
     ("pass", "x = data[step : step + 1]; model(x)"),
     ("pass", "batch = {'x': torch.randn(9, 2)}; out = Holder(y=model(batch['x']).detach()); model.last = out.y"),
     ("losses, total, sums = [], 0, torch.zeros(2)", "losses.append(torch.randn(9)); total += 1; sums += 1"),
+    ("holder = Holder()", "holder.parts = iter(range(step)); holder.noise = random.Random(step)"),
     ("batches = Batches(list(data))", "next(batches)"),
     ("loader = DataLoader(data); batches = iter(loader); given = [loader.sampler]", "next(batches)"),
     ("noise = random.Random(0); given = [noise]", "noise.random()"),
