@@ -91,11 +91,6 @@ GROUPS: Final = {
             variable=env.PROTECT,
         ),
         Option(
-            "--drill",
-            "",
-            "rehearse a recovery in the first steps, and exit with code 2 if the script does not recover correctly",
-        ),
-        Option(
             "--redundancy",
             "CODE",
             "how snapshots survive the loss of hosts: rs:K+M (any M of K+M hosts), xor, mirror, none, or auto (the "
@@ -317,6 +312,11 @@ GROUPS: Final = {
             "[HOST:]PORT",
             "serve /metrics for Prometheus and /healthz over HTTP (default HOST: all addresses, or 127.0.0.1 in a "
             "one-host job)",
+        ),
+        Option(
+            "--drill",
+            "",
+            "rehearse a recovery in the first steps, and exit with code 2 if the script does not recover correctly",
         ),
         Option("--faults", "SPEC", "faults to inject, separated by ';', such as rank=2,step=5,at=backward:3,kind=kill"),
     ),
