@@ -103,8 +103,9 @@ class Steered(LoopbackJob):
 
 
 @pytest.fixture
-def job(tmp_path: Path) -> Iterator[Steered]:
-    with Steered(tmp_path, 1) as job:
+def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Steered]:
+    """The folder has a short name, because loader workers create Unix sockets in it."""
+    with Steered(tmp_path_factory.mktemp("job"), 1) as job:
         yield job
 
 
