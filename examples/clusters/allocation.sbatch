@@ -23,5 +23,5 @@ export HOLDFAST_TOKEN
 
 # Without these three options srun kills all tasks when one node is lost.
 srun --no-kill --kill-on-bad-exit=0 --wait=0 \
-    holdfast run --require-auth --snapshot-every auto --nproc-per-node "${gpus##*:}" \
+    holdfast run --require-auth --drill --snapshot-every auto --nproc-per-node "${gpus##*:}" \
     --log-dir "$run" --checkpoint-dir "$run/checkpoints" --resume latest "$@"

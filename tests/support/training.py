@@ -71,7 +71,8 @@ class Training:
             raise AssertionError(f"{error}\n{self.log()}") from None
 
     def goes_on(self, recoveries: int = 0) -> None:
-        """Wait until the job has had that many recoveries, then for new steps with parity."""
+        """Wait until the job has had its drill and that many recoveries, then for new steps with parity."""
+        self.wait(lambda: [drill for drill in self.events("drill") if drill["outcome"] == "passed"], "the drill")
         self.wait(lambda: len(self.events("recovery")) >= recoveries, f"recovery {recoveries}")
         step = self.step()
         self.wait(lambda: self.step() > step + 1 and is_protected(self), "steps, and their parity")
