@@ -45,6 +45,10 @@ SECOND_JOB: Final = (
     "the program starts a second job, which would share the checkpoints of the first: remove --checkpoint-dir and "
     "--resume, or run each job with its own holdfast run"
 )
+LAUNCHER_IN_EACH_RANK: Final = (
+    "warning: the ranks start {} themselves, and those jobs are NOT protected. If the program starts its own ranks, "
+    "remove --nproc-per-node from holdfast run, and give the program that number"
+)
 _PR_SET_PDEATHSIG: Final = 1
 
 
@@ -141,7 +145,11 @@ class Handover:
         while self._request is None and not ended.is_set():
             if (request := _next_request(listener)) is None:
                 continue
-            if run.host is None or run.host.protects or not self._accepts(request):
+            if run.host is None or run.host.protects:
+                request.close(DECLINED)
+            elif not self._accepts(request):
+                if "launcher" in request.fields and request.fields["environment"].get("LOCAL_RANK") == "1":
+                    job_log.warning(LAUNCHER_IN_EACH_RANK.format(request.fields["launcher"]))
                 request.close(DECLINED)
             else:
                 self._request = request

@@ -97,3 +97,11 @@ def test_training_in_a_child_process_is_reported_at_its_first_step(method: str, 
     before, found, _ = finish(start(tmp_path, "parent.py")).partition("first step done")
     assert found
     assert before.count("which Holdfast did not start as a rank") == 1
+
+
+def test_ranks_that_each_start_a_launcher_are_told_once_how_to_protect_it(tmp_path: Path) -> None:
+    (tmp_path / "torchrun").write_text("print('launched')")
+    (tmp_path / "parent.py").write_text("import subprocess, sys; subprocess.run([sys.executable, 'torchrun'])")
+    output = finish(start(tmp_path, "--nproc-per-node", "2", "parent.py"))
+    assert output.count("launched") == 2
+    assert output.count("remove --nproc-per-node from holdfast run") == 1
