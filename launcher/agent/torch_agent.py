@@ -117,7 +117,8 @@ class HoldfastAgent(LocalElasticAgent):
             phase = ALONE if self._host.site.hosts == 1 else PLAIN
             publish(self._restarts.store, self._host.bootstrap(), phase, self._local_run.admission)
         self._restarts.begin(self._host)
-        supervisor, ours = self._host.supervisor, self._host.environment(self._epoch) | sharing
+        supervisor = self._host.supervisor
+        ours = self._host.environment(self._epoch) | sharing
         supervisor.attached = False
         standbys = supervisor.spawner.first_standbys(spec.local_world_size) if self._host.site.python else []
         with (

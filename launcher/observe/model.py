@@ -331,6 +331,8 @@ class RunModel:
                 self._differs(time, event)
             case "doubts_cleared":
                 self._cleared(time, trainer, event)
+            case "drill":
+                self._drilled(time, event)
             case "straggler":
                 slow = f"rank {event['rank']} on {event['host']} takes {event['slowdown']} times as long as expected"
                 self.log.append(LogLine(time, "straggler", slow))
@@ -396,11 +398,18 @@ class RunModel:
             self._members if self.generation == int(event["generation"]) else (),
         )
         self.outages.append(outage)
-        self.outcomes.add(outage.outcome)
+        if [cause["reason"] for cause in causes] != ["drill"]:  # The drill makes its own comparison.
+            self.outcomes.add(outage.outcome)
         self._differs(time, event)
         if not outage.exact:
             only_found = "differs" in event and "inexact" not in event
             self.inexact.setdefault(trainer, int(event["differs"]["step"]) if only_found else outage.resume_step + 1)
+
+    def _drilled(self, time: float, event: Fields) -> None:
+        if event["outcome"] != "skipped":
+            is_verified = event["outcome"] == "passed" and not event["unrepeatable"]
+            self.outcomes.add("verified" if is_verified else "restored")
+        self.log.append(LogLine(time, "drill", str(event["outcome"])))
 
     def _cleared(self, time: float, trainer: int, event: Fields) -> None:
         self.inexact.pop(trainer, None)

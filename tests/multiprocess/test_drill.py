@@ -2,9 +2,13 @@
 
 import re
 import sys
+import time
 from pathlib import Path
 
 import pytest
+
+from holdfast.launcher.observe.records import open_run
+from holdfast.launcher.observe.summary import summarize
 
 from support import jobs
 from support.scripts.forgetful import LOST_IN_DRILL
@@ -38,6 +42,11 @@ def drilled(folder, kind, *arguments, ranks=1, options=(), faults=None):
 def verdict(ended):
     (event,) = [event for event in ended.events if event["event"] == "drill"]
     return event
+
+
+def summary(ended):
+    run = summarize(open_run(str(ended.folder / "events.jsonl")).model, time.time())
+    return run.recoveries, run.exactness
 
 
 def in_ci(cases, *chosen):
@@ -98,6 +107,15 @@ def test_with_a_noisy_backward_pass_the_drill_says_what_it_has_compared(tmp_path
     assert ended.code == 0, ended.err
     assert {"the restored state", "the batches", "the first loss"} <= set(verdict(ended)["equal"])
     assert f"not deterministic, so not compared: {WEIGHTS}" in ended.err
+    assert summary(ended) == (0, "restored, not compared")
+
+
+def test_a_script_that_protects_nothing_is_told_that_it_had_no_drill(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text("print('trained')")
+    ended = jobs.job(tmp_path / "job", 1, script, options=("--drill",))
+    assert ended.code == 0, ended.err
+    assert "the drill did not run" in ended.err
 
 
 @pytest.mark.parametrize(
@@ -120,6 +138,7 @@ def test_a_trainer_is_drilled_with_unchanged_losses_and_a_variable_that_it_loses
     ended = jobs.job(tmp_path / "right", 2, script, options=("--drill", "--snapshot-every", "auto"))
     assert (ended.code, ended.started()) == (0, {0: 2, 1: 2}), ended.err
     assert WEIGHTS in verdict(ended)["equal"]
+    assert summary(ended) == (0, "verified")
     assert ended.out == jobs.reference(tmp_path / "plain", script).out != ""
     ended = jobs.job(tmp_path / "forgets", 2, script, "forgets", options=("--drill",))
     assert ended.code == 2, ended.err

@@ -18,7 +18,8 @@ def source_of(name: str, *, is_module: bool) -> Path | None:
         spec = PathFinder.find_spec(part, folders)
         if spec is None:
             return None
-        origin, folders = spec.origin, list(spec.submodule_search_locations or ())
+        origin = spec.origin
+        folders = list(spec.submodule_search_locations or ())
     if folders:
         return Path(folders[0], "__main__.py")
     return Path(origin) if origin else None
