@@ -40,6 +40,7 @@ from ..trace.unprotected import Protection
 from ..trace.writer import Tracer
 from .data.loader import Batches
 from .data.loop_state import LoopState
+from .data.numbered_batches import NumberedBatches, Steps
 from .data.worker_seeds import OtherLoaders
 from .frameworks.automatic import refuse_unless_supported
 from .guard.guard import Guard
@@ -217,10 +218,11 @@ class ProtectedLoop:
         """See Protected.batches()."""
         if until is None and self.epoch + 1 < self._epoch_count:
             self._joins.check_loader(loader)
-        self._loop = self._rest_of_epoch(loader) if until is None else self._until(loader, until)
+        steps = self._rest_of_epoch(loader) if until is None else self._until(loader, until)
+        self._loop = NumberedBatches(steps, loader, until)
         return self._loop
 
-    def _until(self, loader: Iterable[Any], until: int) -> Iterator[tuple[int, Any]]:
+    def _until(self, loader: Iterable[Any], until: int) -> Steps:
         batches = self.track_position(lambda: Batches(loader, self._device.device))
         for step in self.steps(until):
             yield step, self.note_batch(self._session.guarded(lambda: next(batches)))
@@ -242,7 +244,7 @@ class ProtectedLoop:
         self.keeper.refuse("has finished its loop")
         self._session.done()
 
-    def _rest_of_epoch(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
+    def _rest_of_epoch(self, loader: Iterable[Any]) -> Steps:
         epoch = self._current_epoch()
         if self.progress.batches is None or self._loader is not loader:
             self._loader = loader

@@ -11,7 +11,8 @@ optimizer = torch.optim.Adam(model.parameters())
 loader = torch.utils.data.DataLoader(torch.randn(20, 4), batch_size=2)
 run = holdfast.protect(model, optimizer)
 for epoch in run.epochs(3):
-    for step, x in run.batches(loader):
+    batches = run.batches(loader)
+    for step, x in batches:
         loss = model(x).square().mean()
         loss.backward()
         optimizer.step()
@@ -19,7 +20,7 @@ for epoch in run.epochs(3):
     if epoch and "HOLDFAST_JOB" in os.environ and not os.path.exists(f"killed-{epoch}"):
         open(f"killed-{epoch}", "w").close()
         os.kill(os.getpid(), 9)
-    logged = loss.item()
+    logged = loss.item() / len(batches)
 print(logged, model.weight.tolist())
 """
 
