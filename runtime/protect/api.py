@@ -80,7 +80,7 @@ class Protected(DeprecatedMembers):
                 of the current epoch.
 
         Returns:
-            An iterator of `(step, batch)` pairs. Its len() is `until`, or else that of the loader, also after a restart.
+            An iterator of `(step, batch)` pairs. Its len() is `until`, or else the loader's, also after a restart.
 
         Raises:
             ConfigError: During iteration, if `until` is missing outside a loop over epochs(), if the script already

@@ -42,6 +42,7 @@ from ..state.adapters import FrameworkRecord
 from ..state.objects import labelled
 from .automatic import SEARCH, announcement, refuse, refuse_unless_supported
 from .framework_state import Extra, named_extra, replace_until, with_held
+from .trl_metrics import restore_sums, unlogged_sums
 from .trl_rollouts import Rollouts, has_rollouts
 
 _STATE: Final = ("epoch", "global_step", "num_input_tokens_seen", "total_flos")
@@ -278,6 +279,7 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
             "log": self._log,
             "counts": json.dumps({name: getattr(trainer, name) for name in _COUNTS if name in vars(trainer)}),
             "loss": trainer._tr_loss,
+            "unlogged": json.dumps(unlogged_sums(trainer)),
             "callbacks": json.dumps([callback.state()["attributes"] for callback in self._callbacks()]),
             "stops": trainer.control.should_training_stop,
             "metrics": json.dumps(self._metrics, default=_plain),
@@ -300,6 +302,7 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
         vars(trainer).update(json.loads(state["counts"]), _tr_loss=state["loss"].to(trainer.args.device))
         for callback, attributes in zip(self._callbacks(), json.loads(state["callbacks"]), strict=True):
             vars(callback).update(attributes)
+        restore_sums(trainer, json.loads(state.get("unlogged", "{}")))
         trainer.control.should_training_stop = state["stops"]
         self._metrics = json.loads(state.get("metrics", "null"))
         if self._metrics is not None:

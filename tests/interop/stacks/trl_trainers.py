@@ -18,4 +18,5 @@ if given.dpo:
 else:
     data = Dataset.from_dict({"text": sentences(40)})
     trainer = SFTTrainer(model, SFTConfig(**settings), train_dataset=data, processing_class=tokenizer())
-save(given, model, trainer.train().training_loss)
+loss = trainer.train().training_loss
+save(given, model, [loss, *(entry["mean_token_accuracy"] for entry in trainer.state.log_history if "loss" in entry)])

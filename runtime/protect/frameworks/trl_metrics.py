@@ -1,0 +1,35 @@
+"""The values that TRL's trainers collect in each step, and of which they log the mean."""
+
+from __future__ import annotations
+
+import math
+from itertools import filterfalse
+from typing import Any
+
+Sums = dict[str, tuple[float, int, bool]]
+"""For each metric: the sum and the count of its numbers, and whether it has a NaN, which some trainers skip."""
+
+
+def _collected(trainer: Any) -> dict[str, list[float]]:
+    is_trls = any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__)
+    by_mode = vars(trainer).get("_metrics") if is_trls else None
+    training = by_mode.get("train") if isinstance(by_mode, dict) else None
+    return training if isinstance(training, dict) else {}
+
+
+def unlogged_sums(trainer: Any) -> Sums:
+    """What the next log entry needs of the steps so far. Its size does not depend on the logging interval."""
+    sums: Sums = {}
+    for name, values in _collected(trainer).items():
+        if type(values) is list and set(map(type, values)) <= {int, float}:
+            numbers = list(filterfalse(math.isnan, values))
+            sums[name] = sum(numbers), len(numbers), len(numbers) < len(values)
+    return sums
+
+
+def restore_sums(trainer: Any, sums: Sums) -> None:
+    """Give the trainer lists that have these sums and counts."""
+    collected = _collected(trainer)
+    collected.clear()
+    for name, (total, count, has_nan) in sums.items():
+        collected[name] = [total, *[0.0] * count][:count] + [math.nan] * has_nan
