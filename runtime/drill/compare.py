@@ -243,7 +243,7 @@ def _lost(first: Pass, second: Pass, *, exact: bool, by_script: bool) -> list[_L
         lasting = history.lasts(exact=exact)
         may_hide = by_script and base.covered and base.own and not exact  # Noise could mask its effect on the update.
         matters = lasting and (may_hide or _matters(key, history, outer, by_script=by_script))
-        if history.resumed is not None or matters or _holder(key) in second.start.variables:
+        if history.resumed is not None or matters or _is_inside(key, second.start.variables):
             found.append(_Lost(key, _described(key, history), own=base.own, lasting=lasting, matters=matters))
             inside += (f"{key}.", f"{key}[") if matters else ()
     return sorted(found, key=lambda lost: (not lost.matters, not lost.lasting))
@@ -285,6 +285,11 @@ def _matters(key: str, history: _History, outer: Collection[str], *, by_script: 
 def _holder(key: str) -> str:
     """The key of the object or container that a variable is in."""
     return key.rpartition("[" if key.endswith("]") else ".")[0]
+
+
+def _is_inside(key: str, others: Collection[str]) -> bool:
+    holder = _holder(key)
+    return bool(holder) and (holder in others or _is_inside(holder, others))
 
 
 def _name(key: str) -> str:

@@ -278,7 +278,9 @@ class ProtectedLoop:
     def _end_epoch(self, epoch: int) -> None:
         if self._first:
             self._session.send(EmptyEpoch(self._session.generation, self.step))
-            self.notify(f"epoch {epoch} has no batch left: the loop body does not run, so only run.memory is restored")
+            self.notify(
+                f"epoch {epoch} has no batch left, so the code after its loop lacks any sums outside run.memory"
+            )
         if epoch + 1 < self._epoch_count:
             self._retention.flush()  # The code after the epoch may change the state.
             self._retention.epoch_end = self.step

@@ -41,12 +41,17 @@ def script_variables(
             digest_of(found, coverage),
             found.kind,
             own=found.own,
-            covered=found.covered,
+            covered=found.covered and not _is_alias(found),
             tensors=len(found.tensors),
             magnitude=sum(map(magnitude, found.tensors)),
         )
         for found in Search(coverage).walk(script_roots(libraries=libraries, modules=True))
     }
+
+
+def _is_alias(found: Found) -> bool:
+    """Whether this is only a script's own name for a protected value. A restore does not set that name."""
+    return found.holder is None and found.kind == "value" and is_of(found.value, torch.Tensor)
 
 
 def digest_of(found: Found, coverage: Coverage) -> str:
