@@ -26,7 +26,7 @@ from holdfast.proto.messages.rank import (
     CannotStay,
     CanStay,
     Committed,
-    EmptyEpoch,
+    EpochEnd,
     Goodbye,
     Holds,
     Join,
@@ -83,8 +83,8 @@ def on_rank_message(
             return rank_events.on_keep_report(job, now_ns, rank, incarnation, message)
         case DrillReport():
             return rank_events.on_drill_report(job, now_ns, rank, message)
-        case EmptyEpoch():
-            job.recoveries.epoch_ends.on_empty(message)
+        case EpochEnd():
+            job.recoveries.epoch_end = message.step
         case Ready():
             return elastic.on_ready(job, now_ns, rank)
         case Goodbye(_, step, ledger):

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RankMessage(_message.Message):
-    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "compared", "step_redone", "non_finite", "can_stay", "cannot_stay", "drill_report", "empty_epoch")
+    __slots__ = ("hello", "join", "address", "restored", "committed", "suspect", "goodbye", "holds", "ready", "where_are", "pace", "fingerprint", "compared", "step_redone", "non_finite", "can_stay", "cannot_stay", "drill_report", "epoch_end")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -26,7 +26,7 @@ class RankMessage(_message.Message):
     CAN_STAY_FIELD_NUMBER: _ClassVar[int]
     CANNOT_STAY_FIELD_NUMBER: _ClassVar[int]
     DRILL_REPORT_FIELD_NUMBER: _ClassVar[int]
-    EMPTY_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_END_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     join: Join
     address: Address
@@ -45,8 +45,8 @@ class RankMessage(_message.Message):
     can_stay: CanStay
     cannot_stay: CannotStay
     drill_report: DrillReport
-    empty_epoch: EmptyEpoch
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[Holds, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ..., drill_report: _Optional[_Union[DrillReport, _Mapping]] = ..., empty_epoch: _Optional[_Union[EmptyEpoch, _Mapping]] = ...) -> None: ...
+    epoch_end: EpochEnd
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., address: _Optional[_Union[Address, _Mapping]] = ..., restored: _Optional[_Union[Restored, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., suspect: _Optional[_Union[Suspect, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., holds: _Optional[_Union[Holds, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., where_are: _Optional[_Union[WhereAre, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., compared: _Optional[_Union[Compared, _Mapping]] = ..., step_redone: _Optional[_Union[StepRedone, _Mapping]] = ..., non_finite: _Optional[_Union[NonFinite, _Mapping]] = ..., can_stay: _Optional[_Union[CanStay, _Mapping]] = ..., cannot_stay: _Optional[_Union[CannotStay, _Mapping]] = ..., drill_report: _Optional[_Union[DrillReport, _Mapping]] = ..., epoch_end: _Optional[_Union[EpochEnd, _Mapping]] = ...) -> None: ...
 
 class HostMessages(_message.Message):
     __slots__ = ("messages",)
@@ -443,7 +443,7 @@ class DrillReport(_message.Message):
     unrepeatable: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, generation: _Optional[int] = ..., base_step: _Optional[int] = ..., last_step: _Optional[int] = ..., outcome: _Optional[str] = ..., difference: _Optional[str] = ..., lost: _Optional[_Iterable[str]] = ..., equal: _Optional[_Iterable[str]] = ..., unrepeatable: _Optional[_Iterable[str]] = ...) -> None: ...
 
-class EmptyEpoch(_message.Message):
+class EpochEnd(_message.Message):
     __slots__ = ("generation", "step")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]

@@ -359,15 +359,18 @@ class CannotStay:
 
 
 @dataclass(frozen=True, slots=True)
-class EmptyEpoch:
-    """A rank has resumed from `step`, with which an epoch ends, so the body of its loop has not run in that epoch."""
+class EpochEnd:
+    """An epoch ends with `step`, so a recovery should resume from an earlier one.
+
+    Otherwise the code after the epoch would run without the variables that the loop's body sets.
+    """
 
     generation: int
     step: int
 
 
 _Progress = Restored | Committed | Pace | Holds | Fingerprint | Compared | StepRedone | NonFinite | CanStay | CannotStay
-RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | DrillReport | EmptyEpoch | _Progress
+RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | DrillReport | EpochEnd | _Progress
 
 
 # ---- coordinator to ranks ---------------------------------------------------------------------------------

@@ -75,7 +75,7 @@ class Protected(DeprecatedMembers):
         failure, iteration resumes at the batch that follows the restored step.
 
         Args:
-            loader: A DataLoader or any other iterable. A script can use only one loader for training.
+            loader: A DataLoader or any other iterable. Inside a loop over epochs(), each epoch may have a new one.
             until: The total number of steps of the job. Omit it inside a loop over epochs(), to iterate over the rest
                 of the current epoch.
 

@@ -26,7 +26,7 @@ from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Phase
 from holdfast.proto.log import terminal
-from holdfast.proto.messages.rank import EmptyEpoch, Keep
+from holdfast.proto.messages.rank import EpochEnd, Keep
 from holdfast.proto.recovery.interval import Every, checked_every
 from holdfast.proto.repeat import setup
 
@@ -87,6 +87,7 @@ class ProtectedLoop:
         self._given: list[Any] = []  # The arguments of protect(). Empty if a framework's integration has chosen them.
         self._first = True
         self._loader: Any = None
+        self._epoch_length: int | None = None
         self._loop: Iterator[tuple[int, Any]] | None = None
         self._open_epoch: int | None = None
         """The current epoch of a loop over epochs()."""
@@ -246,9 +247,13 @@ class ProtectedLoop:
 
     def _rest_of_epoch(self, loader: Iterable[Any]) -> Steps:
         epoch = self._current_epoch()
-        if self.progress.batches is None or self._loader is not loader:
-            self._loader = loader
+        before = self.progress.batches
+        if before is not None and self._loader is not loader and epoch > before.epoch:
+            self.progress.batches = self._session.guarded(lambda: before.continued_by(loader, epoch))
+        elif before is None or self._loader is not loader:
             self.track_position(lambda: Batches(loader, self._device.device)).counted_by_script = True
+        self._loader = loader
+        self._epoch_length = length_of(loader)
         batches = self.progress.batches
         assert batches is not None
         if epoch < batches.epoch:  # Only the loader shows in which epoch another framework's checkpoint is.
@@ -271,13 +276,13 @@ class ProtectedLoop:
             )
         return self._open_epoch
 
-    def _ends_epoch(self) -> bool:
-        """Whether the last batch of an epoch of epochs() has been read, as far as the loader's length shows."""
-        return self._open_epoch is not None and self.batch + 1 == length_of(self._loader)
+    def _batches_left(self) -> int | None:
+        """In an epoch of epochs(), as far as the loader's length shows."""
+        return None if self._epoch_length is None else self._epoch_length - self.batch - 1
 
     def _end_epoch(self, epoch: int) -> None:
+        self._session.send(EpochEnd(self._session.generation, self.step))
         if self._first:
-            self._session.send(EmptyEpoch(self._session.generation, self.step))
             self.notify(
                 f"epoch {epoch} has no batch left, so the code after its loop lacks any sums outside run.memory"
             )
@@ -294,8 +299,8 @@ class ProtectedLoop:
         if self.progress.batches is not None:
             self._session.refuse(
                 ConfigError(
-                    "run.batches() was already called: a script can have only one training loop and one loader. For "
-                    "epochs, write `for epoch in run.epochs(N): for step, batch in run.batches(loader): ...`"
+                    "run.batches() was already called: a script can have one training loop, and one loader in each "
+                    "epoch. Write `for epoch in run.epochs(N): for step, batch in run.batches(loader): ...`"
                 )
             )
         batches: AnyBatches = self._session.guarded(make)
@@ -444,13 +449,13 @@ class ProtectedLoop:
         session.committed(state.step, loss, snapshots.durability, first=self._first, alarm=snapshots.redundancy.alarm())
         self._first = False
         if keep:
-            session.guarded(lambda: self._retention.begin(state.step))
+            session.guarded(lambda: self._retention.begin(state.step, batches_left=self._batches_left()))
             self._updated = not self.copy_hooks
             if snapshots.settled:
                 session.lease.set_snapshot_pending(False)
         if self._tracer is not None:
             self._tracer.committed(loss, self.end)
-        self._rehearsal.committed(updated=keep, ends_epoch=self._ends_epoch)
+        self._rehearsal.committed(updated=keep, ends_epoch=lambda: self._batches_left() == 0)
         state.gradients.next_step()
         session.stopping.border()  # Not earlier: another rank's loop may already have continued past this step.
         session.lease.renew(Phase.SCRIPT)

@@ -73,8 +73,6 @@ def on_rank_exited(job: Job, now_ns: int, exited: RankExited) -> list[Action]:
         "detected_ns": exited.detected_ns,
         "last_progress_ns": exited.last_progress_ns,
     }
-    if job.recoveries.in_progress and not exited.from_outside:
-        job.recoveries.epoch_ends.on_script_failed(job.membership.generation)
     proof = {"proof": exited.proof, "stack": exited.stack.splitlines()} if exited.proof else {}
     actions = [Record({"event": "rank_lost", **cause, **proof})]
     if record.finished:  # it had passed the final barrier, so its replacement restores alone

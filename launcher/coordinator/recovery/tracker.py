@@ -15,7 +15,6 @@ from holdfast.proto.recovery.fallback import stages
 from holdfast.proto.recovery.resume_step import Reachable, Resume, decide_before
 
 from ..placement.repartition import Division
-from ..script.epoch_ends import EpochEnds
 from ..script.evidence import LOADER, difference_in
 from ..script.redo import ScriptRedo
 from ..script.retention import Retention
@@ -38,7 +37,8 @@ class RecoveryTracker:
         self.by_hand: tuple[str, ...] = ()
         """`Join.by_hand` of the ranks that have left, until the next commit."""
         self.redo = ScriptRedo()
-        self.epoch_ends = EpochEnds()
+        self.epoch_end: int | None = None
+        """The last step of the newest epoch that a rank has finished."""
         self.held_steps: dict[int, int] = {}
         """For each loop of a `protect()` script, the newest step that all ranks are known to have held."""
         self._recovery: Recovery | None = None
@@ -95,25 +95,25 @@ class RecoveryTracker:
             self._verifier, self.redo = Verifier(), ScriptRedo()
         self._recovery, self.by_hand = None, ()
         self._every = 0
-        self.epoch_ends = EpochEnds()
+        self.epoch_end = None
         self.exactness = self.exactness.next_trainer()
         return reported
 
     def prepare_verification(self, division: Division, reachable: Callable[[int], Reachable]) -> Resume:
         """Choose the step that a `protect()` script resumes from, and expect the steps that it will recompute.
 
-        That is the newest snapshot, unless only the one before it leaves a recorded step to compare, or the script has
-        failed to resume from it.
+        That is the newest snapshot, unless only the one before it leaves a recorded step to compare, or it ends an
+        epoch (see EpochEnd).
         """
         joins, verifier = self._membership.joins, self._verifier
         newest = division.decision
         assert isinstance(newest, Resume)
         chosen, planned = newest, self._recovery is None or self._recovery.planned
-        fails = self.epoch_ends.must_avoid(newest.step)
-        if not planned and division.kept == division.partition and (fails or verifier.wants_earlier(newest.step)):
+        ends = newest.step == self.epoch_end and not self._membership.finished()
+        if not planned and division.kept == division.partition and (ends or verifier.wants_earlier(newest.step)):
             kept = division.kept.number
             earlier = decide_before(newest.step, list(joins.values()), kept, reachable(kept))
-            chosen = earlier if earlier is not None and (fails or verifier.accepts(earlier.step)) else newest
+            chosen = earlier if earlier is not None and (ends or verifier.accepts(earlier.step)) else newest
         verifier.formed(tuple(sorted(joins)), chosen.step, newest.step)
         self.held_steps[self._membership.trainer] = chosen.step
         return chosen

@@ -13,8 +13,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import asdict, fields, replace
 from typing import Any, Final, Protocol
+from weakref import WeakSet
 
 import torch
+from torch.utils.data import DataLoader
 
 from holdfast.proto.errors import ConfigError
 
@@ -77,6 +79,8 @@ class Batches:
         """
         check(loader)
         self._original, self._ahead = loader, ahead
+        self._device = device
+        self._earlier: WeakSet[DataLoader[Any]] = WeakSet()  # The loaders of earlier epochs.
         self._source: BatchSource = (
             Indexed(loader, ahead=ahead) if has_indices(loader) else Streamed(loader, device, ahead=ahead)
         )
@@ -102,6 +106,7 @@ class Batches:
     def place(self, rank: int, ranks: int, batches_per_step: int = 1) -> None:
         """Describe the job, before a position is saved or loaded."""
         self._sharding, self._ranks, self._per_step = Sharding(self._original, rank, ranks), ranks, batches_per_step
+        self._rank = rank
         self._layout = {**asdict(self._sharding.layout), "accumulation": batches_per_step}
 
     @property
@@ -164,6 +169,26 @@ class Batches:
             self.epoch, self.taken, self._given, self._announced = epoch, 0, None, None
             self._source.new_epoch()
             self._begin_at(0)
+
+    def continued_by(self, loader: Any, epoch: int) -> Batches:
+        """The batches of a script that has another loader from `epoch` on. Raises ConfigError."""
+        old = layers(self._original)[-1]
+        new = layers(loader)[-1]
+        if isinstance(new, DataLoader) and (new.persistent_workers if new is old else new in self._earlier):
+            raise ConfigError(
+                f"epoch {epoch} returns to an earlier DataLoader, whose workers and generators are no longer "
+                "protected: pass the same object to run.batches() in every epoch, or create a new DataLoader"
+            )
+        self._continue()
+        self.close()
+        batches = Batches(loader, self._device)
+        batches.place(self._rank, self._ranks)
+        batches.counted_by_script = True
+        batches._left_at = self._left_at
+        batches._earlier = self._earlier | ({old} if isinstance(old, DataLoader) else set())
+        if isinstance(batches._source, Indexed):
+            batches._source.follow(self._source, epoch)
+        return batches
 
     def _continue(self) -> None:
         """Restore the loader's own generators, discarding the draws of a restarted script's setup code."""

@@ -175,6 +175,7 @@ class Indexed:
         self._users = [one for one in samplers if not of_torch(one)]
         self._initial_counters = self._counters()
         self._next_epoch = 0
+        self._first_epoch = 0  # In which the user's samplers were first used.
         own = own_generators(loader)
         self._generators = Generators(of_process(CPU) | own)
         self._draws_once = not self._users and not own  # torch's samplers use the global generator only at the start.
@@ -187,6 +188,13 @@ class Indexed:
         self._states: dict[int, States] = {}  # The workers' generators after the last batch that was used.
         self._states_after: dict[int, dict[int, States]] = {}  # The same after each batch that is read but not used.
         self._changed_counters: list[dict[str, int]] = []
+
+    def follow(self, earlier: object, epoch: int) -> None:
+        """Begin in `epoch`, after another loader. A sampler that both have keeps its history."""
+        self._first_epoch = self._next_epoch = epoch
+        if isinstance(earlier, Indexed) and {*map(id, earlier._users)} & {*map(id, self._users)}:
+            self._first_epoch = earlier._first_epoch
+            self._initial_counters = [{} for _ in self._users]
 
     def new_epoch(self) -> None:
         """See BatchSource."""
@@ -254,7 +262,8 @@ class Indexed:
     def state_dict(self) -> dict[str, Any]:
         """See BatchSource."""
         logs = {"sampler": self._order.state_dict(), "samples": self._samples.state_dict()}
-        return {**logs, "counters": self._changed_counters, "seed": self._seed, "workers": self._states}
+        later = {"first_epoch": self._first_epoch} if self._first_epoch else {}
+        return {**logs, **later, "counters": self._changed_counters, "seed": self._seed, "workers": self._states}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See BatchSource."""
@@ -262,6 +271,8 @@ class Indexed:
         unread = not state["epoch"] and not self._order.happened(OPENING)
         if self._next_epoch and unread and self._counters() != self._initial_counters:
             raise ConfigError("a sampler that counts its reads cannot go back to its start")
+        self._first_epoch = state.get("first_epoch", 0)
+        self._next_epoch = max(self._next_epoch, self._first_epoch)
         self._samples.load_state_dict(state["samples"])
         self._changed_counters, self._seed, self._states = state["counters"], state["seed"], state["workers"]
         self._stand_in.reset(self._seed, self._states)

@@ -80,23 +80,29 @@ class ScriptRetention:
         self._quiet = QuietSteps()
         self._late = False  # a decision was late, so do not wait again until one arrives
         self.epoch_end: int | None = None
-        """The last step of the previous epoch. A script may fail to resume from it, so another snapshot follows."""
+        """The last step of the previous epoch."""
+        self._updated_at = 0
         self.suspect_step = 0
         """The step that this generation redoes because its state was not finite; 0 for none."""
         self.interrupted: Callable[[], bool] = lambda: False
         """Whether the generation is over, so that no decision will come. Call wake() when that becomes true."""
 
-    def begin(self, step: int, *, must: bool = False) -> None:
-        """Copy the state after `step` once a buffer is free, unless the state changes first. Never blocks."""
+    def begin(self, step: int, *, must: bool = False, batches_left: int | None = None) -> None:
+        """Copy the state after `step` once a buffer is free, unless the state changes first. Never blocks.
+
+        A recovery avoids an epoch's last step, so with "auto" the updates before and after it get a snapshot.
+        """
         snapshots = self.snapshots
+        precedes_end = batches_left is not None and 0 < batches_left <= step - self._updated_at
+        self._updated_at = step
         if not snapshots.enabled:
             return
         if snapshots.paused:
             snapshots.hold_paused(self._capture(step), self._keep)
             return
         last_good = snapshots.schedule.auto and step == self.suspect_step - 1  # The job may stop at the next one.
-        begins_epoch = snapshots.schedule.auto and snapshots.submitted == self.epoch_end
-        due = snapshots.committed(step, must=must or last_good or begins_epoch)
+        beside_end = snapshots.schedule.auto and (precedes_end or snapshots.submitted == self.epoch_end)
+        due = snapshots.committed(step, must=must or last_good or beside_end)
         live = self._capture(step) if due or snapshots.holds_steps else None
         if live is not None and due:
             job = snapshots.describe(live)
@@ -265,6 +271,7 @@ class ScriptRetention:
         if not step and self._state.overwritten:
             raise ConfigError("cannot start from step 0: a restore has overwritten the initial weights")
         self.snapshots.resumed(step)
+        self._updated_at = step
         arenas = self.snapshots.arenas
         if before != self._state.partition:
             arenas.retain_former(step, before)
