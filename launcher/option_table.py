@@ -100,6 +100,19 @@ GROUPS: Final = {
     ),
     "checkpoints": (
         Option(
+            "--resume-step",
+            "STEP",
+            "the number of steps that the loop had completed, if another framework's checkpoint does not show it",
+            variable=env.RESUME_STEP,
+        ),
+        Option(
+            "--resume-map",
+            "NAME=KEY,...",
+            "the key of another framework's checkpoint that each of the script's objects is loaded from, if several "
+            "fit; NAME=none keeps the script's values",
+            variable=env.RESUME_MAP,
+        ),
+        Option(
             "--checkpoint-keep", "N", "number of most recent checkpoints to keep (default %(default)s)", KEEP, least=1
         ),
         Option(

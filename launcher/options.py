@@ -71,6 +71,8 @@ class JobOptions:
     host_lease_s: float = LEASE_NS / 1e9
     standbys: int = 1
     preload: tuple[str, ...] = ()
+    resume_step: str = ""
+    resume_map: str = ""
     protect: bool = False
     drill: bool = False
     warm_standbys: bool = False

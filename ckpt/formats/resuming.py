@@ -6,21 +6,34 @@ depend only on the checkpoint, so that all of them agree.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import re
+from collections.abc import Sequence
 from typing import Any, Final
+
+from holdfast.proto.errors import ConfigError
 
 from ..scheduler_state import position_of
 from ..universal.accounting import SLOTS, framework_of
-from ..universal.dtype_conversion import NUMPY
 from ..universal.model import Checkpoint
 from ..universal.read import Reader
 from .frameworks.job_state import ranks_of
-from .torch_files.objects import from_json
+from .saved_values import key_of, number_in, saved_dictionaries
+from .step_evidence import Counters, SavedStep, infer_step
 from .torch_files.optimizer import is_optimizer_state
 
-_STEPS: Final = ("global_step", "global_steps", "step", "steps", "iter_num", "iteration", "iter", "completed_steps")
-"""The usual names of the step among a script's own values."""
-_DEPTH_MAX: Final = 3
+_COUNTER: Final = r"((global|completed|current|cur|curr|last|next|start|train)_?)?({})(_?(num|count|idx|done|run))?"
+_STEP: Final = _COUNTER.format("steps?|iters?|iterations?|itr|it")
+_EPOCH: Final = _COUNTER.format("epochs?|ep")
+_SETTINGS: Final = r"(^|[._])(args|cfg|conf|config|hparams|hps|hyper_?parameters|opts?|options|settings)($|\.)"
+"""The keys of a script's settings, in which "steps" and "epochs" are limits."""
+
+
+def parse_resume_map(text: str) -> dict[str, str]:
+    """Parse --resume-map. Raises ConfigError."""
+    pairs = [[word.strip() for word in pair.split("=")] for pair in text.split(",") if text]
+    if not all(len(pair) == 2 and all(pair) for pair in pairs) or len({pair[0] for pair in pairs}) < len(pairs):
+        raise ConfigError(f"--resume-map must be NAME=KEY,NAME=KEY with each name once, got {text!r}")
+    return {pair[0]: pair[1] for pair in pairs}
 
 
 def is_of_job(checkpoint: Checkpoint) -> bool:
@@ -28,29 +41,54 @@ def is_of_job(checkpoint: Checkpoint) -> bool:
     return checkpoint.format == "holdfast" and bool(checkpoint.metadata.get(SLOTS))
 
 
-def step_of(checkpoint: Checkpoint) -> int:
-    """Return the number of completed steps: as recorded, or else as the optimizer or scheduler has counted, or 0."""
-    if (recorded := _count(checkpoint, [checkpoint.metadata.get("trainer")], ("step", "global_steps"))) is not None:
-        return recorded
-    values = list(_dictionaries(checkpoint.metadata.get("client")))
-    unmatched = [state for one in values if is_optimizer_state(one) for state in one["state"].values()]
-    updates = int(max(checkpoint.steps.values(), default=0)) or _count(checkpoint, unmatched, ("step",)) or 0
-    own = _count(checkpoint, values, _STEPS)
-    if own is not None and own + 1 != updates:  # Many loops save the index of their last step.
-        return own
-    return updates or next((position_of(state) or 0 for state in schedulers_of(checkpoint)), 0)
+def saved_step(checkpoint: Checkpoint, given: str = "") -> SavedStep:
+    """Return the number of completed steps. `given` is --resume-step. Raises UsageError if it is ambiguous."""
+    if given and not is_of_job(checkpoint):
+        return SavedStep(int(given), "--resume-step")
+    if (recorded := recorded_step(checkpoint)) is not None:
+        return SavedStep(recorded, "the framework's own record")
+    return infer_step(_counters(checkpoint))
+
+
+def recorded_step(checkpoint: Checkpoint) -> int | None:
+    """Return the step that a framework has recorded, as opposed to a script."""
+    return _recorded(checkpoint, ("step", "global_steps"))
+
+
+def _counters(checkpoint: Checkpoint) -> Counters:
+    steps: dict[str, int] = {}
+    epochs: dict[str, int] = {}
+    others: dict[str, int] = {}
+    updates: dict[str, int] = {}
+    if checkpoint.groups or checkpoint.steps:
+        updates[key_of(checkpoint, "optimizer") or "optimizer"] = int(max(checkpoint.steps.values(), default=0))
+    dictionaries = saved_dictionaries(checkpoint)
+    for place, values in dictionaries.items():
+        if is_optimizer_state(values):
+            states = [state for state in values["state"].values() if isinstance(state, dict)]
+            updates[place] = max((_count(checkpoint, state.get("step")) or 0 for state in states), default=0)
+        elif not place or (position_of(values) is None and not re.search(_SETTINGS, place.lower())):
+            for name, value in values.items():
+                for pattern, found in ((_STEP, steps), (_EPOCH, epochs)):
+                    if re.fullmatch(pattern, str(name).lower()) and (count := _count(checkpoint, value)) is not None:
+                        found[f"{place}.{name}".removeprefix(".")] = count
+                if not place and type(value) is int and name not in {*steps, *epochs}:
+                    others[str(name)] = value
+    positions = {key: position_of(state) or 0 for key, state in schedulers_of(checkpoint).items()}
+    has_loss_scale = any("growth_factor" in values for values in dictionaries.values())
+    return Counters(steps, epochs, updates, positions, others, has_loss_scale)
 
 
 def samples_of(checkpoint: Checkpoint) -> int | None:
     """Return the number of samples that the run has trained on, if it is recorded."""
-    trainer = [checkpoint.metadata.get("trainer")]
-    size, count = (_count(checkpoint, trainer, (key,)) or 0 for key in ("microbatch_size", "microbatches"))
-    return _count(checkpoint, trainer, ("global_samples",)) or size * count * step_of(checkpoint) or None
+    size, count = (_recorded(checkpoint, (key,)) or 0 for key in ("microbatch_size", "microbatches"))
+    return _recorded(checkpoint, ("global_samples",)) or size * count * (recorded_step(checkpoint) or 0) or None
 
 
 def epoch_steps_of(checkpoint: Checkpoint) -> int | None:
     """Return the number of steps in an epoch, if the counters of transformers or Lightning show it."""
-    step, epochs = step_of(checkpoint), (checkpoint.metadata.get("trainer") or {}).get("epoch")
+    step = recorded_step(checkpoint) or 0
+    epochs = checkpoint.topic("trainer").get("epoch")
     if framework_of(checkpoint) != "lightning":
         return round(step / epochs) or None if isinstance(epochs, (int, float)) and epochs > 0 else None
     try:
@@ -64,42 +102,21 @@ def epoch_steps_of(checkpoint: Checkpoint) -> int | None:
         return None
 
 
-def schedulers_of(checkpoint: Checkpoint) -> list[dict[str, Any]]:
-    """Return the state dicts of the run's learning rate schedulers."""
-    metadata = checkpoint.metadata
-    found = [metadata.get("scheduler"), *_dictionaries(metadata.get("client"))]
-    states = [from_json(state) for state in found if position_of(state) is not None]
-    if not states and is_of_job(checkpoint):
+def schedulers_of(checkpoint: Checkpoint) -> dict[str, dict[str, Any]]:
+    """Return the state dicts of the run's learning rate schedulers, by their keys."""
+    states = {key: state for key, state in saved_dictionaries(checkpoint).items() if key}
+    if is_of_job(checkpoint) and all(position_of(state) is None for state in states.values()):
         with Reader(checkpoint) as reader:
-            states = [one for one in _dictionaries(ranks_of(reader)[0]["user"]) if position_of(one) is not None]
-    return states
+            objects = ranks_of(reader)[0]["user"]
+        states = {name: state.get("scheduler", state) for name, state in objects.items() if isinstance(state, dict)}
+    return {key: state for key, state in states.items() if position_of(state) is not None}
 
 
-def _dictionaries(value: Any) -> Iterator[dict[str, Any]]:
-    """Yield the dictionaries in a value, outermost first, without the parts of a scheduler's state."""
-    level = [value]
-    for _ in range(_DEPTH_MAX):
-        found = [one for one in level if isinstance(one, dict)]
-        yield from found
-        level = [item for one in level if isinstance(one, list) for item in one]
-        level += [item for one in found if position_of(one) is None for item in one.values()]
+def _recorded(checkpoint: Checkpoint, keys: Sequence[str]) -> int | None:
+    counts = (_count(checkpoint, checkpoint.topic("trainer").get(key)) for key in keys)
+    return next((count for count in counts if count is not None), None)
 
 
-def _count(checkpoint: Checkpoint, places: Sequence[Any], keys: Sequence[str]) -> int | None:
-    """Return the first whole number under one of `keys`. It may be stored as a tensor."""
-    for value in (place.get(key) for place in places if isinstance(place, Mapping) for key in keys):
-        number = scalar_of(checkpoint, value["$tensor"]) if isinstance(value, dict) and "$tensor" in value else value
-        if isinstance(number, (int, float)) and number >= 0 and float(number).is_integer():
-            return int(number)
-    return None
-
-
-def scalar_of(checkpoint: Checkpoint, name: Any) -> Any:
-    """Return the number in a tensor among the script's own values, or None if it is not a single number."""
-    tensor = checkpoint.states.get((str(name), "opaque"))
-    if tensor is None or tensor.elements != 1 or tensor.dtype not in NUMPY:
-        return None
-    import numpy as np
-
-    with Reader(checkpoint) as reader:
-        return np.frombuffer(reader.read(*tensor.key), NUMPY[tensor.dtype]).item()
+def _count(checkpoint: Checkpoint, value: Any) -> int | None:
+    number = number_in(checkpoint, value)
+    return int(number) if number is not None and 0 <= number < 1 << 53 and float(number).is_integer() else None

@@ -26,7 +26,9 @@ def has_nan_weights(checkpoint: Checkpoint) -> bool:
     import numpy as np
 
     weights = [one for one in checkpoint.states.values() if (one.state, one.role) == ("weight", "param")]
-    floats = sorted((one for one in weights if one.dtype in FLOATS and one.elements), key=lambda one: one.elements)
+    floats = sorted(
+        (one for one in weights if one.dtype in FLOATS and one.elements and one.slabs), key=lambda one: one.elements
+    )
     sampled, found = floats[:TENSORS], 0
     try:
         with Reader(checkpoint) as reader:

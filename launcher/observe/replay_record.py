@@ -32,7 +32,7 @@ OF_SCRIPT: Final = (
     *("CUBLAS_WORKSPACE_CONFIG", "NVIDIA_TF32_OVERRIDE", "TORCH_ALLOW_TF32_CUBLAS_OVERRIDE"),
 )
 """The variables that a replayed script sees as rank 0 saw them. HOLDFAST_SEED seeds a script that sets no seed."""
-VARIABLES: Final = (*OF_SCRIPT, env.RECOVERY, env.CHECKPOINTS, env.RESUME)
+VARIABLES: Final = (*OF_SCRIPT, env.RECOVERY, env.CHECKPOINTS, env.RESUME, env.RESUME_STEP, env.RESUME_MAP)
 _SECRET: Final = r"[\w.+-]*(?:token|secret|password|passwd|credentials?|(?:api|access|secret|private|wandb)[-_]?key)"
 
 

@@ -6,7 +6,7 @@ A caller may test for a name with hasattr() or getattr() only if it is listed he
 from dataclasses import replace
 from typing import Final
 
-from .features import FRAMEWORK_LOOP, FRAMEWORK_TRAINER, LAUNCH_COMMAND, TRAINER
+from .features import FRAMEWORK_LOOP, FRAMEWORK_TRAINER, LAUNCH_COMMAND, SAVED_NAMES, TRAINER
 from .library import Library, Use
 
 _TRAINER: Final = (FRAMEWORK_TRAINER,)
@@ -26,6 +26,12 @@ TRANSFORMERS: Final = Library(
         ),
         Use(_TRAINER, "transformers.trainer", "skip_first_batches<5.25"),
         Use((TRAINER,), "transformers.modeling_utils:PreTrainedModel", "_init_weights"),
+        Use((SAVED_NAMES,), "transformers.conversion_mapping", "get_model_conversion_mapping"),
+        Use(
+            (SAVED_NAMES,),
+            "transformers.core_model_loading",
+            "WeightConverter WeightRenaming dot_natural_key rename_source_key",
+        ),
     ),
 )
 

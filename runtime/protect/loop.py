@@ -431,6 +431,8 @@ class ProtectedLoop:
             self._imports.report()
             self.restorer.end_setup()
             self._warnings.check_devices(self._modules)
+        if self._given:
+            self.restorer.check_counts(updated=self._updated)
         restarted = self._first and self.restorer.source in ("memory", "parity")
         self._warnings.committing(restarted=restarted, hooked=bool(self.copy_hooks))
         if keep:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from holdfast.proto.errors import Fenced, PeerLost, SnapshotError
+from holdfast.ckpt.formats.step_evidence import epoch_conflict
+from holdfast.proto.errors import ConfigError, Fenced, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.rank import Form, HeldBefore, Join, Participant, Restored, Source
@@ -31,6 +32,7 @@ from .guard.guard import Guard
 from .restart.import_reporter import ImportReporter
 from .restart.keeper import RankKeeper
 from .restart.pipelining import hide_shape_inference
+from .resume_check import ResumeCheck
 from .snapshot.external_launcher import ExternalLauncher
 from .snapshot.retention import ScriptRetention
 from .state.ddp_buckets import fix_buckets
@@ -76,6 +78,7 @@ class Restorer:
         self._memory = Memory(state, self._snapshots, session)
         self._checkpoints = Checkpoints(state, session, lambda: state.setup(initialized=not registered.built))
         self._compute = numerics_identity(None, device.device)
+        self._check: ResumeCheck | None = None
         self._formed: Form | None = None  # The generation that restored the state, until the loop resumes.
 
     @property
@@ -188,6 +191,11 @@ class Restorer:
         else:
             sources = self._memory.restore(formed) + self._checkpoints.restore(formed)
             self._formed = formed
+        if not formed.resume_step and not sources and self._state.overwritten:
+            raise ConfigError("cannot start from step 0: a restore has overwritten the initial weights")
+        assumed = self._checkpoints.assumed
+        is_foreign = assumed is not None and assumed.step.step == self.step > 0
+        self._check = ResumeCheck(self._state, assumed, self._notify) if assumed and is_foreign else None
         self._session.lease.joined(formed.generation, formed.resume_step)
         self._retention.resume_from_step(formed.resume_step, formed.kept.number)
         self._retention.suspect_step = formed.suspect_step
@@ -213,6 +221,9 @@ class Restorer:
         batches.place(session.identity.rank, session.identity.world_size, batches_per_step)
         if (position := self._loop.position) is None:
             return
+        assumed = self._checkpoints.assumed
+        if assumed and (conflict := epoch_conflict(assumed.step, batches.epoch_steps)):
+            session.refuse(ConfigError(conflict))
         session.guarded(lambda: batches.load_state_dict(position))
         self._checkpoints.report.add(batches.report)
         if (doubt := batches.doubt).reason and "foreign" not in position:
@@ -244,6 +255,11 @@ class Restorer:
         self._announce()
         self._formed = None
         self._state.unmark()
+
+    def check_counts(self, *, updated: bool) -> None:
+        """Call at each commit of a script's own loop, which may contradict the step of a foreign checkpoint."""
+        if (check := self._check) is not None:
+            self._session.guarded(lambda: check.committing(updated=updated))
 
     def _announce(self) -> None:
         """Report once how the script differs from its checkpoint. That is complete when the loop has its loader."""

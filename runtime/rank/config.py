@@ -31,6 +31,8 @@ class Identity:
     resume: str = ""
     zero: str = ""
     transport: str = "auto"
+    resume_step: str = ""
+    resume_map: str = ""
     """The value of --transport."""
     local_ranks: int = 1
     """The number of ranks that started on this host."""

@@ -25,7 +25,7 @@ from typing import Any, Final
 import torch
 
 from holdfast.ckpt.formats.registry import open_any
-from holdfast.ckpt.formats.resuming import is_of_job, step_of
+from holdfast.ckpt.formats.resuming import is_of_job, parse_resume_map, saved_step
 from holdfast.ckpt.model_parts import BY_RANK, ModelPart, other_layout, same_part
 from holdfast.ckpt.remote.location import Location, locate
 from holdfast.ckpt.remote.retry import within
@@ -51,8 +51,9 @@ from ..rank.session import Session
 from ..snapshot.finite import checks_finite
 from ..state.owner import MODEL_STATES, StateOwner, is_selection
 from ..state.script import ScriptSetup
-from ..state.tensor_views import TORCH, arena_entry, bytes_of
-from .foreign import Restorable, present
+from ..state.tensor_views import TORCH, arena_entry, bytes_of, read_tensor
+from .foreign import Assumptions, Restorable, present
+from .foreign_choice import Chooser
 from .remap import Old, compose, trained, wanted
 from .settings import ResumeReport, reconcile
 
@@ -74,6 +75,8 @@ class Checkpoints:
         self._script = script
         self.report = ResumeReport()
         """How the script differs from the checkpoint that the job has started from, until that is logged."""
+        self.assumed: Assumptions | None = None
+        """What the last restore has assumed about a foreign checkpoint."""
         self.compared = bool(identity.incarnation)
         """Whether that report was already made, or is not wanted."""
         self._folder = folder_of(identity.checkpoints, session.trainer) if identity.checkpoints else None
@@ -144,7 +147,7 @@ class Checkpoints:
         path = self._path_of(step)
         try:
             found = self._open(path, step)
-            with Reader(found.checkpoint, jobs=2) as reader:
+            with found.reader() as reader:
                 tensors = self._tensors(reader, found)
                 meta = self._metadata(reader, found, is_start=step == self._start)
                 size, pieces = reader.bytes_read, len(tensors)
@@ -156,6 +159,7 @@ class Checkpoints:
                 self._bad.add(step)
             raise SnapshotCorrupt(f"the checkpoint cannot be read: {error}", path=path) from error
         self._owner.load(step, tensors, meta)
+        self.assumed = found.assumed
         if step != self._start and found.report.notes and not self._session.identity.rank:
             log.warning("%s", "; ".join(found.report.notes))
         if step == self._start and not self.compared:
@@ -183,9 +187,12 @@ class Checkpoints:
             old = Old.of(checkpoint)
             if old.by_trainer == is_from_trainer(self._owner.metadata()["origin"]):
                 return Restorable(checkpoint, old, self._examine(checkpoint, old))
-        if (saved := step_of(checkpoint)) != step:
-            raise CorruptError("the checkpoint was replaced while the job was running", step=saved, expected=step)
-        return present(checkpoint, path, self._owner, self._script())
+        identity = self._session.identity
+        if (saved := saved_step(checkpoint, identity.resume_step)).step != step:
+            raise CorruptError("the checkpoint was replaced while the job was running", step=saved.step, expected=step)
+        return present(
+            checkpoint, saved, self._owner, self._script(), Chooser(path, parse_resume_map(identity.resume_map))
+        )
 
     def _own_part(self, checkpoint: Checkpoint) -> Restorable:
         """Select this rank's part of a model. Raises ConfigError if the checkpoint comes from another layout."""
@@ -244,9 +251,9 @@ class Checkpoints:
 
     def _metadata(self, reader: Reader, found: Restorable, *, is_start: bool) -> SnapshotMetadata:
         """Return the metadata to load. The script can differ only from the checkpoint that its job starts from."""
-        if found.is_foreign:
+        if found.assumed:
             return found.old.slots[0]
-        meta = compose(self._owner, found.old, lambda name, state: self._read(reader, name, state))
+        meta = compose(self._owner, found.old, lambda name, state: read_tensor(reader, name, state))
         if found.old.by_trainer and meta.get("data") is None:  # Earlier releases derived the position from the step.
             meta["data"] = {
                 "samples": meta["step"] * meta["origin"]["microbatches"] * meta["origin"]["microbatch_size"]
@@ -283,7 +290,7 @@ class Checkpoints:
             for name in trained(own, old):
                 value = checkpoint.steps.get(checkpoint.aliases.get(name, name))
                 if count := _own(checkpoint, old, own, name, "step"):
-                    tensors[name, "step"] = self._read(reader, count.name, count.state)
+                    tensors[name, "step"] = read_tensor(reader, count.name, count.state)
                 elif value is not None:
                     tensors[name, "step"] = torch.tensor(value, dtype=TORCH[old.step_dtype])
         return tensors
@@ -307,11 +314,11 @@ class Checkpoints:
         """Read complete tensors of one of steps() without loading them. Returns None if that is impossible."""
         try:
             saved = self._open(self._path_of(step), step)
-            with Reader(saved.checkpoint, jobs=2) as reader:
+            with saved.reader() as reader:
                 found = {}
                 for key in sorted(keys):
                     self._session.lease.renew(Phase.RECOVERING)
-                    tensor = saved.kept[key] if key in saved.kept else self._read(reader, *key)
+                    tensor = saved.kept[key] if key in saved.kept else read_tensor(reader, *key)
                     found[key] = tensor.to(saved.dtypes.get(key, tensor.dtype))
                 return found
         except CheckpointError as error:
@@ -320,13 +327,6 @@ class Checkpoints:
 
     def _path_of(self, step: int) -> str:
         return self._path if step == self._start or not self._folder else str(self._folder / name_of(step))
-
-    @staticmethod
-    def _read(reader: Reader, name: str, state: str) -> torch.Tensor:
-        found = reader.checkpoint.tensor(name, state)
-        tensor = torch.empty(found.shape, dtype=TORCH[found.dtype])
-        reader.read(name, state, None, bytes_of(tensor))
-        return tensor
 
 
 def _check_masters(old: Old, origin: Origin) -> None:

@@ -1,12 +1,13 @@
 """Presents the checkpoint of another framework to disk.py as if the resuming rank had written it.
 
-    weights, optimizer state   renamed to the owner's tensors (foreign_names.py), and converted to its dtypes when read
+    weights, optimizer state   renamed to the owner's tensors, and converted to its dtypes when read
+    other objects              the saved dictionaries that have their keys
     optimizer settings         the script's; its schedulers are run up to the checkpoint's position
     step, data position        from the checkpoint's counters (ckpt/formats/resuming.py)
     everything else            stays as the script has set it up, and is reported
 
-A checkpoint of a Trainer counts as foreign to a protect() script, and the reverse. Invariant: no trained weight keeps
-its initial value.
+A checkpoint of a Trainer counts as foreign to a protect() script, and the reverse. Invariants: no trained weight keeps
+its initial value unless the user says so, and each tensor on either side is matched or reported.
 """
 
 from __future__ import annotations
@@ -18,18 +19,30 @@ from typing import Any, Final
 
 import torch
 
-from holdfast.ckpt.formats.resuming import epoch_steps_of, samples_of, schedulers_of, step_of
+from holdfast.ckpt.formats.builder import CLIENT
+from holdfast.ckpt.formats.resuming import epoch_steps_of, is_of_job, recorded_step, samples_of, schedulers_of
+from holdfast.ckpt.formats.saved_values import number_in
+from holdfast.ckpt.formats.step_evidence import SavedStep, epoch_conflict
+from holdfast.ckpt.formats.torch_files.optimizer import GUESSED
 from holdfast.ckpt.scheduler_state import position_of
-from holdfast.ckpt.snapshot_metadata import MASTER, SnapshotMetadata
-from holdfast.ckpt.universal.accounting import notes_of, some, strange
+from holdfast.ckpt.snapshot_metadata import MASTER, SnapshotMetadata, is_from_trainer
+from holdfast.ckpt.universal.accounting import framework_of, some, strange
+from holdfast.ckpt.universal.declared_ties import with_declared_ties
+from holdfast.ckpt.universal.dtype_conversion import FLOATS
 from holdfast.ckpt.universal.hyperparameters import TENSORS
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
+from holdfast.ckpt.universal.model_names import under_model_names
+from holdfast.ckpt.universal.read import Reader
 from holdfast.proto.errors import ConfigError
 
 from ..state.owner import MODEL_STATES, Entry, StateOwner
-from ..state.script import SCHEDULER, ScriptSetup, scheduler_part, settings_in
+from ..state.script import MODEL, SCHEDULER, ScriptSetup, scheduler_part, settings_in
 from ..state.tensor_views import DTYPES, TORCH, arena_entry
-from .foreign_names import Matched, match
+from .foreign_choice import NONE, Chooser
+from .foreign_names import Matched, match, module_of, value_of
+from .foreign_objects import SavedObjects, match_objects, saved_generator
+from .foreign_optimizers import SavedOptimizers, match_optimizers
+from .foreign_pretrained import Converted, ConvertingReader, convert
 from .remap import Old
 from .settings import ResumeReport, reschedule
 
@@ -39,6 +52,8 @@ _OF_SCRIPT: Final = (
 )
 """Hyperparameters of torch's optimizers and schedulers. Other optimizers may also keep progress in their groups."""
 _IMPLEMENTATION: Final = ("foreach", "fused", "capturable", "differentiable")
+_RATE: Final = "lr"
+"""With `--resume-map lr=saved`, the checkpoint's learning rate applies."""
 _LOW_PRECISION: Final = (torch.bfloat16, torch.float16)
 
 
@@ -62,69 +77,162 @@ class SavedProgress:
 
 
 @dataclass(slots=True)
+class Assumptions:
+    """What only the running script can confirm about a resume."""
+
+    step: SavedStep
+    schedulers: list[str]
+    per_step: list[str] = field(default_factory=list)
+    """The schedulers without a saved state, which were advanced by one step for each step."""
+
+
+@dataclass(slots=True)
 class Restorable:
     """A checkpoint under the owner's names, and what has to be added once its tensors have been read."""
 
     checkpoint: Checkpoint
     old: Old
     report: ResumeReport = field(default_factory=ResumeReport)
-    is_foreign: bool = False
+    assumed: Assumptions | None = None
+    """None unless the checkpoint is foreign."""
     dtypes: dict[tuple[str, str], torch.dtype] = field(default_factory=dict)
     """The tensors that the owner needs in another dtype."""
     kept: dict[tuple[str, str], torch.Tensor] = field(default_factory=dict)
     """The script's own values of the frozen weights and buffers that the checkpoint lacks."""
+    converted: Converted | None = None
+    computed: dict[tuple[str, str], str] = field(default_factory=dict)
+    """The tensors that have to be computed, with their names in `converted`."""
+
+    def reader(self) -> Reader:
+        """Open the checkpoint."""
+        if self.converted and self.computed:
+            return ConvertingReader(self.checkpoint, self.converted, self.computed)
+        return Reader(self.checkpoint, jobs=2)
 
 
-def present(checkpoint: Checkpoint, where: str, owner: StateOwner, script: ScriptSetup) -> Restorable:
-    """Describe `checkpoint` as the state of `owner`. Raises a one-line ConfigError if it belongs to another model."""
-    own, entries = owner.metadata(), [entry for entry in owner.entries() if entry.state in MODEL_STATES]
-    found = match(checkpoint, where, entries, own, script.unset_buffers)
-    made = Restorable(found.checkpoint, Old(where, {}, {}, {}), is_foreign=True)
-    states: dict[tuple[str, str], TensorState] = {}
-    for entry in entries:
-        if (value := found.value(entry.name)) is None:
-            made.kept[entry.name, entry.state] = _own_value(entry, where, script)
-        elif value.shape != (shape := arena_entry(entry).shape) and (entry.state == "weight" or entry.whole):
-            raise ConfigError(
-                f"{where} has {value.name} as {list(value.shape)}, but the script has it as {list(shape)}"
-            )
-        else:
-            states[entry.name, entry.state] = value
-            made.dtypes[entry.name, entry.state] = entry.tensor.dtype
-    states |= {(name, "buffer"): value for name in script.unset_buffers if (value := found.value(name)) is not None}
-    steps = _add_optimizer(made, states, found, owner, own)
+def present(
+    checkpoint: Checkpoint, step: SavedStep, owner: StateOwner, script: ScriptSetup, chooser: Chooser
+) -> Restorable:
+    """Describe `checkpoint` as the state of `owner`. Raises a one-line ConfigError if that is not possible."""
+    own = owner.metadata()
+    where = chooser.where
+    schedulers = list(script.settings.schedulers)
+    others = [name for name in script.settings.values if not hasattr(script.objects.get(name), "state_after")]
+    others = [name for name in others if name not in schedulers]
+    chooser.check_names([*(script.modules or [MODEL]), *script.optimizers, *schedulers, *others, _RATE])
+    if chooser.given.get(_RATE, "saved") != "saved" and _RATE not in script.objects:
+        raise ConfigError(f"--resume-map takes only {_RATE}=saved: set another learning rate in the script")
+    entries = [entry for entry in owner.entries() if entry.state in MODEL_STATES]
+    converted = convert(with_declared_ties(under_model_names(checkpoint)), script.modules.values(), where)
+    found = match(converted.checkpoint, entries, own, script, chooser)
+    assumed = Assumptions(step, schedulers)
+    made = Restorable(found.checkpoint, Old(where, {}, {}, {}), assumed=assumed, converted=converted)
+    states = _weights(made, found, entries, script, chooser)
+    optimizers = match_optimizers(found, own, script, chooser)
+    steps = _add_optimizer(made, states, optimizers, owner, step.step)
+    objects = match_objects(checkpoint, {name: own["user"].get(name) for name in others}, found.keys, chooser)
+    is_alone = own["origin"]["world_size"] == 1 and not is_from_trainer(own["origin"]) and not is_of_job(checkpoint)
+    with torch.random.fork_rng(devices=[]):
+        if generator := saved_generator(checkpoint) if is_alone else None:
+            objects.tensors.add(generator[0])
+            torch.set_rng_state(generator[1])
+        made.report.lost.append("the random generators" + " other than torch's on the CPU" * bool(generator))
+        meta = _metadata(checkpoint, step, owner.metadata(), script, made.report)
+    meta["user"] |= objects.states
+    meta["scalars"] = {name: state.numbers for name, state in optimizers.states.items() if state.numbers}
+    keeps_rate = _add_schedules(checkpoint, meta, script, chooser, assumed, made.report) or _RATE in chooser.given
+    keeps_rate |= any(hasattr(script.objects[name], "optimizer") for name in objects.states)  # Its own scheduler.
+    _compare_groups(meta, optimizers, made.report, keeps_rate=keeps_rate)
+    made.report.lost += [f"the state of {name}" for name in others if name not in objects.states]
+    _account(made, found, optimizers, objects, script, chooser)
     by_name: dict[str, tuple[str, ...]] = {}
     for name, state in (key for key in states if key[1] not in MODEL_STATES):
         by_name[name] = (*by_name.get(name, ()), state)
-    meta = _metadata(checkpoint, found, own, script, made.report)
+    made.computed = {key: t.name for key, t in states.items() if t.name in converted.computed and not t.slabs}
     renamed = {key: replace(tensor, name=key[0], state=key[1]) for key, tensor in states.items()}
     made.checkpoint = replace(found.checkpoint, states=renamed, aliases={}, groups=(), steps=steps, copies={})
     made.old = Old(where, {0: meta}, {}, by_name, "F32")
-    if made.kept:
-        made.report.notes.append("frozen weights and buffers that the checkpoint lacks keep the script's values")
-    made.report.lost += [f"tensors that the script's model lacks ({some(found.unused)})"] * bool(found.unused)
-    made.report.notes += [*strange(checkpoint), *(note for note in notes_of(found.checkpoint) if "order" in note)]
     return made
 
 
-def _own_value(entry: Entry, where: str, script: ScriptSetup) -> torch.Tensor:
-    value = entry.tensor if entry.state == "buffer" else script.initial_weight(entry) if entry.frozen else None
+def _weights(
+    made: Restorable, found: Matched, entries: list[Entry], script: ScriptSetup, chooser: Chooser
+) -> dict[tuple[str, str], TensorState]:
+    """Return the saved weights and buffers by the owner's keys. The others keep the script's values, if they may."""
+    where = chooser.where
+    states = {(name, "buffer"): value for name in script.unset_buffers if (value := found.value(name))}
+    scaled = {name.rpartition(".")[0] for name in found.unused}
+    for entry in entries:
+        if (value := found.value(entry.name)) is None:
+            made.kept[entry.name, entry.state] = _own_value(entry, script, chooser)
+            continue
+        is_narrow = entry.state == "weight" and value.dtype not in FLOATS and DTYPES[entry.tensor.dtype] in FLOATS
+        if is_narrow and (value.name.rpartition(".")[0] in scaled or not TORCH[value.dtype].is_floating_point):
+            raise ConfigError(f"{where} has {value.name} quantized to {value.dtype}: dequantize it with its library")
+        if value.shape != (shape := arena_entry(entry).shape) and (entry.state == "weight" or entry.whole):
+            raise ConfigError(
+                f"{where} has {value.name} as {list(value.shape)}, but the script has it as {list(shape)}"
+            )
+        states[entry.name, entry.state] = value
+        made.dtypes[entry.name, entry.state] = entry.tensor.dtype
+    return states
+
+
+def _own_value(entry: Entry, script: ScriptSetup, chooser: Chooser) -> torch.Tensor:
+    if entry.state == "buffer":
+        return entry.tensor
+    module = module_of(entry.name, script)
+    value = script.initial_weight(entry) if entry.frozen or chooser.given.get(module) == NONE else None
     if value is None:
+        omit = f", or keep the script's values with --resume-map {module}={NONE}" * (len(script.modules) > 1)
         raise ConfigError(
-            f"{where} is missing weight {entry.name}; it comes from a different model, or names its tensors "
-            "differently: rename them with `holdfast ckpt convert --layout`"
+            f"{chooser.where} is missing weight {entry.name}; it comes from a different model, or names its tensors "
+            f"differently: rename them with `holdfast ckpt convert --layout`{omit}"
         )
     return value
+
+
+def _account(
+    made: Restorable,
+    found: Matched,
+    optimizers: SavedOptimizers,
+    objects: SavedObjects,
+    script: ScriptSetup,
+    chooser: Chooser,
+) -> None:
+    """Report the tensors that only one side has. Raises ConfigError if both have some that may belong together."""
+    report = made.report
+    unused = [name for name in found.unused if name not in optimizers.tensors and name not in objects.tensors]
+    by_shape = {value.shape: name for name in unused if (value := value_of(found.checkpoint, name))}
+    for (name, _), tensor in made.kept.items():
+        module = module_of(name, script)
+        if tensor.numel() > 1 and (other := by_shape.get(tuple(tensor.shape))) and module not in chooser.given:
+            problem = (
+                f"lacks {name}, but has the unused {other.removeprefix(CLIENT)} of the same shape. Rename it with "
+                "`holdfast ckpt convert --layout`, or confirm that they are unrelated"
+            )
+            raise chooser.refusal(problem, {module: [found.keys[module]] if module in found.keys else []})
+    if made.kept:
+        names = some(name for name, _ in made.kept)
+        report.notes.append(f"weights and buffers that the checkpoint lacks keep the script's values ({names})")
+    if unused:
+        report.lost.append(f"tensors that the script's model lacks ({some(n.removeprefix(CLIENT) for n in unused)})")
+    report.lost += [f"the optimizer {key!r}" for key in optimizers.unused]
+    if len(found.keys) > 1 or len(optimizers.keys) > 1 or objects.keys:
+        keys = {**found.keys, **optimizers.keys, **objects.keys}
+        report.notes.append("loaded " + ", ".join(f"{name} from {key!r}" for name, key in keys.items()))
+    report.notes += [*strange(found.checkpoint), *[GUESSED] * optimizers.by_model_order]
 
 
 def _add_optimizer(
     made: Restorable,
     states: dict[tuple[str, str], TensorState],
-    found: Matched,
+    found: SavedOptimizers,
     owner: StateOwner,
-    own: SnapshotMetadata,
+    step: int,
 ) -> dict[str, int | float]:
     """Add the master weights and the optimizer state of the trained parameters to `states`. Returns their steps."""
+    own = owner.metadata()
     needed: dict[str, set[str]] = {}
     for entry in owner.future_entries():
         needed.setdefault(entry.name, set()).add(entry.state)
@@ -140,7 +248,8 @@ def _add_optimizer(
             made.report.lost.append(
                 f"the precision of its {value.dtype} weights, as the script trains in {DTYPES[dtype]}"
             )
-        saved, step = found.optimizer_state(name)
+        tensors = found.states[name].tensors if name in found.states else {}
+        saved = {key: tensor for key, tensor in tensors.items() if key != "step"}
         wanted = needed.get(name, set()) - {MASTER}
         if not saved:
             lacking += [name] * bool(wanted)
@@ -152,20 +261,24 @@ def _add_optimizer(
             states[name, state] = tensor
             if tensor.shape == value.shape and TORCH[tensor.dtype].is_floating_point and wanted:
                 made.dtypes[name, state] = dtype
-        if "step" in wanted or (step is not None and not wanted):
-            steps[name] = step_of(found.checkpoint) if step is None else step
-    if lacking and found.has_optimizer:
+        count = found.states[name].step
+        if "step" in wanted or (count is not None and not wanted):
+            steps[name] = step if count is None else count
+    if lacking and (found.unused or any(tensor.role == "optim" for tensor in made.checkpoint.states.values())):
         made.report.lost.append(f"the optimizer state of {some(lacking)}")
-    elif trained and not found.has_optimizer and needed:
-        made.report.lost.append(f"the optimizer state, {found.why_no_optimizer}")
+    elif lacking:
+        which = f" of {some(lacking)}" * bool(found.states)
+        made.report.lost.append(f"the optimizer state{which}, which it does not have")
     return steps
 
 
 def _metadata(
-    checkpoint: Checkpoint, found: Matched, own: SnapshotMetadata, script: ScriptSetup, report: ResumeReport
+    checkpoint: Checkpoint, saved: SavedStep, own: SnapshotMetadata, script: ScriptSetup, report: ResumeReport
 ) -> SnapshotMetadata:
     """Return the owner's own metadata, moved to the checkpoint's step."""
-    progress = SavedProgress(step_of(checkpoint), samples_of(checkpoint), epoch_steps_of(checkpoint))
+    progress = SavedProgress(saved.step, None, None)
+    if saved.step == recorded_step(checkpoint):
+        progress = SavedProgress(saved.step, samples_of(checkpoint), epoch_steps_of(checkpoint))
     meta, settings = own.copy(), script.settings
     meta["step"], meta["report"], meta["scalars"] = progress.step, None, {}
     meta["user"] = {
@@ -173,26 +286,19 @@ def _metadata(
         for name, state in own["user"].items()
     }
     meta["user"] |= copy.deepcopy({name: meta["user"][name] for name in settings.schedulers.keys() & meta["user"]})
-    states = dict(meta["user"])
     if "scheduler" in own:
-        states[SCHEDULER] = meta["scheduler"] = copy.deepcopy(own["scheduler"])
-    groups = [{**group, **first} for group, first in zip(own.get("groups", ()), settings.groups, strict=False)]
-    follows_metric = _add_schedules(checkpoint, states, groups, script, report)
-    for number, group in enumerate(groups):
-        where = f" of group {number}" * (len(groups) > 1)
-        for saved in found.groups_of(group["names"]):
-            _compare_group(where, settings_in(saved), group, report, keeps_rate=follows_metric)
+        meta["scheduler"] = copy.deepcopy(own["scheduler"])
     if "groups" in own:
-        meta["groups"] = groups
+        meta["groups"] = [{**group, **first} for group, first in zip(own["groups"], settings.groups, strict=False)]
     if "data" in own:
         per_step = own["origin"]["microbatch_size"] * own["origin"]["microbatches"]
-        per_step = progress.step_samples((own["data"] or {}).get("length", 0), per_step)
+        length = (own["data"] or {}).get("length", 0)
+        per_step = progress.step_samples(length, per_step)
+        if epoch_conflict(saved, -(-length // per_step)) and (conflict := epoch_conflict(saved, length // per_step)):
+            raise ConfigError(conflict)
         meta["data"] = {"samples": progress.samples or progress.step * per_step, "foreign": True}
         if "stream" in (own["data"] or {}):
             report.lost.append("the position of a data stream, unless it is a DataLoader's sampler")
-    counting = {name for name, one in script.objects.items() if hasattr(one, "state_after")}
-    others = [name for name in settings.values if name not in {*counting, *settings.schedulers}]
-    report.lost += ["the random generators", *(f"the state of {name}" for name in others)]
     report.lost += ["the loss scale"] * (own["scaler"].get("scale", 1.0) != 1.0)
     report.lost += [f"the extra state of {some(own['extra'])}"] if own["extra"] else []
     if progress.step:
@@ -202,38 +308,66 @@ def _metadata(
     return meta
 
 
+def _saved_schedulers(checkpoint: Checkpoint, script: ScriptSetup, chooser: Chooser) -> dict[str, dict[str, Any]]:
+    """Return the saved state for each of the script's schedulers that has one. Raises ConfigError."""
+    saved = schedulers_of(checkpoint)
+    ours = script.settings.states
+    stated = {name: {"last_epoch": int(at)} for name, at in chooser.given.items() if name in ours and at.isdecimal()}
+    names = [name for name in ours if name not in stated]
+    alike = {name: [key for key in saved if saved[key].keys() == ours[name].keys()] for name in names}
+    progress = {(position_of(state), repr(state.get("best"))) for state in saved.values()}
+    is_list = framework_of(checkpoint) or is_of_job(checkpoint) or all(k.rpartition(".")[2].isdigit() for k in saved)
+    in_order = {name: [key] for name, key in zip(names, saved, strict=False) if is_list or len(progress) == 1}
+    fitting = {name: list(saved) for name in names}
+    if len(saved) < len(names):
+        evidence = in_order if is_list else alike
+        fitting |= {name: [] for name in names if not evidence.get(name) and name not in chooser.given}
+    return stated | {name: saved[key] for name, key in chooser.assign(fitting, alike, in_order).items()}
+
+
 def _add_schedules(
     checkpoint: Checkpoint,
-    states: Mapping[str, Any],
-    groups: list[dict[str, Any]],
+    meta: SnapshotMetadata,
     script: ScriptSetup,
+    chooser: Chooser,
+    assumed: Assumptions,
     report: ResumeReport,
 ) -> bool:
-    """Move the script's schedulers to the checkpoint's position. Returns whether one of them follows a metric."""
-    saved, settings = schedulers_of(checkpoint), script.settings
-    positions, follows_metric = {}, False
-    for number, name in enumerate(settings.schedulers):
-        theirs = saved[number] if number < len(saved) else {}
-        if settings.follows_metric(name):
-            follows_metric = True
-            kept = {
-                key: theirs[key] for key in ("best", "num_bad_epochs", "cooldown_counter", "last_epoch") & theirs.keys()
-            }
-            scheduler_part(states[name]).update(kept)
-            report.lost += [] if "best" in kept else [f"the state of {name}"]
+    """Move the script's schedulers to the checkpoint's position. Returns whether the saved learning rate applies."""
+    saved = _saved_schedulers(checkpoint, script, chooser)
+    settings = script.settings
+    states = {**meta["user"], SCHEDULER: meta.get("scheduler")}
+    groups = meta.get("groups", [])
+    positions = {}
+    for name in settings.schedulers:
+        theirs = saved.get(name, {})
+        if settings.follows_metric(name) or chooser.given.get(name) == NONE:
+            keys = ("best", "num_bad_epochs", "cooldown_counter", "last_epoch") & theirs.keys()
+            scheduler_part(states[name]).update({key: number_in(checkpoint, theirs[key]) for key in keys})
+            report.lost += [] if "best" in keys else [f"the state of {name}"]
             continue
-        positions[name] = step_of(checkpoint) if (position := position_of(theirs)) is None else position
+        positions[name] = assumed.step.step if (position := position_of(theirs)) is None else position
         ours = {key: one for key, one in settings.values[name].items() if not key.rpartition(".")[2].startswith("_")}
         for key, value in settings_in(theirs).items():
             if key in ours and not key.endswith(("last_epoch", "last_batch_iteration", "T_cur", "T_i")):
                 report.differs(f"{key} of {name}", value, ours[key])
         if not theirs and positions[name]:
+            assumed.per_step.append(name)
             report.notes.append(f"the checkpoint has no state for {name}, which was advanced by one step for each step")
     if positions:
         reschedule(states, groups, settings, positions)
-    if groups and len(saved) > len(settings.schedulers):
+    if groups and len(schedulers_of(checkpoint)) > len(settings.schedulers):
         report.lost.append("a learning rate scheduler that the script does not have")
-    return follows_metric
+    return len(positions) < len(settings.schedulers)
+
+
+def _compare_groups(meta: SnapshotMetadata, found: SavedOptimizers, report: ResumeReport, *, keeps_rate: bool) -> None:
+    groups = meta.get("groups", [])
+    for number, group in enumerate(groups):
+        where = f" of group {number}" * (len(groups) > 1)
+        saved = [found.states[name].hyper for name in group["names"] if name in found.states]
+        for hyper in {id(hyper): hyper for hyper in saved}.values():
+            _compare_group(where, settings_in(hyper), group, report, keeps_rate=keeps_rate)
 
 
 def _compare_group(
@@ -247,6 +381,8 @@ def _compare_group(
         report.differs(f"the optimizer's {key}{where}", saved[key], ours, applies="checkpoint" if carried else "script")
         if carried:
             group[key] = saved[key]
+        elif key == "lr" and "initial_lr" not in group:
+            report.notes.append(f"--resume-map {_RATE}=saved continues with the checkpoint's learning rate")
 
 
 def _is_close(one: Any, other: Any) -> bool:

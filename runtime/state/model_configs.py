@@ -38,6 +38,12 @@ def configs_of(model: nn.Module) -> dict[str, str]:
     return found | ({"model_topics": json.dumps(topics, default=_json_value)} if topics else {})
 
 
+def tensor_names(model: nn.Module) -> set[str]:
+    """The names of a model's parameters and buffers, without wrappers. Unlike state_dict(), it runs no hooks."""
+    named = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
+    return {".".join(part for part in name.split(".") if part not in WRAPPED) for name, _ in named}
+
+
 def _class_name(model: nn.Module) -> str:
     """The name of the model's class before fully_shard() replaced it."""
     return type(model).__name__.removeprefix("FSDP")

@@ -11,7 +11,7 @@ import copy
 import json
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import torch
@@ -24,6 +24,9 @@ from .owner import Entry
 
 SCHEDULER: Final = "the scheduler"
 """The name of a Trainer's scheduler among the script's objects."""
+MODEL: Final = "model"
+OPTIMIZER: Final = "optimizer"
+"""The names of a Trainer's model and optimizer in --resume-map."""
 _NOT_SETTINGS: Final = ("params", "names", "param_names", "base_lrs", "_last_lr", "lr_lambdas")
 """A group has the base rate too, as "initial_lr"."""
 _VALUES_MAX: Final = 32
@@ -139,3 +142,6 @@ class ScriptSetup:
     """Buffers that are None, and therefore not among the entries."""
     implicit: Collection[str] = ()
     """The objects that Holdfast has found by itself. A checkpoint omits them while their state is empty."""
+    modules: Mapping[str, torch.nn.Module] = field(default_factory=dict)
+    optimizers: Mapping[str, int] = field(default_factory=lambda: {OPTIMIZER: 0})
+    """The number of groups of each optimizer. 0 stands for all of the owner's."""

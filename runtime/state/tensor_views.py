@@ -10,6 +10,7 @@ import torch
 from holdfast.ckpt.dtypes import TORCH_NAMES
 from holdfast.ckpt.memory.arena import HEADER_BYTES, ArenaEntry, arena_bytes, layout
 from holdfast.ckpt.memory.table import aligned, entry_of
+from holdfast.ckpt.universal.read import Reader
 
 from .owner import Entry
 
@@ -69,3 +70,11 @@ def whole_sizes(
     inside = [shape for shape in shapes if not replicated or shape.state != "extra"]
     image = aligned(layout(inside)[1], HEADER_BYTES) - HEADER_BYTES
     return max(image, HEADER_BYTES), arena_bytes(shapes, metadata)
+
+
+def read_tensor(reader: Reader, name: str, state: str) -> torch.Tensor:
+    """Read a complete tensor of a checkpoint."""
+    found = reader.checkpoint.tensor(name, state)
+    tensor = torch.empty(found.shape, dtype=TORCH[found.dtype])
+    reader.read(name, state, None, bytes_of(tensor))
+    return tensor

@@ -16,7 +16,7 @@ from ..layers.tied_weights import Tie, equalise, find_ties, living, reject_hidde
 from ..model.split import SplitModel
 from ..state.owner import Entry, view_of
 from ..state.placeholders import is_absent
-from ..state.script import ScriptSetup
+from ..state.script import MODEL, ScriptSetup
 from .config import TrainerConfig
 
 _OPTIONS: Final = ("clip_norm", "autocast", "loss_scale", "skip_nonfinite", "spike_factor", "on_spike", "zero")
@@ -101,7 +101,7 @@ def setup_of(state: ModelState, model: SplitModel | None) -> ScriptSetup:
         complete = None if model is None else model.weights.initial(entry.name.partition(".")[2])
         return None if complete is None else view_of(complete, entry.region)
 
-    return ScriptSetup(state.initial, state.user, initial_weight)
+    return ScriptSetup(state.initial, state.user, initial_weight, modules={MODEL: model.parts.model} if model else {})
 
 
 def _shown(option: Any) -> Any:

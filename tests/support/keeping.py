@@ -62,9 +62,9 @@ class Keeper:
         checkpoints = Checkpoints(self.owner, self.session, self.owner.setup)  # type: ignore[arg-type]
         return checkpoints.restore(self._formed(step, Source("disk")))
 
-    def resume(self, step: int, checkpoint: Path) -> str:
+    def resume(self, step: int, checkpoint: Path, **decisions: str) -> str:
         """Restore as a job does that starts with `--resume checkpoint`, and return its message."""
-        self.session.identity = replace(self.session.identity, resume=f"{step}:{checkpoint}")
+        self.session.identity = replace(self.session.identity, resume=f"{step}:{checkpoint}", **decisions)
         checkpoints = Checkpoints(self.owner, self.session, self.owner.setup)  # type: ignore[arg-type]
         checkpoints.restore(self._formed(step, Source("disk")))
         return checkpoints.report.text()

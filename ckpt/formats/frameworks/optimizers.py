@@ -28,7 +28,7 @@ from ..torch_files.read import plain
 from ..torch_files.state_dict import join, optimizer_of
 from .parameter_order import Compare, infer_owners
 
-_FULL_SIZE: Final = ("exp_avg", "exp_avg_sq", "momentum_buffer", "square_avg", "sum", "state1", "state2")
+FULL_SIZE: Final = ("exp_avg", "exp_avg_sq", "momentum_buffer", "square_avg", "sum", "state1", "state2")
 """Optimizer states that have the shape of their parameter, unlike factored ones."""
 
 
@@ -214,7 +214,7 @@ def with_parameter_names(checkpoint: Checkpoint, names: Sequence[str]) -> Checkp
     states = {}
     for (name, state), tensor in checkpoint.states.items():
         owner = owners.get(name, name)
-        if is_unnamed(name) and state in _FULL_SIZE and tensor.shape != weights[owner].shape:
+        if is_unnamed(name) and state in FULL_SIZE and tensor.shape != weights[owner].shape:
             raise MappingError("--param-names assigns a state to a parameter of another shape", name=owner, state=state)
         states[owner, state] = replace(tensor, name=owner)
     groups, renamed = list(checkpoint.groups), []

@@ -161,7 +161,7 @@ def model_of(reader: Reader, *, masters: bool = False) -> Ordered:
     return model
 
 
-def _nested(model: Ordered, nesting: Any) -> Ordered:
+def nested(model: Ordered, nesting: Any) -> Ordered:
     """Put the tensors of a flat state dict back into the containers that _nesting() recorded."""
     kinds = {tuple(path): kind for path, kind in nesting} if isinstance(nesting, list) else {}
     prefixes = {".".join(map(str, path)) + ".": path for path in sorted(kinds, key=len, reverse=True)}
@@ -215,7 +215,7 @@ def write(reader: Reader, target: Path, *, masters: bool = False, disk: Disk | N
         raise UsageError("the checkpoint has no tensors", format=checkpoint.format)
     keys = _keys(checkpoint)
     source = checkpoint.topic("source")
-    model = _nested(model_of(reader, masters=masters), source.get("nesting"))
+    model = nested(model_of(reader, masters=masters), source.get("nesting"))
     bare = source.get("framework") == "torch" and "model" not in source.get("keys", MODELS)
     value: dict[str, Any] = model if bare else {keys["model"]: model}
     if checkpoint.groups:

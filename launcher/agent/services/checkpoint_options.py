@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import hmac
+import re
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -105,6 +106,7 @@ def _reaching(option: str) -> Iterator[None]:
 
 def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
     """Validate the options. The only side effect is preparing the folder. Raises a one-line ConfigError."""
+    _check_decisions(arguments)
     rescue = arguments.checkpoint_dir != NONE
     folder = (
         locate(arguments.checkpoint_dir, "--checkpoint-dir").absolute() if arguments.checkpoint_dir and rescue else None
@@ -120,7 +122,7 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
             store_at(folder).prepare()
         there = committed_steps(folder) if folder is not None else {}
     own = arguments.resume == LATEST and not there and isinstance(folder, Path) and (folder / OWN).is_dir()
-    resume, start = _start("" if own else arguments.resume, there)
+    resume, start = _start("" if own else arguments.resume, there, arguments.resume_step)
     if folder is not None and hosts == 1:
         check_history(folder, start, asked=bool(arguments.resume))
     if folder is not None:
@@ -139,8 +141,21 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
     )
 
 
+def _check_decisions(arguments: argparse.Namespace) -> None:
+    """Validate --resume-step and --resume-map."""
+    step = arguments.resume_step
+    if (step or arguments.resume_map) and not arguments.resume:
+        raise ConfigError(f"--resume-{'step' if step else 'map'} needs --resume PATH")
+    if step and not re.fullmatch(r"[0-9]{1,12}", step):
+        raise ConfigError(f"--resume-step must be a number of steps, 0 or more, got {step!r}")
+    if arguments.resume_map:
+        from holdfast.ckpt.formats.resuming import parse_resume_map
+
+        parse_resume_map(arguments.resume_map)
+
+
 @_reaching("--resume")
-def _start(asked: str, there: dict[int, Place]) -> tuple[Place | None, int]:
+def _start(asked: str, there: dict[int, Place], given_step: str = "") -> tuple[Place | None, int]:
     """Return the checkpoint to resume from and its step."""
     if not asked:
         return None, NO_STEP
@@ -158,14 +173,17 @@ def _start(asked: str, there: dict[int, Place]) -> tuple[Place | None, int]:
         path = inside[max(inside)] if inside else path
     # Imported here, because a job that does not resume has no use for the readers of other formats.
     from holdfast.ckpt.formats.registry import open_any
-    from holdfast.ckpt.formats.resuming import is_of_job, step_of
+    from holdfast.ckpt.formats.resuming import is_of_job, saved_step
 
     try:
-        step = step_of(checkpoint := open_any(path))
+        saved = saved_step(checkpoint := open_any(path), given_step)
     except CheckpointError as error:
         raise ConfigError(f"--resume {path}: {error}") from None
-    job_log.info(f"resuming from step {step}: {path}" + ("" if is_of_job(checkpoint) else f" ({checkpoint.format})"))
-    return path, step
+    if given_step and int(given_step) != saved.step and asked != LATEST:
+        raise ConfigError(f"--resume-step does not apply to {path}: a Holdfast job saved it after step {saved.step}")
+    evidence = "" if is_of_job(checkpoint) else f" ({checkpoint.format}); the step comes from {saved.source}"
+    job_log.info(f"resuming from step {saved.step}: {path}{evidence}")
+    return path, saved.step
 
 
 @_reaching("--checkpoint-dir")

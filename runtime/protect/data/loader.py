@@ -115,6 +115,11 @@ class Batches:
         return self._source.doubt
 
     @property
+    def epoch_steps(self) -> int:
+        """The number of steps in an epoch, or 0 if the loader has no length."""
+        return -(-self._sharding.batch_count // self._per_step)
+
+    @property
     def exact(self) -> str:
         """The reason for `doubt`; empty if the batches cannot differ."""
         return self.doubt.reason

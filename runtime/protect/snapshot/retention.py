@@ -20,7 +20,6 @@ from dataclasses import replace
 from typing import Final
 
 from holdfast.ckpt.memory.deadlines import allowance_s
-from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import Holds, Keep
 from holdfast.proto.recovery.durability import Durability, Holdings
@@ -268,8 +267,6 @@ class ScriptRetention:
         If the step was snapshotted under another partition, `before`, it is retained until all ranks hold a step under
         the current partition.
         """
-        if not step and self._state.overwritten:
-            raise ConfigError("cannot start from step 0: a restore has overwritten the initial weights")
         self.snapshots.resumed(step)
         self._updated_at = step
         arenas = self.snapshots.arenas

@@ -40,7 +40,7 @@ from ...snapshot.mutation_check import Watch
 from ...state.dtensor import local_of, placement_of
 from ...state.optimizer import is_frozen, local_optimizer
 from ...state.owner import MODEL_STATES, Entry, Region, Tensors, needed
-from ...state.script import InitialSettings, ScriptSetup
+from ...state.script import OPTIMIZER, InitialSettings, ScriptSetup
 from ...trace.unprotected import UnprotectedState
 from .adapters import FrameworkRecord, HookStates, Implicit, TrackedGenerators
 from .changes import ParameterChanges, SetupChanges
@@ -333,7 +333,17 @@ class ScriptState:
         """Describe the script for a restore from disk. Unless `initialized`, holdfast.build() has skipped weights."""
         unset = [name for name, place in self._named.buffers.items() if place.get() is None]
         found = list(filter(self.objects.is_implicit, self.others))
-        return ScriptSetup(self._initial, self.others, lambda one: one.tensor if initialized else None, unset, found)
+        groups = {name: len(optimizer.param_groups) for name, optimizer in self.objects.optimizers.items()}
+        is_complete = len(groups) == len(self.optimizers)  # An engine's optimizer is not among the objects.
+        return ScriptSetup(
+            self._initial,
+            self.others,
+            lambda entry: entry.tensor if initialized else None,
+            unset,
+            found,
+            modules=self.objects.modules,
+            optimizers=groups if is_complete else {OPTIMIZER: 0},
+        )
 
     def forget(self) -> None:
         """Mark the state as invalid, because it may mix two steps."""

@@ -14,7 +14,7 @@ from torch.distributed.checkpoint.state_dict import get_state_dict
 from holdfast import ConfigError
 from holdfast.ckpt.cli import main
 from holdfast.ckpt.formats.registry import open_any
-from holdfast.ckpt.formats.resuming import step_of
+from holdfast.ckpt.formats.resuming import saved_step
 from holdfast.runtime.protect.state.script_state import ScriptState
 
 from support.keeping import Keeper, save
@@ -104,7 +104,7 @@ def trainer(path, ranks=2, step=SAVED, **more):
 def test_weights_optimizer_step_and_schedule_continue(write, tmp_path, caplog):
     (original := Plain(0)).train(0, SAVED)
     path, expected = write(original, tmp_path), original.train(SAVED, STEPS)
-    assert step_of(open_any(path)) == SAVED
+    assert saved_step(open_any(path)).step == SAVED
 
     message = (loop := Plain(1)).resume(path)
     assert loop.train(SAVED, STEPS) == expected
@@ -173,5 +173,5 @@ def test_another_optimizer_an_ambiguous_model_and_a_replaced_file_are_refused(tm
     with pytest.raises(ConfigError, match="was replaced while the job was running"):
         Plain(1).resume(path, step=2)
     torch.save({"student": Tied(0).state_dict(), "teacher": Tied(1).state_dict()}, path)
-    with pytest.raises(ConfigError, match=r"under both 'student\.' and 'teacher\.'"):
+    with pytest.raises(ConfigError, match=r"--resume-map model=KEY .* student, teacher, none"):
         Plain(1).resume(path, step=0)

@@ -1,0 +1,79 @@
+"""Checks in the first steps after a foreign checkpoint that the script counts as the resume has assumed.
+
+An optimizer's count or a scheduler's position is the number of steps only if it advances once in each step. No file
+shows that: the loop may accumulate gradients, or step its scheduler once in an epoch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import torch
+
+from holdfast.ckpt.formats.step_evidence import ADVICE
+from holdfast.ckpt.scheduler_state import position_of
+from holdfast.proto.errors import ConfigError
+
+from ..recovery.foreign import Assumptions
+from ..state.optimizer import local_optimizer
+from ..state.script import scheduler_part
+from .state.script_state import ScriptState
+
+_STEPS: Final = 3
+"""Enough for a count that advances in every second step to fall behind by two."""
+
+
+class ResumeCheck:
+    """Compares the counts of a script's optimizers and schedulers with its steps. Create it after the restore."""
+
+    def __init__(self, state: ScriptState, assumed: Assumptions, notify: Callable[[str], None]) -> None:
+        self._state = state
+        self._assumed = assumed
+        self._notify = notify
+        self._until = state.step + _STEPS
+        self._scales = self._loss_scales()
+        counts = self._updates() | self._positions()
+        self._witnesses = [name for name, count in counts.items() if count == state.step]
+        self._witnesses = [name for name in self._witnesses if name not in assumed.per_step]
+
+    def committing(self, *, updated: bool) -> None:
+        """Call at the end of each step. Raises ConfigError if the step contradicts an assumption."""
+        step = self._state.step + 1
+        if step > self._until:
+            return
+        if any(now < before for now, before in zip(self._loss_scales(), self._scales, strict=True)):
+            self._until = 0  # An overflow has skipped an update.
+            return
+        saved = self._assumed.step
+        on_time = {name for name, count in self._updates().items() if count == step}
+        on_time |= {name for name, at in self._positions().items() if at in (step - 1, step)}  # It may follow commit().
+        if saved.is_confirmed and self._witnesses and on_time.isdisjoint(self._witnesses):
+            raise ConfigError(
+                f"--resume took step {saved.step} from {saved.source}, but {self._witnesses[0]} does not step once in "
+                f"each step of this loop. The checkpoint has {saved.counters}. {ADVICE}: in run.batches() each batch "
+                "is a step, also with gradient accumulation"
+            )
+        if late := [name for name in self._assumed.per_step if name not in on_time]:
+            raise ConfigError(
+                f"the checkpoint has no state for {late[0]}, which does not step once in each step of this loop. Pass "
+                f"--resume-map {late[0]}=N if it has stepped N times, or {late[0]}=none to restart it at the saved rate"
+            )
+        counters = saved.counters
+        if not updated and counters and not (saved.is_confirmed or any(counters.updates.values())):
+            self._notify(f"this loop accumulates gradients: step {saved.step} is wrong if it counts updates. {ADVICE}")
+            self._until = 0
+
+    def _updates(self) -> dict[str, int]:
+        found = {}
+        for name, optimizer in self._state.objects.optimizers.items():
+            states = [state for state in local_optimizer(optimizer).state.values() if isinstance(state, dict)]
+            found[name] = max((int(state.get("step", 0)) for state in states), default=0)
+        return found
+
+    def _positions(self) -> dict[str, int]:
+        others = self._state.others
+        return {name: position_of(scheduler_part(others[name].state_dict())) or 0 for name in self._assumed.schedulers}
+
+    def _loss_scales(self) -> list[float]:
+        return [other.get_scale() for other in self._state.others.values() if isinstance(other, torch.amp.GradScaler)]
