@@ -35,7 +35,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONPATH PYTHONHOME
 
 .PHONY: help venv demo demo-neighbours test test-project test-jobs test-simulated-gpu try docs test-long interop test-interop interop-smoke stacks check format types proto links chaos bench \
-	bench-checkpoints gpu test-versions clean cluster test-cluster
+	bench-checkpoints gpu test-versions test-latest clean cluster test-cluster
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
@@ -156,6 +156,7 @@ stacks: interop  ## run each training stack with a kill, and write the table in 
 
 test-interop: interop  ## test against real DeepSpeed, FSDP2, transformers, Accelerate and Lightning
 	HOLDFAST_INTEROP=1 $(VENV)/interop/bin/pytest -q tests/interop $(ARGS)
+	$(call OWNER_TESTS,interop) -m long
 
 # Each program pins its own libraries, so it has an environment. LLaMA-Factory's takes about 8 GB, because torchvision
 # and torchaudio need a CUDA build of torch.
@@ -184,7 +185,7 @@ interop-smoke: venv  ## train with each framework through a kill, and convert ch
 	HOLDFAST_INTEROP=1 HOLDFAST_INTEROP_QUICK=1 $(VENV)/smoke/bin/python -m pytest -q -n 2 --dist loadfile --durations 10 \
 		tests/interop/test_recovery.py tests/interop/test_smoke.py tests/interop/test_private_names.py \
 		tests/interop/test_leaving.py tests/interop/test_arriving.py tests/interop/test_real_folders.py \
-		tests/interop/test_trackers.py $(ARGS)
+		tests/interop/test_trackers.py tests/interop/test_owners.py $(ARGS)
 
 # Each end of the supported range has an environment with conda-forge's Python; tests/versions lists its packages.
 ENDS ?= oldest newest
@@ -193,6 +194,8 @@ VERSION_TESTS := tests/versions tests/interop/test_launch_commands.py tests/inte
 	tests/multiprocess/test_keep_ranks.py tests/multiprocess/test_platforms.py tests/multiprocess/test_rebuildable_groups.py \
 	tests/unit/runtime/rank/test_hang_probe.py tests/unit/launcher/check tests/unit/runtime/state/test_dtensor.py \
 	tests/unit/runtime/test_torch_compat.py tests/unit/launcher/agent/test_torch_compat.py
+OWNER_TESTS = HOLDFAST_INTEROP=1 HOLDFAST_LONG=1 $(VENV)/$(1)/bin/pytest -q $(ARGS) tests/interop/test_owners.py \
+	tests/unit/ckpt/formats/test_fsdp_ranks.py
 SMOKE_FILES = $(shell grep -rl mark.smoke tests/multiprocess)
 
 test-versions: $(addprefix versions-,$(ENDS))  ## run the smoke jobs on the oldest and newest versions; needs micromamba
@@ -200,6 +203,13 @@ test-versions: $(addprefix versions-,$(ENDS))  ## run the smoke jobs on the olde
 versions-%: environment-%
 	$(VENV)/$*/bin/pytest -q -n 2 --dist loadfile -m smoke $(SMOKE_FILES) $(ARGS)
 	HOLDFAST_INTEROP=1 $(VENV)/$*/bin/pytest -q -n 2 --dist loadfile $(VERSION_TESTS) $(ARGS)
+	$(call OWNER_TESTS,$*)
+
+test-latest:  ## test checkpoints against the newest DeepSpeed, torchtitan, transformers and PEFT, without pins
+	$(MAKE) $(VENV)/latest/.package VENV=$(VENV)/latest TORCH=torch
+	$(VENV)/latest/bin/pip install -q --upgrade pytest hypothesis torch torchtitan transformers accelerate peft
+	DS_BUILD_OPS=0 $(VENV)/latest/bin/pip install -q --upgrade --no-build-isolation deepspeed
+	$(call OWNER_TESTS,latest) tests/models/test_converted_names.py
 
 environment-%: $(VENV)/%/.versions
 	$(MAKE) $(VENV)/$*/.package VENV=$(VENV)/$*

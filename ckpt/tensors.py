@@ -85,7 +85,7 @@ def load(
         return share(shape, cut, rank, world)
 
     def wanted_part(name: str, of: str, shape: tuple[int, ...], box: Box) -> bool:
-        chosen = of in states and (selected is None or name in selected)
+        chosen = (of in states or state.startswith(f"{of}.")) and (selected is None or name in selected)
         return chosen and intersect(shard_box(name, shape), box) is not None
 
     checkpoint = with_declared_ties(under_model_names(open_any(path, wanted_part)))

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from ..formats.configs import GENERATION_CONFIG, adapter_config, is_adapter, is_peft_model
 from ..formats.frameworks.adapters import AdapterView
+from ..universal.accounting import MISREAD
 from ..universal.declared_ties import architecture_of, lacks_tied_head
 from ..universal.errors import UsageError
 from ..universal.model import Checkpoint
@@ -41,6 +42,9 @@ def as_folder(reader: Reader, kind: str, options: Mapping[str, Any], console: Co
         for note in view.notes:
             console.note(note)
         return view
+    if example := checkpoint.topic(MISREAD).get("example"):
+        message = f"from_pretrained() would convert tensors such as {example}, which only transformers can prepare"
+        raise UsageError(message, next=_ADVICE)
     if adapted and architecture_of(checkpoint):
         message = f"from_pretrained() would give the model's adapted layers random weights, and {_NO_CONFIG}"
         raise UsageError(message, next=_ADVICE)

@@ -41,7 +41,7 @@ from ..universal.files import scratch
 from ..universal.manifest import TOPIC
 from ..universal.model import Checkpoint, TensorState
 from ..universal.read import Reader
-from ..universal.tools.plan import Estimate, Wanted, check, estimate
+from ..universal.tools.plan import Estimate, Wanted, check, estimate, still_quantized
 from ..universal.view import View, blocks
 from ..universal.write.writer import Details, WriteOptions, Writer
 from .console import Console, duration, human
@@ -95,10 +95,14 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
         value = {"dry_run": True, "path": str(job.target), "jobs": jobs, **found.as_json(), "copied": files}
         console.result(value, [*_plan_lines(found, job, jobs), *([f"  copies  {some(files)}"] if files else [])])
         return 0
-    for note in (*notes_of(reader.checkpoint), *_resume_notes(reader.checkpoint, layout)):
+    for note in (
+        *notes_of(reader.checkpoint),
+        *_resume_notes(reader.checkpoint, layout),
+        *still_quantized(reader.checkpoint, dtype),
+    ):
         console.note(note)
     damaged = reader.checkpoint.topic("source").get("damaged")
-    if damaged and isinstance(damaged, dict) and not arguments.allow_lossy:
+    if damaged and isinstance(damaged, dict) and not (arguments.allow_lossy or wanted.weights_only):
         advice = "restore it, or pass --allow-lossy to omit it"
         raise CorruptError("a file of the training state is damaged", file=next(iter(damaged)), next=advice)
     check(found, job.target, allow_lossy=arguments.allow_lossy, max_memory=arguments.max_memory)
@@ -151,7 +155,11 @@ def _with_files(found: Estimate, reader: Reader, wanted: Wanted, repeated: set[s
         found,
         bytes_read=found.bytes_read + nbytes,
         bytes_written=found.bytes_written + nbytes,
-        losses=(*found.losses, *lost_files(checkpoint, keeps), *(() if wanted.weights_only else base)),
+        losses=(
+            *found.losses,
+            *lost_files(checkpoint, keeps, weights_only=wanted.weights_only),
+            *(() if wanted.weights_only else base),
+        ),
         unasked=(*found.unasked, *ignored_files(checkpoint), *(base if wanted.weights_only else ())),
     )
 
@@ -159,6 +167,8 @@ def _with_files(found: Estimate, reader: Reader, wanted: Wanted, repeated: set[s
 def _resume_notes(checkpoint: Checkpoint, kind: str) -> list[str]:
     """Return warnings for a framework that will resume from optimizer state that it did not save."""
     framework = keeps_of(kind).framework
+    if framework == "fsdp-ranks" and (saved := len(checkpoint.topic("client").get("extra_state", ()))):
+        return [f"rank R gets the generators and other extra state of the source's rank R mod {saved}"]
     if not framework or framework == framework_of(checkpoint) or checkpoint.completeness.get("optimizer") == "absent":
         return []
     return [

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ..dtypes import ITEM_BYTES
-from ..universal.accounting import FRAMEWORK
+from ..universal.accounting import FRAMEWORK, some
 from ..universal.errors import CorruptError
 from ..universal.geometry import validate
 from ..universal.hyperparameters import Small, spelt
@@ -48,6 +48,8 @@ class Builder:
     """Slabs that duplicate data in other slabs and should have the same bytes."""
     parsed: list[str] = field(default_factory=list)
     """Files that were read, whether or not they hold a tensor."""
+    subclasses: list[str] = field(default_factory=list)
+    """The tensors that were added as their inner tensors."""
 
     def add(
         self, name: str, state: str, dtype: str, shape: tuple[int, ...], slab: Slab | None, *, role: Role = "param"
@@ -69,8 +71,9 @@ class Builder:
             found.setdefault(slab.box if slab.flat is None else slab.flat, slab)
 
     def add_tensor(self, name: str, state: str, tensor: Stored, *, role: Role = "param") -> None:
-        """Add a tensor that is stored in one piece."""
-        self.add(name, state, tensor.dtype, tensor.shape, tensor.slab(), role=role)
+        """Add a complete tensor."""
+        for slab in tensor.slabs() or (None,):
+            self.add(name, state, tensor.dtype, tensor.shape, slab, role=role)
 
     def step(self, name: str, step: float) -> None:
         value = int(step) if float(step).is_integer() else float(step)
@@ -135,6 +138,10 @@ class Builder:
             ParamGroup(i, self._hyper_of(root, index), tuple(self.members[index]))
             for i, index in enumerate(sorted(self.hyper))
         )
+        if self.subclasses:
+            note = f"tensor subclasses are read as their inner tensors, NAME.ATTRIBUTE: {some(self.subclasses)}"
+            source = metadata.get("source", {})
+            metadata = {**metadata, "source": {**source, "notes": [*source.get("notes", ()), note]}}
         found = Checkpoint(
             root=root,
             format=form,

@@ -33,6 +33,7 @@ _SAFETENSORS: Final = ".safetensors"
 _SAVED_FOLDER: Final[dict[str, Callable[[Path], Path]]] = {
     "deepspeed universal": lambda path: folder_of(path, LATEST),
     "deepspeed": folder_of,
+    "fsdp-ranks": lambda path: path,
     "dcp": lambda path: path if (path / ".metadata").is_file() else pointed_to(path) or path,
 }
 """For formats whose reader may use any file of a folder: finds that folder, following a run's pointer file."""

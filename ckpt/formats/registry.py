@@ -51,6 +51,7 @@ FORMATS: Final[tuple[tuple[str, Detect, Open], ...]] = (
     ("deepspeed", _late("deepspeed.read", "detect"), _late("deepspeed.read", "open")),
     ("dcp", _late("dcp.read", "detect"), _late("dcp.read", "open")),
     ("torch", _late("torch_files.state_dict", "detect"), _late("frameworks.lightning", "open")),
+    ("fsdp-ranks", _late("fsdp_ranks.read", "detect"), _late("fsdp_ranks.read", "open")),
     ("framework folder", _late("frameworks.folders", "detect"), _late("frameworks.folders", "open")),
     ("safetensors", _late("safetensors", "detect"), _late("safetensors", "open")),
 )
@@ -171,9 +172,12 @@ TARGETS: Final[Mapping[str, Kind]] = {
         ("zero1", "zero2", "zero3"),
         {"dp": int, "tp": int, "ep": int, "dtype": str, "tag": str, "sub_group": int},
     ),
-    "deepspeed-universal": Kind(_late("deepspeed.universal_write", "write"), ("",), {"tag": str}),
+    "deepspeed-universal": Kind(
+        _late("deepspeed.universal_write", "write"), ("", "zero1", "zero2", "zero3"), {"tag": str}
+    ),
     "dcp": Kind(_late("dcp.write", "write"), ("",), DCP_OPTIONS),
     "fsdp2": Kind(partial(_late("dcp.write", "write"), fsdp2=True), ("",), DCP_OPTIONS),
+    "fsdp-ranks": Kind(_late("fsdp_ranks.write", "write"), ("",), {"dp": int, "axis": str}),
     "hf": Kind(_late("safetensors", "write"), ("",), {"dtype": str, "file_bytes": int, "masters": bool}),
     "peft": Kind(_late("safetensors", "write"), ("",), {"dtype": str, "masters": bool}),
     "torch": Kind(_late("torch_files.state_dict", "write"), ("",), {"masters": bool}),

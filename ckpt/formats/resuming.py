@@ -24,8 +24,8 @@ from .torch_files.optimizer import is_optimizer_state
 _COUNTER: Final = r"((global|completed|current|cur|curr|last|next|start|train)_?)?({})(_?(num|count|idx|done|run))?"
 _STEP: Final = _COUNTER.format("steps?|iters?|iterations?|itr|it")
 _EPOCH: Final = _COUNTER.format("epochs?|ep")
-_SETTINGS: Final = r"(^|[._])(args|cfg|conf|config|hparams|hps|hyper_?parameters|opts?|options|settings)($|\.)"
-"""The keys of a script's settings, in which "steps" and "epochs" are limits."""
+_SETTINGS: Final = r"(^|[._])(ema|args|cfg|conf|config|hparams|hps|hyper_?parameters|opts?|options|settings)($|\.)"
+"""The keys of a script's settings, in which "steps" and "epochs" are limits, and of an average with its own count."""
 
 
 def parse_resume_map(text: str) -> dict[str, str]:
@@ -72,7 +72,7 @@ def _counters(checkpoint: Checkpoint) -> Counters:
                 for pattern, found in ((_STEP, steps), (_EPOCH, epochs)):
                     if re.fullmatch(pattern, str(name).lower()) and (count := _count(checkpoint, value)) is not None:
                         found[f"{place}.{name}".removeprefix(".")] = count
-                if not place and type(value) is int and name not in {*steps, *epochs}:
+                if place in ("", key_of(checkpoint, "model")) and type(value) is int and name not in {*steps, *epochs}:
                     others[str(name)] = value
     positions = {key: position_of(state) or 0 for key, state in schedulers_of(checkpoint).items()}
     has_loss_scale = any("growth_factor" in values for values in dictionaries.values())

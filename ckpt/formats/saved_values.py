@@ -31,10 +31,12 @@ def saved_dictionaries(checkpoint: Checkpoint) -> dict[str, dict[Any, Any]]:
     """Return each dictionary by its key, outermost first, without those inside an optimizer or scheduler."""
     values = from_json(checkpoint.topic("client"))
     source = checkpoint.topic("source")
-    if source.get("framework") == "torch" and not key_of(checkpoint, "model"):  # All tensors were read as weights.
+    model = key_of(checkpoint, "model")
+    if source.get("framework") == "torch" and (source.get("nesting") or not model):  # These were read as weights.
         names = [name for name, state in checkpoint.states if state in ("weight", "buffer")]
         references = Ordered({name: {"$tensor": name} for name in (*names, *checkpoint.aliases)})
-        join(values, nested(references, source.get("nesting")))
+        tensors = nested(references, source.get("nesting"))
+        join(values, {model: tensors} if model else tensors)
     if (scheduler := checkpoint.metadata.get("scheduler")) is not None:
         values = {key_of(checkpoint, "scheduler") or "scheduler": from_json(scheduler), **values}
     found = {}

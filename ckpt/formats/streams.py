@@ -8,7 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -74,13 +74,16 @@ def parameters(checkpoint: Checkpoint) -> list[str]:
     return [name for name in names if not is_unnamed(name)]
 
 
-def copy_files(reader: Reader, folder: Folder, *, rewritten: Collection[str] = ()) -> None:
+def copy_files(
+    reader: Reader, folder: Folder, *, rewritten: Collection[str] = (), renamed: Mapping[str, str] | None = None
+) -> None:
     """Copy the checkpoint's opaque files into a target, except those that the writer has `rewritten` itself.
 
     Raises:
         UsageError: The writer has already used one of the names.
     """
-    for name in reader.checkpoint.opaque:
+    for source in reader.checkpoint.opaque:
+        name = (renamed or {}).get(source, source)
         if name in rewritten:
             continue
         if (folder.path / name).exists():
@@ -88,7 +91,7 @@ def copy_files(reader: Reader, folder: Folder, *, rewritten: Collection[str] = (
         if "/" in name:
             folder.folder(name.rpartition("/")[0])
         with explained(folder.path / name, "copying a file"):
-            folder.disk.write_blocks(folder.path / name, reader.opaque_blocks(name))
+            folder.disk.write_blocks(folder.path / name, reader.opaque_blocks(source))
 
 
 def value_of(checkpoint: Checkpoint, name: str) -> TensorState:

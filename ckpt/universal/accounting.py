@@ -35,7 +35,9 @@ FRAMEWORK: Final = "framework"
 """Topic of the metadata: the framework that saved the checkpoint, and how it lays out its models and optimizers."""
 ADAPTER: Final = "adapter"
 """Topic of a complete model with an adapter: what is needed, besides its config, to extract the adapter."""
-CONFIGS: Final = ("model_config", "adapter_config", "generation_config", ADAPTER)
+MISREAD: Final = "misread_names"
+"""Topic of a model whose own state dict from_pretrained() would take for the saved form, and so convert."""
+CONFIGS: Final = ("model_config", "adapter_config", "generation_config", ADAPTER, MISREAD)
 """The topics that describe the model. Every target stores them, and every command passes them on."""
 UNNAMED: Final = "$optimizer"
 """Prefix of the placeholder name of a parameter that an optimizer identifies only by its index."""
@@ -99,6 +101,8 @@ TARGETS: Final[Mapping[str, Keeps]] = {
     "deepspeed": _DEEPSPEED,
     "deepspeed:zero3": replace(_DEEPSPEED, weights=False, about="weights are the masters, rounded when loaded"),
     "deepspeed-universal": _DEEPSPEED,
+    "deepspeed-universal:zero3": replace(_DEEPSPEED, weights=False),
+    "fsdp-ranks": replace(_NATIVE, unnamed=True, framework="fsdp-ranks"),
     "dcp": _MASTERS,
     "fsdp2": _MASTERS,
     "torch": _FILE,
@@ -287,6 +291,9 @@ _DATA_OBJECTS: Final = (
 TENSORS: Final = "torch._utils._rebuild"
 UNREAD: Final = "unread"
 """Key in the topic `source` that lists what the reader could not represent. It is removed before writing."""
+UNREAD_OPTIMIZER: Final = "unrecognized optimizer states"
+UNREAD_VALUES: Final = "values that differ between ranks"
+"""How the entries of that list begin that are about training state."""
 
 
 def _parts(value: Any, *, deep: bool = True) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -334,9 +341,14 @@ def left_out(checkpoint: Checkpoint, keeps: Keeps) -> list[str]:
     ]
 
 
-def lost_files(checkpoint: Checkpoint, keeps: Keeps) -> list[str]:
+def lost_files(checkpoint: Checkpoint, keeps: Keeps, *, weights_only: bool = False) -> list[str]:
     """List unread weight files and unreadable files. Losing them needs consent even in a weights-only conversion."""
-    skipped = [f"{name} ({why})" for name, why in checkpoint.skipped.items() if why not in NO_LOSS]
+    wanted = [
+        name
+        for name, kind in kinds_of(checkpoint.skipped).items()
+        if not weights_only or kind in ("tensors", "companion")
+    ]
+    skipped = [f"{name} ({why})" for name in wanted if (why := checkpoint.skipped[name]) not in NO_LOSS]
     lines = [f"files that cannot be copied are left out: {', '.join(skipped)}"] if skipped else []
     return [*_uncopied_files(checkpoint, keeps, unread=True), *lines]
 
@@ -464,14 +476,36 @@ def _objects(checkpoint: Checkpoint, keeps: Keeps) -> Iterator[str]:
         yield f"objects are converted to text: {some(odd)}"
 
 
-def strange(checkpoint: Checkpoint) -> list[str]:
-    """List what no target can store: data that the reader skipped, and tensors that are copied but not understood."""
+def strange(checkpoint: Checkpoint, *, weights_only: bool = False) -> list[str]:
+    """List what no target can store: data that the reader skipped, and tensors that are copied but not understood.
+
+    With `weights_only`, what is known to be training state is not listed.
+    """
     unread = checkpoint.topic("source").get(UNREAD)
-    lines = [f"not read: {line}" for line in unread] if isinstance(unread, list) else []
+    omitted = (UNREAD_OPTIMIZER, UNREAD_VALUES) if weights_only else ()
+    lines = (
+        [f"not read: {line}" for line in unread if not str(line).startswith(omitted)]
+        if isinstance(unread, list)
+        else []
+    )
     odd = [place for place, name in objects_in(checkpoint.metadata.get("client")) if name.startswith(TENSORS)]
+    if weights_only:
+        odd = [place for place in odd if _may_be_weight(checkpoint, place)]
     if odd:
         lines.append(f"tensors of an unsupported kind (sparse, quantized, conjugated): {some(odd)}")
     return lines
+
+
+def _may_be_weight(checkpoint: Checkpoint, place: str) -> bool:
+    """Whether a path among the job's values may belong to the model."""
+    keys = checkpoint.topic("source").get("keys")
+    keys = keys if isinstance(keys, dict) else {}
+    first = place.partition(".")[0]
+    if "model" in keys:
+        return bool(first == keys["model"])
+    value = checkpoint.topic("client").get(first)
+    is_state_dict = isinstance(value, dict) and "param_groups" in value
+    return not is_state_dict and first not in (keys.get("optimizer"), *optimizer_keys(checkpoint))
 
 
 def some(names: Iterable[str]) -> str:

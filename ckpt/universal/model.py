@@ -17,13 +17,13 @@ locally and geometry.validate() checks the rest. Neither opens a file. Invariant
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from ..dtypes import ITEM_BYTES
-from .errors import CorruptError, IncompleteError
+from .errors import CorruptError, IncompleteError, MappingError
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -48,6 +48,12 @@ Codec = Literal["raw", "zstd-planes", "zstd-stream"]
 ROLES: Final = ("param", "buffer", "frozen", "optim", "opaque")
 KEPT: Final = ("exact", "remapped", "absent")
 CODECS: Final = ("raw", "zstd-planes", "zstd-stream")
+
+
+def check_dimensions(shape: Sized, **where: Any) -> None:
+    """Raise MappingError for a tensor that is valid, but has more dimensions than Holdfast handles."""
+    if len(shape) > RANK_MAX:
+        raise MappingError(f"a tensor has {len(shape)} dimensions, but Holdfast supports at most {RANK_MAX}", **where)
 
 
 @lru_cache(maxsize=4096)  # a checkpoint repeats a file's name for every tensor in it
@@ -116,7 +122,8 @@ class Slab:
         if (self.box is None) == (self.flat is None):
             raise CorruptError("a slab must have either a box or a flat range", file=self.span.file)
         ranges = self.box if self.box is not None else (self.flat or (0, 0),)
-        possible = len(ranges) <= RANK_MAX
+        check_dimensions(ranges, file=self.span.file)
+        possible = True
         for start, stop in ranges:
             possible = possible and 0 <= start <= stop
         if not possible:
@@ -208,7 +215,8 @@ class TensorState:
             raise CorruptError("unknown dtype", name=self.name, state=self.state, dtype=self.dtype)
         if self.role not in ROLES:
             raise CorruptError("unknown tensor role", name=self.name, state=self.state, role=self.role)
-        if len(self.shape) > RANK_MAX or any(n < 0 for n in self.shape) or math.prod(self.shape) > ELEMENTS_MAX:
+        check_dimensions(self.shape, name=self.name)
+        if any(n < 0 for n in self.shape) or math.prod(self.shape) > ELEMENTS_MAX:
             raise CorruptError("invalid tensor shape", name=self.name, state=self.state, shape=self.shape)
 
     @property

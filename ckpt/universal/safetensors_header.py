@@ -22,7 +22,7 @@ from ..remote.location import Place
 from .disk import explained
 from .errors import CUT_SHORT, CorruptError
 from .jsonio import parse
-from .model import ELEMENTS_MAX, RANK_MAX
+from .model import ELEMENTS_MAX, check_dimensions
 from .objects import read_range
 
 HEADER_BYTES_MAX: Final = 100_000_000
@@ -98,8 +98,9 @@ def _entry(name: str, facts: Any, start: int, label: str) -> HeaderEntry:
     dtype, shape, offsets = facts["dtype"], facts["shape"], facts["data_offsets"]
     if not isinstance(dtype, str) or dtype not in ITEM_BYTES:
         raise CorruptError("unknown dtype", file=label, tensor=name, dtype=str(dtype)[:20])
-    if not isinstance(shape, list) or len(shape) > RANK_MAX or not all(map(_count, shape)):
+    if not isinstance(shape, list) or not all(map(_count, shape)):
         raise CorruptError("invalid tensor shape", file=label, tensor=name)
+    check_dimensions(shape, file=label, tensor=name)
     if not isinstance(offsets, list) or len(offsets) != 2 or not all(map(_count, offsets)):
         raise CorruptError("invalid tensor offsets", file=label, tensor=name)
     nbytes = math.prod(shape) * ITEM_BYTES[dtype]

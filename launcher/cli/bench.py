@@ -45,6 +45,7 @@ BENCHMARKS: Final = {
     "long_report": ("scale.long_report", "time, memory and page size of holdfast report for long runs"),
     "checkpoints": ("checkpoint", "checkpoint conversion, saving and loading, against DeepSpeed, DCP and safetensors"),
     "compression": ("checkpoint.compression", "size and speed of zstd checkpoints of a trained model, against raw"),
+    "per_rank": ("checkpoint.per_rank", "export of per-rank FSDP files, against concatenating them with torch"),
     "convergence": ("convergence", "loss under failures with CheckFree, CheckFree+, a stale stage and rollback"),
     "gpu": ("gpu", "GPU-to-host copy rates and, in a checkout, the tests that need a GPU"),
 }

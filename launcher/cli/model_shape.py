@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
+import copy
+import difflib
+import inspect
 import math
 import os
 import re
-from typing import Any
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Final
 
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.text import read_json
 from holdfast.proto.inputs.values import parse_path
+from holdfast.proto.log import terminal
 from holdfast.proto.planning.memory import ModelShape, Part
+
+_KEYS_MAX: Final = 16
+"""Each unknown key costs one more construction of the model."""
+_DESCRIPTIVE: Final = r"_.*|auto_map|model_type|use_cache|\w+_(version|token_id)"
+"""Keys that no one expects to change a model's size."""
 
 
 def read_shape(source: str) -> ModelShape:
@@ -22,7 +33,6 @@ def read_shape(source: str) -> ModelShape:
         if not isinstance(settings, dict) or "model_type" not in settings:
             raise ConfigError(f'{source} has no "model_type": pass the config.json of a transformers model')
     try:
-        import torch
         import transformers
     except ImportError:
         raise ConfigError("reading a model's config needs transformers: pip install transformers") from None
@@ -30,15 +40,40 @@ def read_shape(source: str) -> ModelShape:
         settings = settings or transformers.PretrainedConfig.get_config_dict(source)[0]
         if (kind := settings.get("model_type")) not in transformers.CONFIG_MAPPING:
             raise ValueError(f"transformers {transformers.__version__} has no model_type {limits.excerpt(kind)}")
-        config = transformers.AutoConfig.for_model(**settings)
-        if not 1 <= config.get_text_config().num_hidden_layers <= limits.LAYERS:
-            raise ValueError(f"the number of layers must be from 1 to {limits.LAYERS}")
-        factory: Any = transformers.AutoModelForCausalLM
-        with torch.device("meta"):
-            return shape_of(factory.from_config(config, trust_remote_code=False))
+        config, shape = _build(settings)
     except Exception as error:  # A model may reject its config with any exception.
         why = " ".join(str(error).split())[:240]
         raise ConfigError(f"cannot build a causal language model from {source}: {why}") from None
+    if ignored := list(_ignored_keys(settings, config, shape)):
+        terminal.warning(f"{kind} has no such setting, so the estimate ignores: {', '.join(ignored)}")
+    return shape
+
+
+def _build(settings: dict[str, Any]) -> tuple[Any, ModelShape]:
+    import torch
+    import transformers
+
+    config = transformers.AutoConfig.for_model(**copy.deepcopy(settings))
+    if not 1 <= config.get_text_config().num_hidden_layers <= limits.LAYERS:
+        raise ValueError(f"the number of layers must be from 1 to {limits.LAYERS}")
+    factory: Any = transformers.AutoModelForCausalLM
+    with torch.device("meta"):
+        return config, shape_of(factory.from_config(config, trust_remote_code=False))
+
+
+def _ignored_keys(settings: dict[str, Any], config: Any, shape: ModelShape) -> Iterator[str]:
+    """Yield the keys that the config's class does not declare, and without which the model has the same sizes."""
+    for section in ("", *(name for name in config.sub_configs if isinstance(settings.get(name), dict))):
+        part = getattr(config, section) if section else config
+        values = settings[section] if section else settings
+        declared = {name for kind in type(part).__mro__ for name in inspect.signature(kind.__init__).parameters}
+        unknown = [key for key in values if key in vars(part) and key not in declared and not hasattr(type(part), key)]
+        for key in [key for key in unknown if not re.fullmatch(_DESCRIPTIVE, key)][:_KEYS_MAX]:
+            rest = {name: value for name, value in values.items() if name != key}
+            with suppress(AttributeError, LookupError, TypeError, ValueError):  # The model needs the key.
+                if _build({**settings, section: rest} if section else rest)[1] == shape:
+                    near = difflib.get_close_matches(key, sorted(declared - values.keys()), n=1)
+                    yield f"{section}.{key}".removeprefix(".") + "".join(f" (did you mean {name}?)" for name in near)
 
 
 def shape_of(model: Any) -> ModelShape:

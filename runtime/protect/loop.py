@@ -241,6 +241,8 @@ class ProtectedLoop:
             self._joins.epoch_begins()
             self.progress.epoch_generators = rng.capture(self._device.devices)
             yield epoch
+            if self._first and epoch < self.epoch:
+                self.restorer.undo_empty_epoch()
         self._state.outside.close()
         self.keeper.refuse("has finished its loop")
         self._session.done()
@@ -381,6 +383,8 @@ class ProtectedLoop:
         with self.keeper.step():
             yield number
         if self.step == number:
+            if not self.keeper.lost:
+                self.restorer.check_counts(updated=self._updated)
             self.keeper.completes(lambda: self._commit(math.nan, keep=self._updated))
 
     def recover(self, epoch: int | None = None) -> None:
@@ -411,6 +415,8 @@ class ProtectedLoop:
         """See Protected.commit()."""
         setup.looping(True)
         if not self.keeper.discards_step:
+            if self._given:
+                self.restorer.check_counts(updated=self._updated, within_body=True)
             self._state.metrics = (self.step + 1, metrics or {})
             self._commit(loss, keep=True)
 
@@ -431,8 +437,6 @@ class ProtectedLoop:
             self._imports.report()
             self.restorer.end_setup()
             self._warnings.check_devices(self._modules)
-        if self._given:
-            self.restorer.check_counts(updated=self._updated)
         restarted = self._first and self.restorer.source in ("memory", "parity")
         self._warnings.committing(restarted=restarted, hooked=bool(self.copy_hooks))
         if keep:

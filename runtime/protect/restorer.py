@@ -250,16 +250,23 @@ class Restorer:
             hide_shape_inference(self._state, self._device.devices)
         self._state.unmark()
 
+    def undo_empty_epoch(self) -> None:
+        """Undo the epoch that located a foreign checkpoint's. The code before the next one's batches then counts."""
+        self.undo_setup()
+        if self.generators is not None:
+            rng.restore(self.generators, self._device.devices)
+        self.generators = None
+
     def end_setup(self) -> None:
         """Call at the first commit, after which nothing can be undone."""
         self._announce()
         self._formed = None
         self._state.unmark()
 
-    def check_counts(self, *, updated: bool) -> None:
+    def check_counts(self, *, updated: bool, within_body: bool = False) -> None:
         """Call at each commit of a script's own loop, which may contradict the step of a foreign checkpoint."""
         if (check := self._check) is not None:
-            self._session.guarded(lambda: check.committing(updated=updated))
+            self._session.guarded(lambda: check.committing(updated=updated, within_body=within_body))
 
     def _announce(self) -> None:
         """Report once how the script differs from its checkpoint. That is complete when the loop has its loader."""

@@ -37,8 +37,11 @@ class ResumeCheck:
         self._witnesses = [name for name, count in counts.items() if count == state.step]
         self._witnesses = [name for name in self._witnesses if name not in assumed.per_step]
 
-    def committing(self, *, updated: bool) -> None:
-        """Call at the end of each step. Raises ConfigError if the step contradicts an assumption."""
+    def committing(self, *, updated: bool, within_body: bool = False) -> None:
+        """Call at the end of each step. Raises ConfigError if the step contradicts an assumption.
+
+        After a commit `within_body` of the loop, a scheduler may still step.
+        """
         step = self._state.step + 1
         if step > self._until:
             return
@@ -47,17 +50,19 @@ class ResumeCheck:
             return
         saved = self._assumed.step
         on_time = {name for name, count in self._updates().items() if count == step}
-        on_time |= {name for name, at in self._positions().items() if at in (step - 1, step)}  # It may follow commit().
+        on_time |= {name for name, at in self._positions().items() if at in (step - within_body, step)}
+        cleanup = ". Remove any checkpoint that this job has saved" * (step > saved.step + 1)
         if saved.is_confirmed and self._witnesses and on_time.isdisjoint(self._witnesses):
             raise ConfigError(
                 f"--resume took step {saved.step} from {saved.source}, but {self._witnesses[0]} does not step once in "
                 f"each step of this loop. The checkpoint has {saved.counters}. {ADVICE}: in run.batches() each batch "
-                "is a step, also with gradient accumulation"
+                f"is a step, also with gradient accumulation{cleanup}"
             )
         if late := [name for name in self._assumed.per_step if name not in on_time]:
             raise ConfigError(
                 f"the checkpoint has no state for {late[0]}, which does not step once in each step of this loop. Pass "
-                f"--resume-map {late[0]}=N if it has stepped N times, or {late[0]}=none to restart it at the saved rate"
+                f"--resume-map {late[0]}=N if it has stepped N times, or {late[0]}=none to restart it at the saved "
+                f"rate{cleanup}"
             )
         counters = saved.counters
         if not updated and counters and not (saved.is_confirmed or any(counters.updates.values())):

@@ -51,7 +51,7 @@ from ..rank.session import Session
 from ..snapshot.finite import checks_finite
 from ..state.owner import MODEL_STATES, StateOwner, is_selection
 from ..state.script import ScriptSetup
-from ..state.tensor_views import TORCH, arena_entry, bytes_of, read_tensor
+from ..state.tensor_views import STORED, arena_entry, bytes_of, read_tensor
 from .foreign import Assumptions, Restorable, present
 from .foreign_choice import Chooser
 from .remap import Old, compose, trained, wanted
@@ -277,7 +277,7 @@ class Checkpoints:
                 tensors[name, state] = self._selected(reader, found, region)
                 continue
             shape = found.shape if region is None else (region[1] - region[0],)
-            tensors[name, state] = made = torch.empty(shape, dtype=TORCH[found.dtype])
+            tensors[name, state] = made = torch.empty(shape, dtype=STORED[found.dtype])
             batch.append((found.name, found.state, region, bytes_of(made)))
             size += made.nbytes
             if size >= _BATCH_BYTES:
@@ -292,7 +292,7 @@ class Checkpoints:
                 if count := _own(checkpoint, old, own, name, "step"):
                     tensors[name, "step"] = read_tensor(reader, count.name, count.state)
                 elif value is not None:
-                    tensors[name, "step"] = torch.tensor(value, dtype=TORCH[old.step_dtype])
+                    tensors[name, "step"] = torch.tensor(value, dtype=STORED[old.step_dtype])
         return tensors
 
     def _take(self, reader: Reader, batch: list[Any]) -> None:
@@ -301,7 +301,7 @@ class Checkpoints:
 
     def _selected(self, reader: Reader, found: TensorState, selection: Selection) -> torch.Tensor:
         """Read a shard that is not a flat range, box by box."""
-        made = torch.empty(shape_of(selection), dtype=TORCH[found.dtype])
+        made = torch.empty(shape_of(selection), dtype=STORED[found.dtype])
         tiles = tiles_of(selection)
         boxes = [made] if len(tiles) == 1 else [made.new_empty(lengths_of(tile.box)) for tile in tiles]
         pairs = list(zip(tiles, boxes, strict=True))

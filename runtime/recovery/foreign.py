@@ -37,7 +37,7 @@ from holdfast.proto.errors import ConfigError
 
 from ..state.owner import MODEL_STATES, Entry, StateOwner
 from ..state.script import MODEL, SCHEDULER, ScriptSetup, scheduler_part, settings_in
-from ..state.tensor_views import DTYPES, TORCH, arena_entry
+from ..state.tensor_views import DTYPES, STORED, arena_entry
 from .foreign_choice import NONE, Chooser
 from .foreign_names import Matched, match, module_of, value_of
 from .foreign_objects import SavedObjects, match_objects, saved_generator
@@ -167,7 +167,7 @@ def _weights(
             made.kept[entry.name, entry.state] = _own_value(entry, script, chooser)
             continue
         is_narrow = entry.state == "weight" and value.dtype not in FLOATS and DTYPES[entry.tensor.dtype] in FLOATS
-        if is_narrow and (value.name.rpartition(".")[0] in scaled or not TORCH[value.dtype].is_floating_point):
+        if is_narrow and (value.name.rpartition(".")[0] in scaled or not STORED[value.dtype].is_floating_point):
             raise ConfigError(f"{where} has {value.name} quantized to {value.dtype}: dequantize it with its library")
         if value.shape != (shape := arena_entry(entry).shape) and (entry.state == "weight" or entry.whole):
             raise ConfigError(
@@ -202,7 +202,9 @@ def _account(
 ) -> None:
     """Report the tensors that only one side has. Raises ConfigError if both have some that may belong together."""
     report = made.report
-    unused = [name for name in found.unused if name not in optimizers.tensors and name not in objects.tensors]
+    used = optimizers.tensors | objects.tensors
+    counter = made.assumed.step.key if made.assumed else ""
+    unused = [name for name in found.unused if name not in used and name.removeprefix(CLIENT) != counter]
     by_shape = {value.shape: name for name in unused if (value := value_of(found.checkpoint, name))}
     for (name, _), tensor in made.kept.items():
         module = module_of(name, script)
@@ -244,7 +246,7 @@ def _add_optimizer(
         if dtype in _LOW_PRECISION and has_masters:
             states[name, MASTER] = value
             made.dtypes[name, MASTER] = dtype = torch.float32
-        elif TORCH[value.dtype].itemsize > dtype.itemsize:
+        elif STORED[value.dtype].itemsize > dtype.itemsize:
             made.report.lost.append(
                 f"the precision of its {value.dtype} weights, as the script trains in {DTYPES[dtype]}"
             )
@@ -259,7 +261,7 @@ def _add_optimizer(
             raise ConfigError("{} has the optimizer state {}, but the script's keeps {}".format(made.old.where, *kinds))
         for state, tensor in saved.items():
             states[name, state] = tensor
-            if tensor.shape == value.shape and TORCH[tensor.dtype].is_floating_point and wanted:
+            if tensor.shape == value.shape and STORED[tensor.dtype].is_floating_point and wanted:
                 made.dtypes[name, state] = dtype
         count = found.states[name].step
         if "step" in wanted or (count is not None and not wanted):

@@ -11,7 +11,7 @@ average.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from holdfast.ckpt.formats.builder import CLIENT
@@ -28,6 +28,8 @@ from .foreign_choice import Chooser
 
 TOP: Final = "."
 """The key of the tensors whose names have no prefix."""
+UNAVERAGED: Final = "current_model_state"
+"""Where Lightning's WeightAveraging saves the trained weights, because it puts the average in their place."""
 _INSERTED: Final = frozenset(
     (*WRAPPED, "module", "_forward_module", "default", "modules_to_save", "_modules", "_parameters", "_buffers")
 )
@@ -143,8 +145,13 @@ class _Search:
         optimized = {name for group in self.checkpoint.groups for name in group.params}
         main = (TOP, key_of(self.checkpoint, "model"))
         trained = trained if len(modules) > 1 else under
+        if len(trained) == 1:  # It needs its only candidate, even if the user gives that to a copy too.
+            needed = {label: key for label, found in trained.items() for key in found if len(found) == 1}
+            shared = {label: key for label, key in needed.items() if key in chooser.given.values()}
+            chooser = replace(chooser, given={**shared, **chooser.given})
         keys = chooser.assign(
             {label: list(found) for label, found in under.items()},
+            dict.fromkeys(trained, (UNAVERAGED,)),
             {label: [key for key in found if optimized & {*found[key].values()}] for label, found in trained.items()},
             dict.fromkeys(trained, main),
             {label: [key for key in found if self._is_in_model(found[key])] for label, found in trained.items()},

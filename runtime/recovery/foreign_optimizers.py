@@ -20,7 +20,7 @@ from holdfast.ckpt.universal.model import Checkpoint, TensorState
 
 from ..state.script import ScriptSetup
 from .foreign_choice import NONE, Chooser
-from .foreign_names import Matched, value_of
+from .foreign_names import UNAVERAGED, Matched, value_of
 
 
 @dataclass(slots=True)
@@ -58,6 +58,7 @@ def match_optimizers(found: Matched, own: SnapshotMetadata, script: ScriptSetup,
     is_guessed = found.checkpoint.completeness.get("optimizer") == "remapped"
     ours = _own_groups(own, script)
     unnamed = {key: groups for key, groups in saved.items() if not any(state.name for state in _flat(groups))}
+    is_copy = UNAVERAGED in found.keys.values()  # The reader has named the states after the average.
     result = SavedOptimizers()
     result.tensors = {t.name for groups in unnamed.values() for state in _flat(groups) for t in state.tensors.values()}
     fitting: dict[str, dict[str, dict[str, ParameterState]]] = {}
@@ -66,7 +67,7 @@ def match_optimizers(found: Matched, own: SnapshotMetadata, script: ScriptSetup,
         if by_name and not is_guessed and label not in chooser.given:
             result.states |= by_name
             continue
-        offered = saved if is_guessed or label in chooser.given else unnamed
+        offered = saved if is_guessed or label in chooser.given or is_copy else unnamed
         fits = {} if is_from_trainer(own["origin"]) else _by_position(found, groups, offered)
         if not fits and chooser.given.get(label) != NONE:
             offered = offered if label in chooser.given or not by_name else {}

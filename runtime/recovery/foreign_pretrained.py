@@ -14,13 +14,14 @@ from typing import Any, Final
 import torch
 from torch import nn
 
+from holdfast.ckpt.dtypes import FROM_TORCH
 from holdfast.ckpt.universal.model import Checkpoint, Region, TensorState
 from holdfast.ckpt.universal.read import Reader
 from holdfast.proto.errors import ConfigError
 
-from ..state.model_configs import tensor_names
+from ..state.model_configs import named_tensors
 from ..state.owner import MODEL_STATES
-from ..state.tensor_views import DTYPES, TORCH, bytes_of, read_tensor
+from ..state.tensor_views import STORED, bytes_of, read_tensor
 from ..state.transformers_names import Conversion, conversions, pretrained_in
 
 _PRETRAINED: Final = ("trainer", "transformers", "safetensors")
@@ -40,7 +41,7 @@ def convert(checkpoint: Checkpoint, modules: Iterable[nn.Module], where: str) ->
     saved = {name: tensor for (name, state), tensor in checkpoint.states.items() if state in MODEL_STATES}
     is_pretrained = checkpoint.topic("source").get("framework") in _PRETRAINED and "model_config" in checkpoint.metadata
     for model in filter(None, map(pretrained_in, modules)):
-        own = tensor_names(model)
+        own = set(named_tensors(model))
         if not is_pretrained and own.issuperset(saved):
             continue
         planned = conversions(model, own, saved)
@@ -62,11 +63,14 @@ def _converted(
     computed = {}
     for rule in (rule for rule in planned if rule.converter is not None):
         try:
-            made = rule.run(lambda name: torch.empty(saved[name].shape, dtype=TORCH[saved[name].dtype], device="meta"))
+            made = rule.run(lambda name: torch.empty(saved[name].shape, dtype=STORED[saved[name].dtype], device="meta"))
         except (RuntimeError, ValueError, LookupError) as error:
             why = " ".join(str(error).split())[:200]
             raise ConfigError(f"transformers cannot build {rule.target} from the tensors of {where}: {why}") from None
-        tensors += [TensorState(name, "weight", DTYPES[t.dtype], tuple(t.shape)) for name, t in made.items()]
+        tensors += [
+            TensorState(name, "weight", FROM_TORCH[str(t.dtype).removeprefix("torch.")], tuple(t.shape))
+            for name, t in made.items()
+        ]
         computed |= dict.fromkeys(made, rule)
     result = replace(
         checkpoint,

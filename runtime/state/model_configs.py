@@ -9,7 +9,11 @@ import json
 from contextlib import suppress
 from typing import Any, Final
 
-from torch import nn
+from torch import Tensor, nn
+
+from holdfast.ckpt.universal.accounting import MISREAD
+
+from .transformers_names import misread, pretrained_in
 
 WRAPPED: Final = frozenset(("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"))
 """The attributes under which torch's wrappers hold a module. Tensor names in a checkpoint omit them."""
@@ -31,6 +35,9 @@ def configs_of(model: nn.Module) -> dict[str, str]:
         config["architectures"] = [_class_name(base)]
         if dtype := next((p.dtype for p in model.parameters() if p.is_floating_point()), None):
             config["dtype"] = str(dtype).removeprefix("torch.")
+        with suppress(Exception):  # Only an export needs this, so no release of transformers may stop a job here.
+            if pretrained_in(model) is model and (names := misread(model, named_tensors(model))):
+                topics[MISREAD] = {"example": names[0]}
     if hasattr(vars(base).get("generation_config"), "to_diff_dict"):
         settings = base.generation_config.to_diff_dict()
         topics["generation_config"] = {key: value for key, value in settings.items() if key != "compile_config"}
@@ -38,10 +45,10 @@ def configs_of(model: nn.Module) -> dict[str, str]:
     return found | ({"model_topics": json.dumps(topics, default=_json_value)} if topics else {})
 
 
-def tensor_names(model: nn.Module) -> set[str]:
-    """The names of a model's parameters and buffers, without wrappers. Unlike state_dict(), it runs no hooks."""
+def named_tensors(model: nn.Module) -> dict[str, Tensor]:
+    """A model's parameters and buffers, named without wrappers. Unlike state_dict(), it runs no hooks."""
     named = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
-    return {".".join(part for part in name.split(".") if part not in WRAPPED) for name, _ in named}
+    return {".".join(part for part in name.split(".") if part not in WRAPPED): tensor for name, tensor in named}
 
 
 def _class_name(model: nn.Module) -> str:

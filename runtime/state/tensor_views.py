@@ -18,6 +18,8 @@ KEPT: Final = ("F64", "F32", "F16", "BF16", "I64", "I32", "I16", "I8", "U8", "BO
 """The dtypes that a state may have. Sums, digests and optimizer state are untested for the others."""
 DTYPES: dict[torch.dtype, str] = {getattr(torch, TORCH_NAMES[kind]): kind for kind in KEPT}
 TORCH = {name: dtype for dtype, name in DTYPES.items()}
+STORED: Final = {stored: getattr(torch, name) for stored, name in TORCH_NAMES.items() if hasattr(torch, name)}
+"""Every dtype that a checkpoint can have, including those that no snapshot has."""
 
 
 def arena_entry(entry: Entry) -> ArenaEntry:
@@ -75,6 +77,6 @@ def whole_sizes(
 def read_tensor(reader: Reader, name: str, state: str) -> torch.Tensor:
     """Read a complete tensor of a checkpoint."""
     found = reader.checkpoint.tensor(name, state)
-    tensor = torch.empty(found.shape, dtype=TORCH[found.dtype])
+    tensor = torch.empty(found.shape, dtype=STORED[found.dtype])
     reader.read(name, state, None, bytes_of(tensor))
     return tensor

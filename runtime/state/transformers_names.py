@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -61,3 +61,18 @@ def conversions(model: Any, own: Iterable[str], saved: Iterable[str]) -> list[Co
         if target in known and (pattern or target != name):
             found.setdefault(target, Conversion(model, target, by_pattern.get(pattern))).sources[name] = pattern
     return list(found.values())
+
+
+def misread(model: Any, own: Mapping[str, torch.Tensor]) -> list[str]:
+    """Return the model's tensors that from_pretrained() would take for saved ones, and so rename or change."""
+    found = []
+    for rule in conversions(model, own, own):
+        given = {
+            name: torch.empty(getattr(own[name], "ds_shape", own[name].shape), device="meta") for name in rule.sources
+        }
+        try:
+            made = rule.run(given.__getitem__) if rule.converter else {}
+        except (RuntimeError, ValueError, LookupError):
+            made = {}
+        found += [name for name in given if made.get(name) is not given[name]]
+    return found

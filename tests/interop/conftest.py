@@ -45,6 +45,9 @@ class Lab:
     def deepspeed(self, world: int, **options: Any) -> dict[str, Any]:
         return self._run("deepspeed_run.py", world, {"model": "plain", "dtype": "bf16", "steps": 6, **options})
 
+    def deepspeed_cases(self, world: int, **options: Any) -> None:
+        self._run("deepspeed_owner.py", world, options)
+
     def autotp(self, world: int, **options: Any) -> dict[str, Any]:
         return self._run("autotp_run.py", world, {"tp": 2, "steps": 6, **options})
 

@@ -67,6 +67,7 @@ class Keeper:
         self.session.identity = replace(self.session.identity, resume=f"{step}:{checkpoint}", **decisions)
         checkpoints = Checkpoints(self.owner, self.session, self.owner.setup)  # type: ignore[arg-type]
         checkpoints.restore(self._formed(step, Source("disk")))
+        self.assumed = checkpoints.assumed
         return checkpoints.report.text()
 
 

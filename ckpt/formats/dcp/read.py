@@ -26,7 +26,7 @@ from typing import Any, Final
 
 from ...dtypes import ITEM_BYTES
 from ...memory.metadata import as_json
-from ...universal.accounting import UNREAD, some
+from ...universal.accounting import UNREAD, UNREAD_OPTIMIZER, some
 from ...universal.errors import CorruptError, IncompleteError, MappingError
 from ...universal.geometry import box_of, lengths_of, row_major
 from ...universal.hyperparameters import Small, numbers
@@ -34,7 +34,7 @@ from ...universal.model import Box, BoxFilter, Checkpoint, Kept, Slab, Span
 from ..builder import CLIENT, Builder, small_in
 from ..pickles.inert import Instance
 from ..torch_files.optimizer import GUESSED, owners_of
-from ..torch_files.read import Stored, opened, read_region
+from ..torch_files.read import Stored, inner_tensors, opened, read_region
 from . import megatron
 from .compressed import decompressed, label_of, located
 from .keys import Meaning, assign_roles, classify_keys, client, groups_of, names_in, nested
@@ -120,7 +120,7 @@ def open(path: Path, wanted: BoxFilter | None = None) -> Checkpoint:
     source: dict[str, Any] = {"framework": "megatron" if is_megatron else "torch.distributed.checkpoint"}
     source |= {"version": plan.version, "mesh": {}, **({"notes": found.notes} if found.notes else {})}
     if found.unsupported:
-        source[UNREAD] = [f"tensors of an unsupported kind (conjugated, negated): {some(sorted(found.unsupported))}"]
+        source[UNREAD] = _unread(found)
     client = _with_milestones(found.builder.split_client(nested(plan.paths, job), tuples=True))
     metadata = {"client": client, "source": source}
     form = "megatron:torch_dist" if is_megatron else "dcp"
@@ -290,6 +290,13 @@ def _with_milestones(value: Any) -> Any:
     return found
 
 
+def _unread(found: DcpContents) -> list[str]:
+    """Describe the unsupported tensors, with the optimizer's apart, because an export omits those anyway."""
+    states = {key for key in found.unsupported if found.meanings[key].role == "optim"}
+    kinds = {"tensors of an unsupported kind (subclasses, conjugated, negated)": found.unsupported - states}
+    return [f"{kind}: {some(sorted(keys))}" for kind, keys in (kinds | {UNREAD_OPTIMIZER: states}).items() if keys]
+
+
 def _client(found: DcpContents) -> dict[str, Any]:
     """Return the job's own values by key, and record the steps of the parameters in the builder."""
     kept: dict[str, Any] = {}
@@ -362,7 +369,8 @@ def _add_tensors(found: DcpContents, choose: BoxFilter | None) -> dict[tuple[str
     for file, chunks in groupby(wanted, key=lambda chunk: chunk.place.file):
         with opened(found.root / file) as fd:
             for chunk in chunks:
-                if (tensor := _stored(found.plan, fd, chunk)) is None:
+                if isinstance(tensor := _stored(found.plan, fd, chunk), Instance):
+                    _add_inner(found.builder, chunk, tensor)
                     found.unsupported.add(chunk.name)
                     continue
                 place = replace(chunk.place, file=tensor.file)  # a compressed chunk counts as a file of its own
@@ -371,6 +379,20 @@ def _add_tensors(found: DcpContents, choose: BoxFilter | None) -> dict[tuple[str
         for held in (found.builder.facts, found.builder.slabs, unopened):
             held.pop(key, None)
     return unopened
+
+
+def _add_inner(builder: Builder, chunk: StoredChunk, value: Instance) -> None:
+    """Add the tensors inside a subclass, unless it is a shard: only its class knows how their parts are joined."""
+    meaning = chunk.meaning
+    inner = {name: tensor for name, tensor in inner_tensors(value).items() if isinstance(tensor, Stored)}
+    if not inner or chunk.sizes != chunk.shape or meaning.kind == "client":
+        return
+    builder.subclasses.append(chunk.name)
+    for attribute, tensor in inner.items():
+        if meaning.role == "optim":
+            builder.add_tensor(meaning.name, f"{meaning.state}.{attribute}", tensor, role="optim")
+        else:
+            builder.add_tensor(f"{meaning.name}.{attribute}", meaning.state, tensor)
 
 
 def _chunks(found: DcpContents) -> Iterator[StoredChunk]:
@@ -395,14 +417,14 @@ def _chunks(found: DcpContents) -> Iterator[StoredChunk]:
                 yield StoredChunk(name, meaning, dtype, full_shape, place, offsets, sizes, block)
 
 
-def _stored(plan: DcpMetadata, fd: int, chunk: StoredChunk) -> Stored | None:
-    """Return where the chunk's data is, or None if its tensor is of an unsupported kind."""
+def _stored(plan: DcpMetadata, fd: int, chunk: StoredChunk) -> Stored | Instance:
+    """Return where the chunk's data is, or a stand-in if its tensor is of an unsupported kind."""
     place = chunk.place
     with _item(plan, fd, place, edges_only=True) as (_, tensor):
         if isinstance(tensor, Stored) and (tensor.shape, tensor.dtype) == (chunk.sizes, chunk.dtype):
             return tensor
         if isinstance(tensor, Instance) and tensor.cls.module == "torch._utils":
-            return None
+            return tensor
     raise CorruptError(
         "a chunk does not match the shape and dtype in the metadata", file=place.file, name=chunk.name, at=place.offset
     )

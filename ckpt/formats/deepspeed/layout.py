@@ -51,6 +51,10 @@ class FlatTensor:
     def elements(self) -> int:
         return sum(run.stop - run.start + run.pad for run in self.runs)
 
+    def with_whole_parameters(self, sizes: Sequence[int]) -> FlatTensor:
+        """Return the flat tensor of the complete parameters that this one has a part of."""
+        return FlatTensor(tuple(Run(run.index, 0, sizes[run.index]) for run in self.runs), 0)
+
     def tensor(self, reader: Reader, names: Sequence[str], state: str, *, padded: bool = True) -> Tensor:
         """Return the partition of one state, which has a single dtype. `padded` includes the trailing zeros."""
         tail = self.tail if padded else 0

@@ -14,12 +14,13 @@ universal_checkpoint_info describes (tp.py); without it, the checkpoint is rejec
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from ...universal.accounting import UNREAD, some
+from ...universal.accounting import UNREAD, UNREAD_OPTIMIZER, UNREAD_VALUES, some
 from ...universal.errors import CorruptError, MappingError
 from ...universal.model import Checkpoint, Kept
 from ..builder import Builder
@@ -28,6 +29,7 @@ from ..torch_files.read import plain, read_torch
 from .experts import Experts
 from .files import DeepSpeedFiles, check_grid, classify, folder_of, listed
 from .modules import add_frozen_slices, add_layers, add_module, job_of, shapes_of, shared_of
+from .muon import has_whole_matrices
 from .tp_split import INFO, Split
 from .zero import ZeroPartition, original_order, partition, recomputed, scattered, sliced
 
@@ -246,8 +248,13 @@ def _group12(
     """Add one group across all data-parallel ranks. An expert group has one part per expert-parallel rank."""
     everywhere: list[str] = []
     shuffled, aligned = _layout(opened.main, inners[0], index)
+    base = inners[0].get("base_optimizer_state")
+    hyper = base["param_groups"][index] if isinstance(base, dict) else {}
+    muon = has_whole_matrices(hyper, opened.main.get("ds_config"))
+    elements = sum(map(math.prod, shapes.values()))
     for ranks, rename in experts.parts(shapes, opened.dp):
-        parts = [_partition(opened.root, inners[rank], index, files[rank]) for rank in ranks]
+        size = -(-elements // (2 * len(ranks))) * 2
+        parts = [_partition(opened.root, inners[rank], index, files[rank], size=size, muon=muon) for rank in ranks]
         opened.odd.update(*(part.odd for part in parts))
         mappings = [inners[rank].get("param_slice_mappings") for rank in ranks]
         mapped = all(isinstance(mapping, (list, tuple)) and index < len(mapping) for mapping in mappings)
@@ -256,10 +263,11 @@ def _group12(
             sliced(builder, shapes, pairs, rename)
         else:
             recomputed(builder, shapes, parts, rename)
+        for part in parts:
+            part.check_momentum(complete=True)
         names = original_order(list(shapes), len(parts)) if shuffled else list(shapes)
         everywhere += [rename(name) for name in names]
-    base = inners[0].get("base_optimizer_state")
-    builder.group(index, base["param_groups"][index] if isinstance(base, dict) else {}, everywhere)
+    builder.group(index, hyper, everywhere)
 
 
 def _layout(main: Mapping[str, Any], inner: Mapping[str, Any], index: int) -> tuple[bool, bool]:
@@ -273,7 +281,8 @@ def _layout(main: Mapping[str, Any], inner: Mapping[str, Any], index: int) -> tu
     return shuffled, isinstance(padded, list) and index < len(padded) and any(padded[index])
 
 
-def _partition(root: Path, inner: Mapping[str, Any], index: int, file: str) -> ZeroPartition:
+def _partition(root: Path, inner: Mapping[str, Any], index: int, file: str, *, size: int, muon: bool) -> ZeroPartition:
+    """`size` is that of a padded partition, for files that do not record their padding."""
     fp32 = inner.get("single_partition_of_fp32_groups")
     base = inner.get("base_optimizer_state")
     if not isinstance(fp32, list) or index >= len(fp32):
@@ -283,7 +292,9 @@ def _partition(root: Path, inner: Mapping[str, Any], index: int, file: str) -> Z
     else:
         # elastic_checkpoint: a list of states without padding, and one step for all.
         state = base[index] if isinstance(base, list) and index < len(base) else {}
-    return partition(root, file, fp32[index], state, inner.get("base_optimizer_state_step"))
+    paddings = inner.get("group_paddings")
+    padding = paddings[index] if paddings else max(size - fp32[index].elements, 0)
+    return partition(root, file, fp32[index], state, inner.get("base_optimizer_state_step"), padding=padding, muon=muon)
 
 
 def _zero3(opened: Opened) -> OptimizerFacts:
@@ -365,8 +376,8 @@ def finished(opened: Opened, found: OptimizerFacts, form: str = "") -> Checkpoin
         builder.aliases.update({alias: owner for alias, owner in shared_of(model, "").items() if owner in saved})
         opened.compare(model)
     differing = sorted(opened.differing - {INFO})
-    unread = [f"values that differ between ranks: {some(differing)}"] if differing else []
-    unread += [f"unrecognized optimizer states: {some(sorted(opened.odd))}"] if opened.odd else []
+    unread = [f"{UNREAD_VALUES}: {some(differing)}"] if differing else []
+    unread += [f"{UNREAD_OPTIMIZER}: {some(sorted(opened.odd))}"] if opened.odd else []
     mesh = {"dp": opened.dp, "pp": opened.mp // opened.tp, "tp": opened.tp}
     trainer = {key: plain(main.get(key)) for key in ("global_steps", "global_samples", "skipped_steps")}
     metadata = {

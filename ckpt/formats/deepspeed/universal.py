@@ -28,6 +28,7 @@ from .read import NAMES, STATE, Opened, OptimizerFacts, finished, layers_of
 ZERO: Final = "zero"
 LATEST: Final = "latest_universal"
 GLOBAL_STATE: Final = "optimizer_state.pt"
+SUB_GROUPS: Final = "zero3_sub_group_params"
 
 
 def detect(path: Path) -> bool:
@@ -80,8 +81,11 @@ def _states(opened: Opened, optimizer: Any) -> OptimizerFacts:
     if missing:
         raise IncompleteError(f"{len(missing)} of {len(merged)} parameters are missing", missing=missing[:8])
     shared = _shared_steps(opened.root, inner)
+    steps: dict[str, float | None] = {}
+    for index, names in (optimizer.get(SUB_GROUPS) or {}).items():
+        steps |= dict.fromkeys(names, number(opened.root, inner["state"].get(index, {}).get("step")))
     for name, shape in merged.items():
-        _parameter(opened.builder, opened.root, name, shape, shared)
+        _parameter(opened.builder, opened.root, name, shape, steps.get(name, shared))
     stage = 3 if not opened.files.model else 1
     extra = {"clip_grad": plain(optimizer.get("clip_grad"))}
     return OptimizerFacts(stage, scaler=plain(optimizer.get("loss_scaler")), extra=extra)

@@ -2,8 +2,8 @@
 
     target/latest_universal, target/global_step3_universal/zero/embed.weight/{fp32,exp_avg,exp_avg_sq,step}.pt ...
 
-Unlike the output of ds_to_universal, one folder serves ZeRO-1, 2 and 3: states are shaped, and both kinds of model
-files are written.
+As with ds_to_universal, a folder has the model files and step counts of either ZeRO-1 and 2, or ZeRO-3. DeepSpeed
+0.20.4 loads both forms under any stage but refuses a mixture, while 0.19 needs the form of the job's stage.
 
 DeepSpeed's universal loader has limits that no file can work around (seen in 0.19.8). Under ZeRO-3 it applies the first
 group's hyperparameters and a single step to all groups, and it loads neither buffers nor frozen parameters. Native
@@ -31,7 +31,7 @@ from .experts import LOCAL
 from .layout import TargetWorld
 from .tp_rules import Rules
 from .tp_split import INFO
-from .universal import GLOBAL_STATE, LATEST, ZERO
+from .universal import GLOBAL_STATE, LATEST, SUB_GROUPS, ZERO
 from .write import (
     SUB_GROUP,
     WRITTEN_AS,
@@ -46,8 +46,8 @@ from .write import (
 )
 
 
-def write(reader: Reader, target: Path, *, tag: str = "", disk: Disk | None = None) -> None:
-    """Write a universal checkpoint, with one folder of states per parameter."""
+def write(reader: Reader, target: Path, *, variant: str = "", tag: str = "", disk: Disk | None = None) -> None:
+    """Write a universal checkpoint, with one folder of states per parameter, by default for the source's stage."""
     checkpoint = reader.checkpoint
     names = [name for group in checkpoint.groups for name in group.params]
     if not names:
@@ -56,16 +56,21 @@ def write(reader: Reader, target: Path, *, tag: str = "", disk: Disk | None = No
         raise UsageError("DeepSpeed's universal loader does not support experts: write native files (deepspeed:zero2)")
     if any(not safe_path(name) or "/" in name for name in names):
         raise UsageError("a parameter's name is not a valid folder name")
+    if any(group.hyper.get("use_muon") for group in checkpoint.groups):
+        raise UsageError("DeepSpeed's universal loader misplaces Muon's momentum: write native files (deepspeed:zero2)")
+    is_zero3 = variant == "zero3" if variant else checkpoint.topic("source").get("stage") == 3
     tag = tag or f"global_step{steps_done(checkpoint)}_universal"
     if not safe_path(tag) or "/" in tag:
         raise UsageError("the tag is not a valid folder name", tag=tag)
     layout = TargetWorld.of(checkpoint, dp=1, ep=1, sub_group=SUB_GROUP)
+    if is_zero3 and layout.layers:
+        raise UsageError("DeepSpeed does not support a pipeline under ZeRO-3: choose zero1")
     with Folder(target, disk=disk) as folder:
-        job = DeepSpeedTarget(reader, folder.folder(tag), folder.disk, 1, layout, weights_dtype(checkpoint, ""))
+        job = DeepSpeedTarget(
+            reader, folder.folder(tag), folder.disk, 3 if is_zero3 else 1, layout, weights_dtype(checkpoint, "")
+        )
         hints = hints_of(checkpoint)
-        write_models12(job)
-        if not layout.layers:
-            write_models3(job)
+        (write_models3 if is_zero3 else write_models12)(job)
         for group in checkpoint.groups:
             states, at = group_states(checkpoint, list(group.params))
             for name in group.params:
@@ -74,7 +79,7 @@ def write(reader: Reader, target: Path, *, tag: str = "", disk: Disk | None = No
                     value = job.tensor(name, state)
                     atom = {**hints(name, value.shape), "param": value}
                     write_torch(inner / f"{state}.pt", atom, disk=job.disk)
-                if at is not None:
+                if at is not None and not is_zero3:
                     write_torch(inner / "step.pt", scalar(at), disk=job.disk)
         for tensor in checkpoint.states.values():
             if tensor.role in ("buffer", "frozen"):
@@ -120,6 +125,8 @@ def _global_state(job: DeepSpeedTarget, folder: Path) -> None:
         **clip_of(job),
         "ds_version": WRITTEN_AS,
         "param_groups": groups,
-        "optimizer_state_dict": {"state": state, "param_groups": groups},
     }
+    if job.stage == 3:
+        value["optimizer_state_dict"] = {"state": state, "param_groups": groups}
+        value[SUB_GROUPS] = {group.index: list(group.params) for group in checkpoint.groups}
     write_torch(folder / GLOBAL_STATE, value, disk=job.disk)

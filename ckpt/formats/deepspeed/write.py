@@ -36,6 +36,7 @@ from ..torch_files.write import Tensor, scalar, write_torch
 from .experts import LOCAL
 from .layout import TargetWorld, flat_group, shard_group
 from .modules import KNOWN
+from .muon import MOMENTUM, has_whole_matrices
 from .tp_rules import info_for
 from .tp_split import INFO
 
@@ -200,9 +201,12 @@ def client_of(job: DeepSpeedTarget) -> dict[str, Any]:
 
 
 def config_of(job: DeepSpeedTarget) -> dict[str, Any]:
-    """Return the source's configuration. It is only informational; no loader reads it."""
+    """Return the source's configuration. DeepSpeed ignores it, but read.py takes the layout from it."""
     config = (job.checkpoint.metadata.get("source") or {}).get("config")
-    return config if isinstance(config, dict) else {}
+    config = config if isinstance(config, dict) else {}
+    if isinstance(zero := config.get("zero_optimization"), dict) and zero.get("round_robin_gradients"):
+        return {**config, "zero_optimization": {**zero, "round_robin_gradients": False}}
+    return config
 
 
 def weight_of(job: DeepSpeedTarget, name: str) -> Tensor:
@@ -309,6 +313,9 @@ def _optim12(job: DeepSpeedTarget, stage: int, rank: int) -> dict[str, Any]:
         fp32.append(flat.tensor(job.reader, models, MASTER, padded=False))
         entry = {"step": scalar(step)} if step is not None else {}
         state[index] = {**entry, **{s: flat.tensor(job.reader, models, s, padded=True) for s in states}}
+        if MOMENTUM in states and has_whole_matrices(group.hyper, config_of(job)):
+            matrices = flat.with_whole_parameters([layout.sizes[name] for name in models])
+            state[index][MOMENTUM] = matrices.tensor(job.reader, models, MOMENTUM)
         groups.append({**layout.hyper(group), "params": [index]})
         paddings.append(flat.tail)
         counts.append(world)

@@ -23,14 +23,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from ...universal.errors import CorruptError
+from ...universal.errors import CorruptError, MappingError
 from ..builder import Builder
 from ..pickles.inert import Instance
 from ..torch_files.read import Stored, is_counts, number
+from .muon import MOMENTUM
 
 FP32: Final = "fp32"
 Rename = Callable[[str], str]
@@ -46,21 +47,37 @@ class ZeroPartition:
     step: float | None
     odd: tuple[str, ...] = ()
     """States of another shape, which cannot be assigned to parameters."""
+    momentum: Stored | None = None
+    """Muon's momentum, if it consists of complete matrices (muon.py)."""
+    matrices: list[int] = field(default_factory=list)
+    """The sizes of those that add() has found so far."""
+
+    def check_momentum(self, *, complete: bool) -> None:
+        """Raise MappingError unless the momentum has room for the matrices, and none left once they are `complete`."""
+        left = self.momentum.elements - sum(self.matrices) if self.momentum else 0
+        if left < 0 or (left and complete):
+            raise MappingError("Muon's momentum does not have the size of the rank's matrices", file=self.file)
 
 
-def partition(root: Path, file: str, fp32: Any, state: Mapping[str, Any], step: Any) -> ZeroPartition:
+def partition(
+    root: Path, file: str, fp32: Any, state: Mapping[str, Any], step: Any, *, padding: int = 0, muon: bool = False
+) -> ZeroPartition:
     """Sort a flat tensor's optimizer state into matching tensors, the step, and unrecognized entries."""
     if not isinstance(fp32, Stored):
         raise CorruptError("a partition has no fp32 tensor", file=file)
-    found, odd = {}, []
+    found = {}
+    odd = []
+    momentum = None
     for name, value in state.items():
         if name == "step":
             step = value
-        elif isinstance(value, Stored) and len(value.shape) == 1 and value.elements >= fp32.elements:
+        elif muon and name == MOMENTUM and isinstance(value, Stored):
+            momentum = value
+        elif isinstance(value, Stored) and value.shape in ((fp32.elements,), (fp32.elements + padding,)):
             found[str(name)] = value
         elif value is not None:
             odd.append(str(name))
-    return ZeroPartition(file, fp32, found, number(root, step), tuple(odd))
+    return ZeroPartition(file, fp32, found, number(root, step), tuple(odd), momentum)
 
 
 def fragment(value: Any, file: str) -> tuple[int, int]:
@@ -126,6 +143,12 @@ def add(
     for state, tensor in [(FP32, part.fp32), *part.states.items()]:
         slab = tensor.flat_slab(start, start + count, at)
         builder.add(name, state, tensor.dtype, shape, slab, role="param" if state == FP32 else "optim")
+    if part.momentum is not None:
+        matrix = sum(part.matrices)
+        part.matrices.append(math.prod(shape))
+        part.check_momentum(complete=False)
+        slab = part.momentum.flat_slab(start, start + count, matrix + start)
+        builder.add(name, MOMENTUM, part.momentum.dtype, shape, slab, role="optim")
     if part.step is not None:
         builder.step(name, part.step)
 

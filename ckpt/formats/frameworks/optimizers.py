@@ -22,10 +22,10 @@ from ...universal.hyperparameters import spelt
 from ...universal.model import Checkpoint, Kept, ParamGroup
 from ...universal.read import Reader
 from ..builder import Builder, small_of
-from ..torch_files.objects import from_json
+from ..torch_files.objects import from_json, tensor_of
 from ..torch_files.optimizer import GUESSED, Shape, assign_states, is_trainable, owners_of, state_shape, unwrapped
 from ..torch_files.read import plain
-from ..torch_files.state_dict import join, optimizer_of
+from ..torch_files.state_dict import MakeTensor, join, optimizer_of
 from .parameter_order import Compare, infer_owners
 
 FULL_SIZE: Final = ("exp_avg", "exp_avg_sq", "momentum_buffer", "square_avg", "sum", "state1", "state2")
@@ -143,11 +143,11 @@ def _spelling(groups: Sequence[Mapping[str, Any]], states: Mapping[Any, Any], id
     return found
 
 
-def state_dicts(reader: Reader) -> list[dict[str, Any]]:
+def state_dicts(reader: Reader, make: MakeTensor = tensor_of) -> list[dict[str, Any]]:
     """The state dict of each optimizer, in the framework's order. Empty if an earlier conversion left one out."""
     checkpoint = reader.checkpoint
     if not framework_parts(checkpoint, "optimizers"):
-        return [optimizer_of(reader)] if checkpoint.groups else []
+        return [optimizer_of(reader, make=make)] if checkpoint.groups else []
     if checkpoint.completeness.get("optimizer") == "absent":
         return []
     client = checkpoint.metadata.get("client") or {}
@@ -156,7 +156,7 @@ def state_dicts(reader: Reader) -> list[dict[str, Any]]:
         groups = _groups(checkpoint, entry)
         if groups is None:
             return []
-        value = _respelled(optimizer_of(reader, groups), entry, groups, checkpoint.steps)
+        value = _respelled(optimizer_of(reader, groups, make), entry, groups, checkpoint.steps)
         join(value, from_json(client.get(entry["key"], {}), reader, data_objects=True))
         found.append(value)
     return found

@@ -23,8 +23,8 @@ from typing import Any, Final, cast
 
 from ...dtypes import FROM_TORCH, ITEM_BYTES
 from ...universal.disk import explained
-from ...universal.errors import CorruptError
-from ...universal.model import ELEMENTS_MAX, RANK_MAX, Box, Slab, Span
+from ...universal.errors import CorruptError, UnsafeError
+from ...universal.model import ELEMENTS_MAX, Box, Slab, Span, check_dimensions
 from ..pickles.inert import Data, Global, Instance, Make
 from ..pickles.unpickle import BYTES_MAX, loads
 from .zipfiles import Archive
@@ -52,6 +52,8 @@ ODD_STORAGES: Final[Mapping[str, tuple[str, int]]] = {
     "QUInt2x4Storage": ("U8", 1),
 }
 """Storages with no matching Holdfast dtype -> the dtype in the file, and how many of those make one element."""
+WRAPPER: Final = Global("torch._utils", "_rebuild_wrapper_subclass")
+"""The class of the stand-in for a tensor subclass that holds other tensors. Its state has the attributes."""
 OLD: Final = bytes.fromhex("80028a0a6cfc9c46f9206aa850192e80024de9032e")
 """The start of a file written by torch before 1.6: the pickled magic number and protocol version."""
 
@@ -108,6 +110,10 @@ class Stored:
         strides = None if self.contiguous or not self.elements else self.strides
         return Slab(Span(self.file, self.offset, self.nbytes), self.dtype, box=box, strides=strides)
 
+    def slabs(self) -> tuple[Slab, ...]:
+        """Return the slabs that hold the complete tensor."""
+        return (self.slab(),)
+
     def flat_slab(self, start: int, stop: int, at: int) -> Slab:
         """Return this contiguous tensor's elements from `at` on as elements [start, stop) of a logical tensor."""
         if not self.contiguous or not 0 <= at <= at + stop - start <= self.elements:
@@ -116,6 +122,23 @@ class Stored:
             )
         item = ITEM_BYTES[self.dtype]
         return Slab(Span(self.file, self.offset + at * item, (stop - start) * item), self.dtype, flat=(start, stop))
+
+
+def subclass_of(value: Any) -> str:
+    """Return the class name of a tensor subclass that holds other tensors, or "" for any other value."""
+    is_wrapper = isinstance(value, Instance) and value.cls == WRAPPER and len(value.args) > 2
+    return value.args[0].name if is_wrapper and isinstance(value.args[0], Global) else ""
+
+
+def is_shard(value: Any) -> bool:
+    """Whether the value is one rank's part of a distributed tensor."""
+    return subclass_of(value) in ("DTensor", "ShardedTensor")
+
+
+def inner_tensors(value: Any) -> dict[str, Any]:
+    """Return the tensors that a tensor subclass consists of. A shard has none, because it is incomplete."""
+    attributes = value.state if subclass_of(value) and not is_shard(value) and isinstance(value.state, dict) else {}
+    return {name: item for name, item in attributes.items() if isinstance(item, Stored) or subclass_of(item)}
 
 
 def extent(shape: tuple[int, ...], strides: tuple[int, ...]) -> int:
@@ -204,6 +227,7 @@ class _Reader:
             ("torch._utils", "_rebuild_parameter"): self._first,
             ("torch._utils", "_rebuild_parameter_with_state"): self._first,
             ("torch._tensor", "_rebuild_from_type_v2"): self._from_type,
+            ("__builtin__", "getattr"): self._nested_class,
         }
 
     def value(self, names: frozenset[tuple[str, str]]) -> Any:
@@ -268,7 +292,8 @@ class _Reader:
             raise CorruptError("a tensor has an invalid shape", file=self.file, storage=storage.key)
         item = ITEM_BYTES[dtype]
         room = storage.elements * ITEM_BYTES[storage.dtype]
-        if len(shape) > RANK_MAX or (start + extent(shape, strides)) * item > room:
+        check_dimensions(shape, file=self.file, storage=storage.key)
+        if (start + extent(shape, strides)) * item > room:
             raise CorruptError("a tensor extends beyond its storage", file=self.file, storage=storage.key, shape=shape)
         return Stored(self.file, storage.offset + start * item, dtype, shape, strides, storage.key)
 
@@ -278,11 +303,28 @@ class _Reader:
         return args[0]
 
     def _from_type(self, args: tuple[Any, ...]) -> Any:
-        """_rebuild_from_type_v2(function, type, arguments, state): the tensor, without its type and state."""
+        """_rebuild_from_type_v2(function, type, arguments, state): the tensor inside, or else a stand-in."""
         if len(args) < 3 or not isinstance(args[0], Global) or not isinstance(args[2], tuple):
             raise CorruptError("a tensor subclass is malformed", file=self.file)
         rebuild = self.rebuilds.get((args[0].module, args[0].name))
-        return self._unsupported(args[0].name, args[2]) if rebuild is None else rebuild(args[2])
+        if rebuild is not None:
+            return rebuild(args[2])
+        found = self._unsupported(args[0].name, args[2])
+        found.state = args[3] if len(args) > 3 and subclass_of(found) else None
+        match found.state:
+            case (dict() | None as attributes, dict(slots)):
+                found.state = {**(attributes or {}), **slots}
+        match [*inner_tensors(found).values()], found.args[1:3]:
+            case [Stored() as inner], (Global(name=dtype), shape):
+                return inner if (inner.dtype, inner.shape) == (FROM_TORCH.get(dtype), shape) else found
+        return found
+
+    def _nested_class(self, args: tuple[Any, ...]) -> Global:
+        """A pickle names the class inside ShardedTensor with getattr(), which is otherwise code."""
+        match args:
+            case (Global(module=module, name="ShardedTensor"), "ProcessGroupState"):
+                return Global(module, "ShardedTensor.ProcessGroupState")
+        raise UnsafeError("a pickle names something that is not data", name="__builtin__.getattr", file=self.file)
 
 
 def number(root: Path, value: Any) -> int | float | None:

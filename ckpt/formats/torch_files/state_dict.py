@@ -11,7 +11,7 @@ metadata.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import reduce
 from pathlib import Path
 from typing import Any, Final
@@ -28,12 +28,14 @@ from ..pickles.pickling import Ordered
 from ..streams import master_of, parameters, value_of
 from .objects import client_values, from_json, tensor_of, unused
 from .optimizer import BUFFERS, GUESSED, is_optimizer_state, match_optimizer
-from .read import Stored, is_old, is_torch, read_torch
+from .read import Stored, inner_tensors, is_old, is_shard, is_torch, read_torch
 from .write import Tensor, scalar, write_torch
 
 MODELS: Final = ("model", "state_dict", "model_state_dict", "module", "params")
 OPTIMIZERS: Final = ("optimizer", "optimizer_state_dict", "optim")
 SCHEDULERS: Final = ("scheduler", "lr_scheduler", "lr_scheduler_state_dict", "scheduler_state_dict")
+MakeTensor = Callable[[Reader, TensorState], Any]
+"""Returns what stands for a tensor in a state dict that is being written."""
 
 
 def detect(path: Path) -> bool:
@@ -58,15 +60,21 @@ def checkpoint_of(path: Path, value: Any) -> Checkpoint:
         if not _has_tensors(value):
             raise MappingError("not a dictionary of tensors", file=path.name, kind=type(value).__name__)
         value = {MODELS[0]: value}
+    if any(map(is_shard, value.values())):
+        advice = "pass a folder with each rank's model_world_size_N_rank_R.pt"
+        raise UsageError("the file has one rank's shards of a model", file=path.name, next=advice)
     builder = Builder()
     keys = {"model": next((key for key in MODELS if _has_tensors(value.get(key))), "")}
-    rest, nesting = dict(value), _nesting(value[keys["model"]] if keys["model"] else value)
+    rest = dict(value)
     if keys["model"]:
+        nesting = _nesting(value[keys["model"]])
         if left := add_model(builder, rest.pop(keys["model"])):
             rest[keys["model"]] = left
     else:
         apart = {key: item for key, item in value.items() if key in SCHEDULERS or is_optimizer_state(item)}
-        rest = add_model(builder, {key: item for key, item in value.items() if key not in apart}) | apart
+        model = {key: item for key, item in value.items() if key not in apart}
+        nesting = _nesting(model)
+        rest = add_model(builder, model) | apart
     kept: dict[str, Kept] = dict.fromkeys(("rng", "data", "scheduler", "optimizer"), "absent")
     notes: list[str] = []
     metadata: dict[str, Any] = {}
@@ -100,6 +108,8 @@ def _has_tensors(value: Any) -> bool:
 
 def _inside(value: Any) -> Iterable[tuple[Any, Any]]:
     """Return the children of a dictionary, list or pickled module, named as in a state dict."""
+    if inner := inner_tensors(value):
+        return inner.items()
     if isinstance(value, Instance):
         parts = [value.get(part) for part in ("_parameters", "_buffers", "_modules")]
         module = all(isinstance(part, dict) for part in parts)
@@ -111,8 +121,7 @@ def _nesting(model: Any, path: tuple[str | int, ...] = ()) -> list[list[Any]]:
     """Return [key path, "dict" or "list"] for each container of tensors in a model, outermost first."""
     found: list[list[Any]] = []
     for key, item in _inside(model) if not isinstance(model, Instance) else ():
-        skip = not path and (key in SCHEDULERS or is_optimizer_state(item))
-        if not skip and type(key) in (str, int) and _has_tensors(item):
+        if type(key) in (str, int) and _has_tensors(item) and not inner_tensors(item):
             only_tensors = isinstance(item, (list, tuple)) and all(isinstance(one, Stored) for one in item)
             found += [[[*path, key], "list" if only_tensors else "dict"], *_nesting(item, (*path, key))]
     return found
@@ -128,12 +137,16 @@ def add_model(builder: Builder, model: Any, prefix: str = "") -> dict[Any, Any]:
             name = f"{path}{key}"
             state, role = ("buffer", "buffer") if name.rpartition(".")[2] in BUFFERS else ("weight", "param")
             if isinstance(item, Stored) and (name, state) not in builder.facts and name not in builder.aliases:
-                place = (item.offset, item.shape, item.strides, item.dtype)
+                place = (item.file, item.offset, item.shape, item.strides, item.dtype)
                 owner = owners.setdefault(place, name) if item.elements else name
                 if owner == name:
                     builder.add_tensor(name, state, item, role=role)  # type: ignore[arg-type]
                 else:
                     builder.aliases[name] = owner
+            elif tensors := inner_tensors(item):
+                attributes = {word: its for word, its in item.state.items() if word not in tensors}
+                left[key] = Instance(item.args[0], (), attributes | walk(tensors.items(), f"{name}."))
+                builder.subclasses.append(name)
             elif _has_tensors(item):
                 inner = walk(_inside(item), f"{name}.")
                 own = item.state if isinstance(item, Instance) else {}
@@ -149,12 +162,12 @@ def add_model(builder: Builder, model: Any, prefix: str = "") -> dict[Any, Any]:
 # ---- writing ------------------------------------------------------------------------------------------------
 
 
-def model_of(reader: Reader, *, masters: bool = False) -> Ordered:
+def model_of(reader: Reader, *, masters: bool = False, make: MakeTensor = tensor_of) -> Ordered:
     """Return the model's state dict. Tied parameters share a storage. `masters` uses the fp32 master copies."""
     checkpoint = reader.checkpoint
     model = Ordered()
     for name in parameters(checkpoint):
-        model[name] = tensor_of(reader, (master_of if masters else value_of)(checkpoint, name))
+        model[name] = make(reader, (master_of if masters else value_of)(checkpoint, name))
     for alias, owner in checkpoint.aliases.items():
         if owner in model:
             model[alias] = model[owner]
@@ -180,7 +193,9 @@ def nested(model: Ordered, nesting: Any) -> Ordered:
     return found
 
 
-def optimizer_of(reader: Reader, groups: Sequence[ParamGroup] | None = None) -> dict[str, Any]:
+def optimizer_of(
+    reader: Reader, groups: Sequence[ParamGroup] | None = None, make: MakeTensor = tensor_of
+) -> dict[str, Any]:
     """Build torch's optimizer.state_dict() for some groups, by default all of the checkpoint's."""
     checkpoint = reader.checkpoint
     groups = checkpoint.groups if groups is None else groups
@@ -192,7 +207,7 @@ def optimizer_of(reader: Reader, groups: Sequence[ParamGroup] | None = None) -> 
     state: dict[int, Any] = {}
     for name, i in numbers.items():
         entry = {"step": scalar(checkpoint.steps[name])} if name in checkpoint.steps else {}
-        entry.update({tensor.state: tensor_of(reader, tensor) for tensor in states.get(name, [])})
+        entry.update({tensor.state: make(reader, tensor) for tensor in states.get(name, [])})
         if entry:
             state[i] = entry
     listed = [{**hyper_of(group.hyper), "params": [numbers[n] for n in group.params]} for group in groups]

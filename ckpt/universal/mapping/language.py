@@ -71,6 +71,8 @@ class MappingFile:
         about: A description for users.
         stacked: A built-in mapping that may have stacked this mapping's output. If it has, a reverse mapping undoes
             it first.
+        later: Built-in mappings from this mapping's output to the names of later releases. A reverse mapping first
+            undoes the one whose names the checkpoint has.
     """
 
     name: str
@@ -79,6 +81,7 @@ class MappingFile:
     otherwise: Otherwise = "error"
     about: str = ""
     stacked: str = ""
+    later: tuple[str, ...] = ()
 
     def inverted(self) -> MappingFile:
         """Return the mapping that undoes this one. Rules that drop tensors have no inverse and are omitted."""
@@ -143,7 +146,7 @@ def parse_layout(text: str, label: str = "mapping") -> MappingFile:
         raise MappingError("a mapping file must consist of [layout], [variables] and at least one [[rule]]", file=label)
     if len(rules) > RULES_MAX:
         raise MappingError("the mapping file has too many rules", file=label, rules=len(rules))
-    _known(head, ("name", "about", "otherwise", "source", "target", "stacked"), label)
+    _known(head, ("name", "about", "otherwise", "source", "target", "stacked", "later"), label)
     otherwise = head.get("otherwise", "error")
     if otherwise not in ("error", "keep", "drop"):
         raise MappingError("otherwise must be error, keep or drop", file=label, found=otherwise)
@@ -152,7 +155,12 @@ def parse_layout(text: str, label: str = "mapping") -> MappingFile:
     stacked = str(head.get("stacked", ""))
     if stacked and stacked not in shipped():
         raise MappingError("stacked must name a built-in mapping", file=label, found=stacked, known=shipped())
-    return MappingFile(str(head.get("name", label)), parsed, variables, otherwise, str(head.get("about", "")), stacked)
+    later = head.get("later", [])
+    if not isinstance(later, list) or any(name not in shipped() for name in later):
+        raise MappingError("later must be a list of built-in mappings", file=label, known=shipped())
+    return MappingFile(
+        str(head.get("name", label)), parsed, variables, otherwise, str(head.get("about", "")), stacked, tuple(later)
+    )
 
 
 def _parse_toml(text: str, label: str) -> dict[str, Any]:

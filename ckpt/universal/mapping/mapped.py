@@ -66,6 +66,10 @@ class Mapped(View):
     ) -> None:
         if reverse and layout.stacked and is_stacked(reader.checkpoint, load_layout(layout.stacked)):
             reader = Mapped(reader, load_layout(layout.stacked), {}, reverse=True, cache=cache)
+        for later in map(load_layout, layout.later if reverse else ()):
+            if _was_applied(reader.checkpoint, later):
+                values = {name: value for name, value in given.items() if name in later.variables}
+                reader = Mapped(reader, later, values, reverse=True, cache=cache)
         layout = layout.inverted() if reverse else layout
         resolver = _Resolver(reader, Blocks(reader, cache), variables(layout, reader.checkpoint, given))
         super().__init__(resolver.resolve(layout), [reader])
@@ -88,6 +92,13 @@ class Mapped(View):
                 raise MappingError("the mapping produced an unexpected number of elements", name=tensor.name, box=box)
             values[at : at + size].reshape(found.shape)[...] = found
             at += size
+
+
+def _was_applied(checkpoint: Checkpoint, layout: MappingFile) -> bool:
+    """Whether the checkpoint has the outputs of every rule that is not optional."""
+    names = mapped_names(checkpoint)
+    outputs = [side for rule in layout.rules if not rule.optional for side in rule.targets]
+    return all(any(side.match(name) is not None for name in names) for side in outputs)
 
 
 def is_stacked(checkpoint: Checkpoint, layout: MappingFile) -> bool:

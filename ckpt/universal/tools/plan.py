@@ -81,6 +81,8 @@ def estimate(checkpoint: Checkpoint, target: Path, wanted: Wanted, *, jobs: int,
     memory = FIXED_BYTES + len(checkpoint.states) * PER_TENSOR_BYTES + jobs * BLOCKS_PER_JOB * BLOCK_BYTES
     inexact = [tensor.name for tensor in taken if not lossless(tensor.dtype, _dtype(tensor, wanted))]
     rounded = [f"{len(inexact)} tensors are rounded to {wanted.dtype}, such as {inexact[0]}"] if inexact else []
+    odd = strange(checkpoint, weights_only=wanted.weights_only)
+    gone += [line for line in strange(checkpoint) if line not in odd]
     apart = []
     if wanted.kind != "holdfast" and checkpoint.topic("trainer").get(BY_RANK):
         apart = ["the ranks held different parts of a model, which are not assembled: the tensors are named rankN.NAME"]
@@ -92,10 +94,23 @@ def estimate(checkpoint: Checkpoint, target: Path, wanted: Wanted, *, jobs: int,
         seconds=max(read / READ_BYTES_S, written / WRITE_BYTES_S),
         free_bytes=free_bytes(target.absolute()),
         tensors=len(taken),
-        losses=(*apart, *wanted.losses, *strange(checkpoint), *(() if wanted.weights_only else gone), *rounded),
+        losses=(*apart, *wanted.losses, *odd, *(() if wanted.weights_only else gone), *rounded),
         unasked=(*(gone if wanted.weights_only else ()), *widened(checkpoint, keeps)),
-        notes=(keeps.about,) if keeps.about else (),
+        notes=(*([keeps.about] if keeps.about else []), *still_quantized(checkpoint, wanted.dtype)),
     )
+
+
+def still_quantized(checkpoint: Checkpoint, dtype: str) -> list[str]:
+    """Describe the weights that a conversion to `dtype` leaves as they are, because only their library decodes them."""
+    packed = ("I32", "U32", "I16", "U16") if "quantization_config" in checkpoint.topic("model_config") else ()
+    weights = [tensor for tensor in checkpoint.states.values() if tensor.state == "weight"]
+    found = [t for t in weights if t.dtype.startswith(("F8", "F4", "I8", "U8", *packed)) or t.name.endswith(".qweight")]
+    if not dtype or not found:
+        return []
+    return [
+        f"{len(found)} tensors stay quantized and are not converted to {dtype}, such as {found[0].name} "
+        f"({found[0].dtype}): dequantize the model with the library that quantized it"
+    ]
 
 
 def _dtype(tensor: TensorState, wanted: Wanted) -> str:

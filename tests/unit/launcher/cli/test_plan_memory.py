@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from holdfast.launcher.cli import main
-from holdfast.launcher.cli.model_shape import shape_of
+from holdfast.launcher.cli.model_shape import read_shape, shape_of
 from holdfast.proto.planning.memory import Layout, ModelShape, Part, Training, footprints
 from holdfast.runtime.parallel.grad_buckets import Bucket
 
@@ -88,3 +88,10 @@ def test_bad_input_gets_one_error(arguments, message, tmp_path, monkeypatch, cap
     (tmp_path / "config.json").write_text("{}")
     assert main(["plan", *arguments.split()]) == 2
     assert message in capsys.readouterr().err
+
+
+def test_a_key_that_the_model_ignores_is_named(tmp_path, capsys):
+    used = {"model_type": "qwen2", "head_dim": 32, "rope_theta": 1e4, "torch_dtype": "bfloat16"}
+    (tmp_path / "config.json").write_text(json.dumps(LLAMA | used | {"max_position_embedding": 9}))
+    read_shape(str(tmp_path))
+    assert capsys.readouterr().err.endswith("ignores: max_position_embedding (did you mean max_position_embeddings?)\n")

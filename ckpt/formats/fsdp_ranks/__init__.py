@@ -1,0 +1,1 @@
+"""One torch.save file for each FSDP rank, as verl and SkyRL write them."""
