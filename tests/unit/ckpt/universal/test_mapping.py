@@ -333,7 +333,7 @@ def test_every_shipped_file_can_be_read_and_reversed() -> None:
     assert {"gpt2", "llama-megatron", "llama-torchtitan"} <= set(shipped())
     for name in shipped():
         layout = load_layout(name)
-        assert len(layout.inverted().inverted().rules) >= 5
+        assert len(layout.inverted().inverted().rules) == sum(rule.op.kind != "drop" for rule in layout.rules) > 0
 
 
 def test_megatrons_fused_qkv_has_for_each_key_value_head_its_queries_its_key_and_its_value(tmp_path: Path) -> None:

@@ -65,7 +65,7 @@ HOSTILE: list[tuple[str, Callable[[dict[str, Any]], Any]]] = [
     ("share bytes", lambda v: slab_of(v, "layer.0").update(offset=slab_of(v)["offset"])),
     ("unknown dtype", lambda v: v["tensors"][0].update(dtype="F31")),
     ("invalid tensor shape", lambda v: v["tensors"][0].update(shape=[1 << 59, 1 << 59])),
-    ("invalid tensor shape", lambda v: v["tensors"][0].update(shape=[1] * 99)),
+    ("supports at most 16", lambda v: v["tensors"][0].update(shape=[1] * 99)),
     ("role", lambda v: v["tensors"][0].update(role="root")),
     ("lists a tensor twice", lambda v: v["tensors"].append(v["tensors"][0])),
     ("manifest is malformed", lambda v: v.update(tensors={})),
