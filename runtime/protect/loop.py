@@ -36,6 +36,7 @@ from ..data.stream import END
 from ..device import rng
 from ..device.backend import device_of
 from ..drill.rehearsal import DrilledLoop, Rehearsal
+from ..trace.between_epochs import BetweenEpochs
 from ..trace.unprotected import Protection
 from ..trace.writer import Tracer
 from .data.loader import Batches
@@ -91,6 +92,7 @@ class ProtectedLoop:
         self._loop: Iterator[tuple[int, Any]] | None = None
         self._open_epoch: int | None = None
         """The current epoch of a loop over epochs()."""
+        self._between: BetweenEpochs | None = None
         self._epoch_count = 0
         """The epoch count at which that loop ends."""
         self._updated = True
@@ -234,6 +236,8 @@ class ProtectedLoop:
             rng.restore(self.progress.epoch_generators, self._device.devices)
         self._epoch_count = until
         self._rehearsal.epochs_begin()
+        if self._session.managed and not self._session.identity.rank and self.epoch + 1 < until:
+            self._between = BetweenEpochs(self._protection, self.progress.memory, self.notify)
         self.other_loaders.loop_begins()
         for epoch in (one for one in range(until) if one >= self.epoch):
             self._open_epoch = epoch
@@ -241,6 +245,8 @@ class ProtectedLoop:
             self._joins.epoch_begins()
             self.progress.epoch_generators = rng.capture(self._device.devices)
             yield epoch
+            if self._between is not None:
+                self._between.epoch_ended()
             if self._first and epoch < self.epoch:
                 self.restorer.undo_empty_epoch()
         self._state.outside.close()
@@ -291,6 +297,8 @@ class ProtectedLoop:
         if epoch + 1 < self._epoch_count:
             self._retention.flush()  # The code after the epoch may change the state.
             self._retention.epoch_end = self.step
+            if self._between is not None:
+                self._between.batches_ended(epoch)
         else:
             self._rehearsal.ending()
             self._guard.ends()

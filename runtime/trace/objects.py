@@ -7,6 +7,7 @@ import sys
 import sysconfig
 import types
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, Final
 
 import torch
@@ -33,7 +34,14 @@ def _is_own_module(name: str) -> bool:
     module = sys.modules.get(name)
     path = vars(module).get("__file__") if type(module) is types.ModuleType else None
     installed = not isinstance(path, str) or "-packages" in path or path.startswith(sysconfig.get_path("stdlib"))
-    return package != "holdfast" and not installed
+    return package != "holdfast" and not installed and not _has_installers_record(package)
+
+
+@functools.cache
+def _has_installers_record(package: str) -> bool:
+    """`pip install --target` and build systems install packages outside site-packages."""
+    folders = attributes(sys.modules.get(package)).get("__path__")
+    return type(folders) is list and any(any(Path(folder).parent.glob(f"{package}-*.dist-info")) for folder in folders)
 
 
 def package_of(value: Any) -> str:

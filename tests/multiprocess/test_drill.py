@@ -102,6 +102,12 @@ def test_a_drill_survives_real_failures_and_changes_no_bit(tmp_path, torchruns_w
     assert [event["exact"] for event in ended.events if event["event"] == "recovery"] == [True, True]
 
 
+def test_a_kill_just_after_the_verdict_repeats_the_drills_steps_without_a_false_alarm(tmp_path, torchruns_weights):
+    ended = drilled(tmp_path, "nothing", ranks=2, faults=["rank=1,step=8,at=commit"])
+    assert [event["exact"] for event in ended.events if event["event"] == "recovery"] == [True], ended.err
+    assert (tmp_path / "final.txt").read_text() == torchruns_weights
+
+
 def test_with_a_noisy_backward_pass_the_drill_says_what_it_has_compared(tmp_path):
     ended = drilled(tmp_path, "nothing", "--noisy", ranks=2)
     assert ended.code == 0, ended.err

@@ -19,6 +19,7 @@ model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.Adam(model.parameters())
 data = torch.randn(22, 4)
 shared = Shuffling()
+best = kept = 1e9
 run = holdfast.protect(model, optimizer) if "HOLDFAST_JOB" in os.environ else None
 for epoch in run.epochs(3) if run else range(3):
     loader = torch.utils.data.DataLoader(data, 2, sampler=shared if "shared" in sys.argv else Shuffling())
@@ -35,6 +36,9 @@ for epoch in run.epochs(3) if run else range(3):
         os.kill(os.getpid(), 9)
     if loss is not None:
         model.weight.data.mul_(1 - loss.item() / 100)
+    best = min(best, loss.item())
+    if run:
+        kept = run.memory['kept'] = 2 * best
 print(model.weight.tolist())
 """
 
@@ -45,4 +49,5 @@ def test_kills_during_validation_leave_the_weights_of_plain_pytorch(tmp_path, sa
     script.write_text(SCRIPT)
     ended = jobs.job(tmp_path / "killed", 1, script, sampler, options=("--snapshot-every", every))
     assert (ended.code, ended.started()) == (0, {0: 3}), ended.err
+    assert "the code after an epoch has changed best, which" in ended.err
     assert ended.out == jobs.reference(tmp_path / "unbroken", script, sampler).out != ""

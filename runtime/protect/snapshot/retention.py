@@ -97,6 +97,7 @@ class ScriptRetention:
         if not snapshots.enabled:
             return
         if snapshots.paused:
+            self.reporter.forget()  # The next fingerprint must not include this step's batch.
             snapshots.hold_paused(self._capture(step), self._keep)
             return
         last_good = snapshots.schedule.auto and step == self.suspect_step - 1  # The job may stop at the next one.
