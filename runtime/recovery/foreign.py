@@ -203,6 +203,8 @@ def _account(
     """Report the tensors that only one side has. Raises ConfigError if both have some that may belong together."""
     report = made.report
     used = optimizers.tensors | objects.tensors
+    if framework_of(found.checkpoint):  # Its own values, such as the scores of callbacks, include single numbers.
+        used |= {t.name for t in found.checkpoint.states.values() if t.role == "opaque" and not t.shape}
     counter = made.assumed.step.key if made.assumed else ""
     unused = [name for name in found.unused if name not in used and name.removeprefix(CLIENT) != counter]
     by_shape = {value.shape: name for name in unused if (value := value_of(found.checkpoint, name))}

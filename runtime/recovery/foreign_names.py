@@ -80,9 +80,13 @@ def match(
     for name in (*order, *ours.values(), *(name for pair in ties for name in pair)):
         label = module_of(name, script)
         modules.setdefault(label, {})[name] = _bare(name.removeprefix(f"{label}." * (len(script.modules) > 1)))
+    paths = _paths(checkpoint)
+    for label, module in modules.items():  # protect() wraps a bare parameter in a module, as "value".
+        if [*module.values()] == ["value"] and (key := chooser.given.get(label, label)) in paths:
+            paths[f"{key}.value"] = paths[key]
     search = _Search(
         checkpoint,
-        paths=_paths(checkpoint),
+        paths=paths,
         shapes={ours[entry.name]: arena_entry(entry).shape for entry in entries if entry.state == "weight"},
         trained={*order, *(ours.get(name, name) for group in own.get("groups", ()) for name in group["names"])},
     )

@@ -12,6 +12,7 @@ from typing import Any, Final
 from torch import Tensor, nn
 
 from holdfast.ckpt.universal.accounting import MISREAD
+from holdfast.proto.errors import ConfigError
 
 from .transformers_names import misread, pretrained_in
 
@@ -35,7 +36,8 @@ def configs_of(model: nn.Module) -> dict[str, str]:
         config["architectures"] = [_class_name(base)]
         if dtype := next((p.dtype for p in model.parameters() if p.is_floating_point()), None):
             config["dtype"] = str(dtype).removeprefix("torch.")
-        with suppress(Exception):  # Only an export needs this, so no release of transformers may stop a job here.
+        # Only an export needs this, so a release of transformers with other internals must not stop the job.
+        with suppress(ConfigError, AttributeError, LookupError, TypeError, ValueError):
             if pretrained_in(model) is model and (names := misread(model, named_tensors(model))):
                 topics[MISREAD] = {"example": names[0]}
     if hasattr(vars(base).get("generation_config"), "to_diff_dict"):

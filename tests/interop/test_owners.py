@@ -19,7 +19,7 @@ from holdfast.ckpt.tensors import load
 from holdfast.proto.compat.library import minor_version
 from holdfast.runtime.protect.state.script_state import ScriptState
 
-from support.keeping import Keeper
+from support.keeping import Keeper, save
 from support.pretrained import assert_same_weights, exported, randomized, state_of
 from support.threaded_job import ThreadedJob
 
@@ -126,3 +126,16 @@ def test_an_adapter_that_peft_has_saved_resumes_and_exports(kind, tmp_path):
     assert_same_weights(resumed, model)
     assert ckpt("export", tmp_path / "saved", tmp_path / "out") == 0
     assert_same_weights(peft.PeftModel.from_pretrained(base, tmp_path / "out"), model)
+
+
+def test_an_export_that_from_pretrained_would_transpose_is_refused(host, tmp_path, monkeypatch, capsys):
+    from transformers import conversion_mapping
+    from transformers.core_model_loading import Transpose, WeightConverter
+
+    rule = WeightConverter("o_proj.weight", "o_proj.weight", [Transpose(0, 1)])
+    monkeypatch.setattr(conversion_mapping, "get_model_conversion_mapping", lambda model: [rule])
+    state = state_of(small("experts"))
+    state.step = 1
+    Keeper(state, 0, 1, host.manager_socket).keep()
+    assert ckpt("export", save(host.manager_socket, 1, 1, tmp_path), tmp_path / "out") == 2
+    assert "from_pretrained() would convert tensors such as" in capsys.readouterr().err

@@ -238,3 +238,16 @@ def test_weights_of_any_dtype_are_converted_unless_they_have_scales(dtype, tmp_p
         torch.save(weights | {"0.weight_scale": torch.ones(())}, path)
         with pytest.raises(ConfigError, match="quantized to F8"):
             Script("", 1).resume(path)
+
+
+def test_a_bare_parameter_is_found_by_its_name_and_a_renamed_frozen_weight_is_refused(tmp_path):
+    weights = Script("", 0).objects["Net"].state_dict()
+    torch.save({"model": weights, "scale": torch.full((2,), 3.0)}, path := tmp_path / "saved.pt")
+    (script := Script("", 1)).objects["scale"] = nn.Parameter(torch.zeros(2))
+    script.resume(path)
+    assert script.objects["scale"].tolist() == [3.0, 3.0]
+    torch.save({name.replace("0.", "first."): value for name, value in weights.items()}, path)
+    (script := Script("", 1)).objects["Net"][0].requires_grad_(False)
+    with pytest.raises(ConfigError, match=r"lacks 0\.weight, but has the unused first\.weight"):
+        script.resume(path)
+    assert "keep the script's values" in script.resume(path, resume_map="Net=.")
