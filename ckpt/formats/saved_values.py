@@ -39,7 +39,7 @@ def saved_dictionaries(checkpoint: Checkpoint) -> dict[str, dict[Any, Any]]:
         join(values, {model: tensors} if model else tensors)
     if (scheduler := checkpoint.metadata.get("scheduler")) is not None:
         values = {key_of(checkpoint, "scheduler") or "scheduler": from_json(scheduler), **values}
-    found = {}
+    found: dict[str, dict[Any, Any]] = {}
     level = [("", values)]
     for _ in range(_DEPTH_MAX):
         found |= {key: value for key, value in level if isinstance(value, dict)}

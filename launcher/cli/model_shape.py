@@ -66,7 +66,8 @@ def _ignored_keys(settings: dict[str, Any], config: Any, shape: ModelShape) -> I
     for section in ("", *(name for name in config.sub_configs if isinstance(settings.get(name), dict))):
         part = getattr(config, section) if section else config
         values = settings[section] if section else settings
-        declared = {name for kind in type(part).__mro__ for name in inspect.signature(kind.__init__).parameters}
+        kinds: tuple[Any, ...] = type(part).__mro__
+        declared = {name for kind in kinds for name in inspect.signature(kind.__init__).parameters}
         unknown = [key for key in values if key in vars(part) and key not in declared and not hasattr(type(part), key)]
         for key in [key for key in unknown if not re.fullmatch(_DESCRIPTIVE, key)][:_KEYS_MAX]:
             rest = {name: value for name, value in values.items() if name != key}

@@ -92,7 +92,7 @@ def match(
     )
     keys, found = search.choose(modules, chooser)
     if len(modules) == 1 and not modules.keys() & chooser.given and (is_split or not is_from_trainer(own["origin"])):
-        found |= search.submodules(*modules.values(), found)
+        found |= search.submodules(next(iter(modules.values())), found)
     for alias, owner in ties:
         if shared := found.get(alias) or found.get(owner):
             found = {alias: shared, owner: shared} | found

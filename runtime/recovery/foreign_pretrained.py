@@ -60,7 +60,7 @@ def _converted(
     tensors = [
         replace(t, name=renamed.get(t.name, t.name)) for t in checkpoint.states.values() if t.key not in consumed
     ]
-    computed = {}
+    computed: dict[str, Conversion] = {}
     for rule in (rule for rule in planned if rule.converter is not None):
         try:
             made = rule.run(lambda name: torch.empty(saved[name].shape, dtype=STORED[saved[name].dtype], device="meta"))
@@ -88,7 +88,7 @@ class ConvertingReader(Reader):
     def __init__(self, checkpoint: Checkpoint, converted: Converted, names: Mapping[tuple[str, str], str]) -> None:
         super().__init__(checkpoint)
         self._pool = None  # _fill() is not thread-safe
-        self._converted = converted
+        self._pretrained = converted
         self._names = names
         self._last: dict[str, torch.Tensor] = {}
 
@@ -100,8 +100,8 @@ class ConvertingReader(Reader):
     def _fill(self, name: str, region: Any, out: memoryview) -> None:
         if name not in self._last:
             self._last = {}
-            with Reader(self._converted.source) as reader:
-                self._last = self._converted.computed[name].run(lambda saved: read_tensor(reader, saved, "weight"))
+            with Reader(self._pretrained.source) as reader:
+                self._last = self._pretrained.computed[name].run(lambda saved: read_tensor(reader, saved, "weight"))
         part = self._last[name]
         if region and isinstance(region[0], int):
             part = part.reshape(-1)[slice(*region)]

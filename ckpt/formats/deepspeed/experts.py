@@ -63,7 +63,7 @@ class Experts:
         check_layers(files, set(), dict(enumerate(counts)))
         return cls(local, total)
 
-    def parts(self, shapes: Shapes, dp: int) -> list[tuple[Iterable[int], Rename]]:
+    def parts(self, shapes: Shapes, dp: int) -> list[tuple[range, Rename]]:
         """Return, for a group, each set of data-parallel ranks that shares its parameters, with a renaming function."""
         prefixes = {match[1] for match in map(LOCAL.fullmatch, shapes) if match}
         if not prefixes:
