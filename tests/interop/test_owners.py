@@ -6,8 +6,10 @@
 from __future__ import annotations
 
 import copy
-import importlib
+import importlib.util
+import sys
 from importlib.metadata import version
+from unittest.mock import MagicMock
 
 import pytest
 import torch
@@ -51,9 +53,15 @@ def test_deepspeed_continues_muon_and_universal_checkpoints_on_other_ranks(lab, 
     assert ckpt("convert", tmp_path / "Muon2", tmp_path / "out", "--to", "deepspeed-universal") == 2
 
 
-def titan_llama():
+def titan_llama(monkeypatch):
     """Return torchtitan's smallest Llama, its own converter, and the later mapping that its release needs."""
-    pytest.importorskip("torchtitan", reason="torchtitan is not installed: make test-interop")
+    if importlib.util.find_spec("torchtitan") is None:
+        pytest.skip("torchtitan is not installed: make test-interop")
+    if importlib.util.find_spec("triton") is None:  # Its import needs triton, for kernels that this model does not use.
+        for name in ("torch._inductor.compile_fx", "torch.nn.attention.flex_attention"):
+            importlib.import_module(name)  # These must see that it is absent.
+        for name in ("triton", "triton.language"):
+            monkeypatch.setitem(sys.modules, name, MagicMock())
     llama = importlib.import_module("torchtitan.models.llama3")
     if minor_version(version("torchtitan")) < (0, 3):
         config = llama.llama3_args["debugmodel"]
@@ -66,8 +74,8 @@ def titan_llama():
 
 
 @pytest.mark.long
-def test_torchtitans_llama_converts_as_with_its_own_adapter(tmp_path):
-    model, adapter, later = titan_llama()
+def test_torchtitans_llama_converts_as_with_its_own_adapter(tmp_path, monkeypatch):
+    model, adapter, later = titan_llama(monkeypatch)
     state = dict(randomized(model).state_dict())
     dcp.save(state, checkpoint_id=tmp_path / "titan", no_dist=True)
     heads = ("--set", "heads=16")

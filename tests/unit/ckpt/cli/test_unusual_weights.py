@@ -44,3 +44,21 @@ def test_dtype_says_which_weights_stay_quantized(dtype, tmp_path, capsys):
     save_file({"w": torch.ones(2, 2).to(dtype), "scale": torch.ones(1)}, source := tmp_path / "a.safetensors")
     assert main(["export", str(source), str(tmp_path / "out"), "--dtype", "fp32"]) == 0
     assert "stay quantized and are not converted to F32, such as w" in capsys.readouterr().err
+
+
+def test_the_fused_tensors_of_torchtitan_0_4_give_the_same_model_as_the_earlier_ones(tmp_path):
+    rows = {"attention.wq": 16, "attention.wk": 8, "attention.wv": 8, "feed_forward.w1": 6, "feed_forward.w3": 6}
+    apart = {f"layers.0.{name}.weight": torch.randn(count, 16) for name, count in rows.items()}
+    layer = [f"layers.0.{name}" for name in ("attention.wo", "feed_forward.w2", "attention_norm", "ffn_norm")]
+    common = {f"{name}.weight": torch.randn(16, 16) for name in ("tok_embeddings", "norm", *layer)}
+    *attention, gate, up = apart.values()
+    by_head = torch.cat([weight.view(2, -1, 16) for weight in attention], 1).flatten(0, 1)
+    fused = {
+        "layers.0.attention.qkv_linear.wqkv.weight": by_head,
+        "layers.0.feed_forward.w13.weight": torch.stack([gate, up]),
+    }
+    options = ["--layout", "llama-torchtitan:reverse", "--set", "heads=4", "--set", "kv_heads=2"]
+    for name, own in (("apart", apart), ("fused", fused)):
+        torch.save(common | own, tmp_path / f"{name}.pt")
+        assert main(["export", str(tmp_path / f"{name}.pt"), str(tmp_path / name), *options]) == 0
+    torch.testing.assert_close(load(tmp_path / "fused"), load(tmp_path / "apart"), rtol=0, atol=0)
