@@ -140,7 +140,7 @@ def test_an_export_that_from_pretrained_would_transpose_is_refused(host, tmp_pat
     from transformers import conversion_mapping
     from transformers.core_model_loading import Transpose, WeightConverter
 
-    rule = WeightConverter("o_proj.weight", "o_proj.weight", [Transpose(0, 1)])
+    rule = WeightConverter("o_proj.weight", "o_proj.weight", operations=[Transpose(0, 1)])
     monkeypatch.setattr(conversion_mapping, "get_model_conversion_mapping", lambda model: [rule])
     state = state_of(small("experts"))
     state.step = 1
