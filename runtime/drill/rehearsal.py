@@ -194,7 +194,7 @@ class Rehearsal:
             self._path(self._number).write_text(current.encode())
         except OSError as error:
             session.refuse(ConfigError(f"--drill cannot store its record in {error.filename}: {error.strerror}"))
-        lost = (*report.lost, *(session.withheld_notes or ()))
+        lost = (*(session.withheld_notes or ()), *report.lost)
         self._leave()
         session.report_drill(
             replace(report, base_step=current.base.step, last_step=passes[0].steps[-1].step, lost=lost)

@@ -9,6 +9,7 @@ from holdfast.proto.compat import features
 from holdfast.proto.compat.framework_tables import LIGHTNING_PACKAGES
 from holdfast.runtime.protect.api import Protected, handle_for
 from holdfast.runtime.protect.data.introspection import is_fabrics
+from holdfast.runtime.protect.data.numbered_batches import NumberedBatches, Steps
 from holdfast.runtime.protect.frameworks.automatic import refuse_unless_supported
 from holdfast.runtime.protect.loop import ProtectedLoop
 from holdfast.runtime.protect.snapshot.checkpointing import CheckpointRequest
@@ -77,10 +78,10 @@ class _FabricLoop(ProtectedLoop):
         if not is_fabrics(loader, "_FabricDataLoader"):
             return super().batches(loader, until)
         batches = super().batches(loader._dataloader, until)
-        self._loop = batches if loader.device is None else self._on_device(batches)
+        self._loop = batches if loader.device is None else NumberedBatches(self._on_device(batches), loader, until)
         return self._loop
 
-    def _on_device(self, batches: Iterable[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
+    def _on_device(self, batches: Iterable[tuple[int, Any]]) -> Steps:
         for step, batch in batches:
             yield step, self.fabric.to_device(batch)
 

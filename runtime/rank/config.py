@@ -31,9 +31,9 @@ class Identity:
     resume: str = ""
     zero: str = ""
     transport: str = "auto"
+    """The value of --transport."""
     resume_step: str = ""
     resume_map: str = ""
-    """The value of --transport."""
     local_ranks: int = 1
     """The number of ranks that started on this host."""
     recovery: Mode = "exact"

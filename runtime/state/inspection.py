@@ -55,9 +55,13 @@ def attributes_of(value: Any) -> dict[str, Any]:
 
 
 def script_frames() -> Iterator[FrameType]:
-    """The frames of the callers outside Holdfast, innermost first."""
+    """The frames of the callers outside Holdfast, innermost first, without those that have started the script."""
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if not str(frame.f_globals.get("__name__")).startswith("holdfast."):
+        if frame.f_globals is vars(sys.modules["__main__"]) and frame.f_code.co_name == "<module>":
+            yield frame
+            if frame.f_back is None or frame.f_back.f_globals is not frame.f_globals:  # Otherwise it is an exec().
+                return
+        elif not str(frame.f_globals.get("__name__")).startswith("holdfast."):
             yield frame
 
 

@@ -52,6 +52,11 @@ def epoch_receivers(loader: Any) -> list[Any]:
     return list({id(one): one for one in found if callable(getattr(one, "set_epoch", None))}.values())
 
 
+def is_deepspeeds_own(loader: Any, sampler: Any) -> bool:
+    """Whether this is the sampler of DeepSpeed's loader, which has the same order in every epoch."""
+    return type(loader).__module__.startswith("deepspeed.") and sampler is getattr(loader, "data_sampler", None)
+
+
 def is_fabrics(thing: Any, name: str) -> bool:
     """isinstance() for one of Lightning Fabric's wrappers, from either of its packages."""
     return any(kind.__name__ == name and kind.__module__.endswith("fabric.wrappers") for kind in type(thing).__mro__)

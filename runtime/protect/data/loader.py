@@ -20,13 +20,22 @@ from torch.utils.data import DataLoader
 
 from holdfast.proto.errors import ConfigError
 
-from ...data.loaders import layers
+from ...data.loaders import layers, name_of
 from ...data.rebatching import RestOfEpoch
 from ...data.stream import CPU, END
 from ...recovery.foreign import SavedProgress
 from ...recovery.settings import ResumeReport
 from ..state import differences
-from .introspection import DataDoubt, check, epoch_receivers, has_history, has_indices, keeper_of, own_generators
+from .introspection import (
+    DataDoubt,
+    check,
+    epoch_receivers,
+    has_history,
+    has_indices,
+    is_deepspeeds_own,
+    keeper_of,
+    own_generators,
+)
 from .iterable import Streamed
 from .legacy_position import Reseeded, is_legacy
 from .map_style import Indexed, TaskReader
@@ -214,8 +223,14 @@ class Batches:
 
     def _number_for(self, receiver: Any) -> int:
         number = getattr(receiver, "epoch", None)
-        by_script = self.counted_by_script and type(number) is int and number != self._left_at.get(id(receiver), 0)
-        return number if by_script and isinstance(number, int) else self.epoch
+        by_script = type(number) is int and number != self._left_at.get(id(receiver), 0)
+        if not self.counted_by_script or not isinstance(number, int):
+            return self.epoch
+        if by_script or is_deepspeeds_own(self._original, receiver):
+            return number
+        if number != self.epoch and has_indices(self._original) and getattr(receiver, "shuffle", True):
+            differences.note(f"run.batches() calls set_epoch() of the {name_of(receiver)}, which the script does not")
+        return self.epoch
 
     def _see_epochs(self) -> None:
         self._left_at = {id(one): getattr(one, "epoch", None) for one in epoch_receivers(self._original)}

@@ -41,6 +41,11 @@ def _is_callback(thing: Any) -> bool:
     return any(kind.__name__ in ("Callback", "TrainerCallback") for kind in type(thing).__mro__)
 
 
+def _is_model_card(thing: Any) -> bool:
+    """Hugging Face's class for the data of a README. A framework's own resume does not restore it either."""
+    return any(kind.__name__ == "CardData" and "huggingface_hub" in kind.__module__ for kind in type(thing).__mro__)
+
+
 def _is_arguments(thing: Any) -> bool:
     return any(kind.__name__ == "TrainingArguments" and of_framework(kind) for kind in type(thing).__mro__)
 
@@ -118,7 +123,7 @@ class ProgramObjects:
             return []
         if is_of(thing, Dataset) and not holder.in_callback:  # Reading changes it, and reads are repeated.
             return []
-        return [("", thing)] if of_program(type(thing), self._packages) else []
+        return [("", thing)] if of_program(type(thing), self._packages) and not _is_model_card(thing) else []
 
     def _has_values(self, module: nn.Module, *, is_small: bool) -> bool:
         kind = type(module)
