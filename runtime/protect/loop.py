@@ -88,6 +88,7 @@ class ProtectedLoop:
         self._given: list[Any] = []  # The arguments of protect(). Empty if a framework's integration has chosen them.
         self._first = True
         self._loader: Any = None
+        self._unwraps_loader = False
         self._epoch_length: int | None = None
         self._loop: Iterator[tuple[int, Any]] | None = None
         self._open_epoch: int | None = None
@@ -266,6 +267,7 @@ class ProtectedLoop:
         assert batches is not None
         if epoch < batches.epoch:  # Only the loader shows in which epoch another framework's checkpoint is.
             return
+        batches.is_unwrapped = self._unwraps_loader
         batches.begin(epoch)
         self._resume()
         while True:

@@ -77,6 +77,7 @@ class _FabricLoop(ProtectedLoop):
         """See Protected.batches()."""
         if not is_fabrics(loader, "_FabricDataLoader"):
             return super().batches(loader, until)
+        self._unwraps_loader = True
         batches = super().batches(loader._dataloader, until)
         self._loop = batches if loader.device is None else NumberedBatches(self._on_device(batches), loader, until)
         return self._loop

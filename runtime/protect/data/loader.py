@@ -100,6 +100,8 @@ class Batches:
         """The number of batches taken in this epoch."""
         self.counted_by_script = False
         """Whether the script has its own loop over epochs, in which it may call set_epoch() itself."""
+        self.is_unwrapped = False
+        """Whether the loader is from a framework's wrapper, which would call set_epoch()."""
         self._given: Iterator[Any] | None = None
         self._loaded: dict[str, Any] | None = None  # The position that was loaded, until reading continues.
         self._announced: list[int] | None = None  # The argument of each set_epoch() call in this epoch.
@@ -160,6 +162,8 @@ class Batches:
             self.taken += 1
             self._source.use(self.taken - self._first)
             self._given = given
+            if self.taken == 1:
+                self._adopt_loaders_epoch()
         elif not self.taken:
             raise ConfigError(
                 f"the loader yields no batches in epoch {self.epoch}: every `iter(loader)` must start a new epoch"
@@ -228,9 +232,19 @@ class Batches:
             return self.epoch
         if by_script or is_deepspeeds_own(self._original, receiver):
             return number
-        if number != self.epoch and has_indices(self._original) and getattr(receiver, "shuffle", True):
+        is_plain = has_indices(self._original) and not self.is_unwrapped
+        if is_plain and number != self.epoch and getattr(receiver, "shuffle", True):
             differences.note(f"run.batches() calls set_epoch() of the {name_of(receiver)}, which the script does not")
         return self.epoch
+
+    def _adopt_loaders_epoch(self) -> None:
+        """A loader such as LitData's gives its dataset its own number, but not when it resumes from a state."""
+        number = getattr(self._original, "current_epoch", None)
+        if type(number) is int and self._announced is not None:
+            pairs = zip(epoch_receivers(self._original), self._announced, strict=False)
+            self._announced = [
+                number if getattr(part, "current_epoch", None) == number else ours for part, ours in pairs
+            ]
 
     def _see_epochs(self) -> None:
         self._left_at = {id(one): getattr(one, "epoch", None) for one in epoch_receivers(self._original)}

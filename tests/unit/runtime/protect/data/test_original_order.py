@@ -401,3 +401,64 @@ def test_a_position_of_an_earlier_release_continues_with_the_same_samples(name, 
     batches.load_state_dict(metadata.decode(position))
     assert first_column(batches, len(expected), ahead) == expected
     assert list(batches.state_dict()) == [*metadata.decode(position), "layout"]
+
+
+class Numbered:
+    current_epoch = 1
+
+    def set_epoch(self, epoch):
+        self.current_epoch = epoch
+
+
+class NumberingLoader:
+    """Counts epochs from 1, and tells its dataset only when it begins one."""
+
+    def __init__(self):
+        self.dataset = Numbered()
+        self.current_epoch = self.position = 0
+
+    def __iter__(self):
+        if self.position in (0, 4):
+            self.current_epoch += 1
+            self.position = 0
+            self.dataset.set_epoch(self.current_epoch)
+        while self.position < 4:
+            self.position += 1
+            yield self.dataset.current_epoch, self.position
+
+    def state_dict(self):
+        return {"current_epoch": self.current_epoch, "position": self.position}
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+def test_a_restart_keeps_the_epoch_number_that_the_loader_has_given_its_dataset():
+    unbroken = Batches(NumberingLoader())
+    for expected in itertools.product((1, 2), (1, 2, 3, 4)):
+        restarted = Batches(NumberingLoader())
+        restarted.load_state_dict(unbroken.state_dict())
+        assert next(restarted) == next(unbroken) == expected
+
+
+@pytest.mark.parametrize("by_script", [False, True])
+def test_a_call_of_set_epoch_that_the_script_lacks_is_reported(by_script):
+    sampler = DistributedSampler(range(4), 1, 0)
+    batches = Batches(DataLoader(range(4), sampler=sampler))
+    batches.counted_by_script = True
+    if by_script:
+        sampler.set_epoch(1)
+    batches.begin(1)
+    batches.within()
+    assert ("calls set_epoch() of the DistributedSampler" in differences.line()) != by_script
+
+
+def test_deepspeeds_loader_keeps_its_order_in_a_loop_over_epochs():
+    members = {"__module__": "deepspeed.runtime.dataloader", "__iter__": lambda self: iter(self.data_sampler)}
+    loader = type("Loader", (), members)()
+    loader.data_sampler = DistributedSampler(range(9), 1, 0)
+    expected = list(loader)
+    batches = Batches(loader)
+    batches.counted_by_script = True
+    batches.begin(1)
+    assert list(iter(batches.within, END)) == expected

@@ -200,3 +200,15 @@ def test_the_callback_values_of_an_earlier_release_still_load():
     stored = {"Patience": '[{"waited": 2, "best": [0.5, "float64", "cpu"], "mean": [3, "int32", "numpy"]}, {}]'}
     protected(Patience=callback)[ATTRIBUTES].load_state_dict(stored)
     assert repr(callback) == repr(Callback(waited=2, best=torch.tensor(0.5, dtype=torch.float64), mean=np.int32(3)))
+
+
+def test_a_model_card_is_not_reported_as_lost_state():
+    from huggingface_hub import CardData
+
+    class Card(CardData):
+        pass
+
+    first = Layer(card=Card())
+    old = protected(first)
+    vars(first.card).update(results={Meter(): 0.5}, evaluations=1)
+    assert restart(old, protected(Layer(card=Card()))) == []
