@@ -1,8 +1,7 @@
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from collections.abc import Iterable as _Iterable, Mapping as _Mapping
-from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -186,7 +185,7 @@ class Join(_message.Message):
     rejected: RebuildChoice
     tensor_parallel: int
     one_stage: bool
-    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., ready_step: _Optional[int] = ..., reported_step: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., recovery: _Optional[str] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, LayerCost]] = ..., replicates: _Optional[bool] = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ..., by_hand: _Optional[str] = ..., snapshot_every: _Optional[int] = ..., has_initial: _Optional[bool] = ..., rejected: _Optional[_Union[RebuildChoice, _Mapping]] = ..., tensor_parallel: _Optional[int] = ..., one_stage: _Optional[bool] = ...) -> None: ...
+    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., ready_step: _Optional[int] = ..., reported_step: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., recovery: _Optional[str] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, LayerCost]] = ..., replicates: bool = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ..., by_hand: _Optional[str] = ..., snapshot_every: _Optional[int] = ..., has_initial: bool = ..., rejected: _Optional[_Union[RebuildChoice, _Mapping]] = ..., tensor_parallel: _Optional[int] = ..., one_stage: bool = ...) -> None: ...
 
 class RebuildChoice(_message.Message):
     __slots__ = ("chosen", "losses", "checkpoint_step", "unmatched", "loss_limit")
@@ -349,7 +348,7 @@ class Restored(_message.Message):
     choice: RebuildChoice
     unprotected: _containers.RepeatedScalarFieldContainer[str]
     compares: bool
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sources: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., note: _Optional[str] = ..., inexact_since: _Optional[int] = ..., restored_ns: _Optional[int] = ..., doubt: _Optional[str] = ..., choice: _Optional[_Union[RebuildChoice, _Mapping]] = ..., unprotected: _Optional[_Iterable[str]] = ..., compares: _Optional[bool] = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sources: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., note: _Optional[str] = ..., inexact_since: _Optional[int] = ..., restored_ns: _Optional[int] = ..., doubt: _Optional[str] = ..., choice: _Optional[_Union[RebuildChoice, _Mapping]] = ..., unprotected: _Optional[_Iterable[str]] = ..., compares: bool = ...) -> None: ...
 
 class Committed(_message.Message):
     __slots__ = ("generation", "step", "loss", "first", "protected_placement", "protected_step", "replica_mismatch", "committed_ns", "sealed_step", "due_step", "snapshot_every")
@@ -375,7 +374,7 @@ class Committed(_message.Message):
     sealed_step: int
     due_step: int
     snapshot_every: int
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., first: _Optional[bool] = ..., protected_placement: _Optional[int] = ..., protected_step: _Optional[int] = ..., replica_mismatch: _Optional[str] = ..., committed_ns: _Optional[int] = ..., sealed_step: _Optional[int] = ..., due_step: _Optional[int] = ..., snapshot_every: _Optional[int] = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., first: bool = ..., protected_placement: _Optional[int] = ..., protected_step: _Optional[int] = ..., replica_mismatch: _Optional[str] = ..., committed_ns: _Optional[int] = ..., sealed_step: _Optional[int] = ..., due_step: _Optional[int] = ..., snapshot_every: _Optional[int] = ...) -> None: ...
 
 class StepRedone(_message.Message):
     __slots__ = ("generation", "step", "trigger", "cause", "action", "rank", "microbatch", "layer", "samples")
@@ -421,7 +420,7 @@ class NonFinite(_message.Message):
     sharded: bool
     can_redo: bool
     may_skip: bool
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., tensor: _Optional[str] = ..., since: _Optional[int] = ..., epoch: _Optional[int] = ..., batch: _Optional[int] = ..., computed: _Optional[bool] = ..., sharded: _Optional[bool] = ..., can_redo: _Optional[bool] = ..., may_skip: _Optional[bool] = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., tensor: _Optional[str] = ..., since: _Optional[int] = ..., epoch: _Optional[int] = ..., batch: _Optional[int] = ..., computed: bool = ..., sharded: bool = ..., can_redo: bool = ..., may_skip: bool = ...) -> None: ...
 
 class DrillReport(_message.Message):
     __slots__ = ("generation", "base_step", "last_step", "outcome", "difference", "lost", "equal", "unrepeatable")
@@ -494,7 +493,7 @@ class CannotStay(_message.Message):
     generation: int
     reason: str
     waits: bool
-    def __init__(self, generation: _Optional[int] = ..., reason: _Optional[str] = ..., waits: _Optional[bool] = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., reason: _Optional[str] = ..., waits: bool = ...) -> None: ...
 
 class Ready(_message.Message):
     __slots__ = ("generation",)
@@ -531,7 +530,7 @@ class Fingerprint(_message.Message):
     parts: _containers.ScalarMap[str, int]
     peers: _containers.RepeatedScalarFieldContainer[int]
     passive: bool
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., parts: _Optional[_Mapping[str, int]] = ..., peers: _Optional[_Iterable[int]] = ..., passive: _Optional[bool] = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., parts: _Optional[_Mapping[str, int]] = ..., peers: _Optional[_Iterable[int]] = ..., passive: bool = ...) -> None: ...
 
 class Compared(_message.Message):
     __slots__ = ("generation", "step", "equal", "different", "equal_state", "other_state", "data_sources")
@@ -575,7 +574,7 @@ class Holds(_message.Message):
     fingerprint: Fingerprint
     stalled: bool
     every: int
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., placement: _Optional[int] = ..., parity: _Optional[int] = ..., due: _Optional[int] = ..., protected: _Optional[int] = ..., last: _Optional[bool] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., stalled: _Optional[bool] = ..., every: _Optional[int] = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., placement: _Optional[int] = ..., parity: _Optional[int] = ..., due: _Optional[int] = ..., protected: _Optional[int] = ..., last: bool = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., stalled: bool = ..., every: _Optional[int] = ...) -> None: ...
 
 class RankOrder(_message.Message):
     __slots__ = ("fence", "form", "addresses", "keep", "drill_order")
@@ -597,7 +596,7 @@ class DrillOrder(_message.Message):
     PROCEED_FIELD_NUMBER: _ClassVar[int]
     generation: int
     proceed: bool
-    def __init__(self, generation: _Optional[int] = ..., proceed: _Optional[bool] = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., proceed: bool = ...) -> None: ...
 
 class Fence(_message.Message):
     __slots__ = ("generation", "reason")
@@ -656,7 +655,7 @@ class Form(_message.Message):
     skipped_steps: _containers.RepeatedScalarFieldContainer[int]
     store: str
     drill_pass: int
-    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: _Optional[bool] = ..., solo: _Optional[bool] = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: _Optional[bool] = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., superseded_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., store: _Optional[str] = ..., drill_pass: _Optional[int] = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: bool = ..., solo: bool = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: bool = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., superseded_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., store: _Optional[str] = ..., drill_pass: _Optional[int] = ...) -> None: ...
 
 class Participant(_message.Message):
     __slots__ = ("rank", "incarnation", "host", "source")
@@ -719,7 +718,7 @@ class Keep(_message.Message):
     replicas_differ: bool
     every: int
     awaited: int
-    def __init__(self, generation: _Optional[int] = ..., decided: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., sealed: _Optional[int] = ..., protected: _Optional[int] = ..., placement: _Optional[int] = ..., due: _Optional[int] = ..., inexact_since: _Optional[int] = ..., replicas_differ: _Optional[bool] = ..., every: _Optional[int] = ..., awaited: _Optional[int] = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., decided: _Optional[int] = ..., steps: _Optional[_Iterable[int]] = ..., sealed: _Optional[int] = ..., protected: _Optional[int] = ..., placement: _Optional[int] = ..., due: _Optional[int] = ..., inexact_since: _Optional[int] = ..., replicas_differ: bool = ..., every: _Optional[int] = ..., awaited: _Optional[int] = ...) -> None: ...
 
 class AgentMessage(_message.Message):
     __slots__ = ("hello", "started", "exited", "beat", "failed", "promised", "acknowledged", "leaving", "retired", "warm", "stalls")
@@ -799,7 +798,7 @@ class Host(_message.Message):
     gpus: int
     device: str
     bad_devices: _containers.RepeatedCompositeFieldContainer[BadDevice]
-    def __init__(self, index: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., liveness_port: _Optional[str] = ..., coordinator: _Optional[str] = ..., parity_service: _Optional[str] = ..., capacity: _Optional[int] = ..., domain: _Optional[str] = ..., lost: _Optional[str] = ..., proven: _Optional[bool] = ..., drained: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ..., notice: _Optional[str] = ..., drained_ranks: _Optional[_Iterable[int]] = ..., gpus: _Optional[int] = ..., device: _Optional[str] = ..., bad_devices: _Optional[_Iterable[_Union[BadDevice, _Mapping]]] = ...) -> None: ...
+    def __init__(self, index: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., liveness_port: _Optional[str] = ..., coordinator: _Optional[str] = ..., parity_service: _Optional[str] = ..., capacity: _Optional[int] = ..., domain: _Optional[str] = ..., lost: _Optional[str] = ..., proven: bool = ..., drained: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ..., notice: _Optional[str] = ..., drained_ranks: _Optional[_Iterable[int]] = ..., gpus: _Optional[int] = ..., device: _Optional[str] = ..., bad_devices: _Optional[_Iterable[_Union[BadDevice, _Mapping]]] = ...) -> None: ...
 
 class BadDevice(_message.Message):
     __slots__ = ("device", "place", "rank", "reason", "error", "suspected", "step")
@@ -817,7 +816,7 @@ class BadDevice(_message.Message):
     error: str
     suspected: bool
     step: int
-    def __init__(self, device: _Optional[str] = ..., place: _Optional[int] = ..., rank: _Optional[int] = ..., reason: _Optional[str] = ..., error: _Optional[str] = ..., suspected: _Optional[bool] = ..., step: _Optional[int] = ...) -> None: ...
+    def __init__(self, device: _Optional[str] = ..., place: _Optional[int] = ..., rank: _Optional[int] = ..., reason: _Optional[str] = ..., error: _Optional[str] = ..., suspected: bool = ..., step: _Optional[int] = ...) -> None: ...
 
 class Term(_message.Message):
     __slots__ = ("number", "leader")
@@ -875,7 +874,7 @@ class Beat(_message.Message):
     stalled: bool
     device: str
     outage_ns: int
-    def __init__(self, alone: _Optional[bool] = ..., managed: _Optional[bool] = ..., policy: _Optional[int] = ..., stalled: _Optional[bool] = ..., device: _Optional[str] = ..., outage_ns: _Optional[int] = ...) -> None: ...
+    def __init__(self, alone: bool = ..., managed: bool = ..., policy: _Optional[int] = ..., stalled: bool = ..., device: _Optional[str] = ..., outage_ns: _Optional[int] = ...) -> None: ...
 
 class AgentFailed(_message.Message):
     __slots__ = ("reason", "waits", "rank", "held", "device")
@@ -889,7 +888,7 @@ class AgentFailed(_message.Message):
     rank: int
     held: _containers.RepeatedCompositeFieldContainer[HeldBefore]
     device: BadDevice
-    def __init__(self, reason: _Optional[str] = ..., waits: _Optional[bool] = ..., rank: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ..., device: _Optional[_Union[BadDevice, _Mapping]] = ...) -> None: ...
+    def __init__(self, reason: _Optional[str] = ..., waits: bool = ..., rank: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ..., device: _Optional[_Union[BadDevice, _Mapping]] = ...) -> None: ...
 
 class RankStarted(_message.Message):
     __slots__ = ("rank", "incarnation", "pid", "source", "store")
@@ -935,23 +934,25 @@ class RankExited(_message.Message):
     in_loop: bool
     raised: str
     from_outside: bool
-    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., detected_ns: _Optional[int] = ..., last_progress_ns: _Optional[int] = ..., finished: _Optional[bool] = ..., phase: _Optional[str] = ..., proof: _Optional[str] = ..., stack: _Optional[str] = ..., fired: _Optional[int] = ..., step: _Optional[int] = ..., in_loop: _Optional[bool] = ..., raised: _Optional[str] = ..., from_outside: _Optional[bool] = ...) -> None: ...
+    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., detected_ns: _Optional[int] = ..., last_progress_ns: _Optional[int] = ..., finished: bool = ..., phase: _Optional[str] = ..., proof: _Optional[str] = ..., stack: _Optional[str] = ..., fired: _Optional[int] = ..., step: _Optional[int] = ..., in_loop: bool = ..., raised: _Optional[str] = ..., from_outside: bool = ...) -> None: ...
 
 class RecordedCollective(_message.Message):
-    __slots__ = ("group", "number", "name", "sizes", "done", "timeout_s")
+    __slots__ = ("group", "number", "name", "sizes", "done", "timeout_s", "running")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     SIZES_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_S_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_FIELD_NUMBER: _ClassVar[int]
     group: str
     number: int
     name: str
     sizes: str
     done: bool
     timeout_s: int
-    def __init__(self, group: _Optional[str] = ..., number: _Optional[int] = ..., name: _Optional[str] = ..., sizes: _Optional[str] = ..., done: _Optional[bool] = ..., timeout_s: _Optional[int] = ...) -> None: ...
+    running: bool
+    def __init__(self, group: _Optional[str] = ..., number: _Optional[int] = ..., name: _Optional[str] = ..., sizes: _Optional[str] = ..., done: bool = ..., timeout_s: _Optional[int] = ..., running: bool = ...) -> None: ...
 
 class Whereabouts(_message.Message):
     __slots__ = ("stack", "line", "call", "waiting_s", "quiet_s", "interruptible", "collectives", "sent", "received", "connections", "backlogged")
@@ -991,10 +992,10 @@ class Whereabouts(_message.Message):
     received: _containers.ScalarMap[int, int]
     connections: _containers.RepeatedScalarFieldContainer[int]
     backlogged: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, stack: _Optional[_Iterable[str]] = ..., line: _Optional[str] = ..., call: _Optional[str] = ..., waiting_s: _Optional[int] = ..., quiet_s: _Optional[int] = ..., interruptible: _Optional[bool] = ..., collectives: _Optional[_Iterable[_Union[RecordedCollective, _Mapping]]] = ..., sent: _Optional[_Mapping[int, int]] = ..., received: _Optional[_Mapping[int, int]] = ..., connections: _Optional[_Iterable[int]] = ..., backlogged: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, stack: _Optional[_Iterable[str]] = ..., line: _Optional[str] = ..., call: _Optional[str] = ..., waiting_s: _Optional[int] = ..., quiet_s: _Optional[int] = ..., interruptible: bool = ..., collectives: _Optional[_Iterable[_Union[RecordedCollective, _Mapping]]] = ..., sent: _Optional[_Mapping[int, int]] = ..., received: _Optional[_Mapping[int, int]] = ..., connections: _Optional[_Iterable[int]] = ..., backlogged: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class RankStall(_message.Message):
-    __slots__ = ("rank", "incarnation", "step", "activity", "silent_ns", "notable", "blocked", "overdue", "gpu_stalled", "whereabouts", "within_timeout", "starting")
+    __slots__ = ("rank", "incarnation", "step", "activity", "silent_ns", "notable", "blocked", "overdue", "gpu_stalled", "whereabouts", "within_timeout", "starting", "holds_gil")
     RANK_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
@@ -1007,6 +1008,7 @@ class RankStall(_message.Message):
     WHEREABOUTS_FIELD_NUMBER: _ClassVar[int]
     WITHIN_TIMEOUT_FIELD_NUMBER: _ClassVar[int]
     STARTING_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_GIL_FIELD_NUMBER: _ClassVar[int]
     rank: int
     incarnation: int
     step: int
@@ -1019,7 +1021,8 @@ class RankStall(_message.Message):
     whereabouts: Whereabouts
     within_timeout: bool
     starting: bool
-    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., step: _Optional[int] = ..., activity: _Optional[str] = ..., silent_ns: _Optional[int] = ..., notable: _Optional[bool] = ..., blocked: _Optional[bool] = ..., overdue: _Optional[bool] = ..., gpu_stalled: _Optional[bool] = ..., whereabouts: _Optional[_Union[Whereabouts, _Mapping]] = ..., within_timeout: _Optional[bool] = ..., starting: _Optional[bool] = ...) -> None: ...
+    holds_gil: bool
+    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., step: _Optional[int] = ..., activity: _Optional[str] = ..., silent_ns: _Optional[int] = ..., notable: bool = ..., blocked: bool = ..., overdue: bool = ..., gpu_stalled: bool = ..., whereabouts: _Optional[_Union[Whereabouts, _Mapping]] = ..., within_timeout: bool = ..., starting: bool = ..., holds_gil: bool = ...) -> None: ...
 
 class Stalls(_message.Message):
     __slots__ = ("ranks",)
@@ -1043,8 +1046,18 @@ class KillRank(_message.Message):
     option: str
     def __init__(self, host: _Optional[int] = ..., rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., reason: _Optional[str] = ..., proof: _Optional[str] = ..., option: _Optional[str] = ...) -> None: ...
 
+class CheckDevice(_message.Message):
+    __slots__ = ("host", "rank", "incarnation")
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    RANK_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    host: int
+    rank: int
+    incarnation: int
+    def __init__(self, host: _Optional[int] = ..., rank: _Optional[int] = ..., incarnation: _Optional[int] = ...) -> None: ...
+
 class AgentOrder(_message.Message):
-    __slots__ = ("welcome", "promise", "beat", "cluster", "topology", "adopt", "announce", "inject", "stop", "done", "retire", "kill", "change")
+    __slots__ = ("welcome", "promise", "beat", "cluster", "topology", "adopt", "announce", "inject", "stop", "done", "retire", "kill", "check_device", "change")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     PROMISE_FIELD_NUMBER: _ClassVar[int]
     BEAT_FIELD_NUMBER: _ClassVar[int]
@@ -1057,6 +1070,7 @@ class AgentOrder(_message.Message):
     DONE_FIELD_NUMBER: _ClassVar[int]
     RETIRE_FIELD_NUMBER: _ClassVar[int]
     KILL_FIELD_NUMBER: _ClassVar[int]
+    CHECK_DEVICE_FIELD_NUMBER: _ClassVar[int]
     CHANGE_FIELD_NUMBER: _ClassVar[int]
     welcome: AgentWelcome
     promise: Promise
@@ -1070,8 +1084,9 @@ class AgentOrder(_message.Message):
     done: JobDone
     retire: Retire
     kill: KillRank
+    check_device: CheckDevice
     change: ClusterChange
-    def __init__(self, welcome: _Optional[_Union[AgentWelcome, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., cluster: _Optional[_Union[ClusterState, _Mapping]] = ..., topology: _Optional[_Union[Topology, _Mapping]] = ..., adopt: _Optional[_Union[Adopt, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., inject: _Optional[_Union[InjectOrder, _Mapping]] = ..., stop: _Optional[_Union[StopJob, _Mapping]] = ..., done: _Optional[_Union[JobDone, _Mapping]] = ..., retire: _Optional[_Union[Retire, _Mapping]] = ..., kill: _Optional[_Union[KillRank, _Mapping]] = ..., change: _Optional[_Union[ClusterChange, _Mapping]] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[AgentWelcome, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., cluster: _Optional[_Union[ClusterState, _Mapping]] = ..., topology: _Optional[_Union[Topology, _Mapping]] = ..., adopt: _Optional[_Union[Adopt, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., inject: _Optional[_Union[InjectOrder, _Mapping]] = ..., stop: _Optional[_Union[StopJob, _Mapping]] = ..., done: _Optional[_Union[JobDone, _Mapping]] = ..., retire: _Optional[_Union[Retire, _Mapping]] = ..., kill: _Optional[_Union[KillRank, _Mapping]] = ..., check_device: _Optional[_Union[CheckDevice, _Mapping]] = ..., change: _Optional[_Union[ClusterChange, _Mapping]] = ...) -> None: ...
 
 class AgentWelcome(_message.Message):
     __slots__ = ("index", "fenced", "term")
@@ -1081,7 +1096,7 @@ class AgentWelcome(_message.Message):
     index: int
     fenced: bool
     term: Term
-    def __init__(self, index: _Optional[int] = ..., fenced: _Optional[bool] = ..., term: _Optional[_Union[Term, _Mapping]] = ...) -> None: ...
+    def __init__(self, index: _Optional[int] = ..., fenced: bool = ..., term: _Optional[_Union[Term, _Mapping]] = ...) -> None: ...
 
 class Promise(_message.Message):
     __slots__ = ("term",)
@@ -1148,7 +1163,7 @@ class ClusterChange(_message.Message):
     news: ClusterState
     placements: bool
     before: bool
-    def __init__(self, since: _Optional[int] = ..., news: _Optional[_Union[ClusterState, _Mapping]] = ..., placements: _Optional[bool] = ..., before: _Optional[bool] = ...) -> None: ...
+    def __init__(self, since: _Optional[int] = ..., news: _Optional[_Union[ClusterState, _Mapping]] = ..., placements: bool = ..., before: bool = ...) -> None: ...
 
 class Voters(_message.Message):
     __slots__ = ("hosts",)
@@ -1248,7 +1263,7 @@ class Adopt(_message.Message):
     world_size: int
     warm: bool
     fired: int
-    def __init__(self, host: _Optional[int] = ..., rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., policy: _Optional[int] = ..., store: _Optional[str] = ..., on_hosts: _Optional[_Iterable[int]] = ..., world_size: _Optional[int] = ..., warm: _Optional[bool] = ..., fired: _Optional[int] = ...) -> None: ...
+    def __init__(self, host: _Optional[int] = ..., rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., policy: _Optional[int] = ..., store: _Optional[str] = ..., on_hosts: _Optional[_Iterable[int]] = ..., world_size: _Optional[int] = ..., warm: bool = ..., fired: _Optional[int] = ...) -> None: ...
 
 class Announce(_message.Message):
     __slots__ = ("line",)
@@ -1272,7 +1287,7 @@ class StopJob(_message.Message):
     exit_code: int
     reason: str
     interrupted: bool
-    def __init__(self, exit_code: _Optional[int] = ..., reason: _Optional[str] = ..., interrupted: _Optional[bool] = ...) -> None: ...
+    def __init__(self, exit_code: _Optional[int] = ..., reason: _Optional[str] = ..., interrupted: bool = ...) -> None: ...
 
 class Retire(_message.Message):
     __slots__ = ("host", "rank", "incarnation")
@@ -1346,7 +1361,7 @@ class StatusReply(_message.Message):
     stall: StallRow
     tls_options: str
     seed: str
-    def __init__(self, job: _Optional[str] = ..., standby: _Optional[bool] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., max_ranks: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ..., stragglers: _Optional[_Iterable[_Union[StragglerRow, _Mapping]]] = ..., bad_devices: _Optional[_Iterable[_Union[DeviceRow, _Mapping]]] = ..., stall: _Optional[_Union[StallRow, _Mapping]] = ..., tls_options: _Optional[str] = ..., seed: _Optional[str] = ...) -> None: ...
+    def __init__(self, job: _Optional[str] = ..., standby: bool = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., max_ranks: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ..., stragglers: _Optional[_Iterable[_Union[StragglerRow, _Mapping]]] = ..., bad_devices: _Optional[_Iterable[_Union[DeviceRow, _Mapping]]] = ..., stall: _Optional[_Union[StallRow, _Mapping]] = ..., tls_options: _Optional[str] = ..., seed: _Optional[str] = ...) -> None: ...
 
 class StallRow(_message.Message):
     __slots__ = ("step", "seconds", "diagnosis", "suspects", "links", "groups")
@@ -1436,7 +1451,7 @@ class Exactness(_message.Message):
     last: str
     verified_recoveries: int
     unverified_recoveries: int
-    def __init__(self, exact: _Optional[bool] = ..., inexact_since: _Optional[int] = ..., inexact_recoveries: _Optional[int] = ..., last: _Optional[str] = ..., verified_recoveries: _Optional[int] = ..., unverified_recoveries: _Optional[int] = ...) -> None: ...
+    def __init__(self, exact: bool = ..., inexact_since: _Optional[int] = ..., inexact_recoveries: _Optional[int] = ..., last: _Optional[str] = ..., verified_recoveries: _Optional[int] = ..., unverified_recoveries: _Optional[int] = ...) -> None: ...
 
 class RankRow(_message.Message):
     __slots__ = ("rank", "incarnation", "pid", "host", "alive", "connected", "finished", "joined")
@@ -1456,7 +1471,7 @@ class RankRow(_message.Message):
     connected: bool
     finished: bool
     joined: bool
-    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., host: _Optional[str] = ..., alive: _Optional[bool] = ..., connected: _Optional[bool] = ..., finished: _Optional[bool] = ..., joined: _Optional[bool] = ...) -> None: ...
+    def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., host: _Optional[str] = ..., alive: bool = ..., connected: bool = ..., finished: bool = ..., joined: bool = ...) -> None: ...
 
 class HostRow(_message.Message):
     __slots__ = ("host", "name", "address", "domain", "connected", "lost", "ranks", "drained")
@@ -1476,7 +1491,7 @@ class HostRow(_message.Message):
     lost: str
     ranks: _containers.RepeatedScalarFieldContainer[int]
     drained: int
-    def __init__(self, host: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., domain: _Optional[str] = ..., connected: _Optional[bool] = ..., lost: _Optional[str] = ..., ranks: _Optional[_Iterable[int]] = ..., drained: _Optional[int] = ...) -> None: ...
+    def __init__(self, host: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., domain: _Optional[str] = ..., connected: bool = ..., lost: _Optional[str] = ..., ranks: _Optional[_Iterable[int]] = ..., drained: _Optional[int] = ...) -> None: ...
 
 class RedundancyRow(_message.Message):
     __slots__ = ("code", "placement", "protected_step", "stripes", "losses_tolerated", "warnings")
@@ -1517,7 +1532,7 @@ class InjectReply(_message.Message):
     REASON_FIELD_NUMBER: _ClassVar[int]
     accepted: bool
     reason: str
-    def __init__(self, accepted: _Optional[bool] = ..., reason: _Optional[str] = ...) -> None: ...
+    def __init__(self, accepted: bool = ..., reason: _Optional[str] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ("target", "undo")
@@ -1525,7 +1540,7 @@ class DrainRequest(_message.Message):
     UNDO_FIELD_NUMBER: _ClassVar[int]
     target: str
     undo: bool
-    def __init__(self, target: _Optional[str] = ..., undo: _Optional[bool] = ...) -> None: ...
+    def __init__(self, target: _Optional[str] = ..., undo: bool = ...) -> None: ...
 
 class DrainReply(_message.Message):
     __slots__ = ("refused", "told")

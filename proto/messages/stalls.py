@@ -1,6 +1,6 @@
 """Messages about ranks that make no progress.
 
-monitor thread ── Whereabouts, in the lease page ──▶ agent ── Stalls ──▶ coordinator ── KillRank ──▶ agent
+monitor thread ── Whereabouts, in the lease page ──▶ agent ── Stalls ──▶ coordinator ── KillRank, CheckDevice ──▶ agent
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ class RecordedCollective:
     done: bool = False
     timeout_s: int = 0
     """The timeout that the script has chosen for it; 0 if it has torch's default."""
+    running: bool = False
+    """Whether the GPU is known to have started it. torch records that only with TORCH_NCCL_ENABLE_TIMING."""
 
     def __str__(self) -> str:
         return f"{self.name} {self.number}" if self.number else self.name
@@ -87,6 +89,8 @@ class RankStall:
     starting: bool = False
     """It is in the script's setup, where nothing shows whether it waits for another rank."""
     gpu_stalled: bool = False
+    holds_gil: bool = False
+    """Its monitor thread cannot run, so nothing shows how far its stalled GPU has come."""
     whereabouts: Whereabouts = field(default_factory=Whereabouts)
 
 
@@ -107,3 +111,12 @@ class KillRank:
     reason: str
     proof: str
     option: str
+
+
+@dataclass(frozen=True, slots=True)
+class CheckDevice:
+    """An order to check a rank's stalled GPU in the restart that follows, without counting a failure of that rank."""
+
+    host: int
+    rank: int
+    incarnation: int

@@ -61,3 +61,8 @@ def test_every_import_of_the_package_is_declared():
 
 def test_every_required_dependency_is_used():
     assert names(PROJECT["dependencies"]) - used("proto", "ckpt", "runtime", "launcher") == set()
+
+
+def test_the_oldest_environment_has_the_lowest_version_of_every_dependency():
+    lowest = {re.split("[,;]", requirement)[0].replace(">=", "==") for requirement in PROJECT["dependencies"]}
+    assert names(lowest - set((ROOT / "tests/versions/oldest.txt").read_text().splitlines())) == {"torch"}
