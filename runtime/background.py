@@ -19,7 +19,7 @@ def in_background(work: Callable[[], T], name: str, device: torch.device | None 
 
     With a `device`, the thread uses the caller's current stream on it, so that its kernels follow the caller's.
     """
-    stream = current_stream(device) if device is not None else None
+    stream = current_stream(device) if device is not None and device.type != "cpu" else None
     future: Future[T] = Future()
 
     def run() -> None:

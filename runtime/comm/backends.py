@@ -74,6 +74,10 @@ class Backends(Protocol):
         """The error that has occurred in the background, or an empty string. Only NCCL needs to be asked."""
         return ""
 
+    def poll(self, backend: Any) -> None:
+        """Raise RuntimeError for an error that error_of() has missed. No launch or abort may be in progress."""
+        return
+
 
 def abort_all(abort: Callable[[T], None], communicators: Iterable[T]) -> None:
     """Abort all at once, because each abort can wait for another communicator's kernel.
@@ -92,8 +96,7 @@ def abort_all(abort: Callable[[T], None], communicators: Iterable[T]) -> None:
 
 def backends_of(name: str, address: str) -> Backends:
     """The backend of this name. `address` is the one at which other hosts reach this one."""
-    plugin = dist.Backend._plugins.get(name.upper())
-    if name == "nccl" or (plugin is not None and plugin.creator_fn is getattr(dist, "ProcessGroupNCCL", None)):
+    if name == "nccl":
         return NcclBackends()
     return GlooBackends(address) if name == "gloo" else PluginBackends(name)
 
@@ -108,6 +111,9 @@ class NcclBackends(Backends):
         # torchrun's default makes torch's watchdog abort a failed communicator, and end the process only later. In
         # between, an operation would appear to have completed. torch reads this when a backend is created.
         os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
+        # After an error, torch would dump its flight recorder, hold up the abort, and end the process minutes later.
+        for name in ("DUMP_ON_TIMEOUT", "WAIT_TIMEOUT_DUMP_MILSEC", "ENABLE_MONITORING"):
+            os.environ[f"TORCH_NCCL_{name}"] = "0"
         # Otherwise the first use of each algorithm connects in the middle of a step, where a dead peer blocks it.
         os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
 
@@ -131,6 +137,11 @@ class NcclBackends(Backends):
         """See Backends."""
         state = backend.get_error().name
         return "" if state == "SUCCESS" else f"NCCL reports {state}"
+
+    def poll(self, backend: Any) -> None:
+        """torch's watchdog stops asking NCCL once it has seen a launch in progress. Getting the handle asks again."""
+        if hasattr(backend, "_comm_ptr"):
+            backend._comm_ptr()
 
 
 class GlooBackends(Backends):

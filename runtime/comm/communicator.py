@@ -22,7 +22,7 @@ from torch.distributed import Store
 from holdfast.proto.errors import ConfigError, PeerLost
 
 from ..background import in_background
-from ..device.streams import Mark, adopt, mark
+from ..device.streams import Mark, adopt, mark, new_stream
 from .backends import Backends, abort_all
 from .data_plane import Route
 from .mailbox import Mailbox
@@ -41,6 +41,7 @@ class Communicator:
     def __init__(self, backend: Any, route: Route, store: Store, device: torch.device, generation: int) -> None:
         self.backend, self.route = backend, route
         self.launching = threading.Lock()
+        self.is_aborted = False
         self._store = store  # the backend does not keep the Python object alive
         self._device, self._generation, self._launched = device, generation, 0
         self._in_call = True  # its first operation is launched before this object exists
@@ -84,7 +85,7 @@ class Communicators:
 
     def __init__(self, backends: Backends, device: torch.device) -> None:
         self.device = device
-        self.stream = None if device.type == "cpu" else torch.Stream(device)
+        self.stream = None if device.type == "cpu" else new_stream(device)
         self.created = 0
         """How many communicators this rank has created."""
         self._backends = backends
@@ -123,7 +124,17 @@ class Communicators:
 
     def error_of(self, communicator: Communicator) -> str:
         """The error that has occurred in the background, or an empty string."""
-        return self._backends.error_of(communicator.backend)
+        if error := self._backends.error_of(communicator.backend):
+            return error
+        if communicator.is_busy and communicator.launching.acquire(blocking=False):
+            try:
+                if not communicator.is_aborted:
+                    self._backends.poll(communicator.backend)
+            except RuntimeError as raised:
+                return str(raised).partition("\n")[0]
+            finally:
+                communicator.launching.release()
+        return ""
 
     def succeeded(self) -> None:
         """Operations were confirmed."""
@@ -154,6 +165,7 @@ class Communicators:
     def _abort(self, communicators: list[Communicator]) -> None:
         def abort(communicator: Communicator) -> None:
             adopt(self.stream)
+            communicator.is_aborted = True
             if communicator.launching.acquire(timeout=LAUNCH_S):
                 communicator.launching.release()
             self._backends.abort(communicator.backend)

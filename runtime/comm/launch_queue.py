@@ -13,7 +13,7 @@ from queue import SimpleQueue
 
 import torch
 
-from ..device.streams import using
+from ..device.streams import current_stream, using
 from .mailbox import Compound, Mailbox, Message, Work
 
 
@@ -31,7 +31,7 @@ class StreamQueue:
         """Queue the kernels of `launch`. They follow the current stream only if they access tensors of it, `used`."""
         stream = self._stream
         if used:
-            stream.wait_stream(torch.accelerator.current_stream(stream.device))
+            stream.wait_stream(current_stream(stream.device))
         self._in_use.append(used)
         number = self._submitted = self._submitted + 1
         with using(stream):
@@ -40,7 +40,7 @@ class StreamQueue:
         return Compound((), lambda: self._wait(done, number))
 
     def _wait(self, done: torch.Event, number: int) -> None:
-        current = torch.accelerator.current_stream(self._stream.device)
+        current = current_stream(self._stream.device)
         self._waits.append((current.record_event(), done))
         current.wait_event(done)
         while len(self._in_use) > self._submitted - number:

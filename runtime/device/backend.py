@@ -4,7 +4,7 @@
 
 Only this package and the data plane (comm/) depend on the device type. All other code must work with tensors on any
 device, and read values with `tolist()` or `cpu()`. Every accelerator runs the same code, on `torch.accelerator`. It is
-tested on a simulated GPU and has never run on hardware.
+tested on mocks of CUDA, and has never run on hardware.
 
 Invariant: except for choose_device(), nothing here changes the caller's current device or stream, or creates a context
 on a device that holds none of the state.
@@ -72,7 +72,7 @@ class GpuDevice:
 
     def __init__(self, *devices: torch.device) -> None:
         self.device, self.devices = devices[0], devices
-        self._streams = {device: torch.Stream(device) for device in devices}
+        self._streams = {device: streams.new_stream(device) for device in devices}
         self._locked: set[int] = set()
         # This also loads the fill kernel. A kernel's first launch may wait for a collective whose peer is lost.
         self._scratch = {device: torch.ones(1, device=device) for device in devices}
@@ -120,13 +120,10 @@ class GpuDevice:
         pairs: dict[torch.device, list[tuple[torch.Tensor, torch.Tensor]]] = {}
         for destination, source in zip(destinations, sources, strict=True):
             pairs.setdefault(source.device, []).append((destination, source))
-        with contextlib.ExitStack() as copies:  # Also after an error, no copy may outlive this call.
+        with self.after(mark), contextlib.ExitStack() as copies:  # Also after an error, no copy may outlive this call.
             for device in filter(pairs.__contains__, self.devices):
-                stream = self._streams[device]
-                copies.callback(stream.synchronize)
-                with streams.using(stream):
-                    stream.wait_event(mark[device])
-                    _queue_copies(pairs.pop(device), self._scratch[device])
+                copies.callback(self._streams[device].synchronize)
+                _queue_copies(pairs.pop(device), self._scratch[device])
             for device, unmarked in pairs.items():  # Host tensors, and any that have moved to another device.
                 if device.type != "cpu":
                     torch.accelerator.synchronize(device)
@@ -242,11 +239,15 @@ def device_of(tensors: Iterable[torch.Tensor]) -> Device:
     if found := dict.fromkeys(tensor.device for tensor in tensors if tensor.device.type == kind):
         return GpuDevice(*found)
     current = torch.accelerator.current_device_index()
-    if kind == "cuda":
-        TORCH.require(features.CUDA)
     # Reading a generator also initializes CUDA, but creates no context.
-    unused = kind == "cuda" and not torch._C._cuda_hasPrimaryContext(current)  # type: ignore[attr-defined]
+    unused = kind == "cuda" and current not in cuda_contexts()
     return CpuDevice() if unused else GpuDevice(torch.device(kind, current))
+
+
+def cuda_contexts() -> list[int]:
+    """The GPUs on which this process has a CUDA context."""
+    TORCH.require(features.CUDA)
+    return list(filter(torch._C._cuda_hasPrimaryContext, range(device_count())))  # type: ignore[attr-defined]
 
 
 def visible_devices() -> tuple[torch.device, ...]:

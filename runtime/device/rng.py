@@ -15,7 +15,7 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import numpy as np
@@ -75,8 +75,11 @@ def preserved(device: Devices) -> Iterator[None]:
     found = _found(device)
     try:
         yield
-    finally:
-        _put(found, device)
+    except BaseException:
+        with suppress(RuntimeError):  # A failed GPU raises again, which would hide the place of the first error.
+            _put(found, device)
+        raise
+    _put(found, device)
 
 
 def _found(device: Devices) -> tuple[Any, Any, dict[str, torch.Tensor]]:

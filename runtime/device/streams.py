@@ -1,4 +1,9 @@
-"""Streams and events of any accelerator. On a CPU, where operations are synchronous, all of this does nothing."""
+"""Streams and events of any accelerator. On a CPU, where operations are synchronous, all of this does nothing.
+
+Invariant: Holdfast gets all streams and events here, as instances of the device's own classes. The generic torch.Stream
+and torch.Event hold the GIL while a full launch queue blocks them, and freeing such an event creates a context on the
+thread's current device.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +24,26 @@ Mark = torch.Event | None
 """A point in a stream; None on a CPU."""
 
 
-def current_stream(device: torch.device) -> torch.Stream | None:
-    """This thread's current stream on the device; None for a CPU."""
-    return None if device.type == "cpu" else torch.accelerator.current_stream(device)
+def new_stream(device: torch.device) -> torch.Stream:
+    """A side stream of an accelerator."""
+    stream: torch.Stream = torch.get_device_module(device).Stream(device)
+    return stream
+
+
+def current_stream(device: torch.device) -> torch.Stream:
+    """This thread's current stream on an accelerator."""
+    stream: torch.Stream = torch.get_device_module(device).current_stream(device)
+    return stream
 
 
 def mark(device: torch.device) -> Mark:
     """The point after everything that this thread's current stream has queued on the device."""
-    stream = current_stream(device)
-    return stream.record_event() if stream is not None else None
+    return None if device.type == "cpu" else current_stream(device).record_event()
+
+
+def timed_mark(device: torch.device) -> torch.Event:
+    """A mark on an accelerator that records when the device reaches it."""
+    return current_stream(device).record_event(torch.get_device_module(device).Event(enable_timing=True))
 
 
 def adopt(stream: torch.Stream | None) -> None:
@@ -57,8 +73,8 @@ def using(stream: torch.Stream) -> Iterator[None]:
 
 def used_here(tensor: torch.Tensor) -> torch.Tensor:
     """Keep the allocator from reusing a tensor of another stream before the current stream has finished with it."""
-    if (stream := current_stream(tensor.device)) is not None:
-        tensor.record_stream(stream)
+    if tensor.device.type != "cpu":
+        tensor.record_stream(current_stream(tensor.device))
     return tensor
 
 

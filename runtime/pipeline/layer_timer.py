@@ -11,6 +11,8 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
+from ..device.streams import timed_mark
+
 Instant = float | torch.Event
 """A reading of the host's clock on a CPU, or a timed event on an accelerator."""
 
@@ -28,8 +30,7 @@ class LayerTimer:
         """The point that the computation has reached."""
         if self._device.type == "cpu":
             return time.perf_counter()
-        self._last = torch.Event(self._device, enable_timing=True)
-        self._last.record(torch.accelerator.current_stream(self._device))
+        self._last = timed_mark(self._device)
         return self._last
 
     def forward(self, weights: Mapping[int, float], began: Instant) -> None:

@@ -4,8 +4,8 @@
 
 Kernels are asynchronous, so a hung one leaves the host waiting with the GIL free and the heartbeat running.
 
-Invariant: the monitor thread only queries. Recording an event blocks, with the GIL held, when the device's launch queue
-is full, which is what a hung kernel leads to.
+Invariant: the monitor thread only queries. Recording an event blocks when the device's launch queue is full, which is
+what a hung kernel leads to.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import torch
 
 from holdfast.proto.lease import LeasePage, Phase, Word
 
-from ..device.streams import prepare_polling_thread
+from ..device.streams import current_stream, prepare_polling_thread
 
 EVENTS_MAX: Final = 1024
 LONGEST_GAP_NS: Final = 1_000_000_000
@@ -34,7 +34,7 @@ class DeviceProgress:
         self._page = page
         self._device = device
         self._thread = threading.get_ident()
-        self._stream = torch.accelerator.current_stream(device)
+        self._stream = current_stream(device)
         # Each event has the value of Word.STEP when it was recorded, and whether it follows the user's code.
         self._pending: deque[tuple[torch.Event, int, bool]] = deque()
         self._in_user_code = True
@@ -43,7 +43,7 @@ class DeviceProgress:
 
     def mark(self, phase: Phase) -> None:
         """Record an event after everything that the training thread has queued before it enters `phase`."""
-        stream = torch.accelerator.current_stream(self._device)
+        stream = current_stream(self._device)
         if len(self._pending) < EVENTS_MAX and not stream.is_capturing():
             self._stream = stream
             self._pending.append((stream.record_event(), self._page.get(Word.STEP), self._in_user_code))

@@ -17,6 +17,7 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.log import terminal
 from holdfast.proto.messages.rank import HeldParity
 
+from ..background import in_background
 from ..device.backend import Device, numa_node
 from ..rank.session import Session
 from ..state.owner import StateOwner
@@ -95,7 +96,8 @@ class Arenas:
         buffer = self._buffers.get(index)
         if buffer is None or buffer.mapped.nbytes < nbytes:
             mapped = self.connect().arena(self._slot, index, nbytes, numa_node(self._device.device))
-            self._unmap(index)
+            if buffer is not None:  # Unlocking may wait for the device, which a rescue must not.
+                in_background(buffer.close, "holdfast-unmap")
             buffer = self._buffers[index] = SnapshotBuffer(mapped, self._device)
         return buffer
 

@@ -117,7 +117,8 @@ class SnapshotBuffer:
             self._require_unchanged(job)
         if self._fill < 0:
             populate(buffer.memory, 0, buffer.nbytes)
-        if not self._locked:  # Page-locking is slow. Here it overlaps a step instead of delaying a recovery.
+        # Page-locking is slow, so it overlaps a step. In a rescue, it or its undoing could wait for a stuck collective.
+        if not self._locked and not job.is_late:
             self._device.lock(buffer.memory)
             self._locked = True
         intact = buffer.peek()[2] == self._fill and not buffer.judged(self._fill, BufferState.CORRUPT)

@@ -149,7 +149,7 @@ class FiniteCheck(Generic[Finding]):
                 found.update(map(id, _nonfinite(some, exempt)))
                 continue
             if device not in self._streams:
-                self._streams[device] = torch.Stream(device)
+                self._streams[device] = streams.new_stream(device)
             with streams.using(stream := self._streams[device]):
                 stream.wait_event(mark[device])
                 found.update(map(id, _nonfinite(some, exempt)))

@@ -26,7 +26,7 @@ from holdfast.proto.ids import NO_STEP
 from ..background import in_background
 from ..comm.group import Group
 from ..comm.tags import WEIGHTS
-from ..device.streams import adopt
+from ..device.streams import adopt, current_stream, new_stream
 from ..model.split import Collected, SplitModel
 from ..recovery.memory import Memory
 from ..recovery.peer import receive_parcel, send_parcel
@@ -49,7 +49,7 @@ class WeightGatherer:
         self._sending = threading.Lock()
         device = engine.device.device
         # The training stream may already wait for the requesting rank, in a collective of the next step.
-        self._stream = None if device.type == "cpu" else torch.Stream(device)
+        self._stream = None if device.type == "cpu" else new_stream(device)
         self.asks = engine.rank == 0
         """Whether this rank is the one that collects."""
         self._names: dict[int, list[str]] = {}
@@ -90,7 +90,7 @@ class WeightGatherer:
 
     def _offer(self, found: Collected) -> None:
         if self._stream is not None:
-            self._stream.wait_stream(torch.accelerator.current_stream(self._stream.device))
+            self._stream.wait_stream(current_stream(self._stream.device))
         with self._changed:
             self._published = self._engine.step, found
             self._changed.notify_all()
