@@ -9,6 +9,7 @@ Each rank writes its weights and optimizer state. The model has dropout, so they
 from __future__ import annotations
 
 import argparse
+import json
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -21,6 +22,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import holdfast
 from holdfast.examples.model import PRESETS, build_layers, loss
+from holdfast.runtime.device.backend import cuda_contexts
 
 CONFIG = replace(PRESETS["nano"], dropout=0.1)
 
@@ -87,6 +89,9 @@ def main() -> None:
     arguments.out.mkdir(parents=True, exist_ok=True)
     named = {f"rank {rank} {name}": tensor.cpu().contiguous() for name, tensor in state.items()}
     save_file(named, arguments.out / f"rank-{rank}.safetensors")
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        record = {"rank": rank, "gpu": torch.cuda.current_device(), "contexts": cuda_contexts()}
+        (arguments.out / f"rank-{rank}.contexts").write_text(json.dumps(record))
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from holdfast.ckpt.memory.memfd import room
 
 from ..agent import memlock
 from ..check.runs import RUN_COMMAND, complete_lines, started
-from . import jobs, machine, network, storage, verdicts
+from . import collectives, jobs, machine, network, storage, verdicts
 from .peers import POLL_S, Peers
 from .settings import Settings
 from .verdicts import Check, Result
@@ -58,6 +58,7 @@ def examine(peers: Peers, settings: Settings, folder: Path) -> Generator[Check]:
     hosts = peers.gather(lambda: machine.devices(folder, settings.timeout_s))
     yield (devices := verdicts.devices(hosts))
     unusable = "the devices failed their check" if devices.status == "fail" else ""
+    no_jobs = unusable or ("" if settings.jobs else "--no-jobs was given")
     yield (
         Check("copy rate", "skip", unusable) if unusable else verdicts.rate("copy rate", hosts, settings.copy_gb_per_s)
     )
@@ -65,15 +66,19 @@ def examine(peers: Peers, settings: Settings, folder: Path) -> Generator[Check]:
         yield verdicts.rate("network rate", network.measure(peers), settings.network_gb_per_s)
     else:
         yield Check("network rate", "skip", "there is one host (--nnodes)")
+    if peers.count > 1 and not no_jobs:
+        yield verdicts.collectives(collectives.measure(peers, folder, settings.timeout_s), settings.network_gb_per_s)
+    else:
+        yield Check("collectives", "skip", no_jobs or "there is one host (--nnodes)")
     if place := settings.checkpoint_dir:
         yield verdicts.checkpoints(storage.try_location(peers, place, settings.timeout_s), place)
     else:
         yield Check("checkpoints", "skip", "no --checkpoint-dir was given")
     for api, name in (("trainer", "Trainer"), ("protect", "protect()")):
-        if settings.jobs and not unusable:
+        if not no_jobs:
             yield verdicts.recovery(name, jobs.try_recovery(peers, api, settings, folder))
         else:
-            yield Check(name, "skip", unusable or "--no-jobs was given")
+            yield Check(name, "skip", no_jobs)
 
 
 def examine_with_others(options: Sequence[str], wait_s: float, settings: Settings, folder: Path) -> Generator[Check]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 import subprocess
@@ -71,14 +72,21 @@ def try_recovery(peers: Peers, api: str, settings: Settings, folder: Path) -> li
 
     def outcome() -> Result:
         identical, state = compare(broken, unbroken)
+        result = {"identical": identical, "state": state, "foreign_contexts": _foreign_contexts(unbroken, broken)}
         if peers.index:
-            return {"identical": identical, "state": state}
+            return result
         model = RunRecords([broken / EVENTS]).refresh()
         outlived, text = survived(model, planned)
         seconds = [round(outage.seconds, 3) for outage in model.outages]
-        return {"identical": identical, "state": state, "survived": outlived, "faults": text, "recoveries_s": seconds}
+        return result | {"survived": outlived, "faults": text, "recoveries_s": seconds}
 
     return peers.gather(outcome)
+
+
+def _foreign_contexts(*runs: Path) -> list[str]:
+    records = [json.loads(path.read_text()) for run in runs for path in run.glob("state/*.contexts")]
+    text = "rank {rank} trains on GPU {gpu}, but has contexts on GPUs {contexts}"
+    return sorted({text.format(**record) for record in records if record["contexts"] != [record["gpu"]]})
 
 
 def _train(peers: Peers, api: str, settings: Settings, out: Path, faults: str) -> list[Result]:

@@ -20,6 +20,7 @@ from holdfast.proto.compat.torch_table import PYTHON, TORCH
 from holdfast.proto.errors import ConfigError
 
 from ..agent import gpus, memlock
+from ..agent.ranks.device_probe import reported_faults
 from .jobs import run_to_end
 from .verdicts import Result
 
@@ -65,4 +66,6 @@ def devices(folder: Path, timeout_s: float) -> Result:
         return failed
     hidden = os.environ.get(gpus.VISIBLE) in ("", "-1")
     has_gpu = not hidden and any(os.access(path, os.W_OK) for path in DEVICE_FILES.glob("nvidia[0-9]*"))
-    return {**json.loads(out.read_text()), "has_gpu": has_gpu, "busy": busy or is_busy()}
+    names = gpus.gpu_names(os.environ)
+    faults = [f"{name}: {fault}" for name in names for fault in reported_faults(name, (), (), ())]
+    return {**json.loads(out.read_text()), "faults": faults, "has_gpu": has_gpu, "busy": busy or is_busy()}

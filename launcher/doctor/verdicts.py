@@ -19,6 +19,8 @@ GIB: Final = 1 << 30
 PROCESS_BYTES: Final = GIB // 2
 """Allowed for each rank, and once for the agent with its services."""
 NAMED_MAX: Final = 3
+SLOW_FRACTION: Final = 0.6
+"""A link that has lost half of its lanes is below this fraction of a sound one."""
 RATES: Final = {
     "copy rate": (1.0, "stop other work on the host, and check each GPU's PCIe link with nvidia-smi -q"),
     "network rate": (
@@ -29,6 +31,10 @@ RATES: Final = {
 }
 """The default minimum in GB/s, and the remedy. Any sound PCIe link or gigabit network reaches these."""
 JOB_REMEDY: Final = "look up the message in docs/troubleshooting.md, or report it with the output of --json"
+CONTEXT_REMEDY: Final = (
+    "each context takes about 500 MiB: look for a package that uses CUDA when it is imported, or hide the other GPUs "
+    "from each rank with --virtual-local-rank"
+)
 _SECRET_NAME: Final = re.compile("TOKEN|SECRET|PASSWORD|KEY", re.IGNORECASE)
 
 
@@ -70,10 +76,12 @@ def devices(hosts: Results) -> Check:
     def problem(one: Result) -> str:
         if one["has_gpu"] and one["devices"] == ["CPU"]:
             return "it has a GPU that torch cannot use"
+        if one.get("faults"):
+            return ", ".join(one["faults"])
         models = sorted({*one["devices"], *hosts[0].get("devices", ())[:1]})
         return f"{' and '.join(models)} compute different bits" if models[1:] else ""
 
-    remedy = "use GPUs of one model, and a build of torch that matches their driver (see nvidia-smi)"
+    remedy = "use sound GPUs of one model, and a build of torch that matches their driver (see nvidia-smi)"
     return failure("devices", hosts, remedy, problem) or Check(
         "devices", "pass", f"{sum(len(one['devices']) for one in hosts)} x {hosts[0]['devices'][0]}", hosts=hosts
     )
@@ -130,6 +138,36 @@ def rate(name: str, hosts: Results, given_gb_per_s: float) -> Check:
     return Check(name, "pass", described(slowest) + ", the lowest of all hosts" * (len(hosts) > 1), hosts=hosts)
 
 
+def collectives(hosts: Results, given_gb_per_s: float) -> Check:
+    """A host is slow if it is slow with each of its partners: against the minimum, or against the fastest pair."""
+    name = "collectives"
+    remedy = "check that host's network cards and cables (ibstat), and NCCL_SOCKET_IFNAME and NCCL_IB_HCA"
+    if failed := failure(name, hosts, remedy):
+        return failed
+    pairs = [pair for host in hosts for pair in host["pairs"]]
+    rates = [pair["gb_per_s"] for pair in pairs]
+    least = given_gb_per_s or max(RATES["network rate"][0], SLOW_FRACTION * max(rates))
+    is_disturbed = not given_gb_per_s and any(host["busy"] for host in hosts)
+
+    def slow_pairs(host: Result) -> list[str]:
+        return [
+            pair.get("error") or f"{pair['gb_per_s']:.3g} GB/s with host {pair['partner']}, below {least:.3g} GB/s"
+            for pair in host["pairs"]
+            if "error" in pair or (pair["gb_per_s"] < least and not is_disturbed)
+        ]
+
+    def slow_host(host: Result) -> str:
+        return ", and ".join(slow) if len(slow := slow_pairs(host)) == len(host["pairs"]) else ""
+
+    failed = failure(name, hosts, remedy, slow_host)
+    if failed := failed or failure(name, hosts, remedy, lambda host: "".join(slow_pairs(host))):
+        return failed
+    text = f"{min(rates):.3g} to {max(rates):.3g} GB/s between pairs of hosts, over {pairs[0]['backend']}"
+    if min(rates) < least:
+        return Check(name, "skip", f"{text}, but the CPUs are busy with other work", hosts=hosts)
+    return Check(name, "pass", text, hosts=hosts)
+
+
 def checkpoints(hosts: Results, place: str) -> Check:
     """Every host must have written, read and removed a checkpoint."""
     remedy = (
@@ -149,6 +187,7 @@ def recovery(name: str, hosts: Results) -> Check:
         failure(name, hosts, JOB_REMEDY)
         or failure(name, hosts, JOB_REMEDY, lambda one: one is hosts[0] and not one["survived"] and one["faults"])
         or failure(name, hosts, remedy, lambda one: not one["identical"] and one["state"])
+        or failure(name, hosts, CONTEXT_REMEDY, lambda host: "; ".join(host["foreign_contexts"]))
         or Check(name, "pass", f"{hosts[0]['faults']}; bit-identical to the run without faults", hosts=hosts)
     )
 

@@ -60,7 +60,11 @@ def test_two_sound_hosts_pass(tmp_path, kind, options):
     with LoopbackJob(tmp_path, 2) as job:
         checks = on_hosts(tmp_path, *([*rendezvous(kind, job, host), *options] for host in range(2)))
     assert not failures(checks)
-    assert checks["protect()"]["status"] == ("skip" if "--no-jobs" in options else "pass")
+    assert (
+        checks["protect()"]["status"]
+        == checks["collectives"]["status"]
+        == ("skip" if "--no-jobs" in options else "pass")
+    )
     assert not (tmp_path / "shared").exists()
 
 

@@ -9,7 +9,7 @@ import torch
 from holdfast.ckpt.memory.memfd import Room
 from holdfast.launcher.agent.rendezvous.loopback import LOOPBACK, bound_store
 from holdfast.launcher.cli import main
-from holdfast.launcher.doctor import checks, machine, storage, verdicts
+from holdfast.launcher.doctor import checks, collectives, machine, storage, verdicts
 from holdfast.launcher.doctor.peers import Peers
 from holdfast.launcher.doctor.settings import Settings
 
@@ -76,7 +76,7 @@ def test_a_busy_host_fails_only_a_minimum_rate_that_the_user_gave(name, busy, le
 
 
 def test_a_job_passes_only_if_its_faults_fired_and_every_hosts_bits_are_equal():
-    good = {"survived": True, "faults": "faults", "identical": True, "state": "state"}
+    good = {"foreign_contexts": [], "survived": True, "faults": "faults", "identical": True, "state": "state"}
     assert verdicts.recovery("job", hosts(good, good)).status == "pass"
     assert verdicts.recovery("job", hosts(good | {"survived": False}, good)).detail == "host 0: faults"
     assert verdicts.recovery("job", hosts(good, good | {"identical": False})).detail == "host 1: state"
@@ -147,3 +147,22 @@ def test_a_wrong_option_is_one_error_and_no_report(options, capsys):
     assert main(["doctor", "--json", *options.split()]) == 2
     out, err = capsys.readouterr()
     assert (out, len(err.splitlines())) == ("", 1)
+
+
+@pytest.mark.parametrize("count", [3, 4, 5, 8])
+def test_the_one_host_that_is_slow_with_both_neighbours_is_named(count):
+    rounds = collectives.rounds(count)
+    partners = [[pairs[host] for pairs in rounds if host in pairs] for host in range(count)]
+    assert [set(found) for found in partners] == [{(host - 1) % count, (host + 1) % count} for host in range(count)]
+
+    def result(host, slow):
+        rates = {other: 20 if slow in (host, other) else 40 for other in partners[host]}
+        return {
+            "busy": False,
+            "pairs": [{"partner": other, "gb_per_s": rate, "backend": "nccl"} for other, rate in rates.items()],
+        }
+
+    for slow in range(count):
+        check = verdicts.collectives(hosts(*(result(host, slow) for host in range(count))), 0)
+        assert [part.partition(":")[0] for part in check.detail.split("; ")] == [f"host {slow}"]
+    assert verdicts.collectives(hosts(*(result(host, None) for host in range(count))), 0).status == "pass"
