@@ -35,7 +35,7 @@ from holdfast.proto.messages.agent import (
 )
 from holdfast.proto.messages.bad_device import PLACE, BadDevice
 from holdfast.proto.messages.rank import HeldBefore, RestartPolicy, local
-from holdfast.proto.messages.stalls import KillRank, Stalls
+from holdfast.proto.messages.stalls import CheckDevice, KillRank, Stalls
 from holdfast.proto.net.codec import of_proto, to_proto
 from holdfast.proto.planning.plan import Partition
 
@@ -229,6 +229,7 @@ AgentOrder = (
     | Adopt
     | Retire
     | KillRank
+    | CheckDevice
     | Announce
     | InjectOrder
     | StopJob

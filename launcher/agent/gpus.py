@@ -56,3 +56,14 @@ def place_variables(local_rank: int, agent_environment: Mapping[str, str], *, vi
         return {"LOCAL_RANK": "0", VISIBLE: str(local_rank)}
     visible = agent_environment[VISIBLE].split(",")
     return {"LOCAL_RANK": "0", VISIBLE: visible[local_rank % len(visible)].strip()}
+
+
+def nccl_variables(agent_environment: Mapping[str, str]) -> dict[str, str]:
+    """The settings of torch's NCCL watchdog whose defaults differ from torchrun's."""
+    # Exit without an abort, after which the GPU would continue with garbage that might be snapshotted.
+    defaults = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "3"}
+    if agent_environment.get("TORCH_NCCL_DUMP_ON_TIMEOUT", "0") == "0":
+        # The watchdog sleeps four times this long before it exits, with or without a dump: a minute by default. A dump
+        # also makes torch end the process eight minutes later, although a Trainer has recovered by then.
+        defaults |= {"TORCH_NCCL_DUMP_ON_TIMEOUT": "0", "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "500"}
+    return {name: agent_environment.get(name, value) for name, value in defaults.items()}

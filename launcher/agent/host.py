@@ -36,7 +36,7 @@ from .control.liveness_port import Ending, LivenessPort, farewell
 from .event_loop import Loop
 from .forkserver.standby_pool import StandbyPool
 from .forkserver.warm_standbys import WarmStandbys
-from .gpus import gpu_names
+from .gpus import gpu_names, nccl_variables
 from .host_daemons import HostDaemons
 from .host_spec import Site
 from .memory_dir.folder import MemoryFolder
@@ -56,9 +56,6 @@ STUCK_S: Final = 60.0
 """The event loop runs at least once a second. After this long without an iteration, the agent counts as stuck."""
 STATUS_S: Final = 2.0
 GLOO: Final = "GLOO_SOCKET_IFNAME"
-NCCL_ERRORS: Final = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
-EXIT_WITHOUT_ABORT: Final = "3"
-"""torchrun's default aborts the collective first. The GPU then continues with garbage, which might be snapshotted."""
 
 
 class HostServices:
@@ -161,7 +158,7 @@ class HostServices:
         variables = {
             env.JOB: self.job,
             env.SEED: self.run.seed,
-            NCCL_ERRORS: os.environ.get(NCCL_ERRORS, EXIT_WITHOUT_ABORT),
+            **nccl_variables(os.environ),
             env.TOKEN: self.token,
             env.AGENT: self._agent_socket,
             env.COORDINATOR: self.supervisor.spawner.coordinator,

@@ -27,6 +27,7 @@ from .failure_detector import describe_exit
 OUTPUT_BYTES: Final = 4096
 LINE_LIMIT: Final = 200
 SHELL: Final = "/bin/sh"
+STAGES: Final = (device_probe.TESTING, device_probe.IMPORTING)
 
 
 def require_startable(command: str) -> None:
@@ -89,6 +90,8 @@ class CheckedDevice:
     """Its index among the GPUs that `environment` shows, or None in a CPU job."""
     environment: Mapping[str, str]
     injected: bool = False
+    options: Sequence[str] = ()
+    """Further options of the probe."""
 
 
 class DeviceCheck:
@@ -97,7 +100,7 @@ class DeviceCheck:
     def __init__(self, target: CheckedDevice, command: str, now_s: float, timeout_s: float) -> None:
         """`command` is --health-check, or empty."""
         self._deadline_s, self._timeout_s = now_s + timeout_s, timeout_s
-        probe = [sys.executable, "-P", device_probe.__file__, *(["--fail"] if target.injected else [])]
+        probe = [sys.executable, "-P", device_probe.__file__, *target.options, *(["--fail"] if target.injected else [])]
         self._probe = _Child(probe + ([] if target.gpu is None else ["--gpu", str(target.gpu)]), target.environment)
         try:
             self._site = _Child([SHELL, "-c", command], target.environment) if command else None
@@ -127,7 +130,8 @@ class DeviceCheck:
         code = self._probe.process.poll()
         if code is None and not late:
             return None
-        failed = code != 0 and device_probe.TESTING in self._probe.lines()
+        stages = [line for line in self._probe.lines() if line in STAGES]
+        failed = code != 0 and stages[-1:] == [device_probe.TESTING]
         return f"the probe failed ({self._ending(self._probe)})" if failed else ""
 
     def _site_result(self, late: bool) -> str | None:
@@ -141,5 +145,5 @@ class DeviceCheck:
     def _ending(self, child: _Child) -> str:
         code = child.process.returncode
         how = f"no result within {self._timeout_s:g} s" if code is None else describe_exit(code)
-        printed = [line[:LINE_LIMIT] for line in child.lines() if line != device_probe.TESTING]
+        printed = [line[:LINE_LIMIT] for line in child.lines() if line not in STAGES]
         return ": ".join([how, *printed[-1:]])

@@ -12,7 +12,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
@@ -24,11 +24,12 @@ from holdfast.proto.log import job_log
 from holdfast.proto.messages.bad_device import PLACE, BadDevice
 
 from ...options import JobOptions
-from ..gpus import UUID_PREFIXES
+from ..gpus import UUID_PREFIXES, nvml_name
 from .device_blame import Failure
 from .device_check import CheckedDevice, DeviceCheck
+from .gpu_watch import GpuWatch
 from .spawner import Program
-from .watcher import Slot
+from .watcher import Slot, SlotState
 
 FOLDER: Final = "bad-devices"
 
@@ -118,9 +119,12 @@ class _Pending:
 class DeviceChecks:
     """The checks of this host's places. Methods are called under the supervisor's lock."""
 
-    def __init__(self, options: JobOptions, devices: HostDevices, is_free: Callable[[int], bool]) -> None:
+    def __init__(
+        self, options: JobOptions, devices: HostDevices, gpus: GpuWatch, is_free: Callable[[int], bool]
+    ) -> None:
         """`is_free(place)` is whether the lost process has released the device, for which a check waits."""
         self._options, self._devices, self._is_free = options, devices, is_free
+        self._gpus = gpus
         self._pending: dict[int, _Pending] = {}
         self.injected: set[int] = set()
         """The places into which the fault `device` was injected."""
@@ -163,11 +167,19 @@ class DeviceChecks:
         for place in list(self._pending):
             self.cancel(place)
 
+    def _with_history(self, target: CheckedDevice) -> CheckedDevice:
+        if target.gpu is None:
+            return target
+        variables = target.environment
+        several = variables.get("WORLD_SIZE") != variables.get("LOCAL_WORLD_SIZE")
+        return replace(target, options=self._gpus.probe_options(nvml_name(target.gpu, variables), uses_network=several))
+
     def _advance(self, place: int, one: _Pending) -> str | None:
         now_s, options = time.monotonic(), self._options
-        if one.check is None and self._is_free(place):
+        if one.check is None and one.slot.state is not SlotState.RUNNING and self._is_free(place):
+            target = self._with_history(one.target)
             try:
-                one.check = DeviceCheck(one.target, options.health_check, now_s, options.health_timeout_s)
+                one.check = DeviceCheck(target, options.health_check, now_s, options.health_timeout_s)
             except OSError as error:
                 job_log.warning(f"warning: device {one.device} cannot be checked: {error}")
                 return ""

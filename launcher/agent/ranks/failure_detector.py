@@ -17,6 +17,7 @@ still while the process is busy:
                                                                  replacement, and 10 x the longest phase so far
     it computes, polls, sleeps or reads a disk                   10 x the above
     its GPU has work and finishes none (see `_device_hang`)      device_ns (120 s)
+    it holds the GIL, and its GPU is not idle                    device_ns
     a debugger is attached                                       unlimited
 
 Ages in a Sample count only time during which the watcher was running, so a suspended machine or a starved agent does
@@ -32,7 +33,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, IntEnum
 from typing import Final
 
@@ -111,6 +112,7 @@ class Sample:
     own_loop: bool = False  # the script has its own loop, whose collectives run on the training stream
     waited_ns: int = 0  # the part of `idle_ns` until it was last seen blocked on another rank
     on_gpu: bool = False
+    gpu_busy: bool | None = None  # by NVML, which is asked only while the heartbeat is missing
     whereabouts: Whereabouts = NOWHERE
     timeout_ns: int = 0  # the longest that the script has chosen for a process group, in any process on this host
     setup_ns: int = 0  # the longest setup that a process on this host has completed
@@ -211,6 +213,9 @@ def assess(sample: Sample, limits: Limits) -> RankStall:
     """Describe a rank without progress: what it does, and whether it is hung if no other rank is working either."""
     if sample.starts:
         return _assess_setup(sample, limits)
+    if _is_blocked_in_launch(sample, limits):
+        stall = RankStall(activity="waiting", silent_ns=sample.idle_ns, notable=True, blocked=True, overdue=True)
+        return replace(stall, gpu_stalled=True, holds_gil=True)
     activity, still_ns = _activity(sample)
     timeout_ns = _timeout_ns(sample, activity)
     gpu_stalled = activity == "waiting" and sample.device_stall_ns > SECOND_NS
@@ -238,6 +243,17 @@ def assess(sample: Sample, limits: Limits) -> RankStall:
         gpu_stalled=gpu_stalled,
         whereabouts=sample.whereabouts,
     )
+
+
+def _is_blocked_in_launch(sample: Sample, limits: Limits) -> bool:
+    """Compiled code launches kernels with the GIL held, so a full launch queue also stops the monitor thread.
+
+    Other C code may hold the GIL for long too, but then the GPU runs out of work.
+    """
+    if not sample.on_gpu or sample.gpu_busy is False or sample.debugged or sample.phase is Phase.DONE:
+        return False
+    patience_ns = limits.device_ns if sample.gpu_busy else max(limits.device_ns, sample.timeout_ns)
+    return not sample.stopped_ns and min(sample.beat_idle_ns, sample.idle_ns) > patience_ns
 
 
 def _assess_setup(sample: Sample, limits: Limits) -> RankStall:

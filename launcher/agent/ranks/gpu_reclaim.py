@@ -10,7 +10,6 @@ Invariant: the event loop never calls NVML, which may block on a broken GPU.
 from __future__ import annotations
 
 import contextlib
-import importlib
 import subprocess
 import threading
 import time
@@ -21,6 +20,7 @@ from typing import Any, Final
 from holdfast.proto.log import job_log
 
 from ...processes import AdoptedProcess
+from .device_probe import handle_of, load_nvml
 
 Process = subprocess.Popen[bytes] | AdoptedProcess
 RECLAIM_S: Final = 50.0
@@ -33,14 +33,11 @@ class GpuMemory:
     """Compares the memory in use on each GPU with what was in use when this object was created."""
 
     def __init__(self) -> None:
-        self._nvml: Any = None
+        self._nvml = nvml = load_nvml()
         self._used_at_start: dict[int, int] = {}
         self._foreign: set[int] = set()  # processes whose memory is part of that
-        with contextlib.suppress(ImportError):
-            self._nvml = importlib.import_module("pynvml")
-        if (nvml := self._nvml) is not None:
-            with contextlib.suppress(nvml.NVMLError):  # there is no driver
-                nvml.nvmlInit()
+        if nvml is not None:
+            with contextlib.suppress(nvml.NVMLError):
                 for index in range(nvml.nvmlDeviceGetCount()):
                     handle = nvml.nvmlDeviceGetHandleByIndex(index)
                     self._used_at_start[index] = nvml.nvmlDeviceGetMemoryInfo(handle).used
@@ -56,8 +53,7 @@ class GpuMemory:
             return True
         nvml = self._nvml
         try:
-            by_index = name.isdecimal()
-            handle = nvml.nvmlDeviceGetHandleByIndex(int(name)) if by_index else nvml.nvmlDeviceGetHandleByUUID(name)
+            handle = handle_of(nvml, name)
             memory, before = nvml.nvmlDeviceGetMemoryInfo(handle), self._used_at_start[nvml.nvmlDeviceGetIndex(handle)]
         except (nvml.NVMLError, KeyError):
             return True

@@ -14,6 +14,7 @@ from ..control.client import CoordinatorSession
 from ..gpus import nvml_name
 from ..torch_compat import close_logs
 from .gpu_reclaim import GpuReclaim
+from .gpu_watch import GpuWatch
 from .rank_socket import AgentSocket
 from .spawner import Program, Spawner
 from .watcher import Page, Slot, SlotState, Watcher
@@ -36,6 +37,8 @@ class ProcessTable:
         self._dead: list[Any] = []  # killed or replaced, and not yet waited for
         self._unix_sessions: set[int] = set()
         self.reclaim = GpuReclaim()
+        self.gpus = GpuWatch()
+        self.watcher.is_gpu_busy = lambda slot: self.gpus.is_busy(self._gpu_of(slot) or "")
         self.daemon_pids: Callable[[], list[int]] = list
         """Children of the agent that other code waits for, and that must not be reaped here."""
 
@@ -100,6 +103,7 @@ class ProcessTable:
 
     def close(self) -> None:
         """Kill every process that is left in the Unix session of any rank, and reap it."""
+        self.gpus.close()
         deadline = time.monotonic() + 2.0
         while kill_sessions(self._unix_sessions) and time.monotonic() < deadline:
             self._reap_orphans()

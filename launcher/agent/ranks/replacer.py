@@ -19,6 +19,7 @@ from holdfast.proto.log import job_log
 from holdfast.proto.messages.agent import Adopt, AgentFailed, Retire, Retired
 from holdfast.proto.messages.bad_device import BadDevice, contradicted_by
 from holdfast.proto.messages.rank import HeldBefore, RestartPolicy
+from holdfast.proto.messages.stalls import GPU_HUNG, CheckDevice
 
 from ...options import JobOptions
 from ..control.client import CoordinatorSession
@@ -71,7 +72,7 @@ class Replacer:
         self._rejoining: dict[int, int] = {}  # local rank -> the incarnation that another rank's loss has interrupted
         self._raised = Raised()
         self._oom = OomKills()
-        self._checks = DeviceChecks(self.options, self.devices, self.processes.reclaim.is_over)
+        self._checks = DeviceChecks(self.options, self.devices, self.processes.gpus, self.processes.reclaim.is_over)
         self._listed: tuple[BadDevice, ...] | None = None  # the bad devices that the files were last updated for
         self.best_step = -1
         """The newest step that a local rank had reached when one of them last exited, or -1."""
@@ -246,6 +247,14 @@ class Replacer:
         slots = [slot for slot in self.watcher.running() if slot.local_rank in excluded] if excluded else []
         verdict = Verdict(Health.EXITED, "its device is excluded")
         return {slot: verdict for slot in slots if slot.page.lease.get(Word.DEVICE)}
+
+    def check_stalled(self, order: CheckDevice) -> None:
+        """Check one of several stalled GPUs. If all pass, the next processes record which one holds up the rest."""
+        self.spawner.times_collectives = True
+        failure = Failure(error=GPU_HUNG, reason=f"the GPU of rank {order.rank} stalled", final=False, insists=False)
+        for slot in self.watcher.running():
+            if (slot.rank, slot.incarnation) == (order.rank, order.incarnation):
+                self._checks.begin(slot, self.spawner.programs[slot.local_rank], failure, gpu_job=True)
 
     def follow_checks(self) -> None:
         """Act on the checks that have ended. A slot whose rank stays gets its next process as after any other loss."""

@@ -135,6 +135,8 @@ class Spawner:
         self._environments: dict[int, tuple[Mapping[str, str], Mapping[str, str]]] = {}  # at start, and now
         self._modules: dict[str, None] = {}  # that the ranks have imported, in order
         self._taught = 0  # how many of them the fork server has been sent
+        self.times_collectives = False
+        """Whether new ranks record when their GPUs start each collective, which costs one more event for each."""
         self._asked: dict[int, float] = {}  # local rank -> deadline for its fork
 
     def launch(self, slot: Slot) -> Started | None:
@@ -147,6 +149,7 @@ class Spawner:
     def _environment(self, slot: Slot) -> dict[str, str]:
         changed = {env.COORDINATOR: self.coordinator, env.INCARNATION: str(slot.incarnation + 1)}
         changed |= {env.SETUP_ALONE: self.alone} if self.alone else {}
+        changed |= {"TORCH_NCCL_ENABLE_TIMING": "1"} if self.times_collectives else {}
         if not self.store and self.warm is None:
             # A Trainer's rank starts alone, so the script's own init_process_group() must not wait for the others.
             changed["TORCH_GLOO_LAZY_INIT"] = "1"

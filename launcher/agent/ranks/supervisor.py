@@ -28,7 +28,7 @@ from holdfast.proto.lease import LET_GO, Word
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.agent import Adopt, AgentFailed, Announce, InjectOrder, JobDone, Retire, StopJob
 from holdfast.proto.messages.rank import HeldBefore, RestartPolicy
-from holdfast.proto.messages.stalls import KillRank, Stalls
+from holdfast.proto.messages.stalls import CheckDevice, KillRank, Stalls
 from holdfast.proto.net.channel import VIA
 
 from ...messages import AgentOrder, Topology
@@ -311,6 +311,8 @@ class Supervisor:
                 self.replacer.retire(order)
             case KillRank():
                 self.watcher.condemn(order)
+            case CheckDevice():
+                self.replacer.check_stalled(order)
             case Topology():
                 self.on_topology(order)
             case JobDone():

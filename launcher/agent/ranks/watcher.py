@@ -413,6 +413,7 @@ class Watcher:
         self._samples: dict[Slot, tuple[Marks, Sample]] = {}  # a slot gets new marks with each process
         self._timeout_ns = 0
         self._setup_ns = 0
+        self.is_gpu_busy: Callable[[Slot], bool | None] = lambda slot: None
         self.beat = Beat()
         """What the leader needs to know about this host's devices, as of the last full sample."""
 
@@ -438,7 +439,9 @@ class Watcher:
     def _sample(self, slot: Slot) -> Sample:
         """Add what earlier processes have shown of the script, because one in its setup reports nothing."""
         self._timeout_ns = max(self._timeout_ns, slot.page.lease.get(Word.TIMEOUT_S) * 10**9)
-        return replace(slot.sample(self.clock_ns), timeout_ns=self._timeout_ns, setup_ns=self._setup_ns)
+        sample = slot.sample(self.clock_ns)
+        busy = self.is_gpu_busy(slot) if sample.on_gpu and sample.beat_idle_ns > self.limits.device_ns // 4 else None
+        return replace(sample, timeout_ns=self._timeout_ns, setup_ns=self._setup_ns, gpu_busy=busy)
 
     def running(self) -> list[Slot]:
         """The slots that hold a process."""
@@ -534,14 +537,15 @@ class Watcher:
 
 def exit_of(slot: Slot, verdict: Verdict, detected_ns: int) -> RankExited:
     """The coordinator's report of a lost rank. For a hung process that is still alive, it includes the stack."""
-    # A rank that dies in a long evaluation was working until its last heartbeat.
-    signs = (Word.PROGRESS_NS,) if verdict.health is Health.HUNG else (Word.PROGRESS_NS, Word.BEAT_NS)
+    # A rank that dies in a long evaluation was working until its last heartbeat, or until its GPU stalled.
+    lease = slot.page.lease
+    working_ns = 0 if verdict.health is Health.HUNG else lease.get(Word.BEAT_NS) - lease.get(Word.DEVICE_STALL_NS)
     return RankExited(
         rank=slot.rank,
         incarnation=slot.incarnation,
         reason=verdict.reason,
         detected_ns=detected_ns,
-        last_progress_ns=max(map(slot.page.lease.get, signs)),
+        last_progress_ns=max(lease.get(Word.PROGRESS_NS), working_ns),
         finished=verdict.health is Health.FINISHED,
         phase=slot.phase.name.lower(),
         proof=verdict.proof,

@@ -19,7 +19,7 @@ from typing import Final
 
 from holdfast.proto import exit_codes
 from holdfast.proto.messages.agent import Announce, StopJob
-from holdfast.proto.messages.stalls import GPU_HUNG, JOB_HUNG, KillRank, RankStall, Stalls
+from holdfast.proto.messages.stalls import GPU_HUNG, JOB_HUNG, CheckDevice, KillRank, RankStall, Stalls
 
 from ..placement.rank_assignment import RankAssignment
 from ..state.actions import Action, Record
@@ -51,12 +51,18 @@ def _is_within_timeout(stalls: Collection[RankStall]) -> bool:
     return may_arrive and any(stall.within_timeout for stall in waiting or stalls)
 
 
-def furthest_behind(stalls: Collection[RankStall]) -> list[RankStall]:
-    """The stalled GPUs that have finished the fewest steps, unless something else explains why they have stalled."""
-    if is_mismatched(stalls) or any(one.activity != "waiting" for one in stalls):
+def suspected_gpus(stalls: Collection[RankStall]) -> list[RankStall]:
+    """The ranks whose stalled GPUs may be hung. One that is ahead of another, or inside a collective, only waits."""
+    if is_mismatched(stalls) or any(stall.activity != "waiting" for stall in stalls):
         return []
-    first = min((one.step for one in stalls if one.gpu_stalled), default=0)
-    return [one for one in stalls if one.gpu_stalled and one.step == first]
+    stalled = [stall for stall in stalls if stall.gpu_stalled]
+    first = min((stall.step for stall in stalled if not stall.holds_gil), default=0)
+    behind = [stall for stall in stalled if stall.holds_gil or stall.step == first]
+    return [stall for stall in behind if not _is_in_collective(stall)] or behind
+
+
+def _is_in_collective(stall: RankStall) -> bool:
+    return not stall.holds_gil and any(call.running and not call.done for call in stall.whereabouts.collectives)
 
 
 class HangDetector:
@@ -164,31 +170,46 @@ class HangDetector:
             return [self._kill_in_setup(starting)]
         diagnosis, fields = self._diagnose(stalls)
         record = Record({"event": "hang", **fields})
-        if behind := furthest_behind(stalls):  # The agent checks the device, and counts the repetitions.
-            return [record, self._kill(behind[0], GPU_HUNG, _gpu_evidence(behind), "--lease-device")]
-        if stop := self._count(diagnosis, min(one.step for one in stalls)):
+        if suspects := suspected_gpus(stalls):
+            return [record, *self._on_gpu_hang(now_ns, stalls, suspects, begin)]
+        if stop := self._count(stalls, diagnosis.text, None if diagnosis.links else diagnosis.place):
             return [record, stop]
         line = f"the job has hung for {fields['seconds']:.0f} s: "
         if culprits := self._culprits(diagnosis, stalls):  # Their agents print their stacks.
             kills = [self._kill(one, f"hung at {one.whereabouts.line}", "no rank is working") for one in culprits]
             return [record, Announce(line + diagnosis.text), *kills]
-        reason = JOB_HUNG + diagnosis.text
-        progress_ns = now_ns - min(one.silent_ns for one in stalls)
-        cause = {"rank": None, "reason": reason, "detected_ns": now_ns, "last_progress_ns": progress_ns}
-        return [record, Announce(line + diagnosis.with_stack()), *begin(now_ns, reason, {**cause})]
+        return [record, Announce(line + diagnosis.with_stack()), *_restart(now_ns, stalls, diagnosis.text, begin)]
 
-    def _count(self, diagnosis: HangDiagnosis, step: int) -> StopJob | None:
-        """Record a hang. Returns the order to stop if another recovery would not help."""
+    def _on_gpu_hang(
+        self, now_ns: int, stalls: list[RankStall], suspects: list[RankStall], begin: Begin
+    ) -> list[Action]:
+        """An agent checks the device of a rank that it kills for this reason, and counts the repetitions."""
+        ranks = ", ".join(str(stall.rank) for stall in suspects[:8]) + (", ..." if suspects[8:] else "")
+        tie = f"the GPUs of ranks {ranks} have stalled, and any of them or a link may be the cause"
+        if not suspects[1:] or not self._membership.policy.coordinated:
+            evidence = tie if suspects[1:] else "no rank makes progress, and its GPU is furthest behind"
+            return [self._kill(stall, GPU_HUNG, evidence, "--lease-device") for stall in suspects]
+        if stop := self._count(stalls, tie, None):
+            return [stop]
+        records = self._membership.ranks
+        stalled = [stall for stall in stalls if stall.gpu_stalled]
+        checks = [CheckDevice(records[stall.rank].host, stall.rank, stall.incarnation) for stall in stalled]
+        line = f"{GPU_HUNG}: {tie}, so each is checked (raise --lease-device to wait longer)"
+        return [Announce(line), *checks, *_restart(now_ns, stalls, tie, begin)]
+
+    def _count(self, stalls: list[RankStall], text: str, place: tuple[str, str] | None) -> StopJob | None:
+        """Record a hang, with its `place` if the script may be why. Returns the order to stop if no recovery helps."""
+        step = min(stall.step for stall in stalls)
         if (self._membership.trainer, step) > self._furthest:
             self._furthest = self._membership.trainer, step
             self._places = {}
-        place = self._places[self._generation] = None if diagnosis.links else diagnosis.place
+        self._places[self._generation] = place
         if place is not None and list(self._places.values()).count(place) > 1:
             why = f"the job hung again at the same place after step {step}, which points to a bug in the script"
-            return StopJob(exit_codes.FAILED, f"{why}: {diagnosis.text}")
+            return StopJob(exit_codes.FAILED, f"{why}: {text}")
         if len(self._places) >= HANGS_MAX:
             why = f"the job hung {len(self._places)} times after step {step}"
-            return StopJob(exit_codes.FAILED, f"{why}: {diagnosis.text}", interrupted=place is None)
+            return StopJob(exit_codes.FAILED, f"{why}: {text}", interrupted=place is None)
         return None
 
     def _culprits(self, diagnosis: HangDiagnosis, stalls: list[RankStall]) -> list[RankStall]:
@@ -214,14 +235,14 @@ class HangDetector:
         return KillRank(host, stall.rank, stall.incarnation, reason, evidence, option)
 
 
+def _restart(now_ns: int, stalls: list[RankStall], text: str, begin: Begin) -> list[Action]:
+    reason = JOB_HUNG + text
+    progress_ns = now_ns - min(stall.silent_ns for stall in stalls)
+    cause: dict[str, object] = {"rank": None, "reason": reason, "detected_ns": now_ns, "last_progress_ns": progress_ns}
+    return begin(now_ns, reason, cause)
+
+
 def _as_joined(stall: RankStall) -> RankStall:
     """A rank that has joined the next generation waits for those that have not."""
     where = replace(stall.whereabouts, interruptible=True)
     return replace(stall, activity="waiting", blocked=True, overdue=True, starting=False, whereabouts=where)
-
-
-def _gpu_evidence(behind: list[RankStall]) -> str:
-    if len(behind) == 1:
-        return "no rank makes progress, and its GPU is furthest behind"
-    ranks = ", ".join(str(one.rank) for one in behind[:8]) + (", ..." if behind[8:] else "")
-    return f"no rank makes progress, and the GPUs of ranks {ranks} stalled in the same step; any may be the cause"

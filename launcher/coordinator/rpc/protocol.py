@@ -35,7 +35,7 @@ from holdfast.proto.messages.agent import (
     Term,
 )
 from holdfast.proto.messages.rank import Addresses, DrillOrder, Fence, Form, Hello, Keep, RankMessage, RankOrder
-from holdfast.proto.messages.stalls import KillRank
+from holdfast.proto.messages.stalls import CheckDevice, KillRank
 
 from ...messages import (
     BEAT_NS,
@@ -420,7 +420,7 @@ class CoordinatorProtocol:
                     self._send_to_hosts(self.agents.keys() - {but}, action)
                 case Announce() | JobDone():
                     self._send_to_hosts(self.agents, action)
-                case Adopt(host) | Retire(host) | KillRank(host):
+                case Adopt(host) | Retire(host) | KillRank(host) | CheckDevice(host):
                     self._send_to_hosts((host,), action)
                 case AgentWelcome(host):
                     assert self.job is not None

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from holdfast.proto.messages.agent import Adopt, AgentWelcome, Announce, JobDone, Retire, StopJob
 from holdfast.proto.messages.rank import Addresses, DrillOrder, Fence, Form, Keep
-from holdfast.proto.messages.stalls import KillRank
+from holdfast.proto.messages.stalls import CheckDevice, KillRank
 
 from ...messages import ClusterState, Topology
 
@@ -57,6 +57,7 @@ Action = (
     | Adopt
     | Retire
     | KillRank
+    | CheckDevice
     | Publish
     | StepDown
 )

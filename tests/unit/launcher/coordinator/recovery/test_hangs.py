@@ -19,7 +19,7 @@ from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.agent import StopJob
 from holdfast.proto.messages.rank import Fence, RestartPolicy
-from holdfast.proto.messages.stalls import JOB_HUNG, KillRank, RecordedCollective, Stalls, Whereabouts
+from holdfast.proto.messages.stalls import JOB_HUNG, CheckDevice, KillRank, RecordedCollective, Stalls, Whereabouts
 
 from support.coordinator import Cluster, S, event, of
 
@@ -240,13 +240,27 @@ def test_a_link_that_keeps_sticking_is_not_blamed_on_the_script():
     assert [[stop.interrupted for stop in found] for found in stops] == [[], [], [True]]
 
 
-@pytest.mark.parametrize(("steps", "proof"), [((8, 7, 8), "furthest behind"), ((8, 7, 7), "ranks 1, 2 stalled in the")])
-def test_the_gpu_that_is_furthest_behind_is_hung(steps, proof):
-    seconds, actions = Stalled().watch(*[on_gpu(waiting())] * 3, steps=steps)
+def test_the_gpu_that_is_furthest_behind_is_hung():
+    seconds, actions = Stalled().watch(*[on_gpu(waiting())] * 3, steps=(8, 7, 8))
     (order,) = of(KillRank, actions)
     assert seconds > 120
     assert (order.rank, order.option) == (1, "--lease-device")
-    assert proof in order.proof
+    assert "furthest behind" in order.proof
+
+
+def test_a_tie_blames_no_rank_and_has_every_stalled_gpu_checked():
+    _, actions = Stalled().watch(*[on_gpu(waiting())] * 3, steps=(8, 7, 7))
+    assert [order.rank for order in of(CheckDevice, actions)] == [0, 1, 2]
+    assert (len(of(Fence, actions)), of(KillRank, actions)) == (1, [])
+
+
+@pytest.mark.parametrize(
+    ("gpu_busy", "timeout_s", "overdue"), [(True, 1800, True), (False, 0, False), (None, 0, True), (None, 1800, False)]
+)
+def test_a_rank_without_heartbeats_is_overdue_unless_its_gpu_is_idle_or_may_be(gpu_busy, timeout_s, overdue):
+    silent = {"idle_ns": 121 * 10**9, "beat_idle_ns": 121 * 10**9, "timeout_ns": timeout_s * 10**9}
+    stall = assess(Sample(hello=True, phase=Phase.SCRIPT, on_gpu=True, gpu_busy=gpu_busy, **silent), Limits())
+    assert stall.overdue == stall.gpu_stalled == overdue
 
 
 def test_a_mismatch_between_gpus_is_certain_early_and_blames_no_device():
