@@ -21,7 +21,7 @@ METADATA := setup.py pyproject.toml README.md LICENSE
 # Folders are prerequisites too, so that deleting a module rebuilds the wheel. `proto/.` avoids the target `proto`.
 SOURCES = $(shell find $(addsuffix /.,$(PACKAGES)) -name __pycache__ -prune -o -print) $(METADATA)
 # -I maps proto/ to the import path that the generated code must use.
-PROTOC = $(BIN)/python -m grpc_tools.protoc -Iholdfast/proto/gen=proto \
+PROTOC = PYTHONPATH=$(VENV)/protoc $(BIN)/python -m grpc_tools.protoc -Iholdfast/proto/gen=proto \
 	--python_out=$(1) --pyi_out=$(1) --grpc_python_out=$(1) \
 	$(patsubst proto/%,holdfast/proto/gen/%,$(wildcard proto/*.proto))
 # Creates a virtual environment that also sees the packages of $(VENV).
@@ -34,7 +34,7 @@ export PYTHONSAFEPATH := 1
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONPATH PYTHONHOME
 
-.PHONY: help venv demo demo-neighbours test test-project test-jobs test-simulated-gpu try docs test-long interop test-interop interop-smoke stacks check format types proto links chaos bench \
+.PHONY: help venv demo demo-neighbours test test-project test-jobs test-cuda mock-gpus try docs test-long interop test-interop interop-smoke stacks check format types proto links chaos bench \
 	bench-checkpoints gpu test-versions test-latest clean cluster test-cluster
 .DEFAULT_GOAL := help
 
@@ -51,7 +51,8 @@ demo-neighbours: $(VENV)/.package  ## rebuild killed stages from their neighbour
 
 # Each file runs in one worker, so that its tests can share their uninterrupted reference runs. test-jobs has more
 # workers than cores because jobs spend much of their time waiting. The slow folders come first, so that all end together.
-PYTEST = $(BIN)/pytest -q --dist loadfile --no-loadscope-reorder --durations 10
+PYTEST_OPTIONS := -q --dist loadfile --no-loadscope-reorder --durations 10
+PYTEST = $(BIN)/pytest $(PYTEST_OPTIONS)
 TESTS := tests/compatibility tests/multiprocess tests/sim tests/unit tests/property benchmarks/tests
 
 # Every worker imports every test file, so `make test` leaves out those that have nothing for it.
@@ -67,8 +68,19 @@ test-project: venv  ## check the repository's own rules: conventions, dependenci
 test-jobs: venv  ## run the remaining tests that start processes or train several ranks, except the long ones
 	$(PYTEST) -n 4 -m 'job and not smoke' $(TESTS) $(ARGS)
 
-test-simulated-gpu: venv  ## run the device code on a simulated GPU; needs g++
-	PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m support.simulated_gpu $(PYTEST) -n 3 tests/gpu $(ARGS)
+ON_MOCK_GPUS = env PYTHONPATH=$(CURDIR)/tests $(VENV)/cuda/bin/python -m support.cuda_mock $(VENV)/cuda/bin/python
+
+test-cuda: mock-gpus  ## run the device code on torch's CUDA build, over mocks of CUDA and NCCL; needs g++ and 6 GB
+	$(ON_MOCK_GPUS) -m pytest $(PYTEST_OPTIONS) -n 3 tests/gpu $(ARGS)
+
+mock-gpus: venv $(VENV)/cuda/.ready
+	$(ON_MOCK_GPUS) -c 'import torch'
+
+$(VENV)/cuda/.ready: | $(VENV)/.installed
+	$(call UPON,$(@D))
+	$(@D)/bin/pip install -q 'setuptools>=77' 'torch==2.14.1' nvidia-ml-py
+	DS_BUILD_OPS=0 $(@D)/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
+	@touch $@
 
 docs: venv links  ## build the manual into build/site; a broken link is an error
 	PYTHONPATH=$(CURDIR)/build/links $(BIN)/mkdocs build --strict --quiet
@@ -99,8 +111,8 @@ LONG_seeds = HOLDFAST_LONG=$(call SIZED,2,20) $(call WITHIN,20,180) $(BIN)/pytho
 # Nothing else runs the tests marked `long`, so both sizes run all of them.
 LONG_variants = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,90,240) $(BIN)/python $(PYTEST_LONG) -n 3 --dist loadfile \
 	-m long $(addprefix --ignore=,$(CHAOS_TESTS)) $(TESTS)
-LONG_devices = HOLDFAST_LONG=1 PYTHONPATH=$(CURDIR)/tests $(call WITHIN,30,30) $(BIN)/python -m support.simulated_gpu \
-	$(BIN)/python $(PYTEST_LONG) -n 2 -m long tests/gpu
+LONG_devices = HOLDFAST_LONG=1 $(call WITHIN,45,45) $(ON_MOCK_GPUS) $(PYTEST_LONG) -n 2 -m long tests/gpu \
+	&& $(ON_MOCK_GPUS) tests/planted.py
 LONG_models = HOLDFAST_LONG=1 $(call WITHIN,10,60) $(BIN)/python $(PYTEST_LONG) -n 2 $(call SIZED,--sample 4) tests/models
 LONG_jobs = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,25,240) $(BIN)/python $(PYTEST_LONG) \
 	-m 'not long' $(call SIZED,-n 3 --dist loadfile --sample 4) $(call GROWING,tests/multiprocess)
@@ -135,6 +147,7 @@ test-long:  ## run a sample of every long campaign; SIZE=full takes hours; LONG=
 	printf "$$summary\n%-24s %5d s\n" "total ($(SIZE))" $$(($$(date +%s) - begun)); \
 	test -z "$$failed" || { echo "to run the failed parts again: make SIZE=$(SIZE)$$failed" >&2; exit 1; }
 
+long-devices: mock-gpus
 long-interop: interop
 long-cluster: cluster
 long-cuda: environment-newest
@@ -231,7 +244,7 @@ cluster: venv
 test-cluster: cluster  ## test the Slurm, Ray and Kubernetes recipes; needs root on Debian
 	HOLDFAST_CLUSTER=1 $(VENV)/cluster/bin/python -m pytest -q -rfEsP $(or $(ARGS),tests/cluster)
 
-check: venv  ## check lint, formatting and generated code
+check: venv $(VENV)/protoc  ## check lint, formatting and generated code
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	rm -rf build/generated && mkdir -p build/generated
@@ -248,8 +261,12 @@ types: venv links  ## type-check the packages and examples with mypy, and check 
 	PYTHONPATH=$(CURDIR)/build/links $(BIN)/lint-imports --no-cache
 	$(BIN)/mypy $(addprefix build/links/holdfast/,$(SOURCE))
 
-proto: venv links  ## generate proto/gen from proto/*.proto
+proto: venv links $(VENV)/protoc  ## generate proto/gen from proto/*.proto
 	$(call PROTOC,build/links)
+
+# Generated code needs a protobuf at least as new as its compiler, so that is the oldest supported one.
+$(VENV)/protoc: | $(VENV)/.torch
+	$(BIN)/pip install -q --no-deps --target $@ 'grpcio-tools==1.62.3'
 
 # build/links/holdfast/runtime -> ../../../runtime: the working tree under its import name, for mypy and protoc.
 links:  ## link the source folders into build/links under their import names

@@ -47,7 +47,7 @@ SLOW_S: Final = 20.0
 EXPECTED_SKIPS: Final = (
     # Hardware.
     r"needs (a GPU|\d+ GPUs)",
-    r"the simulated GPU computes with the CPU's kernels",
+    r"the mock GPUs compute with the CPU's kernels",
     # Features of the kernel that no package provides.
     r"no netem",
     r"no asynchronous userfaultfd",

@@ -6,6 +6,8 @@
     python tests/planted.py [WORD ...]        only the bugs that have one of these words in their names
     python tests/planted.py --sample 4        every fourth bug
 
+The bugs in device code are planted only on the mock GPUs, by `make long-devices`.
+
 If a bug is not found, add a cheap test instead of making the bug easier to find. If the line that a bug replaces has
 changed, update the bug's entry. The working tree is never modified.
 """
@@ -30,6 +32,33 @@ PACKAGES: Final = ("proto", "ckpt", "runtime", "launcher", "examples")
 # Each entry has three lines: the description; file ─▶ tests that should fail; unique text ─▶ its replacement.
 # A language model chose all of these bugs. It chose those marked "blind" without having seen the tests.
 BUGS: Final = """
+stream wait: the checks of a snapshot do not wait for the update
+    runtime/device/backend.py ─▶ gpu/test_stream_waits.py
+    stream.wait_event(mark[device]) ─▶ pass
+stream wait: a copy does not wait for the update
+    runtime/device/backend.py ─▶ gpu/test_stream_waits.py
+    with self.after(mark), contextlib ─▶ with self.after(self.mark()), contextlib
+stream wait: a copy counts as complete when it is queued
+    runtime/device/backend.py ─▶ gpu/test_stream_waits.py
+    copies.callback(self._streams[device].synchronize) ─▶ pass
+stream wait: a tensor that has moved to another GPU is copied at once
+    runtime/device/backend.py ─▶ gpu/test_stream_waits.py
+    torch.accelerator.synchronize(device) ─▶ pass
+stream wait: the scan for NaNs does not wait for the update
+    runtime/snapshot/finite.py ─▶ gpu/test_stream_waits.py
+    stream.wait_event(mark[device]) ─▶ pass
+stream wait: a held step is released while the device is still behind
+    runtime/snapshot/just_in_time.py ─▶ gpu/test_stream_waits.py
+    event.synchronize() ─▶ pass
+stream wait: a step counts as clean before the device has computed it
+    runtime/protect/restart/keeper.py ─▶ gpu/test_stream_waits.py
+    event.synchronize() ─▶ pass
+stream wait: aborted kernels may write after a restore
+    runtime/protect/restart/keeper.py ─▶ gpu/test_stream_waits.py
+    torch.accelerator.synchronize(device) ─▶ pass
+link error: only torch's watchdog is asked
+    runtime/comm/backends.py ─▶ gpu/test_data_plane.py
+    backend._comm_ptr() ─▶ pass
 detection: a rank that waits for a slow peer is treated as hung
     launcher/agent/ranks/failure_detector.py ─▶ unit/launcher/agent/ranks/test_failure_detector.py
     silence_ns = sample.silence_ns ─▶ silence_ns = sample.idle_ns
@@ -268,7 +297,7 @@ def first_failure(sources: Path, tests: Iterable[str]) -> str:
     paths = [f"tests/{name}" for name in tests]
     # PYTHONPATH takes precedence over the installed package, also in the processes that the tests start.
     environment = {
-        "PYTHONPATH": str(sources),
+        "PYTHONPATH": os.pathsep.join(filter(None, [str(sources), os.environ.get("PYTHONPATH")])),
         "PYTHONSAFEPATH": "1",
         "HOLDFAST_LONG": "1",  # a listed test may be long, or need all of its examples
         "HYPOTHESIS_STORAGE_DIRECTORY": f"{sources}/found",
@@ -287,7 +316,8 @@ def main() -> int:
     parser.add_argument("words", nargs="*", metavar="WORD")
     parser.add_argument("--sample", type=int, default=1, metavar="N")
     arguments = parser.parse_args()
-    chosen = [bug for bug in bugs() if any(word in bug.name for word in arguments.words or [""])][:: arguments.sample]
+    runnable = [bug for bug in bugs() if bug.tests[0].startswith("gpu/") == ("CUDA_MOCK_DIR" in os.environ)]
+    chosen = [bug for bug in runnable if any(word in bug.name for word in arguments.words or [""])][:: arguments.sample]
     missed = 0
     with tempfile.TemporaryDirectory(prefix="planted-") as name:
         clean = copied(ROOT, Path(name, "clean"))

@@ -23,7 +23,7 @@ NCCL_CLASSES = [name for name in ("ProcessGroupNCCL", "ProcessGroupNCCL2") if ha
 @pytest.mark.parametrize(
     "name", ["cudart", "default_generators", "init", "is_initialized", "current_device", "get_device_name"]
 )
-def test_the_device_module_has_what_the_simulated_one_has(name):
+def test_the_device_module_has_the_names_that_holdfast_uses(name):
     assert torch.get_device_module(GPU) is torch.cuda
     assert hasattr(torch.cuda, name)
 

@@ -1,32 +1,39 @@
-"""Tests of device code. `make test-simulated-gpu` runs them on the simulated GPU, and `make gpu` on a real one."""
+"""Tests of device code. `make test-cuda` runs them on mock GPUs, and `make gpu` on real ones."""
 
 import os
-from unittest import mock
+import tempfile
+from unittest.mock import patch
 
 import pytest
 import torch
 
+from support.cuda_mock import controls
+
+
+def own_machine():
+    """Give the processes that start from now on their own mock GPUs."""
+    folder = os.environ.get("CUDA_MOCK_DIR")
+    return patch.dict(os.environ, {"CUDA_MOCK_DIR": tempfile.mkdtemp(dir=folder)} if folder else {})
+
 
 @pytest.fixture(autouse=True, scope="session")
-def device_type():
-    """The type of this process's accelerator: "sim" or "cuda"."""
-    if not torch.accelerator.is_available():
-        pytest.skip("needs an accelerator: run make test-simulated-gpu")
-    return torch.accelerator.current_accelerator().type
+def gpus():
+    with own_machine():
+        if not torch.cuda.is_available():
+            pytest.skip("needs CUDA: run make test-cuda")
+        yield
 
 
 @pytest.fixture(scope="session")
-def sim(device_type):
-    """The controls of the simulated GPU. Tests that use them are skipped on hardware."""
-    if device_type != "sim":
-        pytest.skip("needs the simulated GPU")
-    from support.simulated_gpu import device
-
-    return device
+def mock(gpus):
+    """The controls of the mock GPUs. Tests that use them are skipped on hardware."""
+    if not controls.IS_MOCKED:
+        pytest.skip("needs the mock GPUs")
+    return controls
 
 
 @pytest.fixture(autouse=True)
 def restore_environment():
     """An NCCL backend that is created in this process sets variables, which later jobs would take for the user's."""
-    with mock.patch.dict(os.environ):
+    with own_machine():
         yield

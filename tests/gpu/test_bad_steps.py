@@ -34,11 +34,11 @@ def redos(job):
     return [(one.step, one.cause, one.rank) for worker in job.workers for one in worker.session.redos]
 
 
-def test_a_transient_fault_is_redone_and_one_that_repeats_is_tried_on_another_replica(host, device_type):
+def test_a_transient_fault_is_redone_and_one_that_repeats_is_tried_on_another_replica(host):
     job, alone = threaded(2, manager_socket=host.manager_socket), threaded(1)
     job.train(2, ["rank=1,step=1,at=forward:1,kind=nan", "rank=0,step=2,at=backward:0,kind=flip"])
     alone.train(2)
-    assert job.engines[0].device.device.type == device_type
+    assert job.engines[0].device.device.type == "cuda"
     assert redos(job) == [(1, "transient", 1), (2, "transient", 0)]
     assert_equal(job, alone)
     job = threaded(2, loss=lambda output, target: output.sum() * math.nan, skip_nonfinite=True)
@@ -46,28 +46,28 @@ def test_a_transient_fault_is_redone_and_one_that_repeats_is_tried_on_another_re
     assert redos(job) == [(1, "data", -1)]
 
 
-def test_the_guard_copies_nothing_to_the_host_in_a_healthy_step(sim):
+def test_the_guard_copies_nothing_to_the_host_in_a_healthy_step(mock):
     job = threaded(1)
     job.train(1)
     engine, holdings = job.engines[0], job.workers[0].snapshots.holdings
-    start = sim.bytes_to_host()
+    start = mock.bytes_to_host()
     job.workers[0].runner.attempt(holdings, None)
-    unguarded = sim.bytes_to_host() - start
+    unguarded = mock.bytes_to_host() - start
     engine.prefetcher.source.rewind()
     job.workers[0].runner.compute(holdings)
-    assert sim.bytes_to_host() - start == 2 * unguarded > 0
+    assert mock.bytes_to_host() - start == 2 * unguarded > 0
 
 
-def test_neither_checksums_nor_the_scan_wait_for_the_kernels_of_the_next_step(sim):
-    job, ran = threaded(1), []
+def test_neither_checksums_nor_the_scan_wait_for_the_kernels_of_the_next_step(mock):
+    job = threaded(1)
     device = job.engines[0].device
     weight = torch.ones(4, device=device.device)
-    with sim.lag(60_000):
+    with mock.lag(60_000):
         weight.mul_(math.inf)
         mark = device.mark()
-        sim.launch(lambda: ran.append(True))
+        later = torch.cuda.current_stream().record_event()
         Evidence(1, Faults(0)).checksum(Checked.FORWARD, 0, 0, [weight])
         assert len(FiniteCheck(lambda step, entry: entry).nonfinite([Entry("0.weight", "weight", weight)], mark)) == 1
-        assert ran == []
-        torch.accelerator.synchronize()
-    assert ran == [True]
+        assert not later.query()
+        torch.cuda.synchronize()
+    assert later.query()

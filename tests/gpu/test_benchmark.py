@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 
-def test_the_gpu_benchmark_writes_one_result_file(tmp_path, sim):
+def test_the_gpu_benchmark_writes_one_result_file(tmp_path, mock):
     results = tmp_path / "gpu.jsonl"
     command = [sys.executable, "-m", "holdfast.benchmarks.gpu", "--mib", "1", "--results", results]
     command += ["--tokens", "8", "--heads", "1", "-k", "test_the_transport_follows_the_device"]
@@ -15,5 +15,5 @@ def test_the_gpu_benchmark_writes_one_result_file(tmp_path, sim):
     assert [test["outcome"] for test in found["tests"].values()] == ["passed"]
     assert found["copies"]["page_lock_s"] > 0
     assert found["communicator"]["first_message_s"] > 0
-    assert found["machine"]["gpu"] == "simulated GPU"
+    assert found["machine"]["gpu"] == "Mock GPU"
     assert found["determinism"]["ratio"] > 0

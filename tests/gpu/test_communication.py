@@ -21,7 +21,7 @@ long = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
-def run(tmp_path_factory, sim):
+def run(tmp_path_factory, mock):
     @cache
     def job(ranks, *arguments, options=(), failures=(), **config):
         folder = tmp_path_factory.mktemp("job")

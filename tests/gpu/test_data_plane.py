@@ -1,7 +1,6 @@
 """The data plane over torch.distributed, with ranks as threads: on the accelerator's backend, and on gloo."""
 
 import contextlib
-import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -9,7 +8,7 @@ import torch
 
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost, ProtocolViolation
 from holdfast.runtime.comm import communicator
-from holdfast.runtime.comm.backends import NcclBackends, PluginBackends, backends_of, choose_transport
+from holdfast.runtime.comm.backends import backends_of, choose_transport
 from holdfast.runtime.comm.communicator import Communicators
 
 from support.network import Network
@@ -20,7 +19,7 @@ CPU = torch.device("cpu")
 
 @contextlib.contextmanager
 def network_on(kind, ranks):
-    if kind != "cpu" and torch.accelerator.device_count() < ranks:
+    if kind != "cpu" and torch.cuda.device_count() < ranks:
         pytest.skip(f"needs {ranks} GPUs")
 
     def pool(rank):
@@ -35,9 +34,24 @@ def network_on(kind, ranks):
         network.close()
 
 
-@pytest.fixture(params=["accelerator", "gloo"])
-def kind(request, device_type):
-    return "cpu" if request.param == "gloo" else device_type
+def select_second_backend(monkeypatch):
+    """From torch 2.16 on, that backend has the name of the first, and takes the device as an argument."""
+    second = getattr(torch.distributed, "ProcessGroupNCCL2", None) or pytest.skip("needs torch's second NCCL backend")
+
+    def create(store, rank, size, options, device_id):
+        assert device_id.index == torch.cuda.current_device()
+        return second(store, rank, size, options)
+
+    create.Options = torch.distributed.ProcessGroupNCCL.Options
+    for name in () if second is torch.distributed.ProcessGroupNCCL else ("ProcessGroupNCCL", "ProcessGroupNCCL2"):
+        monkeypatch.setattr(torch.distributed, name, create)
+
+
+@pytest.fixture(params=["nccl", "nccl2", "gloo"])
+def kind(request, monkeypatch):
+    if request.param == "nccl2":
+        select_second_backend(monkeypatch)
+    return "cpu" if request.param == "gloo" else "cuda"
 
 
 def on_all(groups, work):
@@ -83,40 +97,32 @@ def test_opposite_transfers_are_one_operation(kind):
         assert on_all(network.form(), exchanged) == [{2}, {1}]
 
 
-def test_the_simulated_gpu_runs_the_code_for_nccl_and_also_serves_as_a_plugin(sim):
-    assert type(backends_of("simccl", "")) is NcclBackends
-    with network_on("sim", 2) as network:
+def test_a_backend_that_another_package_has_registered_carries_tensors(monkeypatch):
+    plugin = torch.distributed.Backend._BackendPlugin(torch.distributed.ProcessGroupNCCL, False)
+    monkeypatch.setitem(torch.distributed.Backend._plugins, "VENDOR", plugin)
+    with network_on("cuda", 2) as network:
         for pool in network.pools.values():
-            pool._backends = PluginBackends("simccl")
+            pool._backends = backends_of("vendor", "")
         assert on_all(network.form(), exchanged) == [{2}, {1}]
 
 
-def test_the_simulated_gpu_deadlocks_on_crossed_orders_and_blocks_serial_aborts(sim):
-    from support.simulated_gpu.process_group import PEER_BYTES
-
-    with network_on("sim", 3) as network, ThreadPoolExecutor(1) as thread:
+def test_the_mock_deadlocks_on_crossed_orders_and_blocks_serial_aborts(mock):
+    with network_on("cuda", 3) as network, ThreadPoolExecutor(1) as thread:
         on_all(network.form(), ring)
-        tensors, works = [torch.zeros(1, device=f"sim:{rank}") for rank in range(3)], []
-        for rank, pool in network.pools.items():  # Every rank sends first, on another communicator than it receives.
-            for name, peer in (("send", (rank + 1) % 3), ("recv", (rank - 1) % 3)):
+        works = []
+        for rank, pool in network.pools.items():  # Every rank begins with another communicator.
+            for peer in ((rank + 1) % 3, (rank - 1) % 3):
                 backend = pool._kept[min(rank, peer), max(rank, peer)].backend
-                works.append(getattr(backend, name)([tensors[rank]], int(peer > rank)))
-        before = sim.memory_used(0)
+                works.append(backend.alltoall_base(*torch.zeros(2, 2, device=f"cuda:{rank}"), [1, 1], [1, 1]))
+        free_before, _ = torch.cuda.mem_get_info(0)
         aborted = thread.submit(network.pools[0]._kept[0, 2].backend.abort)
         try:
             with pytest.raises(TimeoutError):
                 aborted.result(0.5)
-            assert not any(work.is_completed() for work in works)
+            assert not any(work.is_completed() for work in works[::2])
         finally:
             network.close()
-        assert before - sim.memory_used(0) == 2 * PEER_BYTES
-
-
-def test_the_second_nccl_backend_connects_on_the_ranks_own_device(sim, monkeypatch):
-    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL2", torch.distributed.ProcessGroupNCCL, raising=False)
-    with network_on("sim", 3) as network:
-        assert on_all(network.form(), ring) == [3, 1, 2]
-        assert {one.backend._stream.device.index for one in network.pools[2]._kept.values()} == {2}
+    assert torch.cuda.mem_get_info(0)[0] - free_before == 2 << 20
 
 
 def test_a_message_of_another_size_is_an_error_and_not_a_hang(kind):
@@ -198,38 +204,41 @@ def test_data_is_not_confirmed_if_the_senders_part_was_aborted(kind):
             confirmed.result(30)
 
 
-def test_a_failed_link_ends_a_wait_for_the_device_while_the_sockets_stay_up(sim):
-    with network_on("sim", 2) as network:
+@pytest.mark.parametrize(
+    "launch", [None, "slow"], ids=["at once", "after torch's watchdog has seen a launch in progress"]
+)
+def test_a_failed_link_ends_a_wait_for_the_device_while_the_sockets_stay_up(mock, launch):
+    with network_on("cuda", 2) as network:
         groups = network.form()
         on_all(groups, ring)
-        network.pools[0]._kept[0, 1].backend.drop_link()
-        with pytest.raises(PeerLost, match=r"between ranks \[0, 1\]: NCCL reports COMM_ERROR"):
-            on_all(groups, ring)
+        with mock.lag(60_000):
+            for fault in ("drop", launch):
+                mock.fail_next_collective(fault)
+                exchange(groups[0], 1)
+        with pytest.raises(PeerLost, match=r"between ranks \[0, 1\]: NCCL (reports COMM_ERROR|.*network error)"):
+            on_all(groups[:1], lambda group, device: group.tensors.confirm())
         assert on_all(network.form(), ring) == [2, 1]
 
 
-def test_a_communicator_that_is_connecting_is_abandoned_and_freed_later(sim, monkeypatch):
-    from support.simulated_gpu import process_group
-
-    stuck, released = [], threading.Event()
-    with network_on("sim", 2) as network, ThreadPoolExecutor(1) as thread:
-        with monkeypatch.context() as patch:
-            patch.setattr(process_group.hooks, "connect", lambda backend: (stuck.append(backend), released.wait()))
-            first = thread.submit(on_all, network.form(), ring)
-            wait_for(lambda: len(stuck) == 2, 30.0)
+def test_a_communicator_that_is_connecting_is_abandoned_and_freed_later(mock):
+    before = mock.communicators_open()
+    with network_on("cuda", 2) as network, ThreadPoolExecutor(1) as thread:
+        mock.hold_connections(2)
+        first = thread.submit(on_all, network.form(), ring)
+        wait_for(lambda: mock.connections_held() == 2, 30.0)
         assert on_all(network.form(), ring) == [2, 1]
         assert isinstance(first.exception(30), PeerLost)
-        released.set()
-    wait_for(lambda: not process_group.connected & {*stuck}, 30.0)
+        mock.hold_connections(0)
+    wait_for(lambda: mock.communicators_open() <= before, 30.0)
 
 
-def test_a_transfer_follows_the_kernels_that_were_queued_before_it(sim):
-    with network_on("sim", 2) as network:
+def test_a_transfer_follows_the_kernels_that_were_queued_before_it(mock):
+    with network_on("cuda", 2) as network:
         first, second = groups = network.form()
         on_all(groups, ring)
-        sent, received = torch.zeros(1, device="sim:0"), torch.zeros(1, device="sim:1")
+        sent, received = torch.zeros(1, device="cuda:0"), torch.zeros(1, device="cuda:1")
         assert (sent.item(), received.item()) == (0, 0)
-        with sim.lag(60_000):
+        with mock.lag(60_000):
             sent.add_(5)
             received.fill_(-1)
             first.tensors.isend(sent, 1, 0)
@@ -252,11 +261,11 @@ def test_a_backend_that_always_fails_ends_in_one_error(kind, monkeypatch):
             network.form()
 
 
-def test_the_transport_follows_the_device(device_type):
-    gpu = torch.device(device_type, 0)
+def test_the_transport_follows_the_device():
+    gpu = torch.device("cuda", 0)
     assert choose_transport("auto", CPU, shared_device=False) == "sockets"
     assert choose_transport("auto", gpu, shared_device=True) == "sockets"
-    assert choose_transport("auto", gpu, shared_device=False) == {"cuda": "nccl", "sim": "simccl"}[device_type]
+    assert choose_transport("auto", gpu, shared_device=False) == "nccl"
     for name, device in (("gloo", gpu), ("nccl", CPU)):
         with pytest.raises(ConfigError, match=f"--transport {name} sends"):
             choose_transport(name, device, shared_device=False)

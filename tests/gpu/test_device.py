@@ -16,13 +16,13 @@ from holdfast.runtime.parallel.zero1_ranges import grain_of
 from holdfast.runtime.pipeline.layer_timer import LayerTimer
 
 
-def test_a_snapshot_copy_waits_for_the_update_on_every_device(sim):
-    weights = [torch.zeros(4, device=f"sim:{index}") for index in (2, 1)]
+def test_a_snapshot_copy_waits_for_the_update_on_every_device(mock):
+    weights = [torch.zeros(4, device=f"cuda:{index}") for index in (2, 1)]
     device, copies = backend.device_of(weights), [backend.pinned_like(weight) for weight in weights]
-    assert device.devices == (torch.device("sim:2"), torch.device("sim:1"))
+    assert device.devices == (torch.device("cuda:2"), torch.device("cuda:1"))
     for weight in weights:
         weight.tolist()
-    with sim.lag(60_000), ThreadPoolExecutor(1) as thread:
+    with mock.lag(60_000), ThreadPoolExecutor(1) as thread:
         for weight in weights:
             weight.add_(1)
         thread.submit(device.copy_to_host, copies, weights, device.mark()).result()
@@ -30,8 +30,8 @@ def test_a_snapshot_copy_waits_for_the_update_on_every_device(sim):
     assert found == [[1.0] * 4] * 2
 
 
-def test_a_copy_leaves_the_current_device_and_stream_alone(sim):
-    weight, copy = torch.ones(4, device="sim:3"), torch.zeros(4)
+def test_a_copy_leaves_the_current_device_and_stream_alone(mock):
+    weight, copy = torch.ones(4, device="cuda:3"), torch.zeros(4)
     before = torch.accelerator.current_device_index(), torch.accelerator.current_stream(3)
     device = backend.device_of([weight])
     device.copy_to_host([copy], [weight], device.mark())
@@ -39,8 +39,8 @@ def test_a_copy_leaves_the_current_device_and_stream_alone(sim):
     assert copy.tolist() == [1.0] * 4
 
 
-def test_a_refused_page_lock_is_a_warning_and_is_not_undone(device_type, caplog):
-    weight, memory = torch.ones(4, device=device_type), memoryview(mmap.mmap(-1, mmap.PAGESIZE))
+def test_a_refused_page_lock_is_a_warning_and_is_not_undone(caplog):
+    weight, memory = torch.ones(4, device="cuda"), memoryview(mmap.mmap(-1, mmap.PAGESIZE))
     first, second = backend.device_of([weight]), backend.device_of([weight])
     arena = torch.frombuffer(memory, dtype=torch.float32)
     first.lock(memory)
@@ -54,17 +54,17 @@ def test_a_refused_page_lock_is_a_warning_and_is_not_undone(device_type, caplog)
 
 
 @pytest.mark.parametrize(("text", "node"), [("1\n", 1), ("-1\n", None), (None, None)])
-def test_the_numa_node_of_a_gpu_comes_from_sysfs(sim, tmp_path, monkeypatch, text, node):
+def test_the_numa_node_of_a_gpu_comes_from_sysfs(mock, tmp_path, monkeypatch, text, node):
     gpu = SimpleNamespace(pci_domain_id=0, pci_bus_id=0x9B, pci_device_id=0)
-    monkeypatch.setattr(torch.sim, "get_device_properties", lambda device: gpu, raising=False)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: gpu, raising=False)
     monkeypatch.setattr(backend, "PCI_DEVICES", tmp_path)
     if text:
         (tmp_path / "0000:9b:00.0").mkdir()
         (tmp_path / "0000:9b:00.0" / "numa_node").write_text(text)
-    assert backend.numa_node(torch.device("sim:0")) == node
+    assert backend.numa_node(torch.device("cuda:0")) == node
 
 
-def test_tensors_return_to_the_corresponding_devices_of_a_restarted_rank(sim):
+def test_tensors_return_to_the_corresponding_devices_of_a_restarted_rank(mock):
     def user(first, second, other):
         shared = torch.ones(1, device=first)
         return [shared, shared, torch.ones(1, device=second), torch.ones(1, device=other), torch.ones(1)]
@@ -72,19 +72,19 @@ def test_tensors_return_to_the_corresponding_devices_of_a_restarted_rank(sim):
     def restored(metadata, *devices):
         return on_devices(metadata, [torch.device(name) for name in devices])["user"]
 
-    saved = with_devices({"user": user("sim:0", "sim:1", "sim:2")}, [torch.device("sim:0"), torch.device("sim:1")])
+    saved = with_devices({"user": user("cuda:0", "cuda:1", "cuda:2")}, [torch.device("cuda:0"), torch.device("cuda:1")])
     saved["user"] = user("cpu", "cpu", "cpu")
-    found = restored(saved, "sim:3", "sim:0")
-    assert [str(tensor.device) for tensor in found] == ["sim:3", "sim:3", "sim:0", "sim:2", "cpu"]
+    found = restored(saved, "cuda:3", "cuda:0")
+    assert [str(tensor.device) for tensor in found] == ["cuda:3", "cuda:3", "cuda:0", "cuda:2", "cpu"]
     assert found[0] is found[1]
     assert restored(saved, "cpu")[0].device.type == "cpu"
-    assert restored({"user": saved["user"]}, "sim:3") is saved["user"]  # as an earlier release wrote it
+    assert restored({"user": saved["user"]}, "cuda:3") is saved["user"]  # as an earlier release wrote it
 
 
-def test_gradient_norms_reduce_one_shape_however_the_gradient_is_sharded(device_type, monkeypatch):
+def test_gradient_norms_reduce_one_shape_however_the_gradient_is_sharded(monkeypatch):
     elements, shapes, norm = 300_001, set(), torch.linalg.vector_norm
     monkeypatch.setattr(torch.linalg, "vector_norm", lambda x, dim: shapes.add((x.shape, x.dtype)) or norm(x, dim=dim))
-    gradient = (torch.randn(elements) * 5000).half().to(device_type)  # its norms overflow float16
+    gradient = (torch.randn(elements) * 5000).half().to("cuda")  # its norms overflow float16
     cut = 3 * grain_of(elements)
     whole = squared_norms([(gradient, elements)])
     shards = squared_norms([(shard, elements) for shard in (gradient[:cut], gradient[:0], gradient[cut:])])
@@ -93,23 +93,23 @@ def test_gradient_norms_reduce_one_shape_however_the_gradient_is_sharded(device_
     assert [dtype for _, dtype in shapes] == [torch.float32]
 
 
-def test_gradient_norms_keep_their_order_across_sizes_and_matrices(device_type):
+def test_gradient_norms_keep_their_order_across_sizes_and_matrices():
     sizes = [4, 900, *[16] * 300, 100]
-    found = squared_norms([(torch.full((size,), float(n), device=device_type), size) for n, size in enumerate(sizes)])
+    found = squared_norms([(torch.full((size,), float(n), device="cuda"), size) for n, size in enumerate(sizes)])
     assert [math.fsum(parts) for parts in found] == [size * n * n for n, size in enumerate(sizes)]
 
 
-def test_layers_are_timed_on_the_device_without_waiting_for_it(sim):
-    timer = LayerTimer(torch.device("sim", torch.accelerator.current_device_index()))
+def test_layers_are_timed_on_the_device_without_waiting_for_it(mock):
+    timer = LayerTimer(torch.device("cuda", torch.accelerator.current_device_index()))
     start = time.monotonic()
-    with sim.lag(60_000):
+    with mock.lag(60_000):
         for layer, seconds in enumerate((0.0, 0.2)):
             began = timer.now()
-            sim.launch(lambda seconds=seconds: time.sleep(seconds))
+            mock.keep_busy(seconds)
             timer.forward({layer: 1.0}, began)
         began = timer.now()
-        sim.launch(lambda: time.sleep(0.1))
+        mock.keep_busy(0.1)
         timer.backward([1], began)
         assert timer.seconds() is None
-        torch.accelerator.synchronize()
+        torch.cuda.synchronize()
     assert 0.3 <= timer.seconds()[1] <= time.monotonic() - start - timer.seconds()[0]

@@ -5,16 +5,17 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 
 from support import jobs
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "prefetching.py"
-pytestmark = pytest.mark.usefixtures("sim")
+pytestmark = pytest.mark.skipif(torch.cuda.device_count() < 3, reason="needs 3 GPUs")
 
 GRAPH = """
 import torch, holdfast
 torch.use_deterministic_algorithms(True)
-model = torch.nn.Linear(2, 2).to("sim")
+model = torch.nn.Linear(2, 2).to("cuda")
 run = holdfast.protect(model, torch.optim.SGD(model.parameters()))
 for step in run.steps(330):
     if step < 110:
@@ -30,8 +31,8 @@ def printed(ended):
 
 
 def test_the_prefetch_example_survives_a_kill_on_two_gpus_that_are_not_current(tmp_path):
-    plain = jobs.execute(tmp_path / "plain", [sys.executable, str(SCRIPT), "sim:2", "sim:1"])
-    killed = jobs.job(tmp_path / "killed", 1, SCRIPT, "sim:2", "sim:1", faults=["rank=0,step=4,at=commit"])
+    plain = jobs.execute(tmp_path / "plain", [sys.executable, str(SCRIPT), "cuda:2", "cuda:1"])
+    killed = jobs.job(tmp_path / "killed", 1, SCRIPT, "cuda:2", "cuda:1", faults=["rank=0,step=4,at=commit"])
     assert printed(killed) == {"state": printed(plain)["state"], "contexts": [1, 2], "current": 0, "source": "memory"}
     assert killed.started() == {0: 2}
     assert (killed.out + killed.err).count("deterministic algorithms are off") == 1
@@ -52,7 +53,7 @@ def test_steps_without_an_optimizer_hook_or_a_wait_get_one_warning(tmp_path):
 
 
 def test_a_nan_on_a_gpu_is_found_before_its_snapshot_and_the_step_is_redone(tmp_path):
-    plain = jobs.execute(tmp_path / "plain", [sys.executable, str(SCRIPT), "sim:2", "sim:1"])
-    broken = jobs.job(tmp_path / "broken", 1, SCRIPT, "sim:2", "sim:1", faults=["rank=0,step=4,at=exchange,kind=nan"])
+    plain = jobs.execute(tmp_path / "plain", [sys.executable, str(SCRIPT), "cuda:2", "cuda:1"])
+    broken = jobs.job(tmp_path / "broken", 1, SCRIPT, "cuda:2", "cuda:1", faults=["rank=0,step=4,at=exchange,kind=nan"])
     assert printed(broken) == {"state": printed(plain)["state"], "contexts": [1, 2], "current": 0, "source": "memory"}
     assert "so the fault was transient" in broken.out + broken.err

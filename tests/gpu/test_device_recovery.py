@@ -62,7 +62,7 @@ def arguments(**layout: Any) -> dict[str, Any]:
     ids=["stages and replicas", "ZeRO-1", "shadows"],
 )
 def test_ranks_on_an_accelerator_recover_with_the_same_bits_as_a_single_rank(
-    layout: dict[str, Any], kind: str, host: Host, device_type: str
+    layout: dict[str, Any], kind: str, host: Host
 ) -> None:
     alone = ThreadedJob(1, "exact", **arguments(**({"stages": 4, "swap": True} if "swap" in layout else {})))
     alone.train(3)
@@ -76,16 +76,14 @@ def test_ranks_on_an_accelerator_recover_with_the_same_bits_as_a_single_rank(
     assert [source.kind for source in threaded.restored[1].sources] == [kind]
     threaded.train(3)
     assert threaded.losses == alone.losses
-    assert all(
-        tensor.device.type == device_type for one in threaded.engines for tensor in one.state.parameters.values()
-    )
+    assert all(tensor.device.type == "cuda" for one in threaded.engines for tensor in one.state.parameters.values())
     if "zero" not in layout:
         assert_equal(threaded, alone)
 
 
 @pytest.mark.parametrize("size", [3, 1 << 20])
-def test_tensors_of_an_accelerator_cross_between_ranks_by_host_memory(size: int, device_type: str) -> None:
-    device, network = torch.device(device_type, 0), Network(2)
+def test_tensors_of_an_accelerator_cross_between_ranks_by_host_memory(size: int) -> None:
+    device, network = torch.device("cuda", 0), Network(2)
     groups = network.form()
     found: list[Any] = [None, None]
 
@@ -139,13 +137,13 @@ def test_an_operator_without_a_deterministic_kernel_is_named_with_the_ways_out()
         threaded.train(1)
 
 
-def test_a_replacement_gets_loop_memory_and_a_tensor_lr_on_the_device(host: Host, device_type: str) -> None:
+def test_a_replacement_gets_loop_memory_and_a_tensor_lr_on_the_device(host: Host) -> None:
     def optimizer(parameters: Any) -> torch.optim.Optimizer:
-        return torch.optim.SGD(parameters, lr=torch.tensor(0.5, device=device_type))
+        return torch.optim.SGD(parameters, lr=torch.tensor(0.5, device="cuda"))
 
     threaded = ThreadedJob(2, "exact", manager_socket=host.manager_socket, **arguments(stages=2, optimizer=optimizer))
     loop = threaded.engines[1].loop
-    loop.values().update(there=torch.ones(2, device=device_type), here=torch.ones(2))
+    loop.values().update(there=torch.ones(2, device="cuda"), here=torch.ones(2))
     loop.capture(1)
     threaded.train(9, ["rank=1,step=2,at=exchange"])
     threaded.leave()  # the copy of step 1 may still be in progress
@@ -154,5 +152,5 @@ def test_a_replacement_gets_loop_memory_and_a_tensor_lr_on_the_device(host: Host
     assert engine.loop is not loop
     memory = engine.loop.values()
     engine.loop.restore(1)
-    assert {name: tensor.device.type for name, tensor in memory.items()} == {"there": device_type, "here": "cpu"}
-    assert engine.state.optimizer.param_groups[0]["lr"].device.type == device_type
+    assert {name: tensor.device.type for name, tensor in memory.items()} == {"there": "cuda", "here": "cpu"}
+    assert engine.state.optimizer.param_groups[0]["lr"].device.type == "cuda"

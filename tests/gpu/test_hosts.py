@@ -30,11 +30,11 @@ def test_a_gpu_that_is_busy_between_steps_is_not_hung(uninterrupted):
     assert uninterrupted.started() == {0: 1, 1: 1}
 
 
-def test_a_gpu_that_waits_in_the_users_collective_is_not_hung_after_the_host_has_moved_on(sim, tmp_path):
+def test_a_gpu_that_waits_in_the_users_collective_is_not_hung_after_the_host_has_moved_on(tmp_path):
     assert train(tmp_path, "--evaluate", "4", "--collective").started() == {0: 1, 1: 1}
 
 
-def test_only_the_rank_with_a_hung_kernel_is_replaced_and_the_result_is_identical(sim, uninterrupted, tmp_path):
+def test_only_the_rank_with_a_hung_kernel_is_replaced_and_the_result_is_identical(uninterrupted, tmp_path):
     ended = train(tmp_path, "--hang", "1")
     assert ended.started() == {0: 1, 1: 2}
     assert "killing rank 1, GPU hung for" in ended.err
@@ -53,8 +53,8 @@ def test_nccl_gets_the_same_error_mode_if_an_imported_module_calls_protect(tmp_p
     assert jobs.job(tmp_path, 1, tmp_path / "main.py").out.split() == ["3"]
 
 
-def test_a_preloaded_module_that_uses_the_gpu_is_left_out_of_the_standbys(tmp_path, device_type, monkeypatch):
-    (tmp_path / "eager.py").write_text(f"import torch\ntorch.ones(1, device='{device_type}').cpu()")
+def test_a_preloaded_module_that_uses_the_gpu_is_left_out_of_the_standbys(tmp_path, monkeypatch):
+    (tmp_path / "eager.py").write_text("import torch\ntorch.ones(1, device='cuda').cpu()")
     (tmp_path / "main.py").write_text("import eager")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     ended = jobs.job(tmp_path, 1, tmp_path / "main.py", options=("--preload", "eager"))
@@ -69,15 +69,14 @@ def wait_for(job, condition):
         time.sleep(0.05)
 
 
-def test_a_lost_hosts_rank_waits_for_a_host_with_a_free_gpu(sim, uninterrupted, tmp_path, monkeypatch):
-    monkeypatch.setenv("SIMULATED_GPU_COUNT", "1")
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5")
+def test_a_lost_hosts_rank_waits_for_a_host_with_a_free_gpu(mock, uninterrupted, tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_MOCK_GPUS", "8")
     out, resume = tmp_path / "out", tmp_path / "resume"
     program = ("--virtual-local-rank", str(SCRIPT), "trainer", "--out", str(out), "--until", str(resume))
     program += ("--stages", "1")  # the surviving replica has the state
     with LoopbackJob(tmp_path, 2) as job:
-        job.start(0, *program)
-        job.start(1, *program)
+        job.start(0, *program, variables={"CUDA_VISIBLE_DEVICES": "4"})
+        job.start(1, *program, variables={"CUDA_VISIBLE_DEVICES": "5"})
         wait_for(job, lambda: len(list(out.glob("reached-*"))) == 2)
         job.send(job.processes(1, "host"), signal.SIGKILL)
         wait_for(job, lambda: job.events("host_lost"))

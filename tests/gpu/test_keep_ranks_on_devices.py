@@ -11,16 +11,16 @@ from holdfast.proto import env
 from holdfast.proto.messages.rank import Form
 from holdfast.runtime.protect.restart import keeper as keeping
 
-from support import simulated_nvml
+from support.gpus import gpus_of_host
 from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob
 from support.protect_jobs import RANKS, SCRIPTS, assert_only_lost_ranks_were_replaced, different, left_in, run
 from support.waiting import wait_for
 
-pytestmark = pytest.mark.usefixtures("sim")
+pytestmark = pytest.mark.skipif(torch.cuda.device_count() < RANKS, reason=f"needs {RANKS} GPUs")
 
 AUTO = ("--snapshot-every", "auto", "--mtbf", "999d")
-ARGUMENTS = ("--steps", "12", "--device", "sim", "--backend", "simccl")
+ARGUMENTS = ("--steps", "12", "--device", "cuda", "--backend", "nccl")
 
 
 def job(folder, kind, *options):
@@ -31,7 +31,8 @@ def job_with_parity(folder, kind, *options):
     """One rank on each host."""
     with LoopbackJob(folder, RANKS) as hosts:
         for host in range(RANKS):
-            hosts.start(host, *options, str(SCRIPTS / "guarded.py"), "--out", str(folder / "out"), *ARGUMENTS, *kind)
+            command = (*options, str(SCRIPTS / "guarded.py"), "--out", str(folder / "out"), *ARGUMENTS, *kind)
+            hosts.start(host, *command, variables=gpus_of_host(host, RANKS))
         assert hosts.wait(range(RANKS), DEADLINE_S) == [0] * RANKS, hosts.output()
     assert hosts.events("protected")
     events = [one for name in ("rank_started", "rank_lost", "recovery") for one in hosts.events(name)]
@@ -74,12 +75,13 @@ def test_survivors_save_the_last_step_while_their_devices_wait_for_the_lost_rank
 @pytest.mark.slow("a job with a kill")
 @pytest.mark.parametrize("options", [(), pytest.param(("--keep-ranks",), marks=pytest.mark.long)])
 def test_a_warm_standbys_memory_neither_starves_its_rank_nor_delays_the_recovery(
-    tmp_path, unbroken, monkeypatch, options
+    tmp_path, unbroken, monkeypatch, options, mock
 ):
-    """Each process holds 16 MiB after its setup, and has cached as much. One step needs 24 MiB more."""
+    """Each process holds 128 MiB after its setup, and has cached as much. One step needs 192 MiB more."""
     expected = unbroken(())
-    simulated_nvml.install(tmp_path / "nvml", monkeypatch, capacity=71 << 20)
-    kind = ("--hold", str(16 << 20), "--await-standbys")
+    monkeypatch.setenv("CUDA_MOCK_CONTEXT_MIB", "1")
+    monkeypatch.setenv("CUDA_MOCK_MIB", "568")
+    kind = ("--hold", str(128 << 20), "--await-standbys")
     broken = job(tmp_path, kind, "--warm-standbys", "--faults", "rank=1,step=9,at=backward", *options)
     assert "out of memory" not in broken.output
     assert "still in use" not in broken.output
@@ -94,7 +96,7 @@ def test_a_kept_rank_restores_the_non_persistent_buffers_that_ddp_broadcasts(mon
     monkeypatch.setattr(keeping.RankKeeper, "give_up", Mock(side_effect=SystemExit))
     wrapper = torch.nn.Module()
     wrapper.broadcast_buffers = True
-    wrapper.register_buffer("cache", torch.zeros(2, device="sim"), persistent=False)
+    wrapper.register_buffer("cache", torch.zeros(2, device="cuda"), persistent=False)
     keeper = keeping.RankKeeper(Mock(trainer=1, identity=Mock(world_size=2)))
     keeper.attach(Mock(param_groups=[], replicated=[wrapper]), Mock(), [], traced=False)
     keeper.loop_begins()
@@ -115,7 +117,9 @@ def test_a_lost_host_is_decoded_from_parity_after_the_others_have_aborted(tmp_pa
     arguments = ("--out", str(tmp_path / "out"), *ARGUMENTS, "--sharded", "--until", str(tmp_path / "resume"))
     with LoopbackJob(tmp_path, RANKS) as hosts:
         for host in range(RANKS):
-            hosts.start(host, "--keep-ranks", str(SCRIPTS / "guarded.py"), *arguments)
+            hosts.start(
+                host, "--keep-ranks", str(SCRIPTS / "guarded.py"), *arguments, variables=gpus_of_host(host, RANKS)
+            )
         wait_for(lambda: hosts.events("protected"), DEADLINE_S, "parity")
         hosts.send(hosts.processes(2, "host"), signal.SIGKILL)
         (tmp_path / "resume").touch()

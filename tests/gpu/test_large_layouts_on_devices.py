@@ -12,7 +12,7 @@ LONG = [pytest.param(layout, marks=pytest.mark.long) for layout in ("TP2xPP2", "
 
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory):
-    if torch.accelerator.device_count() < 4:
+    if torch.cuda.device_count() < 4:
         pytest.skip("needs 4 GPUs")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(warm.MODULES, MODULES)

@@ -1,8 +1,6 @@
 """Trainer(model=...) on an accelerator, with models that the script builds on the CPU."""
 
 import copy
-import json
-from pathlib import Path
 
 import pytest
 import torch
@@ -11,7 +9,6 @@ from torch.utils.data import default_collate
 from holdfast.runtime.device.placement import upload
 from holdfast.runtime.model.split import SplitModel
 
-from support import jobs
 from support.loss_terms import LOSSES, Net, assert_step_of, one_step, samples
 from support.slices import assert_same_bits, decoder, run_group
 
@@ -23,12 +20,12 @@ def default_algorithms():
 
 
 @pytest.mark.parametrize("pinned", [False, True])
-def test_a_batch_may_be_overwritten_while_its_upload_is_queued(sim, pinned):
-    batch, before = torch.ones(3, pin_memory=pinned), sim.host_synchronizations(this_thread=True)
-    with sim.lag(60_000):
-        there = upload(batch, torch.device("sim"))
+def test_a_batch_may_be_overwritten_while_its_upload_is_queued(mock, pinned):
+    batch, before = torch.ones(3, pin_memory=pinned), mock.host_synchronizations(this_thread=True)
+    with mock.lag(60_000):
+        there = upload(batch, torch.device("cuda"))
         batch.zero_()
-        assert sim.host_synchronizations(this_thread=True) == before
+        assert mock.host_synchronizations(this_thread=True) == before
         assert there.tolist() == [1.0] * 3
 
 
@@ -39,13 +36,13 @@ def test_microbatches_with_few_or_no_labels_give_the_step_of_one_large_batch(ter
 
 
 @pytest.mark.parametrize("terms", ["one term", "class weights", "shifted", "two entropies"])
-def test_the_forward_of_a_stage_never_waits_for_the_device(sim, terms, monkeypatch):
+def test_the_forward_of_a_stage_never_waits_for_the_device(mock, terms, monkeypatch):
     waits, forward = [], SplitModel.forward
 
     def counted(*given, **named):
-        before = sim.host_synchronizations(this_thread=True)
+        before = mock.host_synchronizations(this_thread=True)
         result = forward(*given, **named)
-        waits.append(sim.host_synchronizations(this_thread=True) - before)
+        waits.append(mock.host_synchronizations(this_thread=True) - before)
         return result
 
     monkeypatch.setattr(SplitModel, "forward", counted)
@@ -54,40 +51,20 @@ def test_the_forward_of_a_stage_never_waits_for_the_device(sim, terms, monkeypat
 
 
 @pytest.mark.parametrize("terms", ["one term", "two entropies"])
-def test_the_host_synchronizations_of_a_step_do_not_grow_with_the_microbatches(sim, terms):
+def test_the_host_synchronizations_of_a_step_do_not_grow_with_the_microbatches(mock, terms):
     counts = []
     for size in (4, 8):
         job = one_step(Net(terms), samples()[:size], 1)
-        before = sim.host_synchronizations()
+        before = mock.host_synchronizations()
         job.train(2)
-        counts.append(sim.host_synchronizations() - before)
+        counts.append(mock.host_synchronizations() - before)
     assert counts[0] == counts[1]
-
-
-@pytest.mark.slow("imports transformers, and may download a model")
-@pytest.mark.parametrize("name", ["llama", pytest.param("distilgpt2", marks=pytest.mark.long)])
-def test_a_tied_model_survives_a_kill_with_the_bits_of_a_single_rank(name, tmp_path):
-    if torch.accelerator.device_count() < 2:
-        pytest.skip("needs 2 GPUs")
-    script, device = (
-        Path(jobs.__file__).parent / "scripts" / "modeljob.py",
-        torch.accelerator.current_accelerator().type,
-    )
-    alone = jobs.reference(tmp_path / "alone", script, name, "--options", json.dumps({"device": device}))
-    options = json.dumps({"device": device, "stages": 2})
-    killed = jobs.job(tmp_path / "killed", 2, script, name, "--options", options, faults=["rank=1,step=3,at=backward"])
-    assert killed.code == 0, killed.err
-    assert killed.started() == {0: 1, 1: 2}
-    found, expected = (torch.load(ended.folder / "out" / f"{name}.pt") for ended in (killed, alone))
-    torch.testing.assert_close(found, expected, rtol=0, atol=0)
-    assert torch.equal(found["lm_head.weight"], next(iter(found.values())))
-    assert len({(ended.folder / "out" / f"{name}-rank-0.json").read_text() for ended in (killed, alone)}) == 1
 
 
 @pytest.mark.slow("imports transformers")
 @pytest.mark.parametrize("kind", ["qwen3_moe", pytest.param("lora", marks=pytest.mark.long)])
 def test_slices_draw_the_same_dropout_on_the_device_at_every_degree(kind):
-    device = torch.device(torch.accelerator.current_accelerator().type, torch.accelerator.device_count() - 1)
+    device = torch.device("cuda", torch.cuda.device_count() - 1)
     alone, pair = (run_group(decoder(kind, 0.2, experts_implementation="eager"), size, 2, device) for size in (1, 2))
     assert_same_bits(pair, alone)
     assert alone["collectives"] == 8

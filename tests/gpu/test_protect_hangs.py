@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from support import jobs
+from support.gpus import gpus_of_host
 from support.loopback import LoopbackJob
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "gpu_hosts.py"
@@ -14,7 +15,8 @@ SCRIPT = Path(jobs.__file__).parent / "scripts" / "gpu_hosts.py"
 def train_on_two_hosts(folder, *arguments):
     with LoopbackJob(folder, 2) as job:
         for host in range(2):
-            job.start(host, "--lease-device", "1.5", str(SCRIPT), "protect", "--out", str(folder / "out"), *arguments)
+            command = ("--lease-device", "1.5", str(SCRIPT), "protect", "--out", str(folder / "out"), *arguments)
+            job.start(host, *command, variables=gpus_of_host(host, 2))
         assert job.wait([0, 1], jobs.DEADLINE_S) == [0, 0], job.output()
         return jobs.Ended(0, "", job.output(), job.events("rank_started"), folder)
 
@@ -28,7 +30,7 @@ def test_a_gpu_that_waits_for_a_rank_that_evaluates_on_another_host_is_not_hung(
     assert uninterrupted.started() == {0: 1, 1: 1}
 
 
-def test_the_rank_whose_gpu_is_furthest_behind_is_named_and_the_result_is_identical(sim, uninterrupted, tmp_path):
+def test_the_rank_whose_gpu_is_furthest_behind_is_named_and_the_result_is_identical(uninterrupted, tmp_path):
     ended = train_on_two_hosts(tmp_path, "--hang", "1")
     (killed,) = [line for line in ended.err.splitlines() if "killing rank" in line]
     assert "killing rank 1, GPU hung" in killed

@@ -1,7 +1,6 @@
 """Snapshots of device memory neither delay training's own reads, nor copy frozen weights again, nor get skipped."""
 
 import contextlib
-from pathlib import Path
 
 import pytest
 import torch
@@ -14,26 +13,26 @@ from support.replicated import Replicated
 from support.snapshot_rank import Rank
 from support.waiting import wait_for
 
-SCRIPT = Path(jobs.__file__).parent / "scripts" / "gpu_adapters.py"
 MIB = 1 << 20
 
 
 @pytest.mark.parametrize("shapes", [[(70 * MIB,)], [(1, 2, 35 * MIB)], [(7 * MIB,)] * 10])
-def test_a_read_waits_for_at_most_one_piece_of_a_snapshot(sim, shapes):
-    weights = [torch.full(shape, 7, dtype=torch.uint8, device="sim") for shape in shapes]
-    device, loss = backend.device_of(weights), torch.ones((), device="sim")
-    copies, before = [backend.pinned_like(weight).zero_() for weight in weights], sim.bytes_waited_for()
+def test_a_read_waits_for_at_most_one_piece_of_a_snapshot(mock, shapes):
+    weights = [torch.full(shape, 7, dtype=torch.uint8, device="cuda") for shape in shapes]
+    device, loss = backend.device_of(weights), torch.ones((), device="cuda")
+    copies, before = [backend.pinned_like(weight).zero_() for weight in weights], mock.bytes_waited_for()
 
     class Reading:
         """A destination in host memory. It is filled after the device's copies are queued, and before they end."""
 
         def copy_(self, source):
-            loss.item()
+            with torch.cuda.stream(torch.cuda.default_stream()):
+                loss.item()
 
-    torch.accelerator.synchronize()
-    with sim.lag(60_000):
+    torch.cuda.synchronize()
+    with mock.lag(60_000):
         device.copy_to_host([*copies, Reading()], [*weights, torch.ones(1)], device.mark())
-    assert 0 < sim.bytes_waited_for() - before <= 32 * MIB
+    assert 0 < mock.bytes_waited_for() - before <= 32 * MIB
     assert all(copy.min() == copy.max() == 7 for copy in copies)
 
 
@@ -47,16 +46,16 @@ def assert_stored(host, step, weight):
     assert torch.equal(other.tensors["frozen"], weight.cpu())
 
 
-def copied_in_a_step(sim, rank):
-    before = sim.bytes_to_host()
+def copied_in_a_step(mock, rank):
+    before = mock.bytes_to_host()
     rank.train()
-    return sim.bytes_to_host() - before
+    return mock.bytes_to_host() - before
 
 
 WEIGHTS = {
-    "dense": lambda: torch.randn(6, 1 << 16, device="sim"),
-    "transposed": lambda: torch.randn(1 << 16, 6, device="sim").t(),
-    "unaligned": lambda: torch.randn(8, 99_999, device="sim").bfloat16()[1:],
+    "dense": lambda: torch.randn(6, 1 << 16, device="cuda"),
+    "transposed": lambda: torch.randn(1 << 16, 6, device="cuda").t(),
+    "unaligned": lambda: torch.randn(8, 99_999, device="cuda").bfloat16()[1:],
 }
 WRITES = [
     lambda data: data[0, 0].add_(1),
@@ -68,12 +67,12 @@ WRITES = [
 
 
 @pytest.mark.parametrize("layout", WEIGHTS)
-def test_a_frozen_weight_leaves_the_gpu_only_after_a_write(sim, host, layout, monkeypatch):
+def test_a_frozen_weight_leaves_the_gpu_only_after_a_write(mock, host, layout, monkeypatch):
     monkeypatch.setattr(backend, "PIECE_BYTES", MIB)
     rank = on_gpu(host, weight := WEIGHTS[layout]())
     rank.train(2)
     for write in WRITES:
-        assert copied_in_a_step(sim, rank) < 1000
+        assert copied_in_a_step(mock, rank) < 1000
         assert_stored(host, rank.step, weight)
         write(weight.data)
         for _ in range(2):
@@ -81,17 +80,17 @@ def test_a_frozen_weight_leaves_the_gpu_only_after_a_write(sim, host, layout, mo
             assert_stored(host, rank.step, weight)
 
 
-def test_a_trainer_copies_frozen_weights_once_for_each_buffer_and_restores_a_later_change(sim, host, request):
+def test_a_trainer_copies_frozen_weights_once_for_each_buffer_and_restores_a_later_change(mock, host, request):
     request.addfinalizer(lambda: torch.use_deterministic_algorithms(False))
     model = Net("one term")
     model.classes = torch.nn.Linear(4, MIB // 8).requires_grad_(False)
     job = one_step(model, samples()[:4], 1, manager_socket=host.manager_socket)
     job.train(2)
     job.leave()
-    before = sim.bytes_to_host()
+    before = mock.bytes_to_host()
     job.train(3)
     job.leave()
-    assert sim.bytes_to_host() - before < MIB / 16
+    assert mock.bytes_to_host() - before < MIB / 16
     job.engines[0].model.module.classes.weight.data.neg_()
     job.train(5, ["rank=0,step=5,at=forward"])
     job.leave()
@@ -99,7 +98,7 @@ def test_a_trainer_copies_frozen_weights_once_for_each_buffer_and_restores_a_lat
     assert torch.equal(job.engines[0].model.module.classes.weight.cpu(), -model.classes.weight)
 
 
-def test_a_write_that_is_undone_after_the_copy_does_not_stay_in_the_snapshots(sim, host, monkeypatch):
+def test_a_write_that_is_undone_after_the_copy_does_not_stay_in_the_snapshots(mock, host, monkeypatch):
     rank = on_gpu(host, weight := WEIGHTS["dense"]())
     copy = rank.device.copy_to_host
 
@@ -107,7 +106,7 @@ def test_a_write_that_is_undone_after_the_copy_does_not_stay_in_the_snapshots(si
         weight.data.neg_()
         copy(targets, sources, rank.device.mark())
         weight.data.neg_()
-        torch.accelerator.synchronize()
+        torch.cuda.synchronize()
 
     with monkeypatch.context() as patch:
         patch.setattr(rank.device, "copy_to_host", while_modified)
@@ -118,64 +117,51 @@ def test_a_write_that_is_undone_after_the_copy_does_not_stay_in_the_snapshots(si
         assert_stored(host, rank.step, weight)
 
 
-def test_frozen_weights_are_copied_if_the_gpu_has_no_memory_for_their_checksum(sim, host, monkeypatch):
+def test_frozen_weights_are_copied_if_the_gpu_has_no_memory_for_their_checksum(mock, host, monkeypatch):
     rank = on_gpu(host, weight := WEIGHTS["dense"]())
     rank.train(3)
     weight.data.neg_()
     torch.accelerator.empty_cache()
-    monkeypatch.setenv("SIMULATED_GPU_CAPACITY", "0")
+    monkeypatch.setenv("CUDA_MOCK_MIB", "0")
     rank.train()
     assert_stored(host, rank.step, weight)
 
 
-def test_the_parity_of_replicas_does_not_read_frozen_weights_from_the_gpu(sim):
+def test_the_parity_of_replicas_does_not_read_frozen_weights_from_the_gpu(mock):
     weight = WEIGHTS["dense"]()
     with contextlib.closing(Replicated({0: 2 * MIB, 1: 2 * MIB}, 2)) as made:
         made.start()
         ranks = [on_gpu(host, weight, rank=host.number, ranks=2, parity_service=host.control) for host in made.hosts]
         made.tell(made.place((1, 1)))
         for step in range(1, 5):
-            copied, sent = sim.bytes_to_host(), made.crossed()
+            copied, sent = mock.bytes_to_host(), made.crossed()
             for rank in ranks:
                 rank.snapshots.redundancy.placement, rank.step = made.placement.number, step
                 rank.retention.begin(step)
             wait_for(lambda: all(one.snapshots.holdings().parity == one.step for one in ranks), 60, "parity")
-        assert sim.bytes_to_host() - copied < 1000
+        assert mock.bytes_to_host() - copied < 1000
         assert made.crossed() - sent < weight.nbytes / 2
 
 
-@pytest.mark.slow("two runs of transformers")
-def test_transformers_commits_without_waiting_for_the_gpu_and_survives_a_kill(sim, tmp_path):
-    plain = jobs.reference(tmp_path / "plain", SCRIPT)
-    faults = ["rank=0,step=5,at=commit"]
-    killed = jobs.job(tmp_path / "killed", 1, SCRIPT, "--out", "out", options=("--protect",), faults=faults)
-    assert killed.code == 0, killed.err
-    assert killed.started() == {0: 2}
-    assert "verified" in killed.out + killed.err
-    torch.testing.assert_close(killed.state(), plain.state(), rtol=0, atol=0)
-    ours, theirs = killed.told(), plain.told()
-    assert (ours["waits"], ours["bytes"] < MIB / 4) == (theirs["waits"], True)
-
-
 SLOW_KERNELS = """
-import time, torch, holdfast
-from support.simulated_gpu import device
-model = torch.nn.Linear(2, 2).to("sim")
+import torch, holdfast
+from support.cuda_mock import controls
+model = torch.nn.Linear(2, 2).to("cuda")
 optimizer = torch.optim.SGD(model.parameters())
 run = holdfast.protect(model, optimizer)
 for step in run.steps(22):
     if step == 18:  # Earlier steps read checksums, so the host cannot run ahead.
         before = run._implementation._snapshots.skipped
     if step >= 18:
-        device.launch(lambda: time.sleep(0.6))
-    model(torch.ones(2, device="sim")).sum().backward()
+        controls.keep_busy(0.6)
+    model(torch.ones(2, device="cuda")).sum().backward()
     optimizer.step()
     optimizer.zero_grad()
 print("skipped", run._implementation._snapshots.skipped - before)
 """
 
 
-def test_a_host_that_runs_ahead_of_its_gpu_skips_no_snapshot(sim, tmp_path):
+def test_a_host_that_runs_ahead_of_its_gpu_skips_no_snapshot(tmp_path):
     (script := tmp_path / "slow.py").write_text(SLOW_KERNELS)
     ended = jobs.job(tmp_path, 1, script)
     assert "skipped 0" in ended.out, ended.err

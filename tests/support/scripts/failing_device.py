@@ -18,6 +18,8 @@ import holdfast
 from holdfast.runtime.comm import backends
 from holdfast.runtime.comm.group import Group
 
+from support.cuda_mock import controls
+
 DIM, STEPS = 8, 8
 parser = argparse.ArgumentParser()
 parser.add_argument("api", choices=("trainer", "protect"))
@@ -44,9 +46,7 @@ def between_steps(step):
     if step >= 3 and (rank in arguments.bug or os.path.exists("hot")):
         raise RuntimeError("CUDA error: device-side assert triggered")
     if step >= 3 and local_rank == arguments.flaky:
-        from support.simulated_gpu import device
-
-        device.fail()
+        controls.fail()
         torch.accelerator.synchronize()
 
 

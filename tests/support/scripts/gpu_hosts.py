@@ -16,6 +16,8 @@ from torch import nn
 
 import holdfast
 
+from support.cuda_mock import controls
+
 DIM = 8
 parser = argparse.ArgumentParser()
 parser.add_argument("api", choices=("trainer", "protect"))
@@ -36,9 +38,7 @@ step = -1
 
 def hang_if_due(*_):
     if (rank, step, os.environ.get("HOLDFAST_INCARNATION")) == (arguments.hang, 3, "0"):
-        from support.simulated_gpu import device
-
-        device.hang()
+        controls.hang()
 
 
 class Layer(nn.Linear):
@@ -54,9 +54,7 @@ def between_steps():
     while arguments.until is not None and not arguments.until.exists():
         time.sleep(0.05)
     if arguments.collective and rank == 1:  # like an all-reduce whose result the host does not wait for
-        from support.simulated_gpu import device
-
-        device.launch(lambda: time.sleep(arguments.evaluate))
+        controls.keep_busy(arguments.evaluate)
     end = time.monotonic() + (arguments.evaluate if rank == 0 else 0)
     while time.monotonic() < end:
         torch.ones(1, device=torch.accelerator.current_accelerator())  # nothing waits for it, so the stream stays busy

@@ -1,9 +1,10 @@
 """A small job on the accelerator: a Trainer with ties, clipping and dropout, or a protect() loop with DDP or FSDP2.
 
-Each rank writes its final state, and how many bytes it copied between device and host during the steps.
+Each rank writes its final state, its contexts, and the mock's counters at each step.
 """
 
 import argparse
+import ctypes
 import json
 import os
 import time
@@ -15,6 +16,9 @@ from safetensors.torch import save_file
 from torch import nn
 
 import holdfast
+from holdfast.runtime.device.backend import cuda_contexts
+
+from support.cuda_mock import controls
 
 WORDS = 32
 
@@ -41,24 +45,52 @@ def samples():
     return torch.utils.data.TensorDataset(words[:, :-1], words[:, 1:])
 
 
-def copied_bytes():
-    if "SIMULATED_GPU_LIBRARY" not in os.environ:
-        return 0
-    from support.simulated_gpu import device
+def counters():
+    if not controls.IS_MOCKED:
+        return {}
+    return {
+        "copied": controls.bytes_to_host() + controls.bytes_from_host(),
+        "synchronizations": controls.host_synchronizations(this_thread=True),
+        "with_gil": controls.launches_with_gil(),
+    }
 
-    return device.bytes_to_host() + device.bytes_from_host()
+
+def spin_with_the_gil():
+    """As compiled code does when the launch queue is full."""
+    libc = ctypes.PyDLL(None)
+    lock = ctypes.byref(ctypes.c_int())
+    libc.pthread_spin_init(lock, 0)
+    libc.pthread_spin_lock(lock)
+    libc.pthread_spin_lock(lock)
 
 
-def before_step(arguments, rank, step):
-    """Hang the device once if asked to, and keep the job from finishing before the test has killed a host."""
-    marker = arguments.out.parent / "hung"
-    if arguments.hang == f"{rank}:{step}" and not marker.exists():
-        from support.simulated_gpu import device
+def fail(kind, gpu):
+    if kind == "link":
+        controls.fail_next_collective("drop")
+    elif kind == "late_kill":  # By then the other GPUs wait in a collective.
+        torch.cuda.synchronize()
+        time.sleep(2)
+        os.kill(os.getpid(), 9)
+    elif kind == "slow_c_call":
+        ctypes.PyDLL(None).sleep(14)
+    else:
+        controls.hang()
+    if kind in ("hung", "reset"):
+        controls.damage(gpu, kind)
+    if kind == "spin":
+        spin_with_the_gil()
 
-        marker.touch()
-        device.hang()
+
+def before_step(arguments, step):
+    """Inject the faults, and keep the job from finishing before the test has killed a host."""
+    for fault in arguments.fail:
+        kind, gpu, due = fault.split(":")
+        marker = arguments.out.parent / fault
+        if (int(gpu), int(due)) == (torch.cuda.current_device(), step) and (kind == "flaky" or not marker.exists()):
+            marker.touch()
+            fail(kind, int(gpu))
     if arguments.slow_until is not None and not arguments.slow_until.exists():
-        time.sleep(0.3 * step)
+        time.sleep(0.3)
         last = arguments.steps if arguments.kind == "trainer" else arguments.steps - 1  # protect() counts from 0
         while step == last and not arguments.slow_until.exists():
             time.sleep(0.05)
@@ -77,20 +109,20 @@ def pipeline(arguments):
         stages=arguments.stages,
         device=arguments.device,
     )
-    copied = []
+    counted = []
     for step in trainer.steps(until=arguments.steps):
-        before_step(arguments, trainer.rank, step.number)
+        before_step(arguments, step.number)
         step.run()
-        copied.append(copied_bytes())
-    return trainer.rank, trainer.final_state(), copied
+        counted.append(counters())
+    return trainer.rank, trainer.final_state(), counted
 
 
 def own_loop(arguments):
-    device = torch.device(torch.accelerator.current_accelerator().type, int(os.environ["LOCAL_RANK"]))
-    torch.accelerator.set_device_index(device)
+    device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+    torch.cuda.set_device(device)
     os.environ["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8"
     torch.use_deterministic_algorithms(True)
-    dist.init_process_group(dist.get_default_backend_for_device(device))
+    dist.init_process_group(arguments.backend)
     rank, width = dist.get_rank(), arguments.width
     torch.manual_seed(0)
     net = nn.Sequential(nn.Embedding(WORDS, width), Block(width), nn.Linear(width, WORDS)).to(device)
@@ -104,13 +136,22 @@ def own_loop(arguments):
         model = fully_shard(net, mesh=mesh)
     torch.manual_seed(1 + rank)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-    run = holdfast.protect(model, optimizer)
-    at, data = run._implementation._session.injector.at, samples()
-    for step in run.steps(until=arguments.steps):
-        before_step(arguments, rank, step)
-        inputs, target = (part.to(device, non_blocking=True) for part in data[(4 * step + 2 * rank) % 60 :])
+    data = torch.utils.data.Subset(samples(), list(range(rank, 64, 2)) * 4)
+    loader = torch.utils.data.DataLoader(data, 2, num_workers=arguments.workers, pin_memory=True)
+    if arguments.plain:
+        batches = zip(range(arguments.steps), loader, strict=False)
+        at = lambda point, step: None  # noqa: E731
+    else:
+        run = holdfast.protect(model, optimizer)
+        batches = run.batches(loader, until=arguments.steps)
+        at = run._implementation._session.injector.at
+    counted = []
+    for step, batch in batches:
+        counted.append(counters())
+        before_step(arguments, step)
+        inputs, target = (part.to(device, non_blocking=True) for part in batch)
         at("forward", step)
-        value = loss(model(inputs[:2]), target[:2])
+        value = loss(model(inputs), target)
         at("backward", step)
         value.backward()
         at("exchange", step)  # the host is ahead of the device, whose collectives are still running
@@ -118,26 +159,32 @@ def own_loop(arguments):
         at("optimizer", step)  # the update is queued, or running
         optimizer.zero_grad()
     state = {f"{rank}.{name}": getattr(one, "_local_tensor", one) for name, one in net.named_parameters()}
-    return rank, state, []
+    return rank, state, counted
 
 
 def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("kind", choices=("trainer", "ddp", "fsdp"))
-    parser.add_argument("--steps", type=int, default=10)
-    parser.add_argument("--width", type=int, default=256)
+    parser.add_argument("--steps", type=int, default=30)
+    parser.add_argument("--width", type=int, default=64)
     parser.add_argument("--stages", type=int)
     parser.add_argument("--device")
-    parser.add_argument("--hang", metavar="RANK:STEP")
+    parser.add_argument("--fail", nargs="+", default=[], metavar="KIND:GPU:STEP", help='once, unless KIND is "flaky"')
+    parser.add_argument("--backend", default="nccl")
+    parser.add_argument("--workers", type=int, default=0)
+    parser.add_argument("--plain", action="store_true", help="without Holdfast")
     parser.add_argument("--slow-until", type=Path, metavar="FILE")
     parser.add_argument("--out", type=Path, required=True)
     arguments = parser.parse_args()
-    rank, state, copied = (pipeline if arguments.kind == "trainer" else own_loop)(arguments)
+    rank, state, counted = (pipeline if arguments.kind == "trainer" else own_loop)(arguments)
     arguments.out.mkdir(parents=True, exist_ok=True)
     save_file(
         {name: one.detach().cpu().clone() for name, one in state.items()}, arguments.out / f"rank-{rank}.safetensors"
     )
-    (arguments.out / f"rank-{rank}.json").write_text(json.dumps(copied))
+    observed = {"steps": counted, "contexts": cuda_contexts()}
+    (arguments.out / f"rank-{rank}.json").write_text(json.dumps(observed))
+    if dist.is_initialized():
+        dist.destroy_process_group()
 
 
 if __name__ == "__main__":

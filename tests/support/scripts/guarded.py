@@ -50,9 +50,8 @@ def make_model(arguments: argparse.Namespace, device: torch.device) -> nn.Module
     seed = [1234 if dist.get_rank() == 0 else None]
     dist.broadcast_object_list(seed, device=device)
     torch.manual_seed(seed[0] + (0 if arguments.sharded else dist.get_rank()))
-    norm = nn.BatchNorm1d if device.type == "cpu" else nn.Identity  # The simulated GPU has no batch norm for eval().
     blocks = [
-        nn.Sequential(nn.Linear(WIDTH, 50), norm(50), nn.GELU(), nn.Dropout(0.1), nn.Linear(50, WIDTH))
+        nn.Sequential(nn.Linear(WIDTH, 50), nn.BatchNorm1d(50), nn.GELU(), nn.Dropout(0.1), nn.Linear(50, WIDTH))
         for _ in range(3)
     ]
     model = nn.Sequential(*blocks).to(device)

@@ -1,4 +1,4 @@
-"""A Trainer on the simulated GPU that records its communication, and fails inside chosen communication kernels.
+"""A Trainer on the mock GPUs that records its communication, and fails inside chosen communication kernels.
 
 Its stages pass on indices, so garbage from an aborted transfer would be a device error on a healthy rank.
 """
@@ -19,7 +19,7 @@ import holdfast
 from holdfast.runtime.comm.communicator import Communicator
 from holdfast.runtime.parallel import grad_exchange, grad_reducer
 
-from support.simulated_gpu import device, process_group
+from support.cuda_mock import controls
 
 WORDS, WIDTH = 16, 16
 RANK = int(os.environ.get("RANK", "0"))
@@ -52,7 +52,10 @@ def loss(logits, target):
     return nn.functional.cross_entropy(logits.flatten(0, 1), target.flatten(), reduction="sum"), (target >= 0).sum()
 
 
-def kill():
+def die_while_connecting():
+    while not controls.connections_held():
+        time.sleep(0.05)
+    time.sleep(1)  # Its peer begins to connect meanwhile, and then waits where no abort reaches it.
     os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -61,17 +64,21 @@ class Observer:
 
     def __init__(self, faults, folder):
         self.faults, self.folder = faults, folder
-        self.step, self.routes, self.threads, self.most, self.connects = 0, [], set(), 0, 0
-        process_group.hooks.launch, process_group.hooks.connect = self.launch, self.connect
+        self.step, self.routes, self.threads, self.most = 0, [], set(), 0
         run = Communicator.run
 
         def recorded(communicator, *arguments):
+            self.most = max(self.most, controls.communicators_open())
             if communicator._launched:
+                controls.fail_next_collective(self.due(len(self.routes)))
                 self.routes.append(communicator.route)
                 self.threads.add(threading.current_thread().name)
             run(communicator, *arguments)
 
         Communicator.run = recorded
+        if self.due("connect"):
+            controls.hold_connections(1)
+            threading.Thread(target=die_while_connecting).start()
 
     def due(self, point):
         for number, (*where, kind) in enumerate(self.faults):
@@ -79,17 +86,6 @@ class Observer:
                 marker.touch()
                 return kind
         return None
-
-    def connect(self, group):
-        self.connects += bool(self.step)
-        if self.due("connect"):
-            time.sleep(1)  # Its peer gets its address meanwhile, and then waits where no abort reaches it.
-            kill()
-
-    def launch(self, group):
-        self.most = max(self.most, len(process_group.connected))
-        faults = {"kill": kill, "drop": group.drop_link, "stall": lambda: group.drop_link(silently=True)}
-        return faults.get(self.due(len(self.routes) - 1))
 
 
 def main():
@@ -118,13 +114,16 @@ def main():
         **{"microbatch_size": 2, "microbatches": 4, "clip_norm": 0.1, **arguments.config},
     )
     told = {}
+    created = []
     for step in trainer.steps(until=arguments.steps):
-        seen.step, seen.routes, before = step.number, [], device.host_synchronizations(this_thread=True)
+        seen.step, seen.routes, before = step.number, [], controls.host_synchronizations(this_thread=True)
+        created.append(controls.communicators_created())
         step.run()
-        told = {"routes": [*seen.routes], "synchronizations": device.host_synchronizations(this_thread=True) - before}
-    told |= {"threads": sorted(seen.threads), "communicators": seen.most, "late_connects": seen.connects}
+        told = {"routes": [*seen.routes], "synchronizations": controls.host_synchronizations(this_thread=True) - before}
+    told |= {"threads": sorted(seen.threads), "communicators": seen.most}
+    told["late_connects"] = controls.communicators_created() - min(created, default=0)
     told["flash_attention"] = os.environ.get("FLASH_ATTENTION_DETERMINISTIC")
-    told["left_open"] = len(process_group.connected)
+    told["left_open"] = controls.communicators_open()
     state = {name: tensor.detach().cpu().clone() for name, tensor in trainer.final_state().items()}
     save_file(state, arguments.out / f"rank-{RANK}.safetensors")
     (arguments.out / f"rank-{RANK}.json").write_text(json.dumps(told))

@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 import holdfast
+from holdfast.runtime.device.backend import cuda_contexts
 
 first, second = sys.argv[1:]
 
@@ -22,7 +23,7 @@ class Net(nn.Module):
         self.one, self.two = nn.Linear(4, 4).to(first), nn.Linear(4, 4).to(second)
 
     def forward(self, x, y):
-        hidden = nn.functional.dropout(self.one(x), 0.3).to(second)
+        hidden = nn.functional.dropout(self.one(x), 0.3).cpu().to(second)  # A direct copy gives every GPU a context.
         return (nn.functional.dropout(self.two(hidden), 0.3) - y).square().mean()
 
 
@@ -56,8 +57,6 @@ while run.step < 6:
     run.commit()
 run.end()
 
-from support.simulated_gpu.device import contexts  # noqa: E402
-
 state = [tensor.tolist() for tensor in (*model.parameters(), average.value, lr)]
-observed = {"contexts": sorted(contexts()), "current": torch.accelerator.current_device_index(), "source": run.source}
+observed = {"contexts": cuda_contexts(), "current": torch.accelerator.current_device_index(), "source": run.source}
 print(json.dumps({"state": state, **observed}))

@@ -9,9 +9,6 @@ import torch
 from torch.utils._pytree import tree_map_only
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
-from support import accelerate_device
-
-accelerate_device.install()
 parser = argparse.ArgumentParser()
 parser.add_argument("--steps", type=int)
 parser.add_argument("--out", type=Path)

@@ -1,0 +1,41 @@
+"""A hung GPU stalls all the others. The job finds it, and ends with the bits of an uninterrupted run."""
+
+import pytest
+
+from support import gpu_jobs
+from support.gpu_jobs import assert_same, events, run
+from support.gpus import require_gpus, uuid_of
+from support.variants import long_except
+
+KINDS = ("ddp", "fsdp", "trainer")
+LEASE = ("--lease-device", "3")
+uninterrupted = gpu_jobs.uninterrupted
+pytestmark = pytest.mark.slow("each hang lasts for a lease, and each probe imports torch")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("fault", long_except(("reset", "hung"), "reset"))
+def test_each_gpu_in_turn_hangs_and_fails_its_check(kind, fault, uninterrupted, tmp_path, mock):
+    """Either NVML asks for a reset, or the probe hangs too."""
+    ended = run(tmp_path, 2, LEASE, (kind, "--fail", f"{fault}:1:19", f"{fault}:0:23"))
+    assert events(ended, "device_excluded", "device") == [uuid_of(1), uuid_of(0)], ended.err
+    assert "no result within" in ended.err if fault == "hung" else "asks for a reset" in ended.err
+    assert_same(ended, uninterrupted(kind))
+
+
+@pytest.mark.parametrize("kind", long_except(KINDS, "fsdp"))
+def test_a_gpu_that_passes_its_check_is_found_because_it_starts_no_collective(kind, uninterrupted, tmp_path):
+    require_gpus(3)
+    ended = run(tmp_path, 2, LEASE, (kind, "--fail", "flaky:1:19"))
+    assert set(events(ended, "rank_lost", "rank")) == {1}, ended.err
+    assert events(ended, "device_excluded", "device") == [uuid_of(1)], ended.err
+    assert_same(ended, uninterrupted(kind))
+
+
+@pytest.mark.parametrize("kind", long_except(KINDS, "ddp"))
+def test_a_rank_that_holds_the_gil_is_hung_only_if_its_gpu_has_work(kind, uninterrupted, tmp_path):
+    pytest.importorskip("pynvml")
+    ended = run(tmp_path, 2, LEASE, (kind, "--fail", "slow_c_call:0:5", "spin:1:19"))
+    assert [step > 10 for step in events(ended, "hang", "step")] == [True], ended.err
+    assert events(ended, "device_excluded", "device") == []
+    assert_same(ended, uninterrupted(kind))

@@ -1,0 +1,74 @@
+"""Each of the snapshot path's waits for a stream. Without its wait, a test here reads what the device had before."""
+
+import math
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from holdfast.proto import env
+from holdfast.proto.messages.rank import Form
+from holdfast.runtime.device import backend
+from holdfast.runtime.protect.restart import keeper as keeping
+from holdfast.runtime.snapshot.finite import FiniteCheck
+from holdfast.runtime.snapshot.just_in_time import JustInTime
+from holdfast.runtime.state.owner import Entry
+
+
+@pytest.fixture
+def weight(mock):
+    """A zero whose update to infinity is queued, and runs only when something waits for it."""
+    weight = torch.zeros(1, device="cuda:1")
+    torch.cuda.synchronize(1)
+    with mock.lag(60_000), torch.cuda.stream(torch.cuda.Stream(1)):
+        yield weight.add_(math.inf)
+
+
+@pytest.fixture
+def keeper(monkeypatch):
+    monkeypatch.setenv(env.KEEP_RANKS, "1")
+    monkeypatch.setattr(keeping.ProcessGroups, "installed", keeping.ProcessGroups(None))
+    monkeypatch.setattr(keeping, "TCPStore", lambda *_, **__: torch.distributed.HashStore())
+    keeper = keeping.RankKeeper(Mock(trainer=1, identity=Mock(world_size=2)))
+    keeper.attach(Mock(param_groups=[], replicated=[]), Mock(), [], traced=False)
+    return keeper
+
+
+@pytest.mark.parametrize("index", [1, 0], ids=["on the state's device", "moved to another"])
+def test_a_copy_follows_the_update_and_is_complete_on_return(weight, index):
+    device = backend.GpuDevice(torch.device("cuda", index))
+    copy = backend.pinned_like(weight).zero_()
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(device.copy_to_host, [copy], [weight], device.mark()).result()
+    assert copy.item() == math.inf
+
+
+def test_the_checks_of_the_copy_thread_follow_the_update(weight):
+    device = backend.device_of([weight])
+    with device.after(device.mark()):
+        assert weight.item() == math.inf
+
+
+def test_the_scan_for_infinities_follows_the_update(weight):
+    entries = [Entry("0.weight", "weight", weight)]
+    assert len(FiniteCheck(lambda step, entry: entry).nonfinite(entries, backend.device_of([weight]).mark())) == 1
+
+
+def test_a_recorded_step_is_held_until_the_device_has_reached_the_next_update(weight):
+    held = JustInTime(Mock(), backend.device_of([weight]), Mock())
+    held._live = held._writer = Mock()
+    held.release()
+    assert torch.cuda.current_stream().query()
+
+
+def test_a_kept_rank_admits_a_snapshot_only_once_the_device_has_computed_it(weight, keeper):
+    assert keeper._is_clean(Mock(mark=backend.device_of([weight]).mark()))
+    assert torch.cuda.current_stream().query()
+
+
+def test_a_kept_rank_restores_only_once_the_aborted_kernels_have_ended(weight, keeper):
+    keeper.loop_begins()
+    keeper.leave_step("")
+    keeper.connect(Form(2, (), 6, spans=(0, 1), store="localhost:1"), weight.device)
+    assert torch.cuda.current_stream().query()

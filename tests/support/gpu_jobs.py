@@ -1,0 +1,54 @@
+"""Runs scripts/gpujob.py, and the runs that it must equal."""
+
+import sys
+from functools import cache
+from pathlib import Path
+
+import pytest
+import torch
+
+from support import jobs, warm
+from support.gpus import require_gpus
+
+SCRIPT = Path(jobs.__file__).parent / "scripts" / "gpujob.py"
+AUTO = ("--snapshot-every", "auto", "--mtbf", "999d")
+
+
+def run(folder, ranks, options, arguments, faults=(), **variables):
+    require_gpus(ranks)
+    arguments = (*arguments, "--out", str(folder / "out"))
+    ended = jobs.job(folder, ranks, SCRIPT, *arguments, options=options, faults=faults, env=variables)
+    assert ended.code == 0, ended.err
+    return ended
+
+
+def under_torchrun(folder, script, *arguments):
+    require_gpus(2)
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(script)]
+    ended = jobs.execute(folder, [*command, *arguments, "--plain", "--out", "out"], env={warm.RANKS: "2"})
+    assert ended.code == 0, ended.err
+    return ended
+
+
+@pytest.fixture(scope="module")
+def uninterrupted(tmp_path_factory):
+    """A loop under torchrun without Holdfast, or a Trainer on one rank without any communication."""
+
+    @cache
+    def job(kind, *more):
+        folder = tmp_path_factory.mktemp(kind)
+        return run(folder, 1, (), (kind, *more)) if kind == "trainer" else under_torchrun(folder, SCRIPT, kind, *more)
+
+    return job
+
+
+def assert_same(ended, reference):
+    state = ended.state()
+    expected = reference.state()
+    assert state.keys() == expected.keys()
+    assert [name for name in state if not torch.equal(state[name], expected[name])] == []
+    assert all(tensor.isfinite().all() for tensor in state.values())
+
+
+def events(ended, kind, field):
+    return [event[field] for event in ended.events if event["event"] == kind]
