@@ -89,7 +89,7 @@ def main() -> None:
     arguments.out.mkdir(parents=True, exist_ok=True)
     named = {f"rank {rank} {name}": tensor.cpu().contiguous() for name, tensor in state.items()}
     save_file(named, arguments.out / f"rank-{rank}.safetensors")
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+    if torch.cuda.is_initialized():
         record = {"rank": rank, "gpu": torch.cuda.current_device(), "contexts": cuda_contexts()}
         (arguments.out / f"rank-{rank}.contexts").write_text(json.dumps(record))
 
