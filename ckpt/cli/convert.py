@@ -28,8 +28,8 @@ targets of --to:
   holdfast                          Holdfast's format (default of convert)
   deepspeed:zero1|zero2|zero3,dp=N  DeepSpeed's native files for N data-parallel ranks; ,tp=M adds M-way tensor
                                     parallelism
-  deepspeed-universal               DeepSpeed's universal checkpoint, for load_universal; DeepSpeed 0.19 needs
-                                    :zero2 or :zero3 if the job's stage is not the source's
+  deepspeed-universal               DeepSpeed's universal checkpoint, for load_universal in the installed release;
+                                    for another release, add the job's stage, :zero2 or :zero3
   dcp:dp=N   fsdp2:dp=N             PyTorch distributed checkpoint
   fsdp-ranks:dp=N                   one file for each FSDP2 rank, as in verl and SkyRL, from such files
   hf[:dtype=BF16]                   Hugging Face folder: weights and companion files

@@ -101,6 +101,10 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
         *still_quantized(reader.checkpoint, dtype),
     ):
         console.note(note)
+    if kind == "deepspeed-universal" and not parse_target(job.spec).variant:
+        from ..formats.deepspeed.universal_write import default_form_note
+
+        console.note(default_form_note())
     damaged = reader.checkpoint.topic("source").get("damaged")
     if damaged and isinstance(damaged, dict) and not (arguments.allow_lossy or wanted.weights_only):
         advice = "restore it, or pass --allow-lossy to omit it"

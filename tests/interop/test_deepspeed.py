@@ -206,10 +206,10 @@ def test_its_universal_folder_holds_what_its_own_files_hold(lab: Any, source: st
 
 
 @pytest.mark.parametrize("source", ["z1", "z3"])
-def test_our_universal_folders_serve_other_worlds_and_stages(lab: Any, source: str) -> None:
+def test_one_universal_folder_of_ours_serves_other_worlds_and_stages(lab: Any, source: str) -> None:
     _, report = made(lab, source)
+    folder = converted(lab, source, "deepspeed-universal")
     for world, stage in ((3, 2), (2, 3)):
-        folder = converted(lab, source, f"deepspeed-universal:zero{stage}")
         found = lab.deepspeed(world, stage=stage, dump=True, load=folder, universal=True)
         for name, states in report["dump"]["states"].items():
             for state, value in states.items():

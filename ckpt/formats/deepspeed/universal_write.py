@@ -3,7 +3,8 @@
     target/latest_universal, target/global_step3_universal/zero/embed.weight/{fp32,exp_avg,exp_avg_sq,step}.pt ...
 
 As with ds_to_universal, a folder has the model files and step counts of either ZeRO-1 and 2, or ZeRO-3. DeepSpeed
-0.20.4 loads both forms under any stage but refuses a mixture, while 0.19 needs the form of the job's stage.
+0.20.4 loads both forms under any stage but refuses a mixture, while 0.19 needs the form of the job's stage. No folder
+serves both releases under every stage, so the default is the mixture if a release before 0.20 is installed.
 
 DeepSpeed's universal loader has limits that no file can work around (seen in 0.19.8). Under ZeRO-3 it applies the first
 group's hyperparameters and a single step to all groups, and it loads neither buffers nor frozen parameters. Native
@@ -12,7 +13,9 @@ files (write.py) have none of these limits. The invariants of write.py apply her
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
 
@@ -46,8 +49,24 @@ from .write import (
 )
 
 
+def _has_old_deepspeed() -> bool:
+    try:
+        version = metadata.version("deepspeed")
+    except metadata.PackageNotFoundError:
+        return False
+    return [int(number) for number in re.findall(r"\d+", version)[:2]] < [0, 20]
+
+
+def default_form_note() -> str:
+    """Return which releases of DeepSpeed load a folder that is written without a variant."""
+    option = "--to deepspeed-universal:zero2 or :zero3"
+    if _has_old_deepspeed():
+        return f"the folder is for the installed DeepSpeed, under any ZeRO stage; for 0.20 or newer, pass {option}"
+    return f"the folder is for DeepSpeed 0.20.4 or newer; for an older one, name the job's stage with {option}"
+
+
 def write(reader: Reader, target: Path, *, variant: str = "", tag: str = "", disk: Disk | None = None) -> None:
-    """Write a universal checkpoint, with one folder of states per parameter, by default for the source's stage."""
+    """Write a universal checkpoint, with one folder of states per parameter."""
     checkpoint = reader.checkpoint
     names = [name for group in checkpoint.groups for name in group.params]
     if not names:
@@ -58,7 +77,8 @@ def write(reader: Reader, target: Path, *, variant: str = "", tag: str = "", dis
         raise UsageError("a parameter's name is not a valid folder name")
     if any(group.hyper.get("use_muon") for group in checkpoint.groups):
         raise UsageError("DeepSpeed's universal loader misplaces Muon's momentum: write native files (deepspeed:zero2)")
-    is_zero3 = variant == "zero3" if variant else checkpoint.topic("source").get("stage") == 3
+    is_mixed = not variant and _has_old_deepspeed()
+    is_zero3 = variant == "zero3" if variant or is_mixed else checkpoint.topic("source").get("stage") == 3
     tag = tag or f"global_step{steps_done(checkpoint)}_universal"
     if not safe_path(tag) or "/" in tag:
         raise UsageError("the tag is not a valid folder name", tag=tag)
@@ -71,6 +91,8 @@ def write(reader: Reader, target: Path, *, variant: str = "", tag: str = "", dis
         )
         hints = hints_of(checkpoint)
         (write_models3 if is_zero3 else write_models12)(job)
+        if is_mixed and not layout.layers:
+            write_models3(job)
         for group in checkpoint.groups:
             states, at = group_states(checkpoint, list(group.params))
             for name in group.params:
@@ -87,7 +109,7 @@ def write(reader: Reader, target: Path, *, variant: str = "", tag: str = "", dis
                 wide = "F32" if tensor.dtype in ("BF16", "F16") else ""
                 atom = {"param": job.tensor(tensor.name, tensor.state, dtype=wide)}
                 write_torch(inner / "fp32.pt", atom, disk=job.disk)
-        _global_state(job, folder.folder(f"{tag}/{ZERO}"))
+        _global_state(job, folder.folder(f"{tag}/{ZERO}"), is_mixed=is_mixed)
         folder.text(LATEST, tag)
         copy_files(reader, folder)
 
@@ -113,7 +135,7 @@ def hints_of(checkpoint: Checkpoint) -> Callable[[str, tuple[int, ...]], dict[st
     return hints
 
 
-def _global_state(job: DeepSpeedTarget, folder: Path) -> None:
+def _global_state(job: DeepSpeedTarget, folder: Path, *, is_mixed: bool) -> None:
     checkpoint = job.checkpoint
     groups = [{**hyper_of(group.hyper), "params": [i]} for i, group in enumerate(checkpoint.groups)]
     state = {}
@@ -126,7 +148,8 @@ def _global_state(job: DeepSpeedTarget, folder: Path) -> None:
         "ds_version": WRITTEN_AS,
         "param_groups": groups,
     }
-    if job.stage == 3:
+    if job.stage == 3 or is_mixed:
         value["optimizer_state_dict"] = {"state": state, "param_groups": groups}
+    if job.stage == 3:
         value[SUB_GROUPS] = {group.index: list(group.params) for group in checkpoint.groups}
     write_torch(folder / GLOBAL_STATE, value, disk=job.disk)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -192,6 +193,24 @@ def test_ranks_at_different_steps_are_refused(tmp_path: Path, source: Reader) ->
     (tmp_path / "one" / name).write_bytes((tmp_path / "two" / name).read_bytes())
     with pytest.raises(CorruptError, match="two step counts"):
         open_any(tmp_path / "one")
+
+
+@pytest.mark.parametrize(
+    ("installed", "variant", "forms"),
+    [("0.19.8+cpu", "", "mp zero"), ("0.19.8", ":zero3", "zero"), ("0.20.4", "", "mp"), ("", "", "mp")],
+)
+def test_a_universal_folder_suits_the_installed_deepspeed(tmp_path, source, monkeypatch, installed, variant, forms):
+    def version(name: str) -> str:
+        if not installed:
+            raise metadata.PackageNotFoundError(name)
+        return installed
+
+    monkeypatch.setattr(metadata, "version", version)
+    write_as(f"deepspeed-universal{variant}", source, out := tmp_path / "out")
+    assert sorted(path.name.partition("_")[0] for path in out.glob("*/*_model_states.pt")) == forms.split()
+    assert any(out.rglob("step.pt")) == ("mp" in forms)
+    assert (b"optimizer_state_dict" in next(out.rglob("optimizer_state.pt")).read_bytes()) == ("zero" in forms)
+    assert open_any(out).steps == source.checkpoint.steps
 
 
 def test_a_folder_for_load_universal_is_read_back(tmp_path: Path, source: Reader) -> None:
