@@ -109,7 +109,7 @@ GROUPS: Final = {
             "--resume-map",
             "NAME=KEY,...",
             "the key of another framework's checkpoint that each of the script's objects is loaded from, if several "
-            "fit; NAME=none keeps the script's values",
+            "fit; NAME=none keeps the script's values; lr=saved or lr=script chooses the learning rate",
             variable=env.RESUME_MAP,
         ),
         Option(

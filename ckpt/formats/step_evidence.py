@@ -48,6 +48,8 @@ class SavedStep:
     """The script's own counter of it, if there is one."""
     is_confirmed: bool = False
     """Whether an optimizer or scheduler has the same count."""
+    needs_epoch: bool = False
+    """Whether only the saved epoch can show that the counter is not the index of the last step."""
 
 
 def infer_step(counters: Counters) -> SavedStep:
@@ -67,9 +69,12 @@ def infer_step(counters: Counters) -> SavedStep:
     outermost = {count: key for key, count in own.items() if key.count(".") == min(name.count(".") for name in own)}
     if len(outermost) == 1:
         ((step, key),) = outermost.items()
-        if _is_plausible(step, key, max(updates or positions, default=0), counters):
-            source = f"the key {key!r} alone; if that is the index of the last step, pass --resume-step {step + 1}"
-            return SavedStep(step, source, counters, key)
+        if _is_in_ratio(step, key, most := max(updates, default=0), counters):
+            return SavedStep(step, f"the key {key!r}, in a whole ratio to {updates[most]}", counters, key)
+        if not counters.epochs:
+            raise UsageError(_index_or_count(step, key, counters))
+        if step > max(updates or positions, default=0):
+            return SavedStep(step, f"the key {key!r}, if it ends the saved epoch", counters, key, needs_epoch=True)
     if len(updates or positions) == 1 and (counters.epochs or not own):
         ((step, source),) = (updates or positions).items()
         if all(count < step for count in own.values()):  # These count within the epoch.
@@ -87,22 +92,30 @@ def _is_global(key: str) -> bool:
     return "global" in key.lower()
 
 
-def _is_plausible(step: int, key: str, updates: int, counters: Counters) -> bool:
-    """Whether a loop of `step` steps explains another number of `updates`."""
-    if not updates:
-        return True
-    if step < updates:  # Each step may make several updates.
-        return step > 0 and updates % step == 0 and (_is_global(key) or not counters.epochs)
-    if not any(counters.updates.values()):  # A scheduler may step at any interval.
-        return step != updates + 1
-    if step == updates + 1:  # Either an overflow has skipped an update, or this is the number of the next step.
-        return counters.has_loss_scale
-    return step % updates == 0 or (step + 1) % updates != 0  # The latter looks like an index, with accumulation.
+def _is_in_ratio(step: int, key: str, updates: int, counters: Counters) -> bool:
+    """Whether each of `step` steps has made several `updates`, or the reverse, and one more step would not fit."""
+    if not step or not updates:
+        return False
+    if step < updates:
+        return updates % step == 0 and updates % (step + 1) != 0 and (_is_global(key) or not counters.epochs)
+    return step % updates == 0 and updates > 1
+
+
+def _index_or_count(step: int, key: str, counters: Counters) -> str:
+    earlier = ". If it restarts in each epoch, add the steps of the earlier epochs" * bool(counters.epochs)
+    return (
+        f"the checkpoint does not show its step: it has {counters}. {ADVICE}: {step} if {key!r} counts them, or "
+        f"{step + 1} if it is the index of the last one{earlier}"
+    )
 
 
 def epoch_conflict(saved: SavedStep, epoch_steps: int) -> str:
     """Return the refusal if the step is not in the checkpoint's epoch, or "". The script's epoch has `epoch_steps`."""
     counters = saved.counters
+    if counters is not None and saved.needs_epoch:
+        # As an index, this number would belong to a later epoch, however the script numbers them.
+        ends_epoch = any(saved.step == (epoch + 1) * epoch_steps for epoch in counters.epochs.values())
+        return "" if ends_epoch else _index_or_count(saved.step, saved.key, counters)
     if counters is None or not counters.epochs or not epoch_steps:
         return ""
     if any(_is_in_epoch(saved, counters, epoch, epoch_steps) for epoch in counters.epochs.values()):

@@ -394,7 +394,7 @@ class ProtectedLoop:
             yield number
         if self.step == number:
             if not self.keeper.lost:
-                self.restorer.check_counts(updated=self._updated)
+                self.restorer.check_counts()
             self.keeper.completes(lambda: self._commit(math.nan, keep=self._updated))
 
     def recover(self, epoch: int | None = None) -> None:
@@ -426,7 +426,7 @@ class ProtectedLoop:
         setup.looping(True)
         if not self.keeper.discards_step:
             if self._given:
-                self.restorer.check_counts(updated=self._updated, within_body=True)
+                self.restorer.check_counts(within_body=True)
             self._state.metrics = (self.step + 1, metrics or {})
             self._commit(loss, keep=True)
 
@@ -443,6 +443,8 @@ class ProtectedLoop:
         keep = keep and state.admits_snapshot()
         session.injector.at("commit", state.step + 1)
         self.keeper.committing()
+        if self._updated:
+            self.restorer.check_rates()
         if self._first:
             self._imports.report()
             self.restorer.end_setup()

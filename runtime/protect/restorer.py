@@ -32,7 +32,7 @@ from .guard.guard import Guard
 from .restart.import_reporter import ImportReporter
 from .restart.keeper import RankKeeper
 from .restart.pipelining import hide_shape_inference
-from .resume_check import ResumeCheck
+from .resume_check import RateCheck, ResumeCheck
 from .snapshot.external_launcher import ExternalLauncher
 from .snapshot.retention import ScriptRetention
 from .state.ddp_buckets import fix_buckets
@@ -79,6 +79,7 @@ class Restorer:
         self._checkpoints = Checkpoints(state, session, lambda: state.setup(initialized=not registered.built))
         self._compute = numerics_identity(None, device.device)
         self._check: ResumeCheck | None = None
+        self._rates: RateCheck | None = None
         self._formed: Form | None = None  # The generation that restored the state, until the loop resumes.
 
     @property
@@ -195,7 +196,8 @@ class Restorer:
             raise ConfigError("cannot start from step 0: a restore has overwritten the initial weights")
         assumed = self._checkpoints.assumed
         is_foreign = assumed is not None and assumed.step.step == self.step > 0
-        self._check = ResumeCheck(self._state, assumed, self._notify) if assumed and is_foreign else None
+        self._check = ResumeCheck(self._state, assumed) if assumed and is_foreign else None
+        self._watch_rates()
         self._session.lease.joined(formed.generation, formed.resume_step)
         self._retention.resume_from_step(formed.resume_step, formed.kept.number)
         self._retention.suspect_step = formed.suspect_step
@@ -243,6 +245,7 @@ class Restorer:
                 self._notify(f"changed before the loop resumed, and reset to step {self.step}: {names}")
             self._memory.restore(formed)
             self._checkpoints.restore(formed)
+            self._watch_rates()
             self._session.lease.renew(Phase.SCRIPT)
         self._state.gather()
         self.report_unprotected([*self._state.set_attributes(), *self._state.objects.unrestored()])
@@ -263,10 +266,21 @@ class Restorer:
         self._formed = None
         self._state.unmark()
 
-    def check_counts(self, *, updated: bool, within_body: bool = False) -> None:
+    def check_counts(self, *, within_body: bool = False) -> None:
         """Call at each commit of a script's own loop, which may contradict the step of a foreign checkpoint."""
         if (check := self._check) is not None:
-            self._session.guarded(lambda: check.committing(updated=updated, within_body=within_body))
+            batches = self._loop.batches
+            self._session.guarded(lambda: check.committing(has_loader=batches is not None, within_body=within_body))
+
+    def check_rates(self) -> None:
+        """Call at each commit after an update, in any loop."""
+        if self._rates is not None:
+            self._session.guarded(self._rates.updated)
+            self._rates = None
+
+    def _watch_rates(self) -> None:
+        assumed = self._checkpoints.assumed
+        self._rates = RateCheck(self._state, assumed) if assumed and assumed.step.step == self.step else None
 
     def _announce(self) -> None:
         """Report once how the script differs from its checkpoint. That is complete when the loop has its loader."""

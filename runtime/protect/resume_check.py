@@ -1,17 +1,17 @@
 """Checks in the first steps after a foreign checkpoint that the script counts as the resume has assumed.
 
 An optimizer's count or a scheduler's position is the number of steps only if it advances once in each step. No file
-shows that: the loop may accumulate gradients, or step its scheduler once in an epoch.
+shows that: the loop may accumulate gradients, or step its scheduler once in an epoch. Nor does a file show whether the
+loop sets its own learning rate.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 import torch
 
-from holdfast.ckpt.formats.step_evidence import ADVICE
+from holdfast.ckpt.formats.step_evidence import ADVICE, epoch_conflict
 from holdfast.ckpt.scheduler_state import position_of
 from holdfast.proto.errors import ConfigError
 
@@ -24,20 +24,37 @@ _STEPS: Final = 3
 """Enough for a count that advances in every second step to fall behind by two."""
 
 
+class RateCheck:
+    """Observes whether the loop sets the learning rates that no scheduler explains. Create it after each restore."""
+
+    def __init__(self, state: ScriptState, assumed: Assumptions) -> None:
+        self._state = state
+        self._refusals = assumed.rates
+        self._objects = {number: state.param_groups[number]["lr"] for number in assumed.rates}
+        self._values = {number: float(rate) for number, rate in self._objects.items()}
+
+    def updated(self) -> None:
+        """Call at the end of the first step with an update. Raises ConfigError if the loop has not set a rate."""
+        for number, refusal in self._refusals.items():
+            rate = self._state.param_groups[number]["lr"]
+            # A loop may assign an equal number, or fill a tensor in place.
+            if rate is self._objects[number] and float(rate) == self._values[number]:
+                raise ConfigError(refusal)
+
+
 class ResumeCheck:
     """Compares the counts of a script's optimizers and schedulers with its steps. Create it after the restore."""
 
-    def __init__(self, state: ScriptState, assumed: Assumptions, notify: Callable[[str], None]) -> None:
+    def __init__(self, state: ScriptState, assumed: Assumptions) -> None:
         self._state = state
         self._assumed = assumed
-        self._notify = notify
         self._until = state.step + _STEPS
         self._scales = self._loss_scales()
         counts = self._updates() | self._positions()
         self._witnesses = [name for name, count in counts.items() if count == state.step]
         self._witnesses = [name for name in self._witnesses if name not in assumed.per_step]
 
-    def committing(self, *, updated: bool, within_body: bool = False) -> None:
+    def committing(self, *, has_loader: bool, within_body: bool = False) -> None:
         """Call at the end of each step. Raises ConfigError if the step contradicts an assumption.
 
         After a commit `within_body` of the loop, a scheduler may still step.
@@ -45,6 +62,8 @@ class ResumeCheck:
         step = self._state.step + 1
         if step > self._until:
             return
+        if not has_loader and (conflict := epoch_conflict(self._assumed.step, 0)):
+            raise ConfigError(conflict)
         if any(now < before for now, before in zip(self._loss_scales(), self._scales, strict=True)):
             self._until = 0  # An overflow has skipped an update.
             return
@@ -64,10 +83,6 @@ class ResumeCheck:
                 f"--resume-map {late[0]}=N if it has stepped N times, or {late[0]}=none to restart it at the saved "
                 f"rate{cleanup}"
             )
-        counters = saved.counters
-        if not updated and counters and not (saved.is_confirmed or any(counters.updates.values())):
-            self._notify(f"this loop accumulates gradients: step {saved.step} is wrong if it counts updates. {ADVICE}")
-            self._until = 0
 
     def _updates(self) -> dict[str, int]:
         found = {}

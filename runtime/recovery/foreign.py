@@ -29,7 +29,6 @@ from holdfast.ckpt.snapshot_metadata import MASTER, SnapshotMetadata, is_from_tr
 from holdfast.ckpt.universal.accounting import framework_of, some, strange
 from holdfast.ckpt.universal.declared_ties import with_declared_ties
 from holdfast.ckpt.universal.dtype_conversion import FLOATS
-from holdfast.ckpt.universal.hyperparameters import TENSORS
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
 from holdfast.ckpt.universal.model_names import under_model_names
 from holdfast.ckpt.universal.read import Reader
@@ -39,6 +38,7 @@ from ..state.owner import MODEL_STATES, Entry, StateOwner
 from ..state.script import MODEL, SCHEDULER, ScriptSetup, scheduler_part, settings_in
 from ..state.tensor_views import DTYPES, STORED, arena_entry
 from .foreign_choice import NONE, Chooser
+from .foreign_groups import RATE, RATE_CHOICES, Rate, compare_groups
 from .foreign_names import Matched, match, module_of, value_of
 from .foreign_objects import SavedObjects, match_objects, saved_generator
 from .foreign_optimizers import SavedOptimizers, match_optimizers
@@ -46,14 +46,6 @@ from .foreign_pretrained import Converted, ConvertingReader, convert
 from .remap import Old
 from .settings import ResumeReport, reschedule
 
-_OF_SCRIPT: Final = (
-    *("lr", "initial_lr", "max_lr", "min_lr", "betas", "eps", "weight_decay", "decoupled_weight_decay", "amsgrad"),
-    *("momentum", "base_momentum", "max_momentum", "dampening", "nesterov", "alpha", "maximize", "centered", "rho"),
-)
-"""Hyperparameters of torch's optimizers and schedulers. Other optimizers may also keep progress in their groups."""
-_IMPLEMENTATION: Final = ("foreach", "fused", "capturable", "differentiable")
-_RATE: Final = "lr"
-"""With `--resume-map lr=saved`, the checkpoint's learning rate applies."""
 _LOW_PRECISION: Final = (torch.bfloat16, torch.float16)
 
 
@@ -84,6 +76,8 @@ class Assumptions:
     schedulers: list[str]
     per_step: list[str] = field(default_factory=list)
     """The schedulers without a saved state, which were advanced by one step for each step."""
+    rates: dict[int, str] = field(default_factory=dict)
+    """For each group whose learning rate the loop has to set, the refusal in case that it does not."""
 
 
 @dataclass(slots=True)
@@ -119,9 +113,9 @@ def present(
     schedulers = list(script.settings.schedulers)
     others = [name for name in script.settings.values if not hasattr(script.objects.get(name), "state_after")]
     others = [name for name in others if name not in schedulers]
-    chooser.check_names([*(script.modules or [MODEL]), *script.optimizers, *schedulers, *others, _RATE])
-    if chooser.given.get(_RATE, "saved") != "saved" and _RATE not in script.objects:
-        raise ConfigError(f"--resume-map takes only {_RATE}=saved: set another learning rate in the script")
+    chooser.check_names([*(script.modules or [MODEL]), *script.optimizers, *schedulers, *others, RATE])
+    if chooser.given.get(RATE, "saved") not in RATE_CHOICES and RATE not in script.objects:
+        raise ConfigError(f"--resume-map takes {RATE}=saved or {RATE}=script: set another learning rate in the script")
     entries = [entry for entry in owner.entries() if entry.state in MODEL_STATES]
     converted = convert(with_declared_ties(under_model_names(checkpoint)), script.modules.values(), where)
     found = match(converted.checkpoint, entries, own, script, chooser)
@@ -140,9 +134,10 @@ def present(
         meta = _metadata(checkpoint, step, owner.metadata(), script, made.report)
     meta["user"] |= objects.states
     meta["scalars"] = {name: state.numbers for name, state in optimizers.states.items() if state.numbers}
-    keeps_rate = _add_schedules(checkpoint, meta, script, chooser, assumed, made.report) or _RATE in chooser.given
-    keeps_rate |= any(hasattr(script.objects[name], "optimizer") for name in objects.states)  # Its own scheduler.
-    _compare_groups(meta, optimizers, made.report, keeps_rate=keeps_rate)
+    rate = _add_schedules(checkpoint, meta, script, chooser, assumed, made.report)
+    if any(hasattr(script.objects[name], "optimizer") for name in objects.states):  # Its own scheduler.
+        rate = Rate.SAVED
+    assumed.rates = compare_groups(meta, optimizers, RATE_CHOICES.get(chooser.given.get(RATE, ""), rate), made.report)
     made.report.lost += [f"the state of {name}" for name in others if name not in objects.states]
     _account(made, found, optimizers, objects, script, chooser)
     by_name: dict[str, tuple[str, ...]] = {}
@@ -336,13 +331,14 @@ def _add_schedules(
     chooser: Chooser,
     assumed: Assumptions,
     report: ResumeReport,
-) -> bool:
-    """Move the script's schedulers to the checkpoint's position. Returns whether the saved learning rate applies."""
+) -> Rate:
+    """Move the script's schedulers to the checkpoint's position. Returns what they show about the learning rate."""
     saved = _saved_schedulers(checkpoint, script, chooser)
     settings = script.settings
     states = {**meta["user"], SCHEDULER: meta.get("scheduler")}
     groups = meta.get("groups", [])
     positions = {}
+    differences = len(report.differences)
     for name in settings.schedulers:
         theirs = saved.get(name, {})
         if settings.follows_metric(name) or chooser.given.get(name) == NONE:
@@ -362,34 +358,15 @@ def _add_schedules(
         reschedule(states, groups, settings, positions)
     if groups and len(schedulers_of(checkpoint)) > len(settings.schedulers):
         report.lost.append("a learning rate scheduler that the script does not have")
-    return len(positions) < len(settings.schedulers)
+    if len(positions) < len(settings.schedulers):
+        return Rate.SAVED
+    if not positions:
+        return Rate.OTHER_SCHEDULE if schedulers_of(checkpoint) else Rate.UNSCHEDULED
+    is_same = all(_is_comparable(saved.get(name, {}), settings.states[name]) for name in positions)
+    return Rate.SAME_SCHEDULE if is_same and len(report.differences) == differences else Rate.OTHER_SCHEDULE
 
 
-def _compare_groups(meta: SnapshotMetadata, found: SavedOptimizers, report: ResumeReport, *, keeps_rate: bool) -> None:
-    groups = meta.get("groups", [])
-    for number, group in enumerate(groups):
-        where = f" of group {number}" * (len(groups) > 1)
-        saved = [found.states[name].hyper for name in group["names"] if name in found.states]
-        for hyper in {id(hyper): hyper for hyper in saved}.values():
-            _compare_group(where, settings_in(hyper), group, report, keeps_rate=keeps_rate)
-
-
-def _compare_group(
-    where: str, saved: Mapping[str, Any], group: dict[str, Any], report: ResumeReport, *, keeps_rate: bool
-) -> None:
-    """Report how a saved group differs from the script's, and give that the values that belong to the checkpoint."""
-    for key, ours in settings_in(group).items():
-        if key not in saved or key in (*_IMPLEMENTATION, TENSORS) or _is_close(saved[key], ours):
-            continue
-        carried = (key not in _OF_SCRIPT or (keeps_rate and key == "lr")) and isinstance(group[key], (int, float))
-        report.differs(f"the optimizer's {key}{where}", saved[key], ours, applies="checkpoint" if carried else "script")
-        if carried:
-            group[key] = saved[key]
-        elif key == "lr" and "initial_lr" not in group:
-            report.notes.append(f"--resume-map {_RATE}=saved continues with the checkpoint's learning rate")
-
-
-def _is_close(one: Any, other: Any) -> bool:
-    """Two implementations of one schedule round differently."""
-    both_numbers = isinstance(one, float) and isinstance(other, float)
-    return bool(abs(one - other) <= 1e-6 * abs(one) if both_numbers else one == other)
+def _is_comparable(saved: Mapping[str, Any], ours: Mapping[str, Any]) -> bool:
+    """Whether equal settings in two schedulers' states mean equal schedules. A function is not saved."""
+    has_function = any("lr_lambdas" in state for state in (ours, *ours.get("_schedulers", ())))
+    return not has_function and all(key in saved for key in ours if not key.startswith("_"))

@@ -13,6 +13,7 @@ from typing import Any
 from holdfast.ckpt.formats.frameworks.optimizers import FULL_SIZE
 from holdfast.ckpt.formats.frameworks.parameter_order import by_position, infer_owners
 from holdfast.ckpt.formats.saved_values import key_of, number_in, saved_dictionaries, tensor_in
+from holdfast.ckpt.formats.torch_files.objects import from_json
 from holdfast.ckpt.formats.torch_files.optimizer import is_optimizer_state, is_trainable
 from holdfast.ckpt.snapshot_metadata import MASTER, SnapshotMetadata, is_from_trainer
 from holdfast.ckpt.universal.accounting import framework_parts, is_unnamed
@@ -117,6 +118,7 @@ def _saved(checkpoint: Checkpoint) -> tuple[dict[str, ParameterState], dict[str,
         return states.setdefault(name, ParameterState(name * is_known, {}, checkpoint.steps.get(name), numbers))
 
     def group_of(hyper: Mapping[str, Any], names: Sequence[str]) -> list[ParameterState]:
+        hyper = _with_numbers(checkpoint, from_json(dict(hyper)))
         for name in names:
             state_of(name).hyper = hyper
         return [states[name] for name in names]
@@ -138,11 +140,17 @@ def _saved(checkpoint: Checkpoint) -> tuple[dict[str, ParameterState], dict[str,
 def _group_in(checkpoint: Checkpoint, states: Mapping[Any, Any], group: Mapping[str, Any]) -> list[ParameterState]:
     """Read a group of an optimizer that is among the script's own values."""
     found = []
+    hyper = _with_numbers(checkpoint, group)
     for number in group["params"]:
         state = states.get(number, states.get(str(number), {}))
         tensors = {key: tensor for key, value in state.items() if (tensor := tensor_in(checkpoint, value))}
-        found.append(ParameterState("", tensors, number_in(checkpoint, state.get("step")), _numbers(state), group))
+        found.append(ParameterState("", tensors, number_in(checkpoint, state.get("step")), _numbers(state), hyper))
     return found
+
+
+def _with_numbers(checkpoint: Checkpoint, hyper: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace tensors and numpy's scalars by their numbers."""
+    return {key: value if (number := number_in(checkpoint, value)) is None else number for key, value in hyper.items()}
 
 
 def _numbers(state: Mapping[str, Any]) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from holdfast.ckpt.formats.registry import open_any
 from holdfast.ckpt.formats.resuming import parse_resume_map, saved_step
 from holdfast.ckpt.formats.step_evidence import epoch_conflict
 from holdfast.ckpt.universal.errors import UsageError
-from holdfast.runtime.protect.resume_check import ResumeCheck
+from holdfast.runtime.protect.resume_check import RateCheck, ResumeCheck
 from holdfast.runtime.protect.state.script_state import ScriptState
 
 from support.keeping import Keeper
@@ -66,6 +66,11 @@ class Script:
             objects[f"Opt{suffix}"] = (
                 torch.optim.SGD(parameters, 0.05, 0.9) if is_sgd else torch.optim.AdamW(parameters)
             )
+        group = objects["Opt"].param_groups[0]
+        if "tensor_rate" in self.has:
+            group["lr"] = torch.tensor(group["lr"])
+        if "stateless" in self.has:
+            group["momentum"] = 0
         if {"per_epoch", "per_step"} & {*self.has}:
             objects["StepLR"] = StepLR(objects["Opt"], 2, 0.9)
         if "average" in self.has:
@@ -79,6 +84,10 @@ class Script:
         objects = self.objects
         batch = torch.randn(3, 4, generator=None if "noise" in self.has else torch.Generator().manual_seed(step))
         updates = "accumulates" not in self.has or step % 2 == 1
+        if "sets" in self.has:
+            objects["Opt"].param_groups[0]["lr"] = 0.1 / (1 + step // 10)
+        if "halves" in self.has and step % EPOCH == 0:
+            objects["Opt"].param_groups[0]["lr"] *= 0.5
         scaler = objects.get("GradScaler") or torch.amp.GradScaler("cpu", enabled=False)
         for suffix in ("", "2")[: 1 + ("twins" in self.has)]:
             scaler.scale(objects[f"Net{suffix}"](batch).square().mean()).backward()
@@ -95,7 +104,7 @@ class Script:
         if "per_step" in self.has or ("per_epoch" in self.has and (step + 1) % EPOCH == 0):
             objects["StepLR"].step()
         if "decays" in self.has and step == EPOCH:
-            objects["Opt"].param_groups[0]["lr"] *= 0.1
+            objects["Opt"].param_groups[0]["lr"] *= np.float64(0.1) if "numpy" in self.has else 0.1
         return updates
 
     def filled(self, value):
@@ -114,9 +123,13 @@ class Script:
         message = keeper.resume(saved.step, path, **decisions)
         if conflict := epoch_conflict(saved, EPOCH):
             raise ConfigError(conflict)
-        check = ResumeCheck(state, keeper.assumed, pytest.fail)
+        check = ResumeCheck(state, keeper.assumed)
+        rates = RateCheck(state, keeper.assumed)
         while state.step < STEPS:
-            check.committing(updated=self.step(state.step))
+            updated = self.step(state.step)
+            check.committing(has_loader="no_loader" not in self.has)
+            if updated:
+                rates.updated()
             state.step += 1
         return message
 
@@ -126,6 +139,7 @@ class Script:
 
 BASE = {"model": "@Net", "optimizer": "@Opt"}
 STEP = {"resume_step": "18"}
+RATE = {"resume_map": "lr=saved"}
 LIMITS = {"steps": 30, "epoch": 5}
 STYLES = {
     "iterations and settings": Style({**BASE, "iter_num": 20, "config": LIMITS}, "groups", at=20),
@@ -152,7 +166,19 @@ STYLES = {
     "the same with SGD": Style({**BASE, "epoch": 1, "step": 2}, "sgd", at=8, needs={"resume_step": "8"}),
     "the next step from 1": Style({**BASE, "iteration": 19}, needs=STEP),
     "an unknown counter": Style({**BASE, "images_seen": 54}, "sgd", needs=STEP),
-    "nested counters": Style({"state_dict": "@Net", "optimizer": "@Opt", "meta": {"epoch": 3, "iter": 18}}, "sgd"),
+    "nested counters": Style({"state_dict": "@Net", "optimizer": "@Opt", "meta": {"epoch": 2, "iter": 18}}, "sgd"),
+    "an epoch of unknown length": Style({**BASE, "epoch": 2, "iter": 18}, "sgd no_loader", needs=STEP),
+    "an index that begins an epoch": Style({**BASE, "epoch": 3, "iter": 18}, "sgd", at=19, needs={"resume_step": "19"}),
+    "an index with SGD": Style({**BASE, "step": 17}, "sgd", needs=STEP),
+    "an index and a scheduler of epochs": Style({**BASE, "step": 17, "lr": "@StepLR"}, "sgd per_epoch", needs=STEP),
+    "a rate that each step sets": Style(BASE, "sets"),
+    "a rate that the next step multiplies": Style(BASE, "halves"),
+    "a lowered rate": Style(BASE, "decays", needs=RATE),
+    "a lowered rate in a tensor": Style(BASE, "decays tensor_rate", needs=RATE),
+    "a lowered rate from NumPy": Style(BASE, "decays numpy", needs=RATE),
+    "the same in a list": Style(["@Net", "@Opt"], "decays numpy", needs=RATE),
+    "a lowered rate without state": Style({**BASE, "epoch": 2, "iter": 18}, "decays sgd stateless", needs=RATE),
+    "a lowered rate and a scheduler": Style({**BASE, "scheduler": "@StepLR"}, "decays per_step", needs=RATE),
     "a helper with a list": Style({**BASE, "ema": "@Shadow", "step": 18}, "shadow"),
     "the same under other keys": Style(
         {"network": "@Net", "solvers": ["@Opt"], "ema": "@Shadow", "it": torch.tensor(18)}, "shadow"
@@ -208,11 +234,10 @@ def test_what_only_one_side_has_is_reported_or_refused(tmp_path):
         Script("average", 1).resume(path)
 
 
-def test_a_rate_that_the_script_has_lowered_itself_continues_on_request(tmp_path):
-    expected = trained(Style(BASE, "decays"), path := tmp_path / "saved.pt")
-    assert "--resume-map lr=saved" in Script("decays", 1).resume(path)
-    (script := Script("decays", 1)).resume(path, resume_map="lr=saved")
-    torch.testing.assert_close(script.result(), expected, rtol=0, atol=0)
+def test_the_rate_of_the_script_applies_on_request(tmp_path):
+    trained(Style(BASE, "decays"), path := tmp_path / "saved.pt")
+    (script := Script("", 1)).resume(path, resume_map="lr=script")
+    assert script.objects["Opt"].param_groups[0]["lr"] == 0.001
 
 
 def test_a_wrong_decision_is_refused(tmp_path):
