@@ -52,7 +52,7 @@ from ..snapshot.finite import checks_finite
 from ..state.owner import MODEL_STATES, StateOwner, is_selection
 from ..state.script import ScriptSetup
 from ..state.tensor_views import STORED, arena_entry, bytes_of, read_tensor
-from .foreign import Assumptions, Restorable, present
+from .foreign import Assumptions, FirstValues, Restorable, present
 from .foreign_choice import Chooser
 from .remap import Old, compose, trained, wanted
 from .settings import ResumeReport, reconcile
@@ -73,6 +73,7 @@ class Checkpoints:
         self._owner = owner
         self._session = session
         self._script = script
+        self._first_values = FirstValues()
         self.report = ResumeReport()
         """How the script differs from the checkpoint that the job has started from, until that is logged."""
         self.assumed: Assumptions | None = None
@@ -190,9 +191,8 @@ class Checkpoints:
         identity = self._session.identity
         if (saved := saved_step(checkpoint, identity.resume_step)).step != step:
             raise CorruptError("the checkpoint was replaced while the job was running", step=saved.step, expected=step)
-        return present(
-            checkpoint, saved, self._owner, self._script(), Chooser(path, parse_resume_map(identity.resume_map))
-        )
+        chooser = Chooser(path, parse_resume_map(identity.resume_map))
+        return present(checkpoint, saved, self._owner, self._script(), chooser, self._first_values)
 
     def _own_part(self, checkpoint: Checkpoint) -> Restorable:
         """Select this rank's part of a model. Raises ConfigError if the checkpoint comes from another layout."""

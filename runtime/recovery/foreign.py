@@ -81,6 +81,26 @@ class Assumptions:
 
 
 @dataclass(slots=True)
+class FirstValues:
+    """The script's values for what the checkpoint lacks, as of the first restore. A second one undoes their changes."""
+
+    tensors: dict[tuple[str, str], torch.Tensor] = field(default_factory=dict)
+    states: dict[str, Any] = field(default_factory=dict)
+
+    def tensor(self, key: tuple[str, str], now: torch.Tensor) -> torch.Tensor:
+        """Return the first value of a weight or buffer."""
+        if key not in self.tensors:
+            self.tensors[key] = now.detach().to("cpu", copy=True)
+        return self.tensors[key]
+
+    def state(self, name: str, now: Any) -> Any:
+        """Return a copy of an object's first state dict."""
+        if name not in self.states:
+            self.states[name] = copy.deepcopy(now)
+        return copy.deepcopy(self.states[name])
+
+
+@dataclass(slots=True)
 class Restorable:
     """A checkpoint under the owner's names, and what has to be added once its tensors have been read."""
 
@@ -105,7 +125,12 @@ class Restorable:
 
 
 def present(
-    checkpoint: Checkpoint, step: SavedStep, owner: StateOwner, script: ScriptSetup, chooser: Chooser
+    checkpoint: Checkpoint,
+    step: SavedStep,
+    owner: StateOwner,
+    script: ScriptSetup,
+    chooser: Chooser,
+    first: FirstValues,
 ) -> Restorable:
     """Describe `checkpoint` as the state of `owner`. Raises a one-line ConfigError if that is not possible."""
     own = owner.metadata()
@@ -132,6 +157,12 @@ def present(
             torch.set_rng_state(generator[1])
         made.report.lost.append("the random generators" + " other than torch's on the CPU" * bool(generator))
         meta = _metadata(checkpoint, step, owner.metadata(), script, made.report)
+    if step.step and not is_from_trainer(own["origin"]):
+        for name in (meta["user"].keys() & others) - {*objects.states, *script.implicit}:
+            meta["user"][name] = first.state(name, meta["user"][name])
+        for key, tensor in made.kept.items():  # A frozen base model is too large to copy.
+            if key[1] == "buffer" or chooser.given.get(module_of(key[0], script)) == NONE:
+                made.kept[key] = first.tensor(key, tensor)
     meta["user"] |= objects.states
     meta["scalars"] = {name: state.numbers for name, state in optimizers.states.items() if state.numbers}
     rate = _add_schedules(checkpoint, meta, script, chooser, assumed, made.report)
@@ -343,6 +374,7 @@ def _add_schedules(
         theirs = saved.get(name, {})
         if settings.follows_metric(name) or chooser.given.get(name) == NONE:
             keys = ("best", "num_bad_epochs", "cooldown_counter", "last_epoch") & theirs.keys()
+            scheduler_part(states[name]).update(copy.deepcopy(settings.states[name]))
             scheduler_part(states[name]).update({key: number_in(checkpoint, theirs[key]) for key in keys})
             report.lost += [] if "best" in keys else [f"the state of {name}"]
             continue

@@ -68,6 +68,7 @@ class Keeper:
         checkpoints = Checkpoints(self.owner, self.session, self.owner.setup)  # type: ignore[arg-type]
         checkpoints.restore(self._formed(step, Source("disk")))
         self.assumed = checkpoints.assumed
+        self.restore_again = lambda: checkpoints.restore(self._formed(step, Source("disk")))
         return checkpoints.report.text()
 
 

@@ -240,6 +240,17 @@ def test_the_rate_of_the_script_applies_on_request(tmp_path):
     assert script.objects["Opt"].param_groups[0]["lr"] == 0.001
 
 
+def test_a_second_restore_also_undoes_changes_to_what_the_checkpoint_lacks(tmp_path):
+    trained(Style(BASE), path := tmp_path / "saved.pt")
+    script = Script("per_step average shadow", 1)
+    keeper = Keeper(ScriptState(script.objects, rank=0, world_size=1, device=torch.device("cpu")), 0, 1, "")
+    keeper.resume(18, path, resume_map="StepLR=none,average=none")
+    expected = copy.deepcopy(script.result())
+    script.step(18)
+    keeper.restore_again()
+    torch.testing.assert_close(script.result(), expected, rtol=0, atol=0)
+
+
 def test_a_wrong_decision_is_refused(tmp_path):
     trained(Style(BASE), path := tmp_path / "saved.pt")
     for text, message in (("ema=model", "objects are Net, Opt"), ("Net=ema", "nothing under 'ema' that fits Net")):

@@ -150,6 +150,13 @@ def test_weights_alone_start_at_step_0_and_the_message_names_the_rest(tmp_path):
     assert threaded.losses == pytest.approx(expected, abs=1e-5)
 
 
+def test_a_trainer_refuses_a_rate_that_no_scheduler_explains(tmp_path):
+    (run := Plain(0)).train(0, SAVED)
+    torch.save({"model": run.model.state_dict(), "optimizer": run.optimizer.state_dict()}, path := tmp_path / "a.pt")
+    with pytest.raises(ConfigError, match="Pass --resume-map lr=saved"):
+        trainer(path, ranks=1, scheduler=None).train(STEPS)
+
+
 def test_only_a_frozen_weight_may_be_missing(tmp_path):
     torch.save(
         {name: value for name, value in Tied(0).state_dict().items() if "blocks.1" not in name}, tmp_path / "a.pt"
