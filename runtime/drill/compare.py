@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -102,7 +103,7 @@ def judge(passes: Sequence[Pass], *, deterministic: bool, by_script: bool) -> Dr
     observed = [part for part, read in _PARTS.items() if any(read(first.steps))]
     return DrillReport(
         outcome="passed",
-        lost=tuple(_name(variable.key) for variable in lost if variable.own and variable.lasting),
+        lost=_by_holder([variable.key for variable in lost if variable.own and variable.lasting]),
         equal=("the restored state", *(part for part in observed if part not in differing)),
         unrepeatable=tuple(differing),
     )
@@ -285,6 +286,12 @@ def _matters(key: str, history: _History, outer: Collection[str], *, by_script: 
 def _holder(key: str) -> str:
     """The key of the object or container that a variable is in."""
     return key.rpartition("[" if key.endswith("]") else ".")[0]
+
+
+def _by_holder(keys: Sequence[str]) -> tuple[str, ...]:
+    """Names for a short list, in which an object stands for several of its attributes."""
+    counts = Counter(holder for holder in map(_holder, keys) if ":" in holder)
+    return tuple(dict.fromkeys(_name(_holder(key) if counts[_holder(key)] > 1 else key) for key in keys))
 
 
 def _is_inside(key: str, others: Collection[str]) -> bool:

@@ -222,6 +222,7 @@ class ProtectedLoop:
         """See Protected.batches()."""
         if until is None and self.epoch + 1 < self._epoch_count:
             self._joins.check_loader(loader)
+        self._epoch_length = length_of(loader) if until is None else None
         steps = self._rest_of_epoch(loader) if until is None else self._until(loader, until)
         self._loop = NumberedBatches(steps, loader, until)
         return self._loop
@@ -262,7 +263,6 @@ class ProtectedLoop:
         elif before is None or self._loader is not loader:
             self.track_position(lambda: Batches(loader, self._device.device)).counted_by_script = True
         self._loader = loader
-        self._epoch_length = length_of(loader)
         batches = self.progress.batches
         assert batches is not None
         if epoch < batches.epoch:  # Only the loader shows in which epoch another framework's checkpoint is.
@@ -286,7 +286,7 @@ class ProtectedLoop:
             )
         return self._open_epoch
 
-    def _batches_left(self) -> int | None:
+    def _steps_left(self) -> int | None:
         """In an epoch of epochs(), as far as the loader's length shows."""
         return None if self._epoch_length is None else self._epoch_length - self.batch - 1
 
@@ -467,13 +467,13 @@ class ProtectedLoop:
         session.committed(state.step, loss, snapshots.durability, first=self._first, alarm=snapshots.redundancy.alarm())
         self._first = False
         if keep:
-            session.guarded(lambda: self._retention.begin(state.step, batches_left=self._batches_left()))
+            session.guarded(lambda: self._retention.begin(state.step, steps_left=self._steps_left()))
             self._updated = not self.copy_hooks
             if snapshots.settled:
                 session.lease.set_snapshot_pending(False)
         if self._tracer is not None:
             self._tracer.committed(loss, self.end)
-        self._rehearsal.committed(updated=keep, ends_epoch=lambda: self._batches_left() == 0)
+        self._rehearsal.committed(updated=keep, ends_epoch=lambda: self._steps_left() == 0)
         state.gradients.next_step()
         session.stopping.border()  # Not earlier: another rank's loop may already have continued past this step.
         session.lease.renew(Phase.SCRIPT)

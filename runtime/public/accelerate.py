@@ -19,6 +19,7 @@ from holdfast.runtime.device import rng
 from holdfast.runtime.protect.api import Protected, handle_for
 from holdfast.runtime.protect.data.accelerate_loaders import follow, position_in
 from holdfast.runtime.protect.data.epoch_loader import Epochs
+from holdfast.runtime.protect.data.numbered_batches import Steps
 from holdfast.runtime.protect.frameworks.automatic import refuse_unless_supported
 from holdfast.runtime.protect.frameworks.framework_state import held_by
 from holdfast.runtime.protect.frameworks.save_hooks import variables_of_hooks
@@ -101,7 +102,7 @@ class _AcceleratorLoop(ProtectedLoop):
         """See Protected.batch. This loop counts a batch only once it has been used."""
         return super().batch + self._in_batch
 
-    def _until(self, loader: Any, until: int) -> Iterator[tuple[int, Any]]:
+    def _until(self, loader: Any, until: int) -> Steps:
         epochs = self._follow(loader)
         self._resume()
         self._session.lease.describe(until)
@@ -111,7 +112,7 @@ class _AcceleratorLoop(ProtectedLoop):
                 epochs.begin(epochs.epoch + 1)
         self.end()
 
-    def _rest_of_epoch(self, loader: Any) -> Iterator[tuple[int, Any]]:
+    def _rest_of_epoch(self, loader: Any) -> Steps:
         epoch, epochs = self._current_epoch(), self._follow(loader)
         if epoch < epochs.epoch:  # See ProtectedLoop.
             return
@@ -119,6 +120,10 @@ class _AcceleratorLoop(ProtectedLoop):
         self._resume()
         yield from self._epoch_of(loader, epochs, None)
         self._end_epoch(epoch)
+
+    def _steps_left(self) -> int | None:
+        batches = super()._steps_left()
+        return batches and -(-batches // int(self._accelerator.gradient_accumulation_steps))
 
     def _follow(self, loader: Any) -> Epochs:
         if self._epochs is None or self._loader is not loader:

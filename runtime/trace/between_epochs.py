@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -31,9 +32,11 @@ class BetweenEpochs:
         self._notify = notify
         self._outer = set(self._variables())
         self._before: dict[str, Variable] = {}
+        self._ended_s = 0.0
 
     def batches_ended(self, epoch: int) -> None:
         """Call when the epoch's inner loop has ended."""
+        self._ended_s = time.time()
         self._before = self._variables() if self._outer and epoch in SEARCHED_EPOCHS else {}
 
     def epoch_ended(self) -> None:
@@ -47,6 +50,7 @@ class BetweenEpochs:
             key.partition(":")[2]
             for key, now in self._variables().items()
             if key in self._outer and now.digest not in (before.get(key, now).digest, *remembered)
+            if not _is_time_since(now.digest, self._ended_s)
         ]
         if names:
             self._outer.clear()
@@ -56,3 +60,11 @@ class BetweenEpochs:
         protection = self._protection()
         found = script_variables(protection.entries, protection.objects, libraries=True)
         return {key: variable for key, variable in found.items() if variable.own and not variable.covered}
+
+
+def _is_time_since(digest: str, since_s: float) -> bool:
+    """Whether the value is a reading of the clock. The digest of a number is its text."""
+    try:
+        return since_s <= float(digest) <= time.time()
+    except ValueError:
+        return False

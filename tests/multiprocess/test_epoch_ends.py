@@ -5,7 +5,7 @@ import pytest
 from support import jobs
 
 SCRIPT = """
-import os, random, sys, holdfast, torch
+import os, random, sys, time, holdfast, torch
 
 class Shuffling:
     def __init__(self): self.order = list(range(22))
@@ -19,7 +19,7 @@ model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.Adam(model.parameters())
 data = torch.randn(22, 4)
 shared = Shuffling()
-best = kept = 1e9
+best = kept = began = 1e9
 run = holdfast.protect(model, optimizer) if "HOLDFAST_JOB" in os.environ else None
 for epoch in run.epochs(3) if run else range(3):
     loader = torch.utils.data.DataLoader(data, 2, sampler=shared if "shared" in sys.argv else Shuffling())
@@ -37,6 +37,7 @@ for epoch in run.epochs(3) if run else range(3):
     if loss is not None:
         model.weight.data.mul_(1 - loss.item() / 100)
     best = min(best, loss.item())
+    began = time.time()
     if run:
         kept = run.memory['kept'] = 2 * best
 print(model.weight.tolist())

@@ -86,13 +86,13 @@ class ScriptRetention:
         self.interrupted: Callable[[], bool] = lambda: False
         """Whether the generation is over, so that no decision will come. Call wake() when that becomes true."""
 
-    def begin(self, step: int, *, must: bool = False, batches_left: int | None = None) -> None:
+    def begin(self, step: int, *, must: bool = False, steps_left: int | None = None) -> None:
         """Copy the state after `step` once a buffer is free, unless the state changes first. Never blocks.
 
         A recovery avoids an epoch's last step, so with "auto" the updates before and after it get a snapshot.
         """
         snapshots = self.snapshots
-        precedes_end = batches_left is not None and 0 < batches_left <= step - self._updated_at
+        precedes_end = steps_left is not None and 0 < steps_left <= step - self._updated_at
         self._updated_at = step
         if not snapshots.enabled:
             return
