@@ -25,6 +25,7 @@ from typing import Any
 
 import grpc
 
+from holdfast.ckpt.ipc.sockets import readable
 from holdfast.proto import exit_lock
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost
 from holdfast.proto.gen import control_pb2 as pb
@@ -97,8 +98,9 @@ class AgentLink:
         exit_lock.hold(self._mapped)
         while True:
             lease.beat()
-            self._socket.settimeout(self.page.pause_s)
             try:
+                if not readable(self._socket, self.page.pause_s):  # A timeout on the socket would also limit send().
+                    continue
                 data = self._socket.recv(65536)
             except TimeoutError:
                 continue

@@ -34,8 +34,11 @@ class GpuWatch:
         self._closed = threading.Event()
         if nvml is None:
             return
+        count = 0
         with contextlib.suppress(nvml.NVMLError):
-            for index in range(nvml.nvmlDeviceGetCount()):
+            count = nvml.nvmlDeviceGetCount()
+        for index in range(count):
+            with contextlib.suppress(nvml.NVMLError):  # This GPU is unreachable.
                 handle = self._handles[index] = nvml.nvmlDeviceGetHandleByIndex(index)
                 self._indices |= dict.fromkeys((str(index), nvml.nvmlDeviceGetUUID(handle)), index)
                 self._nvlinks[index] = device_probe.active_nvlinks(nvml, handle)

@@ -44,6 +44,10 @@ from .watcher import Slot, SlotState, Watcher, describe_end, exit_of
 DEVICE_GONE: Final = f"exit {os.EX_UNAVAILABLE}"
 """The exit code with which a script's own health check reports that its device is gone."""
 REPEATED_SETUP: Final = "docs/guides/protect.md#the-repeated-setup"
+LOCAL_RANK_CHANGES: Final = (
+    "warning: no process on this host has LOCAL_RANK {} any more, so code that tests for it, such as a save, no longer "
+    "runs: test RANK instead. If the script or a library chooses its GPU by RANK, pass --virtual-local-rank"
+)
 STUCK_ABORT: Final = "exit 1"
 """How a rank ends, without an exception, if it cannot abort a communicator."""
 EARLY_EXIT: Final = "exit 0"
@@ -302,6 +306,8 @@ class Replacer:
 
     def _move(self, slot: Slot, bad: BadDevice) -> None:
         self.devices.record(bad)
+        if slot.gpu is not None and not self.spawner.programs[slot.local_rank].virtual_local_rank:
+            job_log.warning(LOCAL_RANK_CHANGES.format(slot.local_rank))
         self._retire(slot)
         slot.broken = True
         self.session.send(AgentFailed(bad.reason, rank=slot.rank, held=self.held(), device=bad))
