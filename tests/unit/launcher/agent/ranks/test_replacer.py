@@ -32,7 +32,7 @@ class Agent:
             watcher=watcher,
             spawner=self.spawner,
             processes=SimpleNamespace(
-                launch=self.launch, terminate=lambda slot: None, reclaim=SimpleNamespace(is_over=None)
+                launch=self.launch, terminate=lambda slot: None, gpus=None, reclaim=SimpleNamespace(is_over=None)
             ),
             status=self.status,
             held=tuple,
