@@ -27,6 +27,8 @@ OURS = {
     "MASTER_ADDR",
     "GLOO_SOCKET_IFNAME",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING",
+    "TORCH_NCCL_DUMP_ON_TIMEOUT",
+    "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC",
 }
 """Variables that differ, beside HOLDFAST_*: docs/reference/torchrun-compatibility.md."""
 PER_RUN = {"MASTER_PORT", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_RUN_ID"}
