@@ -70,7 +70,8 @@ def test_a_read_queues_behind_another_streams_consecutive_copies_to_the_host(moc
 
 SHARED_MEMORY = """
 import os, pynvml, pytest, torch
-ready, end = os.pipe(), os.pipe()
+ready = os.pipe()
+end = os.pipe()
 def take(mib): return torch.empty(mib << 20, dtype=torch.uint8, device="cuda")
 if not (other := os.fork()):
     os.close(end[1])

@@ -16,7 +16,8 @@ from holdfast.launcher.agent.ranks.gpu_watch import GpuWatch
 from support.cuda_mock.controls import damage
 
 def occupy():
-    ready, end = os.pipe(), os.pipe()
+    ready = os.pipe()
+    end = os.pipe()
     if not os.fork():
         os.close(end[1])
         torch.cuda.set_device(1)

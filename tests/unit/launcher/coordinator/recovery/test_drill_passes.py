@@ -16,7 +16,7 @@ BASE = 4
 
 
 def form(job, step):
-    """Start new processes that hold a snapshot of `step`, and return the pass that they are told to make."""
+    """Start new processes that hold a snapshot of `step`, and return the number of their pass."""
     generation = job.membership.generation
     actions = []
     for rank in RANKS:
