@@ -68,6 +68,7 @@ nav:
       - reference/cli.md
       - reference/environment.md
       - reference/events.md
+      - reference/special-cases.md
       - reference/mapping-files.md
       - reference/checkpoint-format.md
       - reference/inputs.md
