@@ -155,16 +155,14 @@ def _with_files(found: Estimate, reader: Reader, wanted: Wanted, repeated: set[s
         opaque={name: span for name, span in checkpoint.opaque.items() if name not in repeated},
         skipped={**checkpoint.skipped, **dict.fromkeys(repeated, SECOND_COPY)},
     )
+    lost = lost_files(checkpoint, keeps, weights_only=wanted.weights_only)
+    unneeded = [line for line in lost_files(checkpoint, keeps) if line not in lost]
     return replace(
         found,
         bytes_read=found.bytes_read + nbytes,
         bytes_written=found.bytes_written + nbytes,
-        losses=(
-            *found.losses,
-            *lost_files(checkpoint, keeps, weights_only=wanted.weights_only),
-            *(() if wanted.weights_only else base),
-        ),
-        unasked=(*found.unasked, *ignored_files(checkpoint), *(base if wanted.weights_only else ())),
+        losses=(*found.losses, *lost, *(() if wanted.weights_only else base)),
+        unasked=(*found.unasked, *unneeded, *ignored_files(checkpoint), *(base if wanted.weights_only else ())),
     )
 
 
