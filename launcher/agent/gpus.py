@@ -58,6 +58,13 @@ def place_variables(local_rank: int, agent_environment: Mapping[str, str], *, vi
     return {"LOCAL_RANK": "0", VISIBLE: visible[local_rank % len(visible)].strip()}
 
 
+def renumbering_variables(place: int, number: int, count: int, agent_environment: Mapping[str, str]) -> dict[str, str]:
+    """The variables with which a rank sees the GPU of `place` as its own under another `number`, among `count` GPUs."""
+    visible = [nvml_name(index, agent_environment) for index in range(count)]
+    swapped = {place: number, number: place}
+    return {"LOCAL_RANK": str(number), VISIBLE: ",".join(visible[swapped.get(index, index)] for index in range(count))}
+
+
 def nccl_variables(agent_environment: Mapping[str, str]) -> dict[str, str]:
     """The settings of torch's NCCL watchdog whose defaults differ from torchrun's."""
     # Exit without an abort, after which the GPU would continue with garbage that might be snapshotted.

@@ -138,7 +138,7 @@ class DeviceChecks:
         A script that does not choose its GPU by LOCAL_RANK would not use a free one, so its place is named instead.
         """
         gpus, chosen = self._devices.gpus, slot.page.lease.get(Word.DEVICE)
-        own = 0 if program.virtual_local_rank or not gpus else slot.local_rank % len(gpus)
+        own = program.local_number % len(gpus) if gpus else 0
         index = slot.gpu if chosen else own if gpu_job and gpus else None
         return self._devices.name(slot.local_rank, gpu=index == own), index
 

@@ -23,6 +23,7 @@ from holdfast.proto.messages.stalls import GPU_HUNG, CheckDevice
 
 from ...options import JobOptions
 from ..control.client import CoordinatorSession
+from ..gpus import UUID_PREFIXES, renumbering_variables
 from .device_blame import Failure, Remedy, after_check, choose_place, has_other_place, signature, suspect_device
 from .devices import DeviceChecks, HostDevices
 from .exit_reason import OUT_OF_MEMORY, OomKills, Raised
@@ -44,10 +45,6 @@ from .watcher import Slot, SlotState, Watcher, describe_end, exit_of
 DEVICE_GONE: Final = f"exit {os.EX_UNAVAILABLE}"
 """The exit code with which a script's own health check reports that its device is gone."""
 REPEATED_SETUP: Final = "docs/guides/protect.md#the-repeated-setup"
-LOCAL_RANK_CHANGES: Final = (
-    "warning: no process on this host has LOCAL_RANK {} any more, so code that tests for it, such as a save, no longer "
-    "runs: test RANK instead. If the script or a library chooses its GPU by RANK, pass --virtual-local-rank"
-)
 STUCK_ABORT: Final = "exit 1"
 """How a rank ends, without an exception, if it cannot abort a communicator."""
 EARLY_EXIT: Final = "exit 0"
@@ -306,8 +303,6 @@ class Replacer:
 
     def _move(self, slot: Slot, bad: BadDevice) -> None:
         self.devices.record(bad)
-        if slot.gpu is not None and not self.spawner.programs[slot.local_rank].virtual_local_rank:
-            job_log.warning(LOCAL_RANK_CHANGES.format(slot.local_rank))
         self._retire(slot)
         slot.broken = True
         self.session.send(AgentFailed(bad.reason, rank=slot.rank, held=self.held(), device=bad))
@@ -356,7 +351,9 @@ class Replacer:
         self._checks.cancel(local_rank)
         fired = max((s.page.lease.get(Word.FIRED_MASK) for s in slots if s.rank == rank), default=0)
         slot = Slot.vacant(local_rank, rank, incarnation - 1, time.monotonic_ns(), fired | order.fired)
-        self.spawner.programs[local_rank] = template.for_adopted(rank, local_rank)
+        self.template = template
+        renumbering = {} if template.virtual_local_rank else self._renumbering(rank, local_rank)
+        self.spawner.programs[local_rank] = template.for_adopted(rank, local_rank, renumbering)
         self.watcher.slots[local_rank] = slot
         job_log.info(f"rank {rank} was reassigned to this host")
         self._replace(slot)
@@ -389,6 +386,20 @@ class Replacer:
         left = {place: slot.rank for place, slot in slots.items() if slot.state is SlotState.RETIRED}
         bad = {*(one.place for one in me.bad_devices), *(place for place in left if slots[place].broken)}
         return choose_place(rank, me.all_places, slots.keys() - left.keys(), left, bad)
+
+    def _renumbering(self, rank: int, place: int) -> dict[str, str]:
+        """Give a spare GPU the number of the one that it replaces. Scripts save on local rank 0, for example."""
+        gpus = self.devices.gpus
+        slots = self.watcher.slots
+        numbers = {other: self.spawner.programs[other].local_number for other in slots}
+        used = {numbers[other] for other in slots.keys() - {place} if slots[other].state is not SlotState.RETIRED}
+        if place >= len(gpus) or not gpus[place].startswith(UUID_PREFIXES):  # Only NVIDIA's GPUs have these names.
+            return {}
+        if place not in used and not any(bad.device in gpus for bad in self.session.me.bad_devices):
+            return {}
+        earlier = {numbers[other] for other, slot in slots.items() if slot.rank == rank}
+        free = set(range(len(gpus))) - used
+        return renumbering_variables(place, min(free & earlier or free, default=place), len(gpus), os.environ)
 
     def _find_template(self) -> Program | None:
         return self.template or next(iter(self.spawner.programs.values()), None)

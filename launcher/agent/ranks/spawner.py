@@ -59,13 +59,18 @@ class Program:
     virtual_local_rank: bool = False
     numa_options: Any = None  # torch's, for --numa-binding
 
-    def for_adopted(self, rank: int, local_rank: int) -> Program:
+    @property
+    def local_number(self) -> int:
+        """The LOCAL_RANK that the process sees."""
+        return int(self.environment.get("LOCAL_RANK", 0))
+
+    def for_adopted(self, rank: int, local_rank: int, renumbering: Mapping[str, str] | None = None) -> Program:
         """How to start another host's rank here, in the slot `local_rank`, with logs in a folder of its own.
 
         Apart from the rank numbers and the GPU, torchrun sets the same variables on every host.
         """
         named = {"RANK": str(rank), "ROLE_RANK": str(rank)}
-        named |= place_variables(local_rank, os.environ, virtual=self.virtual_local_rank)
+        named |= renumbering or place_variables(local_rank, os.environ, virtual=self.virtual_local_rank)
         error_file = _adopted_log(self.error_file, rank)
         if error_file:
             named["TORCHELASTIC_ERROR_FILE"] = error_file

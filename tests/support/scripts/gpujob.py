@@ -16,6 +16,7 @@ from safetensors.torch import save_file
 from torch import nn
 
 import holdfast
+from holdfast.launcher.agent.gpus import nvml_name
 from holdfast.runtime.device.backend import cuda_contexts
 
 from support.cuda_mock import controls
@@ -84,9 +85,11 @@ def fail(kind, gpu):
 def before_step(arguments, step):
     """Inject the faults, and keep the job from finishing before the test has killed a host."""
     for fault in arguments.fail:
+        assert os.environ["LOCAL_RANK"] == os.environ["RANK"], "a spare GPU takes the number of the one it replaces"
+        in_use = int(nvml_name(torch.cuda.current_device(), os.environ))
         kind, gpu, due = fault.split(":")
         marker = arguments.out.parent / fault
-        if (int(gpu), int(due)) == (torch.cuda.current_device(), step) and (kind == "flaky" or not marker.exists()):
+        if (int(gpu), int(due)) == (in_use, step) and (kind == "flaky" or not marker.exists()):
             marker.touch()
             fail(kind, int(gpu))
     if arguments.slow_until is not None and not arguments.slow_until.exists():
