@@ -8,7 +8,10 @@ checkpoint or from either writer, so readers must allow for that. No I/O.
 
 from __future__ import annotations
 
+import json
 from typing import Any, Final, NotRequired, TypedDict
+
+from .memory.history import expanded
 
 MASTER: Final = "fp32"
 """The name of the state that holds a parameter's float32 master copy, as in the universal format."""
@@ -181,6 +184,11 @@ def script_origin(
     if resized:
         origin["ranks"] = list(range(world_size))
     return origin
+
+
+def log_entries(stored: Any) -> list[Any]:
+    """Return the `log_history` of a transformers Trainer. Earlier releases stored it as lines of JSON."""
+    return [json.loads(line) for line in stored.splitlines()] if isinstance(stored, str) else list(expanded(stored))
 
 
 def is_from_trainer(origin: Origin) -> bool:

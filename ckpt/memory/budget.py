@@ -52,3 +52,12 @@ class Budget:
 
 def _size(nbytes: int) -> str:
     return f"{nbytes / 1e9:.2f} GB" if nbytes >= 1e9 else f"{nbytes / 1e6:.1f} MB"
+
+
+def with_margin(nbytes: int, *, has_grown: bool = False) -> int:
+    """Return the size to allocate for `nbytes`, so that growing metadata rarely needs new memory.
+
+    The margin follows the cost of replacing the buffer. A small buffer that has been outgrown before is doubled.
+    """
+    margin = max(nbytes // 128, min(nbytes, 64 << 20) if has_grown else 0)
+    return nbytes + margin - margin % (64 << 10)

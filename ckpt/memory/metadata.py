@@ -10,7 +10,8 @@ code. The caller decides what counts as a tensor, and tensors are encoded as ref
 
 * decode(encode(x)) has the types and bits of x, including NaN payloads, -0.0, tuple versus list, and key order;
 * only exact types are accepted, because a subclass would be decoded as a different type;
-* a tensor that appears twice is decoded as one tensor. Other shared objects are decoded as equal copies.
+* a tensor that appears twice is decoded as one tensor. Other shared objects are decoded as equal copies;
+* a history (history.py) is decoded as its list or dict. Its chunks stay `bytes`, which table.dumps() writes as strings.
 """
 
 from __future__ import annotations
@@ -24,10 +25,12 @@ from typing import Any, Final
 
 from holdfast.proto.errors import ConfigError, SnapshotCorrupt
 
+from .columns import NUMPY_TYPES
+from .columns import is_numpy_scalar as is_numpy_scalar
+from .history import expanded, is_history
+
 DEPTH_MAX: Final = 100
 _INT_BITS_MAX: Final = 63
-_NUMPY: Final = frozenset({"|b1", "|i1", "|u1", *(f"<{kind}{size}" for kind in "iuf" for size in (2, 4, 8))})
-"""The supported numpy scalar types, such as a learning rate from np.cos() or a loss from np.mean()."""
 _DICTS: Final = {dict: "d", OrderedDict: "o", Counter: "c"}
 _DICT_TYPES: Final[dict[str, Callable[[], dict[Any, Any]]]] = {"d": dict, "o": OrderedDict, "c": Counter}
 
@@ -41,12 +44,6 @@ def encode(
     """
     encoder = _Encoder(is_tensor)
     return encoder.encode(value, path, 0), encoder.tensors
-
-
-def is_numpy_scalar(value: Any) -> bool:
-    """Whether the value is a supported numpy scalar (a number or a bool), as opposed to an array."""
-    dtype = getattr(value, "dtype", None) if type(value).__module__ == "numpy" else None
-    return dtype is not None and type(value) is dtype.type and dtype.str in _NUMPY
 
 
 def unmarked(metadata: Any) -> Any:
@@ -102,6 +99,8 @@ class _Encoder:
             return ["b", binascii.b2a_base64(value, newline=False).decode()]
         if type(value) in (list, tuple):
             assert isinstance(value, (list, tuple))
+            if is_history(value):
+                return ["h", *value]
             tag = "l" if type(value) is list else "t"
             if depth < DEPTH_MAX and set(map(type, value)) == {str}:  # the names of a parameter group, in every step
                 return [tag, *value]
@@ -165,12 +164,14 @@ def _decode(coded: Any, tensors: Sequence[Any], path: str, depth: int) -> Any:
             return decoded if tag == "l" else tuple(decoded)
         if tag in _DICT_TYPES:
             return _decode_dict(tag, items, tensors, path, depth)
+        if tag == "h" and is_history(tuple(items)):
+            return expanded(tuple(items))
         (item,) = items
         if tag == "f":
             return _float_value(item)
         if tag == "i":
             return int(item, 16)
-        if tag == "n" and item[:3] in _NUMPY:
+        if tag == "n" and item[:3] in NUMPY_TYPES:
             import numpy  # imported late, so that the checkpoint saver starts without it
 
             (number,) = numpy.frombuffer(bytes.fromhex(item[3:]), item[:3])

@@ -29,9 +29,10 @@ from holdfast.proto.errors import HoldfastError, SnapshotCorrupt, SnapshotError,
 from holdfast.proto.linux import lacks_seal
 
 from .arena import BUFFERS, HEADER_BYTES, RESTORABLE, SPARES, BufferState
-from .budget import PARITY_SLOT, Budget
+from .budget import PARITY_SLOT, Budget, with_margin
 from .digest import DigestWorker, digest_while
 from .memfd import RESERVE_BYTES, MappedBuffer, create, read_only, room
+from .table import aligned
 
 
 @dataclass(slots=True)
@@ -83,7 +84,7 @@ class ArenaStore:
     def expect(self, slot: int, nbytes: int) -> None:
         """Declare that each buffer of `slot` will need `nbytes`."""
         with self.changed:
-            self._expected[slot] = nbytes
+            self._expected[slot] = with_margin(nbytes)
             self.changed.notify_all()
 
     def admit(self, parity_wait_s: float, *, report: bool) -> str:
@@ -141,9 +142,12 @@ class ArenaStore:
     def _create(self, slot: int, buffer: int, nbytes: int, node: int | None) -> int:
         if (fd := self._existing(slot, buffer, nbytes)) >= 0:  # another thread has just created it
             return fd
-        size = -(-max(nbytes, 2 * HEADER_BYTES) // HEADER_BYTES) * HEADER_BYTES
         # A spare is optional, so it must leave room for the saver's copy and for the ranks of a lost host.
         reserve_bytes = RESERVE_BYTES + (self._buffers_bytes() if buffer in SPARES else 0)
+        roomy = with_margin(nbytes, has_grown=(slot, buffer) in self._held)
+        if roomy <= room().available_bytes - reserve_bytes:
+            nbytes = roomy
+        size = aligned(max(nbytes, 2 * HEADER_BYTES), HEADER_BYTES)
         mapped = MappedBuffer(create(size, reserve_bytes=reserve_bytes, node=node), self.job, slot=slot, index=buffer)
         mapped.buffer.format()
         with self.changed:

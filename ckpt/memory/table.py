@@ -71,7 +71,7 @@ class Table:
             ],
             "metadata": self.metadata,
         }
-        return _dumps(value)
+        return dumps(value)
 
     @classmethod
     def decoded(cls, raw: bytes, data_start: int, data_stop: int) -> Table:
@@ -132,7 +132,7 @@ def arena_bytes(entries: Sequence[Piece], metadata: Any) -> int:
     Returns:
         The size in bytes, a multiple of the page size.
     """
-    bound = 512 + len(_dumps(metadata))
+    bound = 512 + sum(map(len, _json_parts(metadata)))
     for entry in entries:
         bound += 64 + 6 * (len(entry.name) + len(entry.state)) + 21 * (len(entry.shape) + 3)
         bound += sum(4 + 44 * len(ranges) for ranges in entry.selection or ())
@@ -157,5 +157,23 @@ def aligned(value: int, step: int) -> int:
     return (value + step - 1) // step * step
 
 
-def _dumps(value: Any) -> bytes:
-    return json.dumps(value, separators=(",", ":"), allow_nan=False).encode()
+def dumps(value: Any) -> bytes:
+    """Return JSON. The chunks of histories, which are `bytes` that need no escapes, are inserted as strings."""
+    return b"".join(_json_parts(value))
+
+
+def _json_parts(value: Any) -> list[bytes]:
+    chunks: list[bytes] = []
+
+    def set_aside(chunk: object) -> dict[str, int]:
+        if type(chunk) is not bytes:
+            raise TypeError(f"a {type(chunk).__name__} is not JSON")
+        chunks.append(chunk)
+        return {"$chunk": 0}
+
+    text = json.dumps(value, separators=(",", ":"), allow_nan=False, default=set_aside).encode()
+    first, *others = text.split(b'{"$chunk":0}', len(chunks))
+    parts = [first]
+    for chunk, following in zip(chunks, others, strict=True):
+        parts += (b'"', chunk, b'"', following)
+    return parts

@@ -20,7 +20,6 @@ from typing import Final
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
-from ..ipc.rpc import WIDE
 from ..memory.arena import BUFFERS, RESTORABLE, SPARES, ArenaBuffer, BufferState, HeaderWord
 from ..memory.client import BufferInfo, ManagerClient
 from ..memory.digest import NO_PREFIX, Prefix, digest_of
@@ -221,7 +220,8 @@ class Local:
         offset, length, data_bytes = map(
             buffer.word, (HeaderWord.TABLE_OFFSET, HeaderWord.TABLE_BYTES, HeaderWord.DATA_BYTES)
         )
-        image_end = image_end_of(table, offset)
+        planned = {slot.slot: slot.nbytes for slot in placement.slots} if placement is not None else {}
+        image_end = image_end_of(table, offset, planned.get(held.slot))
         if held.slot == PARITY_SLOT:
             number = table.incarnation
             places = [(entry.offset - HEADER_BYTES, entry.nbytes) for entry in table.entries]
@@ -246,8 +246,6 @@ class Local:
             raise SnapshotIncomplete(
                 "the snapshot was overwritten while it was checksummed", slot=held.slot, step=held.step
             )
-        if len(tail) > WIDE.payload_bytes // 2:
-            raise SnapshotError("the snapshot's tail is too large to be mirrored", slot=held.slot, nbytes=len(tail))
         record = SealRecord(
             slot=held.slot,
             step=held.step,

@@ -106,4 +106,7 @@ def _chunk(call: Call) -> tuple[int, int, int, int]:
 
 def _answer_sealed(call: Call, sealed: Sealed) -> None:
     body = json.dumps(sealed.record.to_json(), separators=(",", ":")).encode()
-    call.answer({"json": len(body)}, body + sealed.tail)
+    call.answer({}, body)
+    tail = memoryview(sealed.tail)
+    for start in range(0, len(tail), WIDE.payload_bytes):
+        call.channel.send_raw(b"", tail[start : start + WIDE.payload_bytes])

@@ -20,7 +20,7 @@ from typing import Any, Final
 from holdfast.proto.errors import HoldfastError, PeerLost, ProtocolViolation
 
 from ..ipc.handshake import Key, connect
-from ..ipc.rpc import Channel
+from ..ipc.rpc import WIDE, Channel
 from ..ipc.sockets import readable
 from .change_signal import ChangeCounter
 from .options import ParityOptions
@@ -269,21 +269,16 @@ class _Watch:
 
 
 def ask_sealed(channel: Channel, header: Mapping[str, Any]) -> Sealed:
-    """Request a record and its tail, which arrive as JSON followed by bytes in one payload."""
-    answer, payload = channel.ask(header)
-    length = answer.get("json")
-    if type(length) is not int or not 0 <= length <= len(payload):
-        raise ProtocolViolation("the reply has no seal record")
+    """Request a record and its tail. The tail may have any size, so it follows the frame with the record."""
+    _, payload = channel.ask(header)
     try:
-        value = json.loads(payload[:length])
+        value = json.loads(payload)
     except (ValueError, RecursionError) as error:
         raise ProtocolViolation("the seal record is not valid JSON", reason=str(error)) from error
     record = SealRecord.from_json(value)
-    if record.tail_bytes != len(payload) - length:
-        raise ProtocolViolation(
-            "the snapshot tail has the wrong length", wanted=record.tail_bytes, found=len(payload) - length
-        )
-    return Sealed(record, payload[length:])
+    # Memory is taken as bytes arrive, and not for the size that the peer states.
+    sizes = (min(left, WIDE.payload_bytes) for left in range(record.tail_bytes, 0, -WIDE.payload_bytes))
+    return Sealed(record, b"".join(map(channel.payload, sizes)))
 
 
 def parse_inventory(answer: Mapping[str, Any]) -> Inventory:

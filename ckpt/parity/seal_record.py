@@ -154,12 +154,17 @@ def _chunks(rows: object, image_bytes: int) -> tuple[BlockDigests, ...]:
     return tuple(chunks)
 
 
-def image_end_of(table: Table, table_offset: int) -> int:
-    """Return the image's end. Replicated state ends at its first `extra` entry, which differs between replicas."""
+def image_end_of(table: Table, table_offset: int, planned_bytes: int | None = None) -> int:
+    """Return the image's end. Replicated state ends at its first `extra` entry, which differs between replicas.
+
+    Otherwise only what those entries have grown beyond the planned size of the image is left to the tail.
+    """
+    first_extra = min((entry.offset for entry in table.entries if entry.state == "extra"), default=table_offset)
     if isinstance(table.metadata, dict) and table.metadata.get("replicated") is True:
-        offsets = [entry.offset for entry in table.entries if entry.state == "extra"]
-        return min(offsets, default=table_offset)
-    return table_offset
+        return first_extra
+    if planned_bytes is None:
+        return table_offset
+    return max(first_extra, min(table_offset, HEADER_BYTES + planned_bytes))
 
 
 def cut(ranges: Iterable[tuple[int, int]], image_bytes: int) -> list[tuple[int, int]]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
@@ -17,6 +18,7 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
+from holdfast.ckpt.memory.history import Histories, expanded
 from holdfast.ckpt.snapshot_metadata import MASTER
 from holdfast.proto.errors import ConfigError, is_device_error
 from holdfast.proto.planning.plan import Plan
@@ -163,6 +165,7 @@ class ModelState:
         self.scheduler = scheduler(self.optimizer) if scheduler is not None and self.optimizer is not None else None
         if isinstance(self.scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
             raise ConfigError("ReduceLROnPlateau needs a metric in step(): use a scheduler that needs no metric")
+        self.histories: defaultdict[str, Histories] = defaultdict(Histories)
         self.user = dict(user)
         for name, value in self.user.items():
             if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
@@ -273,7 +276,8 @@ class ModelState:
 
     def metadata(self) -> dict[str, Any]:
         """Return all state other than the entries, as values that can be snapshotted."""
-        meta: dict[str, Any] = {"user": {name: value.state_dict() for name, value in self.user.items()}}
+        user = {name: self.histories[name].condensed(value.state_dict()) for name, value in self.user.items()}
+        meta: dict[str, Any] = {"user": user}
         meta["extra"] = self.extra()
         if self._kept is not None:
             meta["groups"] = self._kept.groups()
@@ -322,7 +326,7 @@ class ModelState:
         if self.scheduler is not None and "scheduler" in metadata:
             self.scheduler.load_state_dict(metadata["scheduler"])
         for name, value in self.user.items():
-            value.load_state_dict(metadata["user"][name])
+            value.load_state_dict(expanded(metadata["user"][name]))
 
     def load_moments(self, tensors: Tensors, metadata: Mapping[str, Any], *, keep: bool = False) -> None:
         """Load the per-parameter optimizer state. With `keep`, the optimizer may use these tensors without copying."""

@@ -26,6 +26,7 @@ import torch
 
 from holdfast.ckpt.formats.registry import open_any
 from holdfast.ckpt.formats.resuming import is_of_job, parse_resume_map, saved_step
+from holdfast.ckpt.memory.history import expanded
 from holdfast.ckpt.model_parts import BY_RANK, ModelPart, other_layout, same_part
 from holdfast.ckpt.remote.location import Location, locate
 from holdfast.ckpt.remote.retry import within
@@ -259,7 +260,7 @@ class Checkpoints:
                 "samples": meta["step"] * meta["origin"]["microbatches"] * meta["origin"]["microbatch_size"]
             }
         if is_start:
-            found.report.add(reconcile(meta, self._owner.metadata(), found.old, self._script()))
+            found.report.add(reconcile(meta, expanded(self._owner.metadata()), found.old, self._script()))
         return meta
 
     def _tensors(self, reader: Reader, resumed: Restorable) -> dict[tuple[str, str], torch.Tensor]:

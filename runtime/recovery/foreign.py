@@ -24,6 +24,7 @@ from holdfast.ckpt.formats.resuming import epoch_steps_of, is_of_job, recorded_s
 from holdfast.ckpt.formats.saved_values import number_in
 from holdfast.ckpt.formats.step_evidence import SavedStep, epoch_conflict
 from holdfast.ckpt.formats.torch_files.optimizer import GUESSED
+from holdfast.ckpt.memory.history import expanded
 from holdfast.ckpt.scheduler_state import position_of
 from holdfast.ckpt.snapshot_metadata import MASTER, SnapshotMetadata, is_from_trainer
 from holdfast.ckpt.universal.accounting import framework_of, some, strange
@@ -133,7 +134,7 @@ def present(
     first: FirstValues,
 ) -> Restorable:
     """Describe `checkpoint` as the state of `owner`. Raises a one-line ConfigError if that is not possible."""
-    own = owner.metadata()
+    own = expanded(owner.metadata())
     where = chooser.where
     schedulers = list(script.settings.schedulers)
     others = [name for name in script.settings.values if not hasattr(script.objects.get(name), "state_after")]
@@ -156,7 +157,7 @@ def present(
             objects.tensors.add(generator[0])
             torch.set_rng_state(generator[1])
         made.report.lost.append("the random generators" + " other than torch's on the CPU" * bool(generator))
-        meta = _metadata(checkpoint, step, owner.metadata(), script, made.report)
+        meta = _metadata(checkpoint, step, expanded(owner.metadata()), script, made.report)
     if step.step and not is_from_trainer(own["origin"]):
         for name in (meta["user"].keys() & others) - {*objects.states, *script.implicit}:
             meta["user"][name] = first.state(name, meta["user"][name])
@@ -262,7 +263,7 @@ def _add_optimizer(
     step: int,
 ) -> dict[str, int | float]:
     """Add the master weights and the optimizer state of the trained parameters to `states`. Returns their steps."""
-    own = owner.metadata()
+    own = expanded(owner.metadata())
     needed: dict[str, set[str]] = {}
     for entry in owner.future_entries():
         needed.setdefault(entry.name, set()).add(entry.state)

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from holdfast.ckpt.memory import metadata as blob
+from holdfast.ckpt.memory.table import dumps
 from holdfast.proto.messages.rank import Fetched, Form
 
 from ..comm.data_plane import SocketPlane
@@ -80,7 +81,7 @@ def send_parcel(
 
 def send_json(group: Group, value: Any, dst: int, tag: int) -> list[Work]:
     """Start sending a JSON value: first its length, then its text."""
-    text = torch.frombuffer(bytearray(json.dumps(value).encode()), dtype=torch.uint8)
+    text = torch.frombuffer(bytearray(dumps(value)), dtype=torch.uint8)
     return [group.isend(torch.tensor([len(text)]), dst, tag), group.isend(text, dst, tag)]
 
 

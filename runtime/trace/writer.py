@@ -18,6 +18,7 @@ import torch
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from holdfast.ckpt.memory.history import expanded
 from holdfast.proto import env
 from holdfast.proto.trace import GENERATORS_NAME, MEMORY_NAME, TraceRecord
 
@@ -135,7 +136,7 @@ def object_tensors(state: Mapping[str, Any]) -> dict[str, str]:
 
 def split_metadata(metadata: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Split a StateOwner's metadata, with user-facing names, into what must be reproduced and what is only logged."""
-    topics = {name: value for name, value in metadata.items() if name not in BOOKKEEPING}
+    topics = {name: expanded(value) for name, value in metadata.items() if name not in BOOKKEEPING}
     objects, logged = dict(topics.pop("user", {})), {}
     if (report := topics.pop("report", None)) is not None:  # only a Trainer has one
         topics["ledger"] = report["ledger"]

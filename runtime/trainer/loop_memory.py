@@ -12,6 +12,7 @@ import copy
 from collections.abc import Mapping
 from typing import Any
 
+from holdfast.ckpt.memory.history import Histories, expanded
 from holdfast.proto.errors import ConfigError
 
 from ..snapshot.mutation_check import refill
@@ -24,7 +25,8 @@ class LoopMemory:
         self._rank = rank
         self._values: dict[str, Any] | None = None
         self._looping = False
-        self._at_run: dict[int, dict[str, Any]] = {}
+        self._histories = Histories()
+        self._at_run: dict[int, Any] = {}
         """Step -> the memory when its run() was called, for every step that may be redone and snapshotted again."""
 
     def values(self) -> dict[str, Any]:
@@ -42,7 +44,7 @@ class LoopMemory:
     def capture(self, step: int) -> None:
         """Copy the memory when the script calls run() for `step`."""
         if self._values is not None:
-            self._at_run[step] = copy.deepcopy(self._values)
+            self._at_run[step] = self._histories.copied(self._values)
 
     def has(self, step: int) -> bool:
         """Whether the script uses the memory and a copy for `step` is available."""
@@ -51,7 +53,7 @@ class LoopMemory:
     def restore(self, step: int) -> None:
         """Restore the copy for `step` in place, because the script may refer to its lists and dictionaries."""
         if self.has(step):
-            refill(self._values, copy.deepcopy(self._at_run[step]))
+            refill(self._values, expanded(copy.deepcopy(self._at_run[step])))
 
     def forget(self, step: int) -> None:
         """Drop the copies before `step`, which will not be snapshotted again."""
@@ -66,4 +68,4 @@ class LoopMemory:
     def load(self, step: int, metadata: Mapping[str, Any]) -> None:
         """Load the output of metadata(), unless this process has run that step itself."""
         if (kept := (metadata.get("loop") or {}).get("memory")) is not None:
-            self._at_run.setdefault(step, kept)
+            self._at_run.setdefault(step, Histories().condensed(kept))

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import copy
 import logging
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -23,6 +24,7 @@ from typing import Any
 import torch
 
 from holdfast.ckpt.memory import metadata as blob
+from holdfast.ckpt.memory.history import Histories, expanded
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.planning.plan import Plan
@@ -53,6 +55,7 @@ class Prefetcher:
         )
         self.source.names = None if self.every_hop else ()
         self._objects = config.state
+        self._histories: defaultdict[str, Histories] = defaultdict(Histories)
         self._begun = NO_STEP
         self._before: dict[str, Any] = {}
         """State of the user's objects before the most recently started step's data was read."""
@@ -96,11 +99,11 @@ class Prefetcher:
         self._after = {later: made for later, made in self._after.items() if later > step}
 
     def _states(self) -> dict[str, Any]:
-        return {name: copy.deepcopy(value.state_dict()) for name, value in self._objects.items()}
+        return {name: self._histories[name].copied(value.state_dict()) for name, value in self._objects.items()}
 
     def _put(self, states: Mapping[str, Any]) -> None:
         for name, state in states.items():
-            self._objects[name].load_state_dict(copy.deepcopy(state))
+            self._objects[name].load_state_dict(expanded(copy.deepcopy(state)))
 
     def _hand_on(self, step: int, group: Group) -> None:
         assert isinstance(self.source, StreamSource)
@@ -117,7 +120,7 @@ class Prefetcher:
     def metadata(self, step: int) -> dict[str, Any]:
         """Return the snapshot metadata for the state after `step`."""
         # Not copied here: the snapshot writer reports unsupported values with a better error message.
-        present = {name: value.state_dict() for name, value in self._objects.items()}
+        present = {name: self._histories[name].condensed(value.state_dict()) for name, value in self._objects.items()}
         objects = self._before if self._begun == step + 1 else present
         # A rank whose layers are migrating has no current step, but still has to describe the rest of its state.
         return {"data": self.source.position.state(step) if step != NO_STEP else None, "user": objects}

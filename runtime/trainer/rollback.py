@@ -19,6 +19,8 @@ from typing import Any
 
 import torch
 
+from holdfast.ckpt.memory.history import expanded
+
 from ..device import rng
 from ..layers.state import ModelState
 
@@ -35,7 +37,7 @@ class Undo:
         self._weights = [(weight, weight.data) for module in state.modules.values() for weight in module.parameters()]
         self._buffers = [(buffer, buffer.clone()) for layer in state.modules for buffer in state.buffers(layer)]
         # A state_dict may refer to values that its object continues to modify.
-        self._user = {name: copy.deepcopy(value.state_dict()) for name, value in state.user.items()}
+        self._user = {name: state.histories[name].copied(value.state_dict()) for name, value in state.user.items()}
         self._extra = copy.deepcopy(state.extra())
         self._generators = rng.capture(device)
 
@@ -48,7 +50,7 @@ class Undo:
         for tensor, before in self._buffers:
             _put_back(tensor, before)
         for name, before in self._user.items():
-            self._state.user[name].load_state_dict(copy.deepcopy(before))  # a step may be undone again
+            self._state.user[name].load_state_dict(expanded(copy.deepcopy(before)))  # a step may be undone again
         self._state.load_extra(copy.deepcopy(self._extra))
         rng.restore(self._generators, self._device)
 
@@ -60,8 +62,8 @@ class Undo:
                 if id(tensor) in saved and _nonfinite(kept.get(name)) > _nonfinite(saved[id(tensor)]):
                     kept[name] = _put_back(tensor, saved[id(tensor)])
         for name, before in self._user.items():
-            if _nonfinite(self._state.user[name].state_dict()) > _nonfinite(before):
-                self._state.user[name].load_state_dict(before)
+            if _nonfinite(self._state.user[name].state_dict()) > _nonfinite(earlier := expanded(before)):
+                self._state.user[name].load_state_dict(earlier)
         extra = self._state.extra()
         self._state.load_extra({n: old for n, old in self._extra.items() if _nonfinite(extra[n]) > _nonfinite(old)})
 

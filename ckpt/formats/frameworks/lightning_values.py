@@ -94,6 +94,8 @@ def _unpacked(packed: Any) -> Any:
     match packed:
         case ("tensor", tensor, _):
             return tensor
+        case ("history", values):
+            return values
         case ("dict", pairs) if type(packed) is tuple:
             return {_unpacked(key): _unpacked(item) for key, item in pairs}
         case ("list" | "tuple" as tag, items, _):

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from holdfast.proto.linux import memory_file
 
+from ...snapshot_metadata import log_entries
 from ...universal.accounting import FRAMEWORK
 from ...universal.disk import Disk
 from ...universal.read import Reader
@@ -44,7 +45,7 @@ def add_trainer_files(reader: Reader, ranks: Sequence[Any], found: Additions) ->
     user, facts = ranks[0]["user"], facts_of(ranks[0])
     own = user["trainer"]
     fields = {**facts.get("settings", {"train_batch_size": 1}), **json.loads(own["state"])}
-    fields["log_history"] = [json.loads(line) for line in own["log"].splitlines()]
+    fields["log_history"] = json.loads(json.dumps(log_entries(own["log"]), default=lambda number: number.item()))
     callbacks = [
         (name, {"args": arguments, "attributes": attributes})
         for (name, arguments), attributes in zip(facts.get("callbacks", ()), json.loads(own["callbacks"]), strict=False)

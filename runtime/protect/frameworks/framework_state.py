@@ -17,6 +17,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from holdfast.ckpt.memory.history import Histories
 from holdfast.proto.errors import ConfigError
 
 from ... import torch_compat
@@ -103,6 +104,7 @@ class HeldObjects(Implicit):
         self._known |= {id(one) for module in modules for one in module.parameters()}
         self._known |= {id(bare(one)) for one in protected if isinstance(one, Optimizer)}
         self._modules: dict[str, _HeldModule] = {}
+        self._histories = Histories()
 
     def _found(self) -> dict[str, Any]:
         owners, found = self._owners(), dict[str, Any]()
@@ -129,7 +131,8 @@ class HeldObjects(Implicit):
 
     def state_dict(self) -> dict[str, Any]:
         """The packed objects, keyed by the attribute that holds each."""
-        packed = {name: _packed(name, thing) for name, thing in self._found().items()}
+        packed = {name: _packed(name, thing, self._histories) for name, thing in self._found().items()}
+        self._histories.sweep()
         return {name: one for name, one in packed.items() if one is not None and not is_empty(one)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -143,10 +146,10 @@ class HeldObjects(Implicit):
         self.missing = unpacker.missing
 
 
-def _packed(name: str, thing: Any) -> Any:
+def _packed(name: str, thing: Any, histories: Histories) -> Any:
     """Pack `thing`, or return None if its state_dict() is nonstandard. Verification then shows if that matters."""
     try:
-        return Packer().pack(thing)
+        return Packer(histories=histories).pack(thing)
     except Exception as error:
         log.debug("%s is not protected: %r", name, error)
         return None

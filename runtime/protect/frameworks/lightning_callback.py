@@ -18,6 +18,7 @@ import torch
 from torch.optim.swa_utils import AveragedModel
 from torch.utils import _pytree as pytree
 
+from holdfast.ckpt.memory.history import Histories
 from holdfast.proto.compat import features
 from holdfast.proto.compat.framework_tables import LIGHTNING_PACKAGES
 from holdfast.proto.errors import ConfigError
@@ -334,6 +335,7 @@ class _CheckpointHooks(Implicit):
         overridden = bool(self._callbacks) or not _is_lightnings(trainer.lightning_module.on_save_checkpoint)
         self._active, self._adds = enabled and overridden, False
         self._commits = self._due = 0
+        self._histories = Histories()
 
     def committing(self) -> None:
         """Count a step that is about to be committed."""
@@ -383,7 +385,9 @@ class _CheckpointHooks(Implicit):
             after = self._saved(before := self._checkpoint())
             weights = {key: one for key, one in after.get("state_dict", {}).items() if key not in before["state_dict"]}
             added = {key: one for key, one in after.items() if key not in before}
-            state = {"added": Packer().pack(added), "weights": Packer().pack(weights)} if added or weights else {}
+            packer = Packer(histories=self._histories)
+            state = {"added": packer.pack(added), "weights": packer.pack(weights)} if added or weights else {}
+            self._histories.sweep()
         except Exception as error:  # A hook that expects a fuller checkpoint must not stop the training.
             state = {"failed": f"what on_save_checkpoint() adds (it raised {error!r})"}
         self._adds = self._adds or bool(state)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 from array import array
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from enum import Enum
 from types import BuiltinFunctionType, FunctionType, MethodType, NoneType
 from typing import Any, Final
@@ -17,6 +17,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
+from holdfast.ckpt.memory.history import LONG_ITEMS, expanded
 from holdfast.ckpt.memory.metadata import is_numpy_scalar
 
 from ...state.digest import digest, sample_by_index
@@ -45,8 +46,14 @@ class CannotRebuild(Exception):
 class PlainValue:
     """A value as a tree of scalars and tagged tuples, with its tensors and other objects beside it."""
 
-    def __init__(self, value: Any, elsewhere: Collection[int] = ()) -> None:
-        """`elsewhere` has the ids of tensors that are snapshotted otherwise. They count as objects."""
+    def __init__(
+        self, value: Any, elsewhere: Collection[int] = (), history_of: Callable[[Any], Any] | None = None
+    ) -> None:
+        """`elsewhere` has the ids of tensors that are snapshotted otherwise. They count as objects.
+
+        `history_of` returns the history of a long container, or None. A history has no limit, and is not in `nbytes`.
+        """
+        self._history_of = history_of
         self.value = value
         self.arrays: list[Any] = []
         """The tensors and numpy arrays, in the order of the tree."""
@@ -75,6 +82,9 @@ class PlainValue:
             self.arrays.append(value)
             self.nbytes += value.nbytes
             return "array", len(self.arrays) - 1, "numpy" if kind is np.ndarray else value.device.type
+        is_long = kind in (list, dict) and len(value) >= LONG_ITEMS
+        if is_long and self._history_of and (history := self._history_of(value)):
+            return "history", history
         if kind is list and len(value) <= FLOATS_MAX and set(map(type, value)) == {float}:
             self.nbytes += 8 * len(value)
             return "floats", array("d", value).tobytes()
@@ -144,6 +154,8 @@ def rebuilt(tree: Any, tensors: Sequence[torch.Tensor], there: Any) -> Any:
             return tensors[index].clone() if tensors[index].device.type == device else tensors[index].to(device)
         case ("number", number):
             return number
+        case ("history", history):
+            return copy.copy(expanded(history))
         case ("floats", data):
             return array("d", data).tolist()
         case ("enum", name) if is_of(there, Enum) and name in type(there).__members__:

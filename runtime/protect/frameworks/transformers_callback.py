@@ -26,6 +26,8 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint
 
+from holdfast.ckpt.memory.history import Histories
+from holdfast.ckpt.snapshot_metadata import log_entries
 from holdfast.proto import env
 from holdfast.proto.compat import features
 from holdfast.proto.compat.framework_tables import ACCELERATE, TRANSFORMERS, TRL
@@ -77,6 +79,10 @@ def _plain(value: Any) -> Any:
     return value.tolist() if hasattr(value, "tolist") else str(value)
 
 
+def _as_saved(value: Any) -> Any:
+    return json.loads(json.dumps(value, default=_plain))
+
+
 def _record_of(trainer: Trainer, callbacks: list[Any]) -> FrameworkRecord:
     """The parts of trainer_state.json that do not change during training."""
     settings = {name: getattr(trainer.state, name) for name in _SETTINGS}
@@ -108,7 +114,7 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
     ) -> None:
         self._announce, self._undo = announce, undo
         self._trainer, self._every, self._extra, self._skip = trainer, every, extra, skip
-        self._log, self._logged = "", 0
+        self._histories = Histories(convert=_as_saved)
         self._original_run_epoch = replace_until(undo, trainer, "_run_epoch", self._run_epoch)
         if TRANSFORMERS.at_least("5.25"):
             replace_until(undo, trainer, "get_resumed_dataloader", self._skip_batches)
@@ -271,12 +277,11 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
     def state_dict(self) -> dict[str, Any]:
         """The Trainer's state other than the model, optimizer and scheduler."""
         trainer, state = self._trainer, self._trainer.state
-        for entry in state.log_history[self._logged :]:
-            self._log += json.dumps(entry, default=_plain) + "\n"
-        self._logged = len(state.log_history)
+        log = self._histories.of(state.log_history) or _as_saved(list(state.log_history))
+        self._histories.sweep()
         return {
             "state": json.dumps({name: getattr(state, name) for name in (*_STATE, *_BEST)}, default=_plain),
-            "log": self._log,
+            "log": log,
             "counts": json.dumps({name: getattr(trainer, name) for name in _COUNTS if name in vars(trainer)}),
             "loss": trainer._tr_loss,
             "unlogged": json.dumps(unlogged_sums(trainer)),
@@ -295,9 +300,8 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of state_dict()."""
-        trainer, self._log = self._trainer, state["log"]
-        history = [json.loads(line) for line in self._log.splitlines()]
-        self._logged = len(history)
+        trainer = self._trainer
+        history = log_entries(state["log"])
         vars(trainer.state).update(json.loads(state["state"]), log_history=history)
         vars(trainer).update(json.loads(state["counts"]), _tr_loss=state["loss"].to(trainer.args.device))
         for callback, attributes in zip(self._callbacks(), json.loads(state["callbacks"]), strict=True):

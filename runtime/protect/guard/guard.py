@@ -180,7 +180,7 @@ class Guard:
 
     def _entries(self) -> list[Entry]:
         state = self._state  # The rest of the loop's own state is left alone: reading it may start its loader.
-        others = {name: one.state_dict() for name, one in state.others.items() if name != OWN_NAME}
+        others = {name: state.objects.state_of(name) for name in state.others if name != OWN_NAME}
         held = metadata_entries({"user": others, "extra": state.extra_states()})
         return [*state.entries(), *held, *self._memory_entries()]
 

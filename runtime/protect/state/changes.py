@@ -56,9 +56,9 @@ class SetupChanges:
         others = [name for name, now in self._fingerprints().items() if now != self._loaded.get(name)]
         return [*others, *sorted(self._tensors.changed())]
 
-    def include(self, name: str, value: Any) -> bool:
-        """Whether the state_dict() of this protected object has changed."""
-        return self._loaded.get(name) != _fingerprint(value.state_dict())
+    def include(self, name: str, state: Any) -> bool:
+        """Whether the state of this protected object has changed."""
+        return self._loaded.get(name) != _fingerprint(state)
 
     def _fingerprints(self) -> dict[str, tuple[str, int]]:
         entries = self._owner.entries()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain
@@ -12,6 +13,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from holdfast.ckpt.memory import metadata as blob
+from holdfast.ckpt.memory.history import Histories
 from holdfast.proto.errors import ConfigError
 
 from ...state.dtensor import is_sharded, local_of
@@ -36,6 +38,7 @@ class ScriptObjects:
         for name, value in self.others.items():
             if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
                 raise ConfigError(f"{name} (a {type(value).__qualname__}) has no state_dict() and load_state_dict()")
+        self._histories: defaultdict[str, Histories] = defaultdict(Histories)
         self.extras: dict[str, Any] = {f"{name} state_dict": OptimizerExtras(objects[name]) for name in self.optimizers}
 
     def is_implicit(self, name: str) -> bool:
@@ -46,9 +49,14 @@ class ScriptObjects:
         """Return the names of snapshotted state that had no object in this process to be restored into."""
         return [name for value in self.others.values() if isinstance(value, Implicit) for name in value.missing]
 
+    def state_of(self, name: str) -> Any:
+        """The state of one of the other objects, with histories in place of its long lists."""
+        state = self.others[name].state_dict()
+        return state if self.is_implicit(name) else self._histories[name].condensed(state)
+
     def state_dicts(self) -> dict[str, Any]:
         """The state of the other objects, without the implicit ones that have none."""
-        states = {name: value.state_dict() for name, value in self.others.items()}
+        states = {name: self.state_of(name) for name in self.others}
         return {name: one for name, one in states.items() if not self.is_implicit(name) or one}
 
     def check_others(self) -> int:

@@ -27,6 +27,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from holdfast.ckpt.memory import metadata as blob
+from holdfast.ckpt.memory.history import Histories, expanded
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata, script_origin
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
@@ -51,7 +52,7 @@ from .param_names import Named, Registered, named
 from .parameters import Parameters
 
 MIRRORED_BYTES: Final = 3 << 20
-"""Ranks that share a snapshot mirror their other tensors to another host in one message of at most 4 MiB."""
+"""Ranks that share a snapshot mirror their other tensors to other hosts. Above this size, parity costs less."""
 
 
 def _digest(value: object) -> str:
@@ -112,6 +113,7 @@ class ScriptState:
         self._kept_attributes: dict[str, float] = {}
         self._first_groups = self.objects.group_counts()
         self._loaded: SetupChanges | None = None
+        self._extra_histories = Histories()
         self._growth_bytes = sum(one.growth_bytes() for one in self.others.values() if isinstance(one, Implicit))
         if self.objects.check_others() + self._growth_bytes > MIRRORED_BYTES and parity:
             self.keep_separately()
@@ -296,7 +298,7 @@ class ScriptState:
             "signature": self.plan_digest.hex(),
             "origin": self._origin(generation=self.born, resized=bool(self.partition)),
             "user": self.objects.state_dicts(),
-            "extra": self.extra_states(),
+            "extra": self._extra_histories.condensed(self.extra_states()),
             "groups": [group for kept in self._found.optimizer_states for group in kept.groups()],
             "scalars": {
                 name: values for kept in self._found.optimizer_states for name, values in kept.scalars().items()
@@ -353,7 +355,7 @@ class ScriptState:
         """Load the state after `step`: parameters and settings in place, then schedulers and the other objects."""
         self.forget()
         self.overwritten = True
-        metadata = on_devices(metadata, self._devices)
+        metadata = on_devices(expanded(metadata), self._devices)
         if counts := metadata.get("grown"):
             self.objects.add_groups(self._found.by_name, counts, metadata["groups"])
             self._register()
@@ -383,7 +385,7 @@ class ScriptState:
             if name not in metadata["user"]:
                 raise ConfigError(f"the snapshot has no state for {name}: it was not protected when it was taken")
             # Loading an object twice would detach the parts that the script has taken from it in between.
-            if self._loaded is None or self._loaded.include(name, value):
+            if self._loaded is None or self._loaded.include(name, self.objects.state_of(name)):
                 value.load_state_dict(metadata["user"][name])
         origin = metadata["origin"]
         rng.restore(metadata["rng"], self._devices)

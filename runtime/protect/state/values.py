@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch.nn.parameter import is_lazy
 
+from holdfast.ckpt.memory.history import LONG_ITEMS, Histories, expanded
 from holdfast.ckpt.memory.metadata import is_numpy_scalar
 
 from ...state.dtensor import is_sharded
@@ -72,9 +73,10 @@ def set_generator_state(generator: Any, state: Any) -> None:
 class Packer:
     """Converts one value. Every tuple in the result is a tag followed by its data."""
 
-    def __init__(self, references: Mapping[int, Any] | None = None) -> None:
+    def __init__(self, references: Mapping[int, Any] | None = None, histories: Histories | None = None) -> None:
         """`references` maps the id() of each object that is stored elsewhere to a key for it."""
         self._references = references or {}
+        self._histories = histories
         self._left: int | None = None
 
     def pack(self, value: Any, depth: int = 0) -> Any:
@@ -92,6 +94,9 @@ class Packer:
         if type(value) is np.ndarray and value.dtype.kind in "biufc":
             data = torch.from_numpy(np.frombuffer(value.tobytes(), np.uint8).copy())
             return "array", data, value.dtype.str, list(value.shape)
+        is_long = type(value) in (list, dict) and len(value) >= LONG_ITEMS and self._left is None
+        if is_long and self._histories and (history := self._histories.of(value)):
+            return "history", history
         if isinstance(value, dict):
             return "dict", [[self.pack(key, depth), self.pack(item, depth)] for key, item in value.items()]
         for tag, kind in _SEQUENCES.items():
@@ -149,6 +154,8 @@ class Unpacker:
                 return tensor.clone() if tensor.device.type == device else tensor.to(device)
             case ("array", data, dtype, shape):
                 return np.frombuffer(data.numpy().tobytes(), dtype).reshape(shape).copy()
+            case ("history", history):
+                return expanded(history)
             case ("dict", pairs):
                 return self._dict(pairs, there, path)
             case (tag, items, limit) if tag in _SEQUENCES:

@@ -1,0 +1,92 @@
+"""Reads two fields of CPython's objects, to see at the speed of memory whether a long list or its dicts have changed.
+
+They are `ob_item` of a list, and `ma_version_tag` of a dict (PEP 509), which Python 3.14 no longer has. Without
+them, callers get the same answers more slowly.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import operator
+import sys
+import sysconfig
+from collections.abc import Callable
+from functools import cache
+from itertools import chain
+from typing import Any, Final
+
+_MANY_DICTS: Final = 64
+_WORD_BYTES: Final = 8
+_SIZE_OFFSET: Final = 16
+_FIELD_OFFSET: Final = 24
+"""Both fields follow the object's header and its length."""
+
+
+@cache
+def _has_known_layout() -> bool:
+    is_usual = sys.implementation.name == "cpython" and not sysconfig.get_config_var("Py_GIL_DISABLED")
+    return is_usual and (object.__basicsize__, list.__basicsize__) == (16, 40) and sys.version_info < (3, 15)
+
+
+@cache
+def _memcmp() -> Any:
+    function = ctypes.PyDLL(None).memcmp  # It keeps the GIL.
+    function.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
+    return function
+
+
+def has_objects(values: list[Any], start: int, wanted: list[Any]) -> bool:
+    """Whether `values` has the very objects of the private list `wanted`, from index `start` on."""
+    count = len(wanted)
+    if not count or not _has_known_layout():
+        return len(values) >= start + count and all(map(operator.is_, values[start : start + count], wanted))
+    compare = _memcmp()
+    size = ctypes.c_ssize_t.from_address(id(values) + _SIZE_OFFSET)
+    items = ctypes.c_size_t.from_address(id(values) + _FIELD_OFFSET)
+    other = ctypes.c_size_t.from_address(id(wanted) + _FIELD_OFFSET).value
+    # No call separates the reads from the comparison, so no other thread can resize the list in between.
+    return size.value >= start + count and not compare(items.value + _WORD_BYTES * start, other, _WORD_BYTES * count)
+
+
+class ContainerWatch:
+    """Notices any change to which objects some dicts and lists hold. It does not look into those objects.
+
+    `of_instances` means that the dicts are `vars()` of objects, whose versions Python 3.13 does not maintain.
+    """
+
+    def __init__(self, dicts: list[dict[Any, Any]], lists: list[list[Any]], *, of_instances: bool = False) -> None:
+        self._dicts = dicts
+        has_versions = _has_known_layout() and sys.version_info < ((3, 13) if of_instances else (3, 14))
+        self._read_versions: Callable[[], bytes] = bytes
+        self._compared: list[Any] = list(lists)
+        if has_versions and len(dicts) >= _MANY_DICTS:
+            self._read_versions = _version_reader(dicts)
+        else:
+            self._compared += [*dicts, *map(dict.values, dicts)]
+        self._versions = self._read_versions()
+        self._lengths = list(map(len, self._compared))
+        self._contents = list(chain.from_iterable(self._compared))
+
+    def is_unchanged(self) -> bool:
+        """Whether all containers are as they were when the watch was created."""
+        if self._read_versions() != self._versions or list(map(len, self._compared)) != self._lengths:
+            return False
+        return not self._contents or has_objects(list(chain.from_iterable(self._compared)), 0, self._contents)
+
+
+def _version_reader(dicts: list[dict[Any, Any]]) -> Callable[[], bytes]:
+    """Return a function whose result changes whenever one of the dicts does. The caller must keep them alive."""
+    import numpy  # imported late, so that the daemons start without it
+
+    addresses = numpy.fromiter(map(id, dicts), numpy.int64, len(dicts)) + _FIELD_OFFSET
+    lowest = int(addresses.min())
+    indices = (addresses - lowest) // _WORD_BYTES
+    words = numpy.asarray(_Words(lowest, int(indices.max()) + 1))
+    return lambda: words.take(indices).tobytes()
+
+
+class _Words:
+    """A range of this process's addresses, as numpy reads it. Most of it may be unmapped."""
+
+    def __init__(self, address: int, count: int) -> None:
+        self.__array_interface__ = {"version": 3, "typestr": "=u8", "shape": (count,), "data": (address, True)}
