@@ -25,6 +25,7 @@ class LoopMemory:
         self._rank = rank
         self._values: dict[str, Any] | None = None
         self._looping = False
+        self._forgotten: int | None = None
         self._histories = Histories()
         self._at_run: dict[int, Any] = {}
         """Step -> the memory when its run() was called, for every step that may be redone and snapshotted again."""
@@ -57,7 +58,9 @@ class LoopMemory:
 
     def forget(self, step: int) -> None:
         """Drop the copies before `step`, which will not be snapshotted again."""
-        self._at_run = {later: values for later, values in self._at_run.items() if later >= step}
+        if step != self._forgotten:
+            self._forgotten = step
+            self._at_run = {later: values for later, values in self._at_run.items() if later >= step}
 
     def metadata(self, step: int) -> dict[str, Any]:
         """Return the snapshot metadata for `step`; empty if the script does not use the memory."""

@@ -63,6 +63,7 @@ class Prefetcher:
         """Step -> state of the user's objects after its data was read."""
         self._giver, self._takers = -1, frozenset[int]()
         self._given = 0
+        self._forgotten = NO_STEP
 
     def begin(self, step: int, group: Group | None) -> None:
         """Read the data of `step` unless it was already read. Raises Fenced or PeerLost while forwarding data."""
@@ -96,7 +97,9 @@ class Prefetcher:
     def forget(self, step: int) -> None:
         """Drop the cached data up to and including `step`, which will not be repeated."""
         self.source.position.forget(step)
-        self._after = {later: made for later, made in self._after.items() if later > step}
+        if step != self._forgotten:
+            self._forgotten = step
+            self._after = {later: made for later, made in self._after.items() if later > step}
 
     def _states(self) -> dict[str, Any]:
         return {name: self._histories[name].copied(value.state_dict()) for name, value in self._objects.items()}

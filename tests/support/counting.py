@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -16,9 +17,13 @@ def counted(work: Callable[..., Any], *arguments: Any) -> tuple[int, Any]:
         lines += 1
         return count
 
+    collects = gc.isenabled()
+    gc.disable()  # Its callbacks and finalizers would be counted.
     sys.settrace(count)
     try:
         found = work(*arguments)
     finally:
         sys.settrace(before)
+        if collects:
+            gc.enable()
     return lines, found

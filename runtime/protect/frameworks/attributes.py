@@ -43,7 +43,7 @@ class _Initial:
         self.identity = id(value.value)
         self.arrays = [weakref.ref(array) for array in value.arrays]
         self.copies = [tensor.clone() for tensor in value.tensors()] if value.nbytes <= GROWTH_BYTES else None
-        self._versions = _versions(value)
+        self.versions = _versions(value)
         self._sampled = value.sampled()
         self._written = False
 
@@ -58,7 +58,7 @@ class _Initial:
         if not self.has_arrays_of(value):
             return True
         if value.arrays and not self._written:
-            is_counted = _versions(value) != self._versions
+            is_counted = _versions(value) != self.versions
             if is_counted and not is_buffer:
                 self._written = True
             elif is_counted or not in_model:
@@ -86,6 +86,7 @@ class ProgramAttributes(Implicit):
         self._setup = objects.setup(holders) if holders else set()
         self._needs: dict[str, list[str]] = {}  # For each flag that has changed, the setup that appeared with it.
         self._room = GROWTH_BYTES
+        self._searches = 0  # consecutive complete ones
         self._unstored: set[tuple[int, str]] = set()
 
     def restores(self, thing: Any, attribute: str) -> bool:
@@ -111,20 +112,32 @@ class ProgramAttributes(Implicit):
         """The changes of each object. It is never empty if there are objects, so that a restore undoes later ones."""
         self._room = GROWTH_BYTES
         self._unstored = set()
-        holders = self._objects.search()
+        active = self._objects.search_active()
+        holders = self._objects.search() if active is None else active
         changes = {name: found for name, holder in holders.items() if (found := self._changed(name, holder))}
         flags = [
             f"{name} {key}" for name in changes for key, value in changes[name].items() if type(value.tree) is bool
         ]
         if new := [flag for flag in flags if flag not in self._needs]:
             before = self._setup.union(*self._needs.values())  # After a restart, earlier setups are repeated.
-            self._setup = self._objects.setup(holders)
+            self._setup = self._objects.setup(self._objects.search())
             self._needs |= dict.fromkeys(new, sorted(self._setup - before)[:GROWTH_TENSORS])
+        self._set_aside(holders, changes, is_complete=active is None)
         stored = {name: self._stored(name, holders[name], found) for name, found in changes.items()}
         needs = {flag: self._needs[flag] for flag in flags}
         # A step may create one of torch's losses for itself. Its settings are not state that a restore could miss.
         layers = [name for name in stored if name not in self._initial and of_framework(type(holders[name].thing))]
-        return {"objects": stored, "needs": json.dumps(needs), "layers": layers} if holders else {}
+        return {"objects": stored, "needs": json.dumps(needs), "layers": layers} if holders or self._initial else {}
+
+    def _set_aside(self, holders: Mapping[str, Holder], changed: Collection[str], *, is_complete: bool) -> None:
+        """After a complete search, watch the untouched holders. While that saves nothing, try it less often."""
+        self._searches = self._searches + 1 if is_complete else 0
+        if self._searches.bit_count() == 1:
+            names = [name for name in holders if name not in changed and not self._is_written(name, holders[name])]
+            self._objects.set_aside(holders, names)
+
+    def _is_written(self, name: str, holder: Holder) -> bool:
+        return any(_versions(value) != self._initial[name][key].versions for key, value in holder.values.items())
 
     def _stored(self, name: str, holder: Holder, changed: Mapping[str, PlainValue]) -> dict[str, Any]:
         stored: dict[str, Any] = {}

@@ -28,6 +28,7 @@ from ..state.adapters import Implicit, bare, parameters_of, trained_bytes
 from ..state.objects import labelled
 from ..state.values import Packer, Unpacker, is_empty, is_storable
 from .attributes import ProgramAttributes
+from .plain_values import SCALARS
 from .program_objects import Owners, ProgramObjects, is_stateful
 
 log = logging.getLogger(__name__)
@@ -108,11 +109,12 @@ class HeldObjects(Implicit):
 
     def _found(self) -> dict[str, Any]:
         owners, found = self._owners(), dict[str, Any]()
-        seen = self._known | {id(owner) for owner in owners.values()}
+        seen = {id(owner) for owner in owners.values()}
         direct = [pair for label, owner in owners.items() for pair in _attributes(label, owner)]
         for name, thing in (*direct, *self._objects.stateful.items()):
             inner = bare(thing) if isinstance(thing, Optimizer) else getattr(thing, "__dict__", {}).get("scheduler")
-            if id(thing) not in seen and (inner is None or id(inner) not in seen):
+            ids = [id(thing)] if inner is None else [id(thing), id(inner)]
+            if seen.isdisjoint(ids) and self._known.isdisjoint(ids):
                 seen.add(id(thing))
                 found[name] = self._module(name, thing) if isinstance(thing, nn.Module) else thing
         return found
@@ -157,6 +159,8 @@ def _packed(name: str, thing: Any, histories: Histories) -> Any:
 
 def _attributes(label: str, owner: Any) -> Iterator[tuple[str, Any]]:
     for name, value in vars(owner).items():
+        if type(value) in SCALARS:
+            continue
         if type(value) in CONTAINERS:
             yield from ((f"{label} {name}[{key}]", item) for key, item in few_items(value) if is_stateful(item))
         elif is_stateful(value):

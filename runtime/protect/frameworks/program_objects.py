@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, Final
 
 import torch
@@ -13,9 +14,10 @@ from torch.utils.data import Dataset
 from holdfast.ckpt.memory.history import Histories
 
 from ...state.inspection import WIDE, is_of
-from ..state.values import GENERATORS, has_state
+from ..state.values import GENERATORS, defines_state
 from .ownership import of_framework, of_program, own_attributes, packages_of, settings_of
 from .plain_values import FLOATS_MAX, PlainValue, kind_of
+from .quiet_objects import QuietObjects, can_watch
 from .save_hooks import HookVariables
 
 DEPTH: Final = 3
@@ -34,11 +36,19 @@ class Holder:
     in_model: bool
     parts: list[str] = field(default_factory=list)
     """The names of the holders that it refers to, other than the trainer, the model and the callbacks."""
+    leads_on: bool = False
+    """Whether the search has found another holder or a stateful object through it."""
 
 
 def is_stateful(thing: Any) -> bool:
     """Iterables are excluded, because the loop snapshots the position in datasets and loaders."""
-    return isinstance(thing, (nn.Module, *GENERATORS)) or (has_state(thing) and not isinstance(thing, Iterable))
+    kind: type = type(thing)
+    return _is_stateful_type(kind)
+
+
+@lru_cache(1024)
+def _is_stateful_type(kind: type) -> bool:
+    return issubclass(kind, (nn.Module, *GENERATORS)) or (defines_state(kind) and not issubclass(kind, Iterable))
 
 
 def _is_callback(thing: Any) -> bool:
@@ -82,16 +92,47 @@ class ProgramObjects:
         self._roots: set[int] = set()
         self._histories = Histories(width_max=HISTORY_WIDTH)
         self._has_searched = False
+        self._quiet: QuietObjects | None = None
+        self._active_parts = self._model_parts
         self._too_large: set[tuple[str, str]] = set()
 
     def search(self) -> dict[str, Holder]:
         """Return the holders by name, and update `stateful`. Do not keep the result, which may hold activations."""
+        self._quiet = None
+        return self._search(self._model_parts, ())
+
+    def search_active(self) -> dict[str, Holder] | None:
+        """Like search(), without the holders that set_aside() has chosen. None if one of those may have changed."""
+        quiet = self._quiet
+        if quiet is None or not quiet.is_unchanged():
+            return None
+        holders = self._search(self._active_parts, quiet.ids)
+        return holders if quiet.parts.items() <= self._names.items() else None
+
+    def set_aside(self, holders: Mapping[str, Holder], untouched: Iterable[str]) -> None:
+        """Let search_active() skip those of the `untouched` holders of the last search() that can be watched."""
+        found = {name: holders[name] for name in untouched if not holders[name].leads_on}
+        quiet = {
+            name: holder
+            for name, holder in found.items()
+            if (holder.in_model or _is_arguments(holder.thing)) and all(map(can_watch, holder.values.values()))
+        }
+        self._quiet = QuietObjects(
+            {name: holder.thing for name, holder in quiet.items()},
+            [value for holder in quiet.values() for value in holder.values.values()],
+            {id(holders[name].thing): name for holder in quiet.values() for name in holder.parts},
+        )
+        self._active_parts = {name: part for name, part in self._model_parts.items() if name not in quiet}
+
+    def _search(self, parts: Mapping[str, Any], skipped: Collection[int]) -> dict[str, Holder]:
         holders = self._holders
         self.stateful = {}
         self._names = {}
-        roots = {id(thing): (name, thing) for name, thing in (*self._model_parts.items(), *self._owners().items())}
+        roots = {id(thing): (name, thing) for name, thing in (*parts.items(), *self._owners().items())}
         self._roots = set(roots)
         for name, thing in roots.values():
+            if id(thing) in skipped:
+                continue
             if not _is_callback(thing) or packages_of(type(thing)):
                 self._visit(name, thing, 0, in_callback=_is_callback(thing))
         self._holders = {}
@@ -113,7 +154,7 @@ class ProgramObjects:
 
     def has_found(self, thing: Any) -> bool:
         """Whether it was a holder in the last search."""
-        return id(thing) in self._names
+        return id(thing) in self._names or (self._quiet is not None and id(thing) in self._quiet.ids)
 
     def _visit(self, name: str, thing: Any, depth: int, *, in_callback: bool) -> None:
         attributes = settings_of(thing) if _is_arguments(thing) else own_attributes(thing)
@@ -130,8 +171,10 @@ class ProgramObjects:
             return
         if is_stateful(thing):
             self.stateful[name] = thing
+            holder.leads_on = True
         for path, part in self._parts_of(thing, holder):
             if id(part) not in self._names:
+                holder.leads_on = True
                 self._visit(f"{name}.{path}" if path else name, part, depth, in_callback=holder.in_callback)
             holder.parts.append(self._names[id(part)])
 

@@ -40,7 +40,12 @@ class _TooLarge(Exception):
 
 def has_state(thing: Any) -> bool:
     """Whether it has state_dict() and load_state_dict()."""
-    return all(callable(getattr(type(thing), name, None)) for name in ("state_dict", "load_state_dict"))
+    return defines_state(type(thing))
+
+
+def defines_state(kind: type) -> bool:
+    """has_state() for the instances of a class."""
+    return all(callable(getattr(kind, name, None)) for name in ("state_dict", "load_state_dict"))
 
 
 def is_storable(tensor: torch.Tensor) -> bool:

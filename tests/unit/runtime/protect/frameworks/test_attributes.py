@@ -19,6 +19,8 @@ from holdfast.ckpt.memory import metadata as blob
 from holdfast.runtime.protect.frameworks.framework_state import ATTRIBUTES, held_by
 from holdfast.runtime.protect.frameworks.save_hooks import HookVariables
 
+from support.counting import counted
+
 Phase = enum.Enum("Phase", "WARM HOT")
 
 
@@ -190,7 +192,7 @@ def test_an_object_that_loses_an_attribute_starts_over_with_its_callback_and_is_
     before, after = (Callback(written=0, loss=Layer(filled=0, bank=None)) for _ in range(2))
     states = [protected(ramp=callback) for callback in (before, after)]
     before.written = before.loss.filled = 1
-    before.loss.bank = list(range(10_000))
+    before.loss.bank = [torch.zeros(1)] * 10_000
     assert restart(*states) == ["filled, bank of ramp loss"]
     assert (after.written, after.loss.filled) == (0, 0)
 
@@ -212,3 +214,60 @@ def test_a_model_card_is_not_reported_as_lost_state():
     old = protected(first)
     vars(first.card).update(results={Meter(): 0.5}, evaluations=1)
     assert restart(old, protected(Layer(card=Card()))) == []
+
+
+def test_a_long_log_is_restored_with_its_edits_and_adds_no_work_to_a_step():
+    callback = Callback(log=[])
+    old = protected(callback=callback)
+    lines = []
+    for count in (1024, 15 * 1024):
+        callback.log += [{"step": step, "loss": step / 7} for step in range(count)]
+        old[ATTRIBUTES].state_dict()
+        lines.append(counted(old[ATTRIBUTES].state_dict)[0])
+    assert lines[1] <= lines[0]
+    callback.log[5]["best"] = True
+    again = Callback(log=[])
+    assert restart(old, protected(callback=again)) == []
+    assert again.log == callback.log
+
+
+class Block(nn.Module):
+    def __init__(self, config):
+        super().__init__()
+        vars(self).update(config=config, scale=1, sizes=[1])
+        self.register_buffer("centre", torch.zeros(2), persistent=False)
+
+
+def blocks(count):
+    config = SimpleNamespace(rate=0.1)
+    return nn.Sequential(*(Block(config) for _ in range(count)))
+
+
+def test_untouched_modules_add_no_work_to_a_step():
+    lines = []
+    for count in (50, 500):
+        states = protected(blocks(count)).values()
+        work = [sum(counted(state.state_dict)[0] for state in states) for _ in range(2)]
+        lines.append(work[-1])
+    assert lines[0] == lines[1]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda block: setattr(block, "scale", 2),
+        lambda block: block.sizes.append(2),
+        lambda block: block.centre.add_(1),
+        lambda block: setattr(block, "centre", torch.ones(2)),
+        lambda block: setattr(block.config, "rate", 0.2),
+    ],
+)
+def test_the_first_change_to_a_module_is_in_the_next_snapshot(change):
+    models = [blocks(50), blocks(50)]
+    old = protected(models[0])
+    for _ in range(3):
+        old[ATTRIBUTES].state_dict()
+    change(models[0][30])
+    assert restart(old, protected(models[1])) == []
+    found = [[(part.scale, part.sizes, part.centre.tolist(), part.config) for part in model] for model in models]
+    assert found[0] == found[1]
