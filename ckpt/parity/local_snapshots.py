@@ -212,6 +212,7 @@ class Local:
                 self.error = str(error)
             return
         held.tail, held.table, held.record = tail, table, record
+        self.error = ""
         self.changes.bump()
 
     def _measure(self, held: LocalBuffer, placement: Placement | None) -> tuple[SealRecord, bytes, Table]:

@@ -146,7 +146,14 @@ class ParityService:
         while not self._end.is_set():
             seen = self._changes.count
             self._store.publish()
+            self._page.set_obstacle(self._obstacle())
             self._changes.wait(seen, self._options.poll_s)
+
+    def _obstacle(self) -> str:
+        duty = self._encoder.duty
+        if duty is not None and duty.stripes and (silent := duty.hosts - {self._me, *self._peers.inventories()}):
+            return f"the parity service of host {min(silent)} cannot be reached"
+        return self._replicas.error or self._local.error or self._encoder.error
 
     def _suspect(self, held: LocalBuffer) -> None:
         """Ask the manager to verify a buffer that a reader found corrupt. The manager marks it if it is damaged."""

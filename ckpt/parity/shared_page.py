@@ -1,6 +1,6 @@
 """A shared memory page from which ranks read the step that this host has protected, without a call.
 
-    memfd, one page:   | sequence | placement + 1 | step + 1 | alarms | progress |        8-byte words, one writer
+    memfd, one page:   | sequence | placement + 1 | step + 1 | alarms | progress | obstacle |   8-byte words, one writer
 
 The page is a sequence lock. The writer makes the sequence odd, stores the placement and the step, and makes it even. A
 reader retries until it sees the same even sequence before and after reading.
@@ -25,6 +25,7 @@ PAGE_BYTES: Final = 4096
 _TRIES: Final = 1 << 16
 _ALARMS: Final = 3
 _PROGRESS: Final = 4
+_OBSTACLE: Final = slice(64, 512)
 
 
 class ProtectedPage:
@@ -56,6 +57,10 @@ class ProtectedPage:
     def progress(self) -> int:
         """Return the number of parity blocks that this host has stored, not counting repeated attempts."""
         return self._words[_PROGRESS]
+
+    def obstacle(self) -> str:
+        """Return what keeps this host from storing parity, or "". It is only for messages, and has no lock."""
+        return self._map[_OBSTACLE].partition(b"\0")[0].decode(errors="replace")
 
     def close(self) -> None:
         """Unmap the page."""
@@ -96,6 +101,11 @@ class ProtectedPageWriter:
     def advance(self) -> None:
         """Count a stored block, which shows readers that parity is making progress."""
         self._words[_PROGRESS] += 1
+
+    def set_obstacle(self, text: str) -> None:
+        """Publish what keeps this host from storing parity."""
+        size = _OBSTACLE.stop - _OBSTACLE.start
+        self._map[_OBSTACLE] = text.encode(errors="replace")[:size].ljust(size, b"\0")
 
     def descriptor(self) -> int:
         """Return a new read-only descriptor, which the caller owns."""

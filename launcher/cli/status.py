@@ -56,6 +56,7 @@ def describe(job: str, events: str, state: dict[str, Any]) -> list[str]:
     lines = [
         f"{job}: {doing}, {step}{loss}; generation {state['generation']}, {state['recoveries']} recoveries",
         *(["no progress for {seconds:.0f} s: {diagnosis}".format(**stall)] if stall else []),
+        *_describe_lapse(state.get("lapse")),
         f"events: {events or 'none'}",
         *_describe_exactness(state.get("exactness", {})),
         *_describe_hosts(state),
@@ -87,6 +88,13 @@ def describe(job: str, events: str, state: dict[str, Any]) -> list[str]:
         )
         lines.append(f"{row['rank']:>4}  {row['pid']:>8}  {row['incarnation']:>7}  {row['host']:<20}  {activity}")
     return lines
+
+
+def _describe_lapse(lapse: dict[str, Any] | None) -> list[str]:
+    if not lapse:
+        return []
+    reason = f" ({lapse['reason']})" if lapse["reason"] else ""
+    return [f"protection missing for {lapse['seconds']:.0f} s: {lapse['cause']}{reason}"]
 
 
 def _describe_exactness(found: dict[str, Any]) -> list[str]:

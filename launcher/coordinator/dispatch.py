@@ -65,6 +65,7 @@ def on_rank_message(
             committed_ns = now_ns if foreign else message.committed_ns
             actions = rank_events.on_committed(job, rank, generation, step, committed_ns, loss, first)
             actions += job.parity.on_protected(message.protected_placement, message.protected_step)
+            job.parity.monitor.note_obstacle(rank, message)
             if rank == 0:
                 actions += [*job.parity.on_progress(now_ns, message), *job.recoveries.on_interval(message)]
             if message.replica_mismatch:
@@ -208,4 +209,5 @@ def status(job: Job) -> dict[str, Any]:
         "stragglers": [elastic.straggler_row(job, rank) for rank in sorted(partitioner.stragglers.slow)],
         "bad_devices": bad_devices.device_rows(job.book.live().values()),
         "stall": job.hangs.stall,
+        "lapse": job.parity.monitor.lapse,
     }

@@ -258,6 +258,8 @@ class RunModel:
         self.stop_reason = ""
         self.stall = ""
         """The diagnosis of the stall in progress."""
+        self.lapse = ""
+        """Why protection is missing, while it is."""
         self.from_start = False
         """Whether the event record has the job's beginning."""
         self.damaged = 0
@@ -438,8 +440,12 @@ class RunModel:
                 self.checkpoint_steps.append(int(event["step"]))
                 self.checkpoint_folders.add(re.sub(r"(/trainer-\d+)?/step-\d+/?$", "", event.get("path", "")))
             case "protection_missing":
-                self.log.append(LogLine(time, "protection missing", f"step {event['step']:,}: {event['cause']}"))
+                self.lapse = str(event["cause"]) + (f" ({event['reason']})" if event.get("reason") else "")
+                self.log.append(LogLine(time, "protection missing", f"step {event['step']:,}: {self.lapse}"))
+            case "coordinator_restarted" | "coordinator_took_over":
+                self.lapse = ""  # a new coordinator reports it again
             case "protection_restored":
+                self.lapse = ""
                 self.log.append(LogLine(time, "protection restored", f"step {event['step']:,}"))
             case "checkpoint_failed" | "replica_mismatch":
                 self.log.append(LogLine(time, kind.replace("_", " "), f"step {event['step']}: {event['reason']}"))

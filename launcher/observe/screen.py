@@ -139,6 +139,8 @@ def heading(model: RunModel, summary: RunSummary, width: int) -> list[Text]:
     notes = [model.stop_reason] if model.stop_reason else summary.gaps[:1]
     if summary.outcome == "stalled":
         notes = model.stall.split("; ")[:2]
+    elif model.lapse and summary.outcome in LIVE:
+        notes = [f"protection missing: {model.lapse}"]
     if bad := _bad_steps_and_devices(model, summary):
         notes.append(bad)
     return [*first, progress(summary, width), *(line((f" {note}", AMBER)) for note in notes)]

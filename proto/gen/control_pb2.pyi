@@ -351,7 +351,7 @@ class Restored(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., sources: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., note: _Optional[str] = ..., inexact_since: _Optional[int] = ..., restored_ns: _Optional[int] = ..., doubt: _Optional[str] = ..., choice: _Optional[_Union[RebuildChoice, _Mapping]] = ..., unprotected: _Optional[_Iterable[str]] = ..., compares: bool = ...) -> None: ...
 
 class Committed(_message.Message):
-    __slots__ = ("generation", "step", "loss", "first", "protected_placement", "protected_step", "replica_mismatch", "committed_ns", "sealed_step", "due_step", "snapshot_every")
+    __slots__ = ("generation", "step", "loss", "first", "protected_placement", "protected_step", "replica_mismatch", "committed_ns", "sealed_step", "due_step", "snapshot_every", "obstacle")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
@@ -363,6 +363,7 @@ class Committed(_message.Message):
     SEALED_STEP_FIELD_NUMBER: _ClassVar[int]
     DUE_STEP_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_EVERY_FIELD_NUMBER: _ClassVar[int]
+    OBSTACLE_FIELD_NUMBER: _ClassVar[int]
     generation: int
     step: int
     loss: float
@@ -374,7 +375,8 @@ class Committed(_message.Message):
     sealed_step: int
     due_step: int
     snapshot_every: int
-    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., first: bool = ..., protected_placement: _Optional[int] = ..., protected_step: _Optional[int] = ..., replica_mismatch: _Optional[str] = ..., committed_ns: _Optional[int] = ..., sealed_step: _Optional[int] = ..., due_step: _Optional[int] = ..., snapshot_every: _Optional[int] = ...) -> None: ...
+    obstacle: str
+    def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., first: bool = ..., protected_placement: _Optional[int] = ..., protected_step: _Optional[int] = ..., replica_mismatch: _Optional[str] = ..., committed_ns: _Optional[int] = ..., sealed_step: _Optional[int] = ..., due_step: _Optional[int] = ..., snapshot_every: _Optional[int] = ..., obstacle: _Optional[str] = ...) -> None: ...
 
 class StepRedone(_message.Message):
     __slots__ = ("generation", "step", "trigger", "cause", "action", "rank", "microbatch", "layer", "samples")
@@ -1317,8 +1319,20 @@ class StatusRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class Lapse(_message.Message):
+    __slots__ = ("cause", "reason", "seconds", "protected_step")
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    PROTECTED_STEP_FIELD_NUMBER: _ClassVar[int]
+    cause: str
+    reason: str
+    seconds: float
+    protected_step: int
+    def __init__(self, cause: _Optional[str] = ..., reason: _Optional[str] = ..., seconds: _Optional[float] = ..., protected_step: _Optional[int] = ...) -> None: ...
+
 class StatusReply(_message.Message):
-    __slots__ = ("job", "standby", "generation", "state", "world_size", "max_ranks", "trainer", "step", "loss", "recoveries", "exactness", "ranks", "hosts", "waiting", "redundancy", "stages", "stragglers", "bad_devices", "stall", "tls_options", "seed")
+    __slots__ = ("job", "standby", "generation", "state", "world_size", "max_ranks", "trainer", "step", "loss", "recoveries", "exactness", "ranks", "hosts", "waiting", "redundancy", "stages", "stragglers", "bad_devices", "stall", "tls_options", "seed", "lapse")
     JOB_FIELD_NUMBER: _ClassVar[int]
     STANDBY_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
@@ -1340,6 +1354,7 @@ class StatusReply(_message.Message):
     STALL_FIELD_NUMBER: _ClassVar[int]
     TLS_OPTIONS_FIELD_NUMBER: _ClassVar[int]
     SEED_FIELD_NUMBER: _ClassVar[int]
+    LAPSE_FIELD_NUMBER: _ClassVar[int]
     job: str
     standby: bool
     generation: int
@@ -1361,7 +1376,8 @@ class StatusReply(_message.Message):
     stall: StallRow
     tls_options: str
     seed: str
-    def __init__(self, job: _Optional[str] = ..., standby: bool = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., max_ranks: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ..., stragglers: _Optional[_Iterable[_Union[StragglerRow, _Mapping]]] = ..., bad_devices: _Optional[_Iterable[_Union[DeviceRow, _Mapping]]] = ..., stall: _Optional[_Union[StallRow, _Mapping]] = ..., tls_options: _Optional[str] = ..., seed: _Optional[str] = ...) -> None: ...
+    lapse: Lapse
+    def __init__(self, job: _Optional[str] = ..., standby: bool = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., max_ranks: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ..., stragglers: _Optional[_Iterable[_Union[StragglerRow, _Mapping]]] = ..., bad_devices: _Optional[_Iterable[_Union[DeviceRow, _Mapping]]] = ..., stall: _Optional[_Union[StallRow, _Mapping]] = ..., tls_options: _Optional[str] = ..., seed: _Optional[str] = ..., lapse: _Optional[_Union[Lapse, _Mapping]] = ...) -> None: ...
 
 class StallRow(_message.Message):
     __slots__ = ("step", "seconds", "diagnosis", "suspects", "links", "groups")

@@ -240,6 +240,8 @@ class Committed:
     """Newest step of which a snapshot was due; NO_STEP if snapshots are off."""
     snapshot_every: int = 0
     """The interval between snapshots that the ranks have chosen; 0 if it is fixed."""
+    obstacle: str = ""
+    """What keeps this rank's snapshots or its host's parity from completing."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import ClassVar, NoReturn, Protocol, TypeVar
+from typing import ClassVar, Final, NoReturn, Protocol, TypeVar
 
 import torch
 
@@ -67,6 +67,8 @@ from .shutdown import Stopping
 T = TypeVar("T")
 log = logging.getLogger(__name__)
 
+OBSTACLE_S: Final = 5.0
+"""The interval at which a rank reports an obstacle to its protection."""
 REPORT_S = 5.0
 """Rank 0 reports every eighth step, and any step that comes this long after its last report."""
 OWN_GROUP = (
@@ -210,6 +212,9 @@ class Session:
         """Why the newest generation is not exact. Empty if it is exact."""
         self.withheld_notes: list[str] | None = None
         """While a drill repeats steps, the reasons why they may be inexact. The drill shows whether they are."""
+        self.obstacle = ""
+        """What keeps this rank's snapshots or its host's parity from completing."""
+        self._reported_obstacle = ""
         self.snapshot_due = NO_STEP
         """Newest step for which a snapshot was due, whether or not it was taken."""
         self.snapshot_every = self._reported_every = 0
@@ -317,12 +322,16 @@ class Session:
         now = time.monotonic()
         every = self.snapshot_every
         due = urgent or every != self._reported_every or step % 8 == 0 or now - self._reported_at > REPORT_S
-        if self._member is not None and (first or alarm or (self.identity.rank == 0 and due)):
+        has_news = (self.obstacle or self._reported_obstacle) and now - self._reported_at > OBSTACLE_S
+        if self._member is not None and (first or alarm or has_news or (self.identity.rank == 0 and due)):
+            self._reported_obstacle = self.obstacle
             self._reported_at = now
             self._reported_every = every
             protected = (durability.protected_under(), durability.protected)
             snapshots = {"sealed_step": durability.sealed, "due_step": self.snapshot_due, "snapshot_every": every}
-            self._member.committed(Committed(self.generation, step, loss, first, *protected, alarm, **snapshots))
+            self._member.committed(
+                Committed(self.generation, step, loss, first, *protected, alarm, obstacle=self.obstacle, **snapshots)
+            )
 
     def begin(self) -> None:
         """Take over the process's Seat. Raises ConfigError if a trainer created later has already used it."""

@@ -83,6 +83,12 @@ class ParityClient:
         state = (self.placement, steps, self._blocks)
         return bool(self.placement) and self._progress.is_stalled(time.monotonic(), state, allowance_s(host_bytes))
 
+    def obstacle(self) -> str:
+        """Return what keeps this host from storing parity, or "". Call protected() first."""
+        if self._missed:
+            return "the parity service is not running"
+        return self._page.obstacle() if self._page is not None else ""
+
     def alarm(self) -> str:
         """Return the pending message about a mismatch between replicas, once. Empty if there is none."""
         found, self._alarm = self._alarm, ""

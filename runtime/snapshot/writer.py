@@ -87,6 +87,7 @@ class Snapshots:
         self.paused = False
         """Whether a drill will return to the newest snapshot. Steps are then only held, for a stop or an exit."""
         self.skipped = 0
+        self._copy_error = ""
         self.has_spare = False
         """Whether a spare buffer has taken the last submitted job."""
         self._table = self.arenas.table
@@ -121,6 +122,7 @@ class Snapshots:
     def holdings(self) -> Holdings:
         """Return what this rank reports for the next retention decision."""
         placement, parity = self.redundancy.protected()
+        self._session.obstacle = self._copy_error or self.redundancy.obstacle()
         known = self.durability.protected if self.durability.placement == self.redundancy.placement else NO_STEP
         one, other = self._reported_steps()
         due = self.saver.due(self.arenas.steps(), self.arenas.host_bytes)
@@ -377,6 +379,7 @@ class Snapshots:
                 work = self._copy(job) if admitted and job.buffer >= 0 else None
             except Exception as error:  # after any error, training continues unprotected, with a warning
                 self.skipped += 1
+                self._session.obstacle = self._copy_error = str(error)
                 log.warning("snapshot skipped: %s", error)
                 self.arenas.reconnect()
             finally:
@@ -425,5 +428,6 @@ class Snapshots:
         buffer.write(job, self._session.identity.incarnation, self._tracker, midway)
         self.arenas.connect().copied(self._slot, job.buffer, job.step)
         self._table.record(job.buffer, job.step)
+        self._copy_error = ""
         self._session.lease.snapshot(job.step, self.skipped)
         return work

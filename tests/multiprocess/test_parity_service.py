@@ -20,10 +20,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from holdfast.ckpt.ipc.handshake import MAGIC, NONCE_BYTES, PROOF_BYTES, Key, connect
+from holdfast.ckpt.memory.arena import ArenaEntry
 from holdfast.ckpt.parity.client import NO_DUTY, PARITY_SLOT, ParityServiceClient
 from holdfast.ckpt.parity.options import BLOCK_BYTES
 from holdfast.ckpt.parity.placement.place import decodable
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, SnapshotError, SnapshotIncomplete
+from holdfast.runtime.testing import parity_cluster
 
 from support.placements import lost_slots
 from support.protected import DEADLINE_S, JOB, TOKEN, Cluster, Host, cluster, wait_for
@@ -416,6 +418,19 @@ def test_status_says_what_is_protected_and_why_not() -> None:
         wait_for(lambda: made.hosts[0].status()["tolerance"] == 0, "one shard is missing")
 
 
+def test_metadata_and_its_tensors_may_outgrow_the_plan_and_a_frame(monkeypatch: pytest.MonkeyPatch) -> None:
+    entries_of = parity_cluster.entries_of
+    grown = ArenaEntry("losses", "extra", "U8", (1 << 20,), 0, 1 << 20)
+    with cluster(sizes(3, most=100_000), 3) as made:
+        made.tell(made.place((2, 1)))
+        monkeypatch.setattr(parity_cluster, "entries_of", lambda *given: [*entries_of(*given), grown])
+        monkeypatch.setattr(parity_cluster, "metadata", lambda *_, **__: {"log": "0123456789" * 1_000_000})
+        made.write(1)
+        made.wait_protected(1)
+        made.hosts[0].kill()
+        assert set(rebuild_all(made, [0], made.hosts[1], 1)) == {"parity"}
+
+
 def test_an_image_larger_than_planned_is_reported_and_not_protected() -> None:
     with cluster(sizes(2, most=100_000), 2) as made:
         placement = made.place((1, 1))
@@ -423,6 +438,8 @@ def test_an_image_larger_than_planned_is_reported_and_not_protected() -> None:
         made.tell(placement)
         made.write(1)
         wait_for(lambda: "larger than planned" in made.hosts[0].status()["error"], "no word of it")
+        with made.hosts[0].client() as client, client.page() as page:
+            wait_for(lambda: "larger than planned" in page.obstacle(), "ranks do not learn the cause")
 
 
 def test_a_newer_topology_wins_and_the_same_one_changes_nothing() -> None:

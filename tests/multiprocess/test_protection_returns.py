@@ -117,5 +117,6 @@ def test_a_job_warns_while_its_parity_service_keeps_dying_and_reports_when_parit
         wait_for(lambda: job.events("protection_restored"), DEADLINE_S, "the event")
         (missing,), (restored,) = job.events("protection_missing"), job.events("protection_restored")
         assert (missing["cause"], missing["seconds"] >= 20) == ("parity", True)
+        assert "parity service" in missing["reason"]
         assert restored["protected_step"] > missing["protected_step"]
         assert job.output(1).count("warning: no step has been protected for") == 1

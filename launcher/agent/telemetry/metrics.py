@@ -53,6 +53,10 @@ METRICS: Final[Mapping[str, tuple[str, Callable[[Status], float]]]] = {
         "Host losses that parity can currently recover from",
         lambda s: (s["redundancy"] or {}).get("losses_tolerated", 0),
     ),
+    "unprotected_seconds": (
+        "How long protection has been missing, 0 otherwise",
+        lambda s: (s.get("lapse") or {}).get("seconds", 0),
+    ),
 }
 
 
@@ -61,12 +65,19 @@ def exposition(status: Status | None) -> str:
     rows: list[tuple[str, str, float]] = [("leader", "1 on the host whose coordinator leads", status is not None)]
     if status is not None:
         rows += [(name, about, value(status)) for name, (about, value) in METRICS.items()]
-    return "".join(
+    text = "".join(
         f"# HELP holdfast_{name} {about}\n"
         f"# TYPE holdfast_{name} {'counter' if name.endswith('_total') else 'gauge'}\n"
         f"holdfast_{name} {float(value)}\n"
         for name, about, value in rows
     )
+    if status is not None:
+        found = (status.get("lapse") or {}).get("cause")
+        name = "holdfast_protection_missing"
+        text += f"# HELP {name} 1 while protection is missing for this cause\n# TYPE {name} gauge\n"
+        for cause in ("snapshots", "parity", "hosts"):
+            text += f'{name}{{cause="{cause}"}} {float(cause == found)}\n'
+    return text
 
 
 @contextlib.contextmanager

@@ -54,7 +54,7 @@ class ParityPlacements:
         self.is_deferred = False
         """Whether parity can only be placed in the next generation."""
         self._rebuilding = (-1, 0)  # a step, and how many consecutive generations have tried to rebuild it
-        self._monitor = ProtectionMonitor()
+        self.monitor = ProtectionMonitor()
         self._last_warning = ""
         self._last_mismatch = ""
 
@@ -67,7 +67,7 @@ class ParityPlacements:
         """Forget all parity: the next trainer reuses the step numbers for different states."""
         self.current, self.recent = None, []
         self.protected, self._rebuilding = (-1, -1), (-1, 0)
-        self._monitor.restart()
+        self.monitor.restart()
 
     # ---- placing ------------------------------------------------------------------------------------
 
@@ -189,8 +189,8 @@ class ParityPlacements:
         if report.generation != self._membership.generation:
             return []
         if not self.recent:
-            return self._monitor.observe(now_ns, report, None)
-        return self._monitor.observe(now_ns, report, self.recent[-1], alone=self.current is None)
+            return self.monitor.observe(now_ns, report, None)
+        return self.monitor.observe(now_ns, report, self.recent[-1], alone=self.current is None)
 
     def on_mismatch(self, rank: int, step: int, reason: str) -> list[Action]:
         """Warn that a host found replicas that differ. Every rank of that host may report it; it is printed once."""
@@ -203,7 +203,7 @@ class ParityPlacements:
     def status(self) -> dict[str, object] | None:
         """The redundancy section of `holdfast status`."""
         lost = [index for index, host in self._book.all.items() if host.lost]
-        return redundancy_row(self.current, self.protected, lost, self._monitor.warning)
+        return redundancy_row(self.current, self.protected, lost, self.monitor.warning)
 
 
 def fitting(text: str, hosts: int, mode: str = "exact") -> Redundancy:

@@ -25,12 +25,11 @@ LAPSE_STEPS: Final = 4
 """Steps that must pass too: ranks learn what is protected a step or two late, however long a step takes."""
 
 _CAUSES: Final = {
-    "snapshots": "snapshots do not complete, so a lost rank {cost}. Check the hosts' free memory, and their logs for "
-    "the snapshot manager",
-    "parity": "parity does not complete, so a lost host {cost}. Check the network between the hosts, and their logs "
-    "for the parity service; if encoding is too slow, take snapshots less often",
-    "hosts": "no other host holds parity, so a lost host {cost}. Add a host",
+    "snapshots": "snapshots do not complete, so a lost rank",
+    "parity": "parity does not complete, so a lost host",
+    "hosts": "no other host holds parity, so a lost host",
 }
+_REASONS_SHOWN: Final = 3
 
 
 class ProtectionMonitor:
@@ -39,6 +38,9 @@ class ProtectionMonitor:
     def __init__(self) -> None:
         self.warning = ""
         """The warning that is in force; empty if there is none."""
+        self.lapse: dict[str, object] | None = None
+        """The facts of that warning, kept up to date for the status."""
+        self._obstacles: dict[int, Committed] = {}
         self._safe = self._best = NO_STEP  # the protected step now, and the newest that ever was
         self._behind: tuple[int, int] | None = None  # time and step of the first report since which `_safe` is behind
         self._due = self._due_before = NO_STEP  # the last two steps that were reported as due
@@ -47,6 +49,20 @@ class ProtectionMonitor:
         """Count steps from 0 again, for the script's next trainer."""
         self._safe = self._best = self._due = self._due_before = NO_STEP
         self._behind = self._behind if self.warning else None
+
+    def note_obstacle(self, rank: int, report: Committed) -> None:
+        """Remember what any rank reports as the obstacle to its protection."""
+        if report.obstacle:
+            self._obstacles[rank] = report
+        else:
+            self._obstacles.pop(rank, None)
+
+    def _reason(self, generation: int) -> str:
+        ranks: dict[str, int] = {}
+        for rank, report in sorted(self._obstacles.items()):
+            if report.generation == generation:
+                ranks.setdefault(report.obstacle, rank)
+        return "; ".join([f"rank {rank}: {obstacle}" for obstacle, rank in ranks.items()][:_REASONS_SHOWN])
 
     def observe(
         self, now_ns: int, report: Committed, placement: Placement | None, *, alone: bool = False
@@ -73,14 +89,22 @@ class ProtectionMonitor:
             self._behind = None
         since_ns, since_step = self._behind = self._behind or (now_ns, report.step)
         seconds = (now_ns - since_ns) / 1e9
+        if self.lapse is not None:
+            self.lapse |= {"seconds": seconds, "reason": self._reason(report.generation)}
         if self.warning or report.step - since_step < LAPSE_STEPS or seconds < LAPSE_S:
             return actions
         if placement is not None and seconds < LAPSE_S + allowance_s(_largest_host_bytes(placement)):
             return actions
-        cause = "hosts" if alone else "snapshots" if placement is None or report.sealed_step <= safe else "parity"
+        cause = "snapshots" if placement is None or report.sealed_step <= safe else "parity"
+        reason = self._reason(report.generation)
+        advice = f"Reported by {reason}" if reason else "No rank reports an error; try taking snapshots less often"
+        if alone:
+            cause = "hosts"
+            advice = "Add a host"
         cost = f"sets the job back to step {safe}" if safe != NO_STEP else "may lose the state"
-        self.warning = f"no step has been protected for {seconds:.0f} s: {_CAUSES[cause].format(cost=cost)}"
-        event = {"event": "protection_missing", "cause": cause, **self._facts(now_ns, report.step)}
+        self.warning = f"no step has been protected for {seconds:.0f} s: {_CAUSES[cause]} {cost}. {advice}"
+        self.lapse = {"cause": cause, "reason": reason, "seconds": seconds, "protected_step": safe}
+        event = {"event": "protection_missing", "cause": cause, "reason": reason, **self._facts(now_ns, report.step)}
         return [Record(event), Announce(f"warning: {self.warning}")]
 
     def _restored(self, now_ns: int, step: int) -> list[Action]:
@@ -89,7 +113,9 @@ class ProtectionMonitor:
             facts = self._facts(now_ns, step)
             line = f"protection is back after {facts['seconds']:.0f} s: step {self._safe} is protected"
             actions = [Record({"event": "protection_restored", **facts}), Announce(line)]
-        self.warning, self._behind = "", None
+        self.warning = ""
+        self.lapse = None
+        self._behind = None
         return actions
 
     def _facts(self, now_ns: int, step: int) -> dict[str, float]:

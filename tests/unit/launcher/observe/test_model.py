@@ -21,7 +21,7 @@ from holdfast.launcher.cli.top import Selection
 from holdfast.launcher.event_log import claim
 from holdfast.launcher.observe.model import LIVES, HostState, RankState, RunModel, kind_of
 from holdfast.launcher.observe.records import RunRecords, open_run
-from holdfast.launcher.observe.report import compare_losses
+from holdfast.launcher.observe.report import compare_losses, write_report
 from holdfast.launcher.observe.screen import dashboard, ranks_now
 from holdfast.launcher.observe.steps import BUCKETS, STEP, StepHistory
 from holdfast.launcher.observe.summary import RunSummary, summarize
@@ -94,6 +94,16 @@ def test_a_long_run_keeps_few_points_and_its_one_spike_in_portions_of_any_size(r
     assert (curve["seconds_max"].max(), (curve["loss_max"] > 100).sum()) == (50, 1)
     for name, column in other.curve().items():
         np.testing.assert_allclose(column, curve[name])
+
+
+def test_the_report_of_a_million_steps_and_500_recoveries_is_small(tmp_path: Path) -> None:
+    run = SyntheticRun(tmp_path, ranks=64)
+    for failure in range(500):
+        run.train(2000)
+        run.fail(failure % 64, back=1)
+    write_report([model_of(run)], tmp_path / "report.html", run.now)
+    assert (summary_of(run).step, summary_of(run).recoveries) == (1_000_000, 500)
+    assert (tmp_path / "report.html").stat().st_size < 7e6  # Most of it is plotly.js.
 
 
 def test_records_truncated_anywhere_are_read_incrementally(run: SyntheticRun) -> None:

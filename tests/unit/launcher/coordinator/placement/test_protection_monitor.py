@@ -28,6 +28,18 @@ def events(
     return [(event["event"], event.get("cause"), event["step"], event["protected_step"]) for event in found]
 
 
+def test_a_lapse_names_the_obstacles_that_ranks_still_report():
+    monitor = ProtectionMonitor()
+    for rank, generation, obstacle in [(1, 2, "late"), (1, 2, ""), (2, 1, "old"), (3, 2, "full"), (4, 2, "full")]:
+        monitor.note_obstacle(rank, Committed(generation, 1, 0.0, False, obstacle=obstacle))
+    for step in range(1, 41):
+        monitor.observe(step * 10**9, Committed(2, step, 0.0, False, sealed_step=step, due_step=step), mirror())
+    assert monitor.lapse == {"cause": "parity", "reason": "rank 3: full", "seconds": 39, "protected_step": -1}
+    assert monitor.warning.endswith("Reported by rank 3: full")
+    monitor.observe(41 * 10**9, Committed(2, 41, 0.0, False, 1, 41, sealed_step=41, due_step=41), mirror())
+    assert monitor.lapse is None
+
+
 def previous(step):
     return step - 1
 
