@@ -18,7 +18,7 @@ validation:
 
 hooks: [docs/hooks.py]
 exclude_docs: |
-  hooks.py
+  *.py
   __pycache__/
 not_in_nav: |
   adr/
@@ -30,22 +30,6 @@ markdown_extensions:
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [build/links]
-          options:
-            docstring_section_style: list
-            filters: ["!^_"]
-            heading_level: 3
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_bases: false
-            show_root_full_path: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
 
 nav:
   - Home: index.md
@@ -54,6 +38,8 @@ nav:
       - guides/protect.md
       - guides/frameworks.md
       - guides/trainer.md
+      - guides/large-models.md
+      - guides/neighbours.md
       - guides/exactness.md
       - guides/fast-recovery.md
       - guides/multi-host.md

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import re
 import shlex
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -19,6 +21,8 @@ IN_CI = (manual.QUICKSTART, "docs/guides/multi-host.md")
 PAGES = [
     pytest.param(page, marks=() if page in IN_CI else pytest.mark.long) for page in manual.PAGES if manual.session(page)
 ]
+SHOW_EXIT_CODE = "echo $?"
+"""A command must succeed, unless the page shows its exit code with this one."""
 TIMING = re.compile(r"in [\d.]+ m?s|resumed from step \d+, step \d+ committed")
 """Durations, and the step that a recovery resumes from, which depends on how far the last snapshot got."""
 RECOVERED = re.compile(r"\[holdfast\] recovered .*\n")
@@ -41,7 +45,7 @@ def matches(shown: str, printed: str) -> bool:
     return re.fullmatch(pattern, comparable(printed)) is not None
 
 
-def run(command: str, folder: Path, start: type[subprocess.Popen] = warm.Popen) -> str:
+def run(command: str, folder: Path, start: type[subprocess.Popen] = warm.Popen, exit_code: int = 0) -> str:
     """Run a `holdfast` command, and return stdout and stderr interleaved as on a terminal."""
     program, *arguments = shlex.split(command)
     assert program == "holdfast"
@@ -59,7 +63,7 @@ def run(command: str, folder: Path, start: type[subprocess.Popen] = warm.Popen) 
         except subprocess.TimeoutExpired:
             process.kill()
             raise
-    assert process.returncode == 0, f"{command}\n{printed}"
+    assert process.returncode == exit_code, f"{command}\n{printed}"
     return printed
 
 
@@ -76,10 +80,14 @@ def folder(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.mark.slow("runs a page's jobs in sequence")
 @pytest.mark.parametrize("page", PAGES)
 def test_a_page_prints_what_it_shows(page: str, folder: Path) -> None:
-    for command, shown in manual.session(page):
+    for (command, shown), (following, answer) in pairwise([*manual.session(page), ("", "")]):
+        if command == SHOW_EXIT_CODE:
+            continue
+        if command.endswith(" sft.py") and not importlib.util.find_spec("trl"):
+            continue  # TRL is not among the development dependencies
         if command == "holdfast demo" and "HOLDFAST_LONG" not in os.environ:
             continue  # it takes longer than all other commands together
-        printed = run(command, folder)
+        printed = run(command, folder, exit_code=int(answer) if following == SHOW_EXIT_CODE else 0)
         assert matches(shown, printed), f"$ {command}\n{printed}\nbut the page shows:\n{shown}"
 
 

@@ -29,9 +29,10 @@ def python_blocks(page: str) -> list[tuple[str, str]]:
 
 
 def scripts(page: str) -> dict[str, str]:
-    """The complete scripts of a page, and those of other pages that it may use."""
+    """The complete scripts and other files of a page, and those of other pages that it may use."""
     pages = (QUICKSTART, "docs/guides/frameworks.md", page)
-    return {name: source for one in pages for name, source in python_blocks(one) if name}
+    text = "".join(map(text_of, pages))
+    return dict(re.findall(r'^```\w+ title="(.+?)"\n(.*?)^```', text, re.MULTILINE | re.DOTALL))
 
 
 def session(page: str) -> list[tuple[str, str]]:

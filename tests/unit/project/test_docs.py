@@ -4,6 +4,7 @@
 """
 
 import re
+import runpy
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -79,3 +80,14 @@ def test_the_pages_that_the_source_names_exist():
     pages = {page for text in sources() for page in re.findall(r"\bdocs/[\w/-]+\.md", text)}
     assert pages
     assert [page for page in pages if not (ROOT / page).exists()] == []
+
+
+@pytest.mark.parametrize("page", ["docs/reference/api.md", "docs/reference/cli.md"])
+def test_the_generated_references_are_current(page):
+    def words(text: str) -> list[set[str]]:
+        # Python's releases wrap help differently, and some repeat an option's argument after each alias.
+        return [set(re.findall(r"\w+", section)) for section in text.split("\n##")]
+
+    committed = (ROOT / page).read_text()
+    generated = runpy.run_path(str(ROOT / "docs/generate.py"))["filled"](committed)
+    assert words(committed) == words(generated), "run `python docs/generate.py`"
