@@ -120,7 +120,9 @@ def api_reference(name: str, item: griffe.Object, level: int = 3) -> Iterator[st
     if item.is_function or name in WITHOUT_MEMBERS:
         return
     for key, member in item.members.items():
-        if not (key.startswith("_") or key in INTERNAL or member.is_alias) and member.docstring:
+        if key.startswith("_") or key in INTERNAL or member.is_alias:
+            continue
+        if member.docstring or (item.is_class and member.is_attribute and member.annotation):
             yield from api_reference(key if item.is_module else f"{item.name}.{key}", member, level + 1)
 
 

@@ -41,6 +41,7 @@ def session(page: str) -> list[tuple[str, str]]:
 
 
 def command_lines(page: str) -> list[list[str]]:
-    """The arguments of every line that is a `holdfast` command."""
-    lines = re.findall(r"^ *(?:\$ |sudo |\w+=\S+ )*holdfast ([^|&\n]+)", text_of(page), re.MULTILINE)
+    """The arguments of every line that is a `holdfast` command, except in generated help text."""
+    written = re.sub(r"<!-- generated: .*?<!-- end -->", "", text_of(page), flags=re.DOTALL)
+    lines = re.findall(r"^ *(?:\$ |sudo |\w+=\S+ )*holdfast ([^|&\n]+)", written, re.MULTILINE)
     return [shlex.split(line, comments=True) for line in lines]
