@@ -34,7 +34,7 @@ from holdfast.proto.messages.agent import (
     Term,
 )
 from holdfast.proto.messages.bad_device import PLACE, BadDevice
-from holdfast.proto.messages.rank import HeldBefore, RestartPolicy, local
+from holdfast.proto.messages.rank import HeldBefore, PlannedEnd, RestartPolicy, local
 from holdfast.proto.messages.stalls import CheckDevice, KillRank, Stalls
 from holdfast.proto.net.codec import of_proto, to_proto
 from holdfast.proto.planning.plan import Partition
@@ -207,7 +207,8 @@ class WarmRanks:
 
 
 AgentMessage = (
-    AgentHello
+    PlannedEnd
+    | AgentHello
     | RankStarted
     | RankExited
     | Beat

@@ -63,13 +63,15 @@ class StepNote(NamedTuple):
 
 NOTE: Final = struct.Struct("<QQq")
 RING: Final = 256
+NOTE_RING: Final = 2048
+"""Enough for the losses of the longest interval between automatic snapshots, and for their repetition."""
 _RING_AT: Final = 1024
 _VALUES_AT: Final = _RING_AT + RING * COMMIT.size
 _NUMERICS_AT: Final = _VALUES_AT + RING * VALUES.size
 _STACK_AT: Final = _NUMERICS_AT + 512
 _WHEREABOUTS_AT: Final = 7 * 4096
 _NOTES_AT: Final = _WHEREABOUTS_AT + (128 << 10)
-PAGE_BYTES: Final = _NOTES_AT + 2 * 4096
+PAGE_BYTES: Final = _NOTES_AT + NOTE_RING * NOTE.size
 
 
 class Phase(IntEnum):
@@ -228,24 +230,24 @@ class LeasePage:
 
     def add_note(self, note: StepNote) -> None:
         """Like add_commit(), for a note."""
-        self._add(Word.NOTES, _NOTES_AT, NOTE, note)
+        self._add(Word.NOTES, _NOTES_AT, NOTE, note, NOTE_RING)
 
     def notes(self) -> list[StepNote]:
         """The notes that are still held, oldest first."""
-        _, packed = self._entries(Word.NOTES, _NOTES_AT, NOTE.size, 0)
+        _, packed = self._entries(Word.NOTES, _NOTES_AT, NOTE.size, 0, NOTE_RING)
         return [StepNote(*fields) for fields in NOTE.iter_unpack(packed)]
 
-    def _add(self, counter: Word, at: int, form: struct.Struct, entry: tuple[float, ...]) -> None:
+    def _add(self, counter: Word, at: int, form: struct.Struct, entry: tuple[float, ...], length: int = RING) -> None:
         count = self._words[counter]
-        form.pack_into(self._bytes, at + count % RING * form.size, *entry)
+        form.pack_into(self._bytes, at + count % length * form.size, *entry)
         self._words[counter] = count + 1
 
-    def _entries(self, counter: Word, at: int, size: int, since: int) -> tuple[int, bytes]:
+    def _entries(self, counter: Word, at: int, size: int, since: int, length: int = RING) -> tuple[int, bytes]:
         count = self._words[counter]
-        ring = bytes(self._bytes[at : at + RING * size]) * 2
+        ring = bytes(self._bytes[at : at + length * size]) * 2
         # Read the count again: entries that the writer reached during the copy, or is writing now, may be torn.
-        first = min(count, max(since, self._words[counter] + 1 - RING))
-        return count, ring[first % RING * size :][: (count - first) * size]
+        first = min(count, max(since, self._words[counter] + 1 - length))
+        return count, ring[first % length * size :][: (count - first) * size]
 
     def give_numerics(self, trainer: int, text: str) -> None:
         """Publish a trainer's numerics identity: the build of torch, the device and the number of threads."""

@@ -36,7 +36,7 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import IO, Any, Final
 
 from holdfast.proto import env
@@ -48,6 +48,7 @@ from ..ipc.rpc import Call, Channel, LocalAuthenticator, Operations, Server, int
 from .arena import SPARES
 from .client import LIMITS
 from .digest import DIGEST_BYTES, DigestWorker, from_hex
+from .records import PART_BYTES, RecordStore
 from .store import ArenaStore, ArenaStores
 
 ROLES: Final = frozenset({"rank", "standby", "agent", "saver", "admin", "protector"})
@@ -71,7 +72,9 @@ class Manager:
         self._doorman = LocalAuthenticator("snapshot manager", job, token, ROLES)
         self._worker = DigestWorker(on_fault=lambda: self._server.wake())
         self._stores = ArenaStores(job, self._worker)
-        self._server = Server(listener, self._greet, self._operations(), limits=LIMITS)
+        self._server = Server(
+            listener, self._greet, self._operations(), limits=replace(LIMITS, payload_bytes=PART_BYTES)
+        )
         self._orphaned = False
         self.ended = ""
 
@@ -132,6 +135,7 @@ class Manager:
             "admit": (("rank", "protector"), self._admit),
             "adopt": (ROLES, self._adopt),
             "drop": (("rank",), self._drop),
+            **RecordStore().operations(("rank",)),
             "stats": (ROLES, self._stats),
             "bye": (("agent", "admin"), self._bye),
         }

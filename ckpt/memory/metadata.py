@@ -31,6 +31,7 @@ from .history import expanded, is_history
 
 DEPTH_MAX: Final = 100
 _INT_BITS_MAX: Final = 63
+_AS_THEY_ARE: Final = frozenset({type(None), bool, str})
 _DICTS: Final = {dict: "d", OrderedDict: "o", Counter: "c"}
 _DICT_TYPES: Final[dict[str, Callable[[], dict[Any, Any]]]] = {"d": dict, "o": OrderedDict, "c": Counter}
 
@@ -44,6 +45,24 @@ def encode(
     """
     encoder = _Encoder(is_tensor)
     return encoder.encode(value, path, 0), encoder.tensors
+
+
+class Constant:
+    """A value without tensors that is encoded once for many steps. encode() leaves it in its result, for merged()."""
+
+    def __init__(self, value: object) -> None:
+        self.coded = encode(value)[0]
+
+
+def merged(dictionaries: Sequence[Any]) -> Any:
+    """Join encoded dictionaries that have distinct keys, and replace the constants in them."""
+    return ["d", *(item for coded in dictionaries for item in _resolved(coded)[1:])]
+
+
+def _resolved(coded: Any) -> Any:
+    if type(coded) is Constant:
+        return coded.coded
+    return [_resolved(item) for item in coded] if type(coded) is list else coded
 
 
 def unmarked(metadata: Any) -> Any:
@@ -89,7 +108,7 @@ class _Encoder:
     def encode(self, value: object, path: str, depth: int) -> Any:
         if depth > DEPTH_MAX:
             raise ConfigError(f"the value is nested deeper than {DEPTH_MAX} levels or contains itself", path=path)
-        if value is None or type(value) in (bool, str):
+        if value is None or type(value) in (bool, str, Constant):
             return value
         if type(value) is int:
             return value if value.bit_length() <= _INT_BITS_MAX else ["i", hex(value)]
@@ -130,8 +149,14 @@ class _Encoder:
                     key=repr(key)[:80],
                     type=named,
                 )
+            if type(key) is str and depth < DEPTH_MAX and type(item) in _AS_THEY_ARE:  # Most items, in every step.
+                coded += (key, item)
+                continue
             inner = f"{path}[{key}]" if type(key) is int else f"{path}.{key}" if path else key
-            coded += (self.encode(key, inner, depth + 1), self.encode(item, inner, depth + 1))
+            coded += (
+                key if type(key) is str else self.encode(key, inner, depth + 1),
+                self.encode(item, inner, depth + 1),
+            )
         return coded
 
     def _tensor(self, value: object, path: str) -> int:

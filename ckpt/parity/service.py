@@ -3,7 +3,7 @@
     watch    copies the manager's listing into Local     digest   creates seal records
     publish  updates the shared page                     encode   computes parity of the newest step
     serve    serves other hosts (thread per connection)  watch-N  follows the inventory of host N
-    control  serves the agent and ranks (likewise)
+    control  serves the agent and ranks (likewise)              relay    sends the ranks' records
 
 Each thread is owned by one class. Threads share Local, Peers and ParityStore, which have locks, and wake each other
 through ChangeCounter. The process exits when its snapshot manager does or when the agent sends "bye". It also exits
@@ -37,6 +37,7 @@ from .peer_requests import PeerService
 from .peers import Peers
 from .placement.redundancy import Placement
 from .rebuild import RebuildCounters, RebuildTurns, SlotRebuild
+from .record_relay import RecordRelay
 from .replicas import Replicas
 from .shared_page import ProtectedPageWriter
 from .store import ParityStore
@@ -84,9 +85,11 @@ class ParityService:
         self._rebuilds = RebuildCounters()
         self._turns = RebuildTurns()
         self._peer_service = PeerService(self._local, self._store, suspect=self._suspect, changes=self._local_changes)
+        self._relay = RecordRelay(self._peers, self._local, lambda: self._me)
+        for_peers = {**self._peer_service.operations, **self._relay.for_peers}
         limits = FrameLimits(WIDE.header_bytes, BLOCK_BYTES)
         patience = {"patience_s": options.serve_s, "idle_s": options.idle_s}
-        self._remote = Server(peers, key.welcome, self._peer_service.operations, limits=limits, **patience)
+        self._remote = Server(peers, key.welcome, for_peers, limits=limits, **patience)
         doorman = LocalAuthenticator("protector", job, token, ROLES)
         self._control = Server(control, doorman, self._operations(), limits=LIMITS)
 
@@ -104,6 +107,7 @@ class ParityService:
             "serve": self._remote.run,
             "control": self._control.run,
             "encode": self._encoder.run,
+            "relay": self._relay.run,
             "warm": _warm,
         }
         for name, job in jobs.items():
@@ -191,6 +195,7 @@ class ParityService:
             "announce": (RANKS, self._announce),
             "deliver": (RANKS, self._deliver),
             "withdraw": (RANKS, self._withdraw),
+            **self._relay.for_ranks,
             "bye": (AGENTS, self._bye),
         }
 

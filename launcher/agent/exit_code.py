@@ -10,10 +10,13 @@ Invariants:
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from holdfast.proto import exit_codes as exits
 from holdfast.proto.errors import JobFailed
 from holdfast.proto.ids import NO_STEP
+
+IN_FLIGHT_STEPS: Final = 2
 
 
 class JobInterrupted(JobFailed):
@@ -31,6 +34,18 @@ class OnDisk:
     """The file system refused the last attempt to write a checkpoint."""
     missing: str = ""
     """Names trained state that should be in the folder and is not."""
+
+
+def unsaved_steps(disk: OnDisk, trained: int) -> str:
+    """A warning if a job that has ended as planned could save only an older snapshot. Otherwise empty."""
+    saved = max(disk.step, 0)
+    if disk.missing or disk.write_failed or trained <= saved + IN_FLIGHT_STEPS:
+        return ""
+    return (
+        f"warning: {trained - saved} steps are lost, because step {saved} is the last with a complete snapshot. "
+        f"Step {trained} can be saved only with --snapshot-every 1, or with auto until the weights change again: "
+        "under protect(), call run.commit() before an evaluation or a `break`, and run.end() after the `break`"
+    )
 
 
 def after_finish(disk: OnDisk) -> tuple[int, str]:

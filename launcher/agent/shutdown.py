@@ -14,6 +14,8 @@ from typing import Final
 
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.log import job_log
+from holdfast.proto.messages.rank import PlannedEnd
 from holdfast.proto.repeat.output_folders import remove_links
 
 from .. import job_registry
@@ -21,6 +23,7 @@ from ..processes import kill_leaders
 from .control.client import CoordinatorSession
 from .control.liveness_port import LivenessPort
 from .event_loop import Loop
+from .exit_code import unsaved_steps
 from .host_daemons import HostDaemons
 from .host_spec import Site
 from .memory_dir.lifecycle import HostMemory
@@ -65,6 +68,7 @@ class HostShutdown:
         self.closed = False
         self._deadline: float | None = None  # end of the grace period, once the run has been stopped
         self._handed_over = False
+        self._stopped_at = NO_STEP
 
     @property
     def started(self) -> bool:
@@ -96,7 +100,10 @@ class HostShutdown:
         assert supervisor is not None
         if stopped:
             self._begin_grace()
+        if stopped and not self._handed_over and supervisor.watcher.running() and (session := self._parts.session):
+            session.send(PlannedEnd())
         supervisor.watcher.settle(grace_s * SETTLE_FRACTION, number, others=stopped and self._site.several)
+        self._stopped_at = max((slot.live_step for slot in supervisor.watcher.running()), default=NO_STEP)
         return max(1, int(grace_s * SCRIPT_EXIT_FRACTION))
 
     def close(self) -> None:
@@ -158,6 +165,10 @@ class HostShutdown:
         elif saver is not None:
             run.saved = saver.finish(timeout_s, finished=finished)
             run.disk = saver.on_disk(supervisor.replacer.best_step if supervisor is not None else NO_STEP)
+            if finished or self._deadline is not None:
+                trained = max(self._stopped_at, supervisor.replacer.best_step if supervisor and finished else NO_STEP)
+                if run.saved and (line := unsaved_steps(run.disk, trained)):
+                    job_log.warning(line)
         elif idle:
             run.saved = True  # a spare that never had ranks has no state
         elif finished or self._has_other_hosts():

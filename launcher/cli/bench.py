@@ -28,6 +28,7 @@ BENCHMARKS: Final = {
     "rebuild": ("recovery.group_rebuild", "time to rebuild the communication groups, against torch.distributed"),
     "goodput": ("recovery.goodput", "the goodput that holdfast advise predicts, against a chaos run"),
     "protection_cost": ("throughput.protection_cost", "CPU time of snapshots and parity, and the time of a restore"),
+    "commit": ("throughput.commit", "cost of a step without a snapshot, against torchrun"),
     "guard": ("throughput.guard", "step time with the guard against bad steps, against none"),
     "real_size": ("throughput.real_size", "step time, memory and recovery at 1.5 GB of state, against DDP and FSDP2"),
     "engine": ("throughput.engine", "the pipeline engine, against a plain 1F1B and torch.distributed.pipelining"),

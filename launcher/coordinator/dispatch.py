@@ -32,8 +32,10 @@ from holdfast.proto.messages.rank import (
     Join,
     NonFinite,
     Pace,
+    PlannedEnd,
     RankMessage,
     Ready,
+    ReplayDiffers,
     Restored,
     Suspect,
     WhereAre,
@@ -82,10 +84,8 @@ def on_rank_message(
             return rank_events.redo_if_due(job, now_ns)
         case CanStay() | CannotStay():
             return rank_events.on_keep_report(job, now_ns, rank, incarnation, message)
-        case DrillReport():
-            return rank_events.on_drill_report(job, now_ns, rank, message)
-        case EpochEnd():
-            job.recoveries.epoch_end = message.step
+        case DrillReport() | EpochEnd() | ReplayDiffers():
+            return _on_notice(job, rank, message, now_ns)
         case Ready():
             return elastic.on_ready(job, now_ns, rank)
         case Goodbye(_, step, ledger):
@@ -100,6 +100,17 @@ def on_rank_message(
     return []
 
 
+def _on_notice(job: Job, rank: int, message: RankMessage, now_ns: int) -> list[Action]:
+    match message:
+        case DrillReport():
+            return rank_events.on_drill_report(job, now_ns, rank, message)
+        case EpochEnd():
+            job.recoveries.epoch_end = message.step
+        case ReplayDiffers(generation, step) if job.membership.is_running(generation):
+            return start.replace_all(job, now_ns, f"step {step} differs when it is repeated without its loop's body")
+    return []
+
+
 def on_agent_message(job: Job, host: int, message: AgentMessage, now_ns: int, *, foreign: bool) -> list[Action]:
     """Pass an agent's message to the job. With `foreign`, its timestamps come from another host's clock."""
     job.book.beat(now_ns, host)
@@ -109,6 +120,8 @@ def on_agent_message(job: Job, host: int, message: AgentMessage, now_ns: int, *,
             # The store of a superseded start order is ignored.
             current = store and incarnation == job.ranks[rank].incarnation
             return [*actions, *job.restart.on_store(store, warm=source == "warm")] if current else actions
+        case PlannedEnd():
+            return job.recoveries.on_planned_end()
         case WarmRanks():
             return job.restart.on_warm_ranks(host, message)
         case RankExited(detected_ns=detected_ns, last_progress_ns=progress_ns):

@@ -17,6 +17,8 @@ BUFFERS: Final = "buffers"
 OPTIMIZER_STATE: Final = "optimizer state"
 OPTIMIZER_SETTINGS: Final = "optimizer settings"
 GENERATORS: Final = "random generators"
+REPLICATED: Final = "sample for replicas"
+"""Compared only within one generation, since another may sample other tensors."""
 COMPARED_STEPS: Final = 4
 """Number of updates after each snapshot that get a fingerprint. A recovery is reported after at most this many."""
 

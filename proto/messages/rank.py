@@ -165,6 +165,8 @@ class Join:
     rejected: RebuildChoice | None = None  # why it has tried those weights in vain
     tensor_parallel: int = 0  # so many consecutive ranks train only together; a stage lists all of them
     one_stage: bool = False  # whether every partition must have a single stage
+    holds_steps: bool = False  # whether it snapshots steps just in time
+    loop_step: int = 0  # the step that a Trainer's loop has reached in this process
 
     def under(self, partition: int) -> Mapping[int, frozenset[int]]:
         """Slot -> steps that are completely copied under that partition."""
@@ -371,8 +373,28 @@ class EpochEnd:
     step: int
 
 
+@dataclass(frozen=True, slots=True)
+class PlannedEnd:
+    """The generation is about to end without a failure, so all ranks must snapshot their last step and each later one.
+
+    An agent that is being stopped sends it, and the coordinator passes it on with the current generation.
+    """
+
+    generation: int = 0
+    ranks: tuple[int, ...] = local(())
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayDiffers:
+    """A step that is repeated under `Form.replays` has another loss. The rank awaits its end before the update."""
+
+    generation: int
+    step: int
+
+
+_Notice = DrillReport | EpochEnd | ReplayDiffers
 _Progress = Restored | Committed | Pace | Holds | Fingerprint | Compared | StepRedone | NonFinite | CanStay | CannotStay
-RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | DrillReport | EpochEnd | _Progress
+RankMessage = Hello | Ready | Join | Address | WhereAre | Suspect | Goodbye | _Notice | _Progress
 
 
 # ---- coordinator to ranks ---------------------------------------------------------------------------------
@@ -465,6 +487,19 @@ class Form:
     """The steps whose update that script must skip."""
     store: str = ""  # CanStay.store, if that script's ranks have kept running
     drill_pass: int = 0  # which pass of --drill this generation makes; 0 for none
+    host_spans: Mapping[int, int] = field(default_factory=dict)
+    """If the ranks hold steps: the first rank of each run of members on one host -> that host."""
+    replays: bool = False
+    """Whether some rank of a Trainer will repeat several steps without running its loop's body for them."""
+
+    @property
+    def hosts(self) -> dict[int, int]:
+        """Rank -> its host. Empty without `host_spans`."""
+        hosts = {}
+        host = 0
+        for rank in self.ranks if self.host_spans else ():
+            host = hosts[rank] = self.host_spans.get(rank, host)
+        return hosts
 
     @property
     def ranks(self) -> tuple[int, ...]:
@@ -528,4 +563,4 @@ class DrillOrder:
     ranks: tuple[int, ...] = local(())
 
 
-RankOrder = Fence | Form | Addresses | Keep | DrillOrder
+RankOrder = Fence | Form | Addresses | Keep | DrillOrder | PlannedEnd

@@ -23,7 +23,9 @@ MTBF_S: Final = 3 * 3600.0
 """The time between failures that a job expects until it has seen its own."""
 ALL_REPLICAS_LOST: Final = 0.1
 HOST_LOST: Final = 0.5
-"""The assumed fractions of failures that leave no replica to save the state: on one host, and on several."""
+"""The assumed fractions of failures that leave no replica to save the state: usually, and if it has none on
+another of several hosts.
+"""
 
 
 def checked_every(value: Any) -> Every:

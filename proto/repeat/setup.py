@@ -112,6 +112,7 @@ class SetupRun:
             after_import({"torch": patch})
 
 
+_exit_codes: list[int] = []
 _current: SetupRun | None = None
 
 
@@ -164,6 +165,16 @@ def ended_by(error: BaseException) -> None:
     """The script has exited or failed with this exception."""
     if _current is not None:
         _current.ended_by(error)
+
+
+def exits_with(code: int) -> None:
+    """The script has ended, and its exit handlers are about to run."""
+    _exit_codes.append(code)
+
+
+def has_succeeded() -> bool:
+    """Whether the script is known to have ended with exit code 0."""
+    return _exit_codes == [0]
 
 
 def failure_of(pid: int, folder: str) -> str:

@@ -51,6 +51,7 @@ from .restart.keeper import RankKeeper
 from .restorer import Restorer
 from .snapshot.checkpointing import CheckpointRequest
 from .snapshot.external_launcher import connect
+from .snapshot.left_step import LeftStep
 from .snapshot.retention import ScriptRetention
 from .snapshot.sequence import Turn
 from .state.adapters import layers_of, without_containers
@@ -125,6 +126,7 @@ class ProtectedLoop:
         self._retention = ScriptRetention(state, session, device, every=every, send=report_holds)
         self._snapshots = self._retention.snapshots
         self._snapshots.arenas.reserve()
+        self._left = LeftStep(state, self._retention, self.notify)
         self._tracer = Tracer.from_environment(state, self._snapshots, session.trainer)
         self._warnings = LoopWarnings(state, device, self.notify)
         if self.is_first_process:
@@ -200,6 +202,8 @@ class ProtectedLoop:
         for hook in (self._wrapper_hook, *self.copy_hooks):
             hook.remove()
         self._guard.detach()
+        self._retention.holder.detach()
+        self._left.forget()
         self._retention.reporter.comparison.detach()
         self._snapshots.leave()
 
@@ -224,7 +228,7 @@ class ProtectedLoop:
             self._joins.check_loader(loader)
         self._epoch_length = length_of(loader) if until is None else None
         steps = self._rest_of_epoch(loader) if until is None else self._until(loader, until)
-        self._loop = NumberedBatches(steps, loader, until)
+        self._loop = NumberedBatches(steps, loader, until, self._left.hold)
         return self._loop
 
     def _until(self, loader: Iterable[Any], until: int) -> Steps:
@@ -390,7 +394,7 @@ class ProtectedLoop:
         self._turn.may_train()
         number = self.step
         self._retention.reporter.comparison.step_begins()
-        with self.keeper.step():
+        with self.keeper.step(), self._left:
             yield number
         if self.step == number:
             if not self.keeper.lost:

@@ -177,6 +177,7 @@ class Restorer:
             parity=snapshots.arenas.held_parity(),
             snapshot_every=(1 if snapshots.schedule.auto else snapshots.schedule.every) if snapshots.enabled else 0,
             trainer=self._session.trainer,
+            holds_steps=snapshots.schedule.auto,
         )
 
     def enter(self, formed: Form, group: Group | None) -> Restored:

@@ -41,6 +41,7 @@ from holdfast.proto.messages.rank import (
     Hello,
     Join,
     Keep,
+    PlannedEnd,
     RankMessage,
     RankOrder,
     Ready,
@@ -131,6 +132,7 @@ class Member:
         self._group: Group | None = None
         self._refused = ""
         self._call: Any = None
+        self._lease = lease
         self.interrupt: Callable[[], None] = lambda: None
         self.on_keep: Callable[[Keep], None] = lambda keep: None
         for target in (lambda: link.listen(lease, self._moved), self._session):
@@ -285,3 +287,5 @@ class Member:
                 group.deliver(generation, values)
             case Keep():
                 self.on_keep(news)
+            case PlannedEnd():
+                self._lease.on_planned_end()

@@ -42,6 +42,7 @@ class Lease:
         self.locator = Locator()
         self._device: DeviceProgress | None = None
         self.own_end: Callable[[], int] = lambda: 0
+        self.on_planned_end: Callable[[], None] = lambda: None
         self.on_hold: Callable[[], None] = lambda: None
         """Called on every heartbeat while the job is being stopped."""
         self._read_timeouts()

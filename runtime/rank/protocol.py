@@ -34,6 +34,7 @@ from holdfast.proto.messages.rank import (
     Join,
     Keep,
     Pace,
+    PlannedEnd,
     RankMessage,
     RankOrder,
     Restored,
@@ -85,7 +86,7 @@ class RankProtocol:
         holds = [one for one in self._holds.values() if one.generation >= self.target or isinstance(one, Goodbye)]
         return [self._hello, *holds, *(one for one in unsent if isinstance(one, (Restored, Committed, StepRedone)))]
 
-    def on_order(self, order: RankOrder) -> Fence | Addresses | Keep | None:
+    def on_order(self, order: RankOrder) -> Fence | Addresses | Keep | PlannedEnd | None:
         """Handle an order, and return it if the caller must act on it.
 
         That is the case for the end of the generation, the members' addresses, and snapshot retention decisions.
@@ -95,7 +96,7 @@ class RankProtocol:
             case Fence(generation, reason) if generation > self.target:
                 self.target, self.reason = generation, reason
                 return order
-            case Addresses(generation) if generation == self.current:
+            case Addresses(generation) | PlannedEnd(generation) if generation == self.current:
                 return order
             case Keep(generation, inexact_since=since) if generation == self.current:
                 self._hello = replace(self._hello, inexact_since=since)

@@ -176,9 +176,11 @@ class Seat:
         self.training: Session | None = None
 
     def _is_consequence(self, error: BaseException) -> bool:
-        """Whether a rank of a protected script raised only because another rank was lost."""
+        """Whether a rank of a protected script raised for a reason that ends its generation anyway."""
         self.on_uncaught(error)
-        return excepthook.follows_loss(error, self.member.fenced_soon)
+        if excepthook.follows_loss(error, self.member.fenced_soon):
+            return True
+        return self.training is not None and self.training.explains_error()
 
 
 class Session:
@@ -194,6 +196,8 @@ class Session:
         """The trainer's number in the script."""
         self.leave: Callable[[], None] = lambda: None
         """Finishes a step loop that the script left early. Does nothing if the loop ran to its end."""
+        self.explains_error: Callable[[], bool] = lambda: False
+        """Looks for a cause of an uncaught exception. Returns whether it has reported one to the coordinator."""
         self.over = False
         """Whether all its steps are done."""
         Session.latest = self
@@ -205,6 +209,8 @@ class Session:
         self.lease = lease
         self.injector = injector
         self.generation = 0
+        self.hosts: dict[int, int] = {}
+        """See Form.hosts."""
         self.reason = ""
         self.solo = self._overtaken = False
         self.stopping = seat.stopping if seat is not None else Stopping(lease.page)
@@ -395,6 +401,12 @@ class Session:
         if not self._member.report_drill(replace(report, generation=self.generation)):
             self.lease.renew(phase)
             return
+        self.await_end()
+
+    def await_end(self) -> NoReturn:
+        """Wait for the agent to replace this process, as the coordinator has been asked to order."""
+        sys.stdout.flush()
+        self.lease.renew(Phase.WAITING)
         self.lease.page.set(Word.PARKED, 1)
         time.sleep(excepthook.END_S)
         os._exit(1)  # The order to end this process was lost with its coordinator.
@@ -511,6 +523,7 @@ class Session:
         )
         self.lease.renew(Phase.RECOVERING)
         self.solo, self._overtaken = formed.solo, formed.overtaken
+        self.hosts = formed.hosts
         if formed.solo:
             self._drop_group()
             group = None

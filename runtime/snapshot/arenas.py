@@ -118,6 +118,15 @@ class Arenas:
             if buffer.slot == slot and step in (None, buffer.step):
                 self.connect().drop(slot, buffer.index)
 
+    def drop_foreign(self, step: int) -> None:
+        """Drop the snapshots before `step` that a recovery has left here for the ranks of other hosts."""
+        hosts = self._session.hosts
+        elsewhere = {rank for rank, host in hosts.items() if host != hosts[self._slot]}
+        with contextlib.suppress(PeerLost, SnapshotError):
+            for buffer in self.connect().list() if elsewhere else ():
+                if buffer.slot in elsewhere and buffer.whole and buffer.step < step:
+                    self.connect().drop(buffer.slot, buffer.index)
+
     def reserve(self) -> None:
         """Reserve the memory of both buffers. Raises ConfigError with the sizes if there is not enough.
 

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from functools import cache
 from itertools import islice
+from operator import attrgetter, methodcaller
 from typing import Any, Final
 
 import numpy as np
@@ -61,22 +62,42 @@ def part_of(entry: Entry) -> str:
 class StateSampler:
     """Samples weights and optimizer state. Views of them are reused while the tensors stay in place."""
 
-    def __init__(self, device: Device) -> None:
+    def __init__(self, device: Device, count: int = WINDOWS, *, finds_nans: bool = False) -> None:
+        """`count` is the number of windows."""
+        self.saw_nan = False
+        """With `finds_nans`: whether the last samples had one, once they are digested."""
         self._device = device
+        self._count = count
+        self._finds_nans = finds_nans
         self._addresses: list[int] = []
         self._views: dict[str, list[list[torch.Tensor]]] = {}
-        self._memory: dict[str, list[Any]] = {}  # of the parts on the host; valid only at `_addresses`
+        self._memory: dict[str, list[list[Any]]] = {}  # of the parts on the host; valid only at `_addresses`
+
+    def prepare(self, state: Sequence[Entry]) -> None:
+        """Create the views, unless they are current."""
+        addresses = list(map(methodcaller("data_ptr"), map(attrgetter("tensor"), state)))
+        if self._addresses != addresses:
+            self._views = {part: _alike(views) for part, views in _views(state, self._count).items()}
+            self._memory = {part: found for part, groups in self._views.items() if (found := _memory_of(groups))}
+            self._addresses = addresses
 
     def take(self, state: Sequence[Entry]) -> Digests:
         """Sample the state as it is now."""
-        addresses = [entry.tensor.data_ptr() for entry in state]
-        if self._addresses != addresses:
-            self._views = {part: _alike(views) for part, views in _views(state).items()}
-            self._memory = {part: found for part, groups in self._views.items() if (found := _memory_of(groups))}
-            self._addresses = addresses
-        known = {part: hash_of([b"".join(memory)]) for part, memory in self._memory.items()}
-        rest = _digests({part: groups for part, groups in self._views.items() if part not in known}, self._device)
+        self.prepare(state)
+        read = {part: list(map(bytearray().join, memory)) for part, memory in self._memory.items()}
+        known = {part: hash_of(data) for part, data in read.items()}
+        self.saw_nan = False
+        for part in read if self._finds_nans else ():
+            pairs = zip(read[part], self._views[part], strict=True)
+            self._look([torch.frombuffer(data, dtype=views[0].dtype) for data, views in pairs if data])
+        if len(known) == len(self._views):
+            return known.copy
+        elsewhere = {part: groups for part, groups in self._views.items() if part not in known}
+        rest = _digests(elsewhere, self._device, self._look)
         return cache(lambda: known | rest())
+
+    def _look(self, tensors: list[torch.Tensor]) -> None:
+        self.saw_nan |= self._finds_nans and not all(map(torch.equal, tensors, tensors))
 
 
 class Fingerprinter:
@@ -102,7 +123,7 @@ class Fingerprinter:
         """Sample the state as it is now.
 
         Args:
-            state: Weights and optimizer state, or the samples that a StateSampler has just taken of them.
+            state: Weights and optimizer state, or samples that have just been taken of them.
             others: Entries of the step's snapshot, if it has one. Its buffers and metadata tensors are included.
             groups: The parameter groups of all optimizers.
         """
@@ -134,8 +155,12 @@ def _data_views(data: Any, count: int) -> list[torch.Tensor]:
     return [sample(tensor, 4 * MIN_SAMPLES) for tensor in islice(_tensors(data), count)]
 
 
-def _digests(parts: Mapping[str, list[list[torch.Tensor]]], device: Device) -> Digests:
-    """Copy the views of each part now, and hash the copies later."""
+def _digests(
+    parts: Mapping[str, list[list[torch.Tensor]]],
+    device: Device,
+    inspect: Callable[[list[torch.Tensor]], None] | None = None,
+) -> Digests:
+    """Copy the views of each part now, and hash the copies later. `inspect` sees them then."""
     gathered = {part: _gather(groups) for part, groups in parts.items()}
     mark = device.mark()
 
@@ -143,23 +168,26 @@ def _digests(parts: Mapping[str, list[list[torch.Tensor]]], device: Device) -> D
         if mark is not None:
             sources, tensors = tensors, [torch.empty(one.shape, dtype=one.dtype, device="cpu") for one in tensors]
             device.copy_to_host(tensors, sources, mark)
+        if inspect is not None:
+            inspect(tensors)
         return hash_of(bytes_of(tensor.cpu()) for tensor in tensors)
 
     return lambda: {part: digest(tensors) for part, tensors in gathered.items()}
 
 
-def _memory_of(groups: list[list[torch.Tensor]]) -> list[Any]:
+def _memory_of(groups: list[list[torch.Tensor]]) -> list[list[Any]]:
     """The bytes of contiguous views, which are cheaper to read than tensors. Empty unless all are on the host.
 
     numpy() would not do, because it makes the storage unresizable.
     """
-    spans = [host_memory(view) for group in groups for view in group if view.numel()]
-    found = [(ctypes.c_char * span[1]).from_address(span[0]) for span in spans if span is not None]
-    return found if len(found) == len(spans) else []
+    spans = [[host_memory(view) for view in group if view.numel()] for group in groups]
+    if not all(map(all, spans)):
+        return []
+    return [[(ctypes.c_char * size).from_address(address) for address, size in filter(None, group)] for group in spans]
 
 
-def _views(state: Sequence[Entry]) -> Samples:
-    count = max(1, WINDOWS // max(1, len(state)))
+def _views(state: Sequence[Entry], total: int) -> Samples:
+    count = max(1, total // max(1, len(state)))
     views: Samples = defaultdict(list)
     for entry in sorted(state, key=lambda entry: (entry.name, entry.state)):
         views[WEIGHTS if entry.state == "weight" else OPTIMIZER_STATE] += windows(entry.tensor.detach(), count)

@@ -11,11 +11,12 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterable
 from itertools import compress
+from operator import attrgetter
 from typing import Any, Final
 
 import torch
 
-from ..state.digest import checksum
+from ..state.digest import checksum, hash_of
 from ..state.dtensor import local_of
 
 FIRST_STEPS: Final = 16
@@ -26,29 +27,47 @@ PERIOD_STEPS: Final = 251
 class Watch:
     """Records the current state of tensors. Any thread may ask which have changed since."""
 
-    def __init__(self, step: int, tensors: Iterable[tuple[str, torch.Tensor]]) -> None:
-        """`step` is the committed step. `tensors` pairs each tensor with the name of its parameter."""
+    def __init__(self, step: int, tensors: Iterable[tuple[str, torch.Tensor]], *, sums: bool | None = None) -> None:
+        """`tensors` pairs each tensor with the name of its parameter. By default, `step` decides on `sums`."""
         self._named = [(name, tensor) for name, tensor in tensors if not tensor.is_inference()]
         self._tensors = [tensor for _, tensor in self._named]
-        self._record(step)
+        self._record(step, sums)
 
-    def again(self, step: int) -> Watch:
+    def again(self, step: int, *, sums: bool | None = None) -> Watch:
         """Return a new watch of the same tensors, which is cheaper than listing them again."""
         watch = copy.copy(self)
-        watch._record(step)
+        watch._record(step, sums)
         return watch
 
-    def _record(self, step: int) -> None:
-        self._versions = [tensor._version for tensor in self._tensors]
-        summed = self._named if step <= FIRST_STEPS or step % PERIOD_STEPS == 0 else []
+    def _record(self, step: int, sums: bool | None) -> None:
+        self.versions = self.versions_now(slice(None))
+        self._seen: set[str] = set()
+        is_due = step <= FIRST_STEPS or step % PERIOD_STEPS == 0
+        summed = self._named if sums or (sums is None and is_due) else []
         weights = [(name, local_of(one).detach()) for name, one in summed if isinstance(one, torch.nn.Parameter)]
         self._sums = [(name, weight, checksum(weight)) for name, weight in weights]
 
+    def versions_now(self, some: slice) -> list[int]:
+        """How often some of the tensors have been written to."""
+        return list(map(attrgetter("_version"), self._tensors[some]))
+
+    def digest(self) -> int:
+        """A digest of the recorded checksums. It waits for the devices."""
+        return hash_of([repr([int(value) for _, _, value in self._sums]).encode()])
+
+    def look(self) -> None:
+        """Remember what has changed by now, even if the change is undone."""
+        self._seen = self.changed()
+
+    def written(self, versions: list[int]) -> set[str]:
+        """Return the names of the tensors that do not have these versions."""
+        now = self.versions_now(slice(None))
+        pairs = zip(self._named, now, versions, strict=True) if now != versions else ()
+        return {name for (name, _), version, before in pairs if version != before}
+
     def changed(self) -> set[str]:
         """Return the names of the parameters whose weights or optimizer state were modified."""
-        now = [tensor._version for tensor in self._tensors]
-        pairs = zip(self._named, now, self._versions, strict=True) if now != self._versions else ()
-        counted = {name for (name, _), version, before in pairs if version != before}
+        counted = self.written(self.versions) | self._seen
         for device in {weight.device for _, weight, _ in self._sums}:  # One read for each device, not for each weight.
             flags = [(name, checksum(one) != before) for name, one, before in self._sums if one.device == device]
             counted.update(compress((name for name, _ in flags), torch.stack([flag for _, flag in flags]).tolist()))

@@ -1,148 +1,133 @@
 """The small part of a step's state that only one rank has, stored after every step where its replicas can read it.
 
-    | unused header | record of one step | record of the other step |     one such arena for each rank
+    | length | JSON: plan, tensors, metadata | the tensors' bytes |     and a part for each large, unchanged value
 
-A record has the rank's module buffers and metadata: generators, the data position and the script's objects. A replica
-combines it with its own weights and optimizer state into that rank's snapshot (just_in_time.py). The snapshot manager
-owns the memory, so it outlives the rank. Its header stays empty, so nothing takes it for a snapshot.
+A record has the copies and the metadata of a held state: buffers, generators, the data position and the script's
+objects. A replica combines it with its own weights and optimizer state (just_in_time.py). A daemon stores it
+(ckpt/memory/records.py).
 
-Invariant: the two records alternate, so a rank that dies while writing one leaves the other complete.
+Invariant: a part's key is its digest, so an unchanged part is sent only once and a damaged one is never used.
 """
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+import ctypes
+import json
+import math
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Any, Final
 
-from holdfast.ckpt.memory.arena import HEADER_BYTES, ArenaBuffer, arena_bytes
-from holdfast.ckpt.memory.client import ManagerClient
-from holdfast.ckpt.memory.memfd import MappedBuffer
-from holdfast.ckpt.memory.table import aligned
-from holdfast.ckpt.parity.client import PARITY_SLOT
-from holdfast.proto.errors import SnapshotError
+import torch
+import xxhash
+
+from holdfast.ckpt.memory.metadata import Constant
+from holdfast.ckpt.memory.records import PART_BYTES, Label, Record, RecordClient
+from holdfast.proto.errors import PeerLost, SnapshotCorrupt, SnapshotError
 
 from ..device.backend import Device
 from ..rank.config import Identity
 from ..state.owner import Entry
-from ..state.tensor_views import arena_entry, tensor_of
-from .replica_shards import LiveState
+from ..state.tensor_views import DTYPES, TORCH, tensor_of
+from .held_state import HeldState
 
-_INDEX: Final = 1
-"""Index 0 of the same slot is the lease page of a rank without an agent."""
-
-
-@dataclass(frozen=True, slots=True)
-class Writer:
-    """The process that wrote a record, and the state that it had."""
-
-    process: str
-    """See proto/linux.py."""
-    generation: int
-    replicated: int
-    """Digest of samples of the weights and optimizer state."""
-
-
-def own_entries(live: LiveState) -> list[Entry]:
-    """The tensors that differ between replicas."""
-    return [*(entry for entry in live.entries if entry.state == "buffer"), *live.extra]
-
-
-def slot_of(rank: int) -> int:
-    """The slot of a rank's memory that holds no snapshots."""
-    return PARITY_SLOT - 1 - rank
+RETRY_FACTOR: Final = 20
+"""After a failure, no record is sent for this many times its duration."""
+INLINE_BYTES: Final = 512
+_BODY: Final = "body"
 
 
 class RankRecords:
-    """Writes this rank's records, and reads those of the other ranks on its host. One thread at a time."""
+    """Writes this rank's records, and reads those of other ranks. One thread at a time."""
 
     def __init__(self, identity: Identity, trainer: int, device: Device) -> None:
         self._identity = identity
         self._trainer = trainer
         self._device = device
-        self._client: ManagerClient | None = None
-        self._mapped: MappedBuffer | None = None
-        self._buffers: list[ArenaBuffer] = []
+        self._client: RecordClient | None = None
+        self._retry_s = 0.0
+        self._previous: dict[Constant | bytes, dict[str, bytes]] = {}  # The parts of the last record's large values.
+        self._current: dict[Constant | bytes, dict[str, bytes]] = {}
+        self._encode = json.JSONEncoder(separators=(",", ":"), check_circular=False, default=self._reference).encode
 
-    def manager(self) -> ManagerClient:
-        """Return a connection to the snapshot manager that no other thread uses. Raises PeerLost."""
-        if self._client is None or self._client.is_lost:
-            self.close()
+    def store(self) -> RecordClient:
+        """Return the connection to this host's store. Raises PeerLost."""
+        if self._client is not None and self._client.is_lost:
+            self._client.close()
+            self._client = None
+        if self._client is None:
             identity = self._identity
-            who = {"rank": identity.rank, "incarnation": identity.incarnation, "trainer": self._trainer}
-            self._client = ManagerClient(
-                identity.manager_socket, job=identity.job, token=identity.token, role="rank", **who
+            name = identity.parity_service or identity.manager_socket
+            self._client = RecordClient(
+                name, job=identity.job, token=identity.token, role="rank", trainer=self._trainer
             )
         return self._client
 
-    def write(self, live: LiveState, writer: Writer) -> None:
-        """Replace the older record. Raises PeerLost or SnapshotError."""
-        own = own_entries(live)
-        # The digest of an arena's "extra" tensors is computed by the writer, so a record needs no manager to seal it.
-        pieces = [arena_entry(Entry(f"{one.state} {one.name}", "extra", one.tensor)) for one in own]
-        metadata = {"writer": asdict(writer), "blob": live.metadata}
-        manager = self.manager()
+    def write(self, held: HeldState, label: Label) -> None:
+        """Send the record of a step. Raises PeerLost or SnapshotError."""
+        if time.monotonic() < self._retry_s:
+            raise PeerLost("the store of records has not been answering")
+        record = Record(label, self._parts(held))
+        began_s = time.monotonic()
         try:
-            placed = self._buffers[0].begin(live.step, live.plan, 0, pieces, metadata) if self._buffers else None
-        except SnapshotError:  # the state has grown
-            placed = None
-        if placed is None:
-            self._allocate(manager, 2 * arena_bytes(pieces, metadata))
-            placed = self._buffers[0].begin(live.step, live.plan, 0, pieces, metadata)
-        buffer = self._buffers[0]
-        filled = [(piece, one.tensor) for piece, one in zip(placed, own, strict=True) if piece.nbytes]
-        targets = [tensor_of(buffer.view(piece), piece.dtype, piece.shape) for piece, _ in filled]
-        self._device.copy_to_host(targets, [tensor for _, tensor in filled], live.mark)
-        buffer.finish()
-        self._buffers.reverse()
+            self.store().write(record)
+        except PeerLost:
+            self._retry_s = began_s + RETRY_FACTOR * (time.monotonic() - began_s)
+            raise
 
-    def _allocate(self, manager: ManagerClient, nbytes: int) -> None:
-        self._unmap()
-        size = HEADER_BYTES + 2 * aligned(nbytes, HEADER_BYTES)
-        self._mapped = manager.arena(slot_of(self._identity.rank), _INDEX, size)
-        self._buffers = self._records_in(self._mapped)
-        for buffer in self._buffers:
-            buffer.format()
-            buffer.clear()
+    def _parts(self, held: HeldState) -> dict[str, bytes]:
+        own = [*held.copies, *held.extra]
+        table = [(e.name, e.state, e.early, DTYPES.get(e.tensor.dtype), e.tensor.shape) for e in own]
+        tensors = [entry.tensor for entry in own if entry.early]
+        if held.mark is not None:
+            sources = tensors
+            tensors = [torch.empty(source.shape, dtype=source.dtype, device="cpu") for source in sources]
+            self._device.copy_to_host(tensors, sources, held.mark)
+        self._previous = self._current
+        self._current = {}
+        text = self._encode([held.plan.hex(), table, held.metadata]).encode()
+        data = [ctypes.string_at(tensor.data_ptr(), tensor.nbytes) for tensor in tensors]
+        parts = {key: part for value in self._current.values() for key, part in value.items()}
+        return parts | _split(b"".join([len(text).to_bytes(8), text, *data]), _BODY)
 
-    def _records_in(self, mapped: MappedBuffer) -> list[ArenaBuffer]:
-        size = (mapped.nbytes - HEADER_BYTES) // 2
-        memory = mapped.buffer.memory[HEADER_BYTES:]
-        return [ArenaBuffer(memory[at : at + size], self._identity.job) for at in (0, size)]
+    def _reference(self, value: Constant | bytes) -> Any:
+        """Encoded metadata has no JSON objects, so one can stand for the parts of a value."""
+        if isinstance(value, bytes) and len(value) <= INLINE_BYTES:
+            return value.decode()
+        if (parts := self._previous.get(value)) is None:
+            plain = value.coded if isinstance(value, Constant) else value
+            parts = _split(json.dumps(plain, default=bytes.decode).encode(), "")
+        self._current[value] = parts
+        return {"parts": list(parts)}
 
-    def read(self, rank: int, live: LiveState) -> tuple[Writer, LiveState] | None:
-        """Return `live` with the own part of `rank`, or None if that rank has no intact record of the step."""
-        with self.manager().arena(slot_of(rank), _INDEX, 3 * HEADER_BYTES) as mapped:
-            for buffer in self._records_in(mapped):
-                with contextlib.suppress(SnapshotError):
-                    table = buffer.read(live.step, live.plan)
-                    kinds = [piece.name.partition(" ") for piece in table.entries]
-                    tensors = [tensor_of(buffer.view(one), one.dtype, one.shape).clone() for one in table.entries]
-                    buffer.verify_extra(table)
-                    own = [Entry(name, state, one) for (state, _, name), one in zip(kinds, tensors, strict=True)]
-                    theirs = _with_own(live, own, table.metadata["blob"])
-                    return (Writer(**table.metadata["writer"]), theirs) if theirs else None
-        return None
-
-    def _unmap(self) -> None:
-        self._buffers = []
-        if self._mapped is not None:
-            self._mapped.close()
-            self._mapped = None
-
-    def close(self) -> None:
-        """Disconnect. The records stay with the manager."""
-        self._unmap()
-        if self._client is not None:
-            self._client.close()
-            self._client = None
+    def read(self, label: Label, held: HeldState) -> HeldState:
+        """Return `held` with the own part of another rank. Raises PeerLost or SnapshotError."""
+        parts = self.store().read(label).parts
+        body = _joined(parts, [key for key in parts if key.startswith(_BODY)])
+        at = 8 + int.from_bytes(body[:8])
+        plan, table, metadata = json.loads(body[8:at], object_hook=lambda to: json.loads(_joined(parts, to["parts"])))
+        lasting = {entry.name: entry for entry in held.extra if not entry.early}
+        own = []
+        for name, state, is_copy, dtype, shape in table:
+            if dtype not in TORCH or not (is_copy or name in lasting):
+                raise SnapshotError(f"the record lacks {name}")
+            size = is_copy * math.prod(shape) * TORCH[dtype].itemsize
+            data = memoryview(bytearray(body[at : at + size]))
+            own.append(Entry(name, state, tensor_of(data, dtype, tuple(shape)), True) if is_copy else lasting[name])
+            at += size
+        copies = [entry for entry in own if entry.state != "extra"]
+        if plan != held.plan.hex() or {(e.name, e.state) for e in copies} != {(e.name, e.state) for e in held.copies}:
+            raise SnapshotError("it has other tensors than its replica")
+        return replace(held, copies=copies, extra=own[len(copies) :], metadata=metadata)
 
 
-def _with_own(live: LiveState, own: Sequence[Entry], metadata: Any) -> LiveState | None:
-    """Replace the buffers and the metadata of `live`. Returns None if the ranks do not have the same buffers."""
-    buffers = {entry.name: entry.tensor for entry in own if entry.state == "buffer"}
-    if buffers.keys() != {entry.name for entry in live.entries if entry.state == "buffer"}:
-        return None
-    entries = [replace(one, tensor=buffers[one.name]) if one.state == "buffer" else one for one in live.entries]
-    return replace(live, entries=entries, metadata=metadata, extra=[one for one in own if one.state == "extra"])
+def _split(data: bytes, prefix: str) -> dict[str, bytes]:
+    parts = [data[at : at + PART_BYTES] for at in range(0, len(data), PART_BYTES)]
+    return {f"{prefix}{number}.{xxhash.xxh3_64_hexdigest(part)}": part for number, part in enumerate(parts)}
+
+
+def _joined(parts: Mapping[str, bytes], keys: Iterable[str]) -> bytes:
+    if not all(key in parts and key.endswith(xxhash.xxh3_64_hexdigest(parts[key])) for key in keys):
+        raise SnapshotCorrupt("its record is damaged")
+    return b"".join(parts[key] for key in keys)

@@ -65,7 +65,6 @@ class LiveState:
     plan: bytes
     """The result of mark_of() for the owner."""
     mark: Any = None
-    replicas: tuple[int, ...] = ()
     changed: Callable[[], Collection[str]] = tuple
     """Returns the entries modified since the commit, for owners that cannot rule that out."""
 

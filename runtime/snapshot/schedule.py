@@ -9,6 +9,7 @@ with each measured snapshot, from one step until it is the best one (proto/recov
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from statistics import fmean, median
 from typing import Final
@@ -67,6 +68,11 @@ class Schedule:
         """The interval that this rank would choose; 0 if it is fixed or unknown."""
         return (self._proposal or self.every) if self.auto else 0
 
+    @property
+    def step_s(self) -> float:
+        """The time of the last step that no snapshot has slowed down, or 0."""
+        return self._quiet[-1] if self._quiet else 0.0
+
     def agree(self, every: int) -> None:
         """Follow the longest proposal of all ranks (any thread)."""
         if self.auto:
@@ -103,7 +109,9 @@ class Schedule:
         """Note that the state starts to change."""
         self._updating_s = self._updating_s or now_s
 
-    def committed(self, step: int, now_s: float, reached: int, exposure: Exposure, *, snapshot: bool) -> None:
+    def committed(
+        self, step: int, now_s: float, reached: int, exposure: Callable[[], Exposure], *, snapshot: bool
+    ) -> None:
         """Note a commit, and whether it starts a `snapshot`. `reached` is the newest step that is protected."""
         steps = step - self._commits[1]
         window = self._window
@@ -115,7 +123,7 @@ class Schedule:
                 window.steps += steps
                 window.seconds += seconds
         if window is not None and (snapshot or (self.auto and reached >= window.first)):
-            self._measure(window, exposure)
+            self._measure(window, exposure())
             self._window = None
         if snapshot:
             self._window = _Window(step)

@@ -44,6 +44,10 @@ class StepNotes:
         """Whether an earlier generation has noted this part of `step`."""
         return self._key(step, part) in self._earlier
 
+    def contradicts(self, step: int, part: str, digest: int) -> bool:
+        """Whether earlier generations have noted only other digests for this part of `step`."""
+        return self.expects(step, part) and all(note.digest != digest for note in self._earlier[self._key(step, part)])
+
     def note(self, step: int, digests: Mapping[str, int]) -> None:
         """Note parts of the step in progress."""
         for part, digest in digests.items():
@@ -55,7 +59,7 @@ class StepNotes:
         """End `step`, and compare the parts that both generations have noted."""
         equal = []
         different = []
-        for part, digests in sorted(self._current.items()):
+        for part, digests in sorted(self._current.items()) if self._earlier else ():
             earlier = self._earlier.pop(self._key(step, part), [])
             # Two processes that resume from the same step lose the same state, so their agreement shows nothing.
             independent = {note.digest for note in earlier if note.origin != self._origin}

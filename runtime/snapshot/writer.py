@@ -49,7 +49,7 @@ from ..state.tensor_views import arena_entry
 from .arenas import Arenas
 from .buffer import CopyJob
 from .double_buffer import SaverReservation, choose_buffer, choose_spare, free_buffer
-from .fingerprints import Digests
+from .held_state import HELD_BYTES, HeldState, Listing, StateHolder
 from .just_in_time import JustInTime
 from .parity_client import ParityClient
 from .replica_shards import LiveState, capture, images_of
@@ -57,8 +57,7 @@ from .schedule import Exposure, Schedule
 
 log = logging.getLogger(__name__)
 
-HELD_BYTES: Final = 16 << 20
-"""The most that is copied in a step without a snapshot. An average of the weights, for example, would cost too much."""
+TOO_LARGE: Final = f"over {HELD_BYTES >> 20} MiB of buffers, weights or other state may change before the next update"
 
 
 def _competes(device: Device, local_ranks: int) -> bool:
@@ -103,6 +102,12 @@ class Snapshots:
         """The newest step whose snapshot has been started in this generation, or that it resumed from."""
         self.holds_steps = self.schedule.auto
         """Whether steps without a snapshot are captured, so that they can get one just in time."""
+        self.holder = StateHolder(owner, device)
+        self.is_ending = False
+        """With automatic snapshots, whether a stop or a planned change is about to end the generation."""
+        self.on_exit: Callable[[], None] = lambda: None
+        self._scanned_nan = False
+        self._resumed: int | None = None  # The resume step, while copies of other hosts' snapshots may be needed.
         self._competes = _competes(device, identity.local_ranks)
         self._advises = not (identity.rank or identity.incarnation) and identity.recovery == "exact"
         self.just_in_time = JustInTime(session, device, self._submit_once)
@@ -143,46 +148,51 @@ class Snapshots:
         """Continue after `step`, in a new generation."""
         self.just_in_time.reset()
         self.schedule.resumed(step)
+        self.is_ending = self._scanned_nan = False
+        self._resumed = step
+        self._session.lease.on_planned_end = self._on_planned_end
         self.submitted = step if not step or step in self.arenas.steps() else NO_STEP
 
     def committed(self, step: int, *, must: bool = False) -> bool:
         """Note the commit of a step that can be snapshotted, and return whether its snapshot is due."""
         session = self._session
         schedule = self.schedule
-        identity = session.identity
         hold = session.lease.page.get(Word.HOLD)
-        stops = hold == HELD or (hold == LET_GO and bool(session.lease.page.get(Word.OWN_END)))
-        due = must or (stops and schedule.auto)
+        if hold == HELD or (hold == LET_GO and session.lease.page.get(Word.OWN_END)):
+            self.is_ending = schedule.auto
+        is_suspect = self.just_in_time.saw_nan and not self._scanned_nan  # Once, since it may be there by design.
+        self._scanned_nan |= is_suspect
+        due = must or is_suspect or self.is_ending
         due = due or schedule.is_due(step, self.durability, has_snapshot=max(self.arenas.steps()) != NO_STEP)
-        exposure = Exposure(
-            identity.mtbf_s,
-            failures=max(0, session.generation - session.trainer),
-            age_s=max(0.0, time.time() - identity.training_since),
-            replicated=self.holds_steps and self._has_rescuer(),
-            several_hosts=identity.world_size > identity.local_ranks,
-        )
-        schedule.committed(step, time.monotonic(), self.durability.reached(), exposure, snapshot=due)
+        schedule.committed(step, time.monotonic(), self.durability.reached(), self._exposure, snapshot=due)
         if self._advises and (line := schedule.advice()):
             self._advises = False
             terminal.warning(line)
+        if due and self._resumed is not None and self.durability.reached() > self._resumed and self.settled:
+            self._resumed = None
+            self.arenas.drop_foreign(self.durability.reached())
         return due
 
-    def _has_rescuer(self) -> bool:
-        """Whether a replica would supply this rank's state: any peer in a Trainer, otherwise one on this host."""
+    def _exposure(self) -> Exposure:
         identity = self._session.identity
-        first = identity.rank - identity.local_rank
-        near = [rank for rank in self.owner.replicas() if first <= rank < first + identity.local_ranks]
-        return len(near) > 1 or (not identity.own_loop and len(self.owner.peers()) > 1)
+        status = self.just_in_time.status
+        return Exposure(
+            identity.mtbf_s,
+            failures=max(0, self._session.generation - self._session.trainer),
+            age_s=max(0.0, time.time() - identity.training_since),
+            replicated=status.is_protected,
+            several_hosts=identity.world_size > identity.local_ranks and not status.covers_hosts,
+        )
 
     def capture(self, step: int) -> LiveState:
         """Describe the live state after `step`. Tensors that may change soon are cloned now."""
         with self.charged():
             live = LiveState.of(self.owner, step, clone=True, devices=self._device.devices)
-            live = replace(live, mark=self._device.mark())
-        if self.schedule.auto:
-            copied = (*live.extra, *(entry for entry in live.entries if entry.early))
-            self.holds_steps = sum(entry.tensor.nbytes for entry in copied) <= HELD_BYTES
-        return live
+            return replace(live, mark=self._device.mark())
+
+    def held_state(self, step: int) -> HeldState | None:
+        """Describe the live state for hold(), if only its early entries change before the next update."""
+        return self.holder.take(step, Listing.of(self.owner.entries()), self.owner.metadata())
 
     def describe(self, live: LiveState) -> CopyJob:
         """Describe this rank's copy of a state (any thread). Raises ConfigError."""
@@ -190,23 +200,31 @@ class Snapshots:
         with self.charged():
             return CopyJob.of(live, self._slot, exact=self.exact)
 
-    def hold(self, step: int, live: LiveState | None, keep: Keep, *, recorded: bool) -> Digests | None:
+    def hold(self, step: int, held: HeldState | None, keep: Keep, *, recorded: bool) -> None:
         """See JustInTime.hold(). Call it after submit(), if a snapshot is due."""
         with self._lock:
             self.just_in_time.keep = keep
             if self.settled:  # a restarted manager must not wait an entire interval for the buffers
                 with suppress(PeerLost, SnapshotError):
                     self.arenas.connect()
-        replicas = self.owner.replicas()
+        self.holds_steps = held is not None
+        status = self.just_in_time.status
+        if held is None:
+            status.unprotected(TOO_LARGE)
+        elif len(held.replicas) == 1:
+            status.unprotected("no other rank has the same weights and optimizer state")
+        elif not recorded:
+            status.protected(covers_hosts=len(set(map(self._session.hosts.get, held.replicas))) > 1)
         self._session.lease.on_hold = self._stopped
-        held = replace(live, replicas=replicas) if live is not None and self.holds_steps else None
-        return self.just_in_time.hold(step, held, recorded=recorded and len(replicas) > 1)
+        self.just_in_time.hold(step, held, recorded=recorded and held is not None and len(held.replicas) > 1)
+        if self.is_ending:  # The news may have arrived during this commit.
+            self.just_in_time.save_own()
 
     def hold_paused(self, live: LiveState, keep: Keep) -> None:
         """Hold a step that is committed while snapshots are paused."""
         self.just_in_time.keep = keep
         self._session.lease.on_hold = self._stopped
-        self.just_in_time.hold(live.step, live, recorded=False)
+        self.just_in_time.hold(live.step, self.holder.of_captured(live), recorded=False)
 
     def unpause(self) -> None:
         """End the pause, and let go of the held step."""
@@ -258,7 +276,7 @@ class Snapshots:
 
     def _stopped(self) -> None:
         """On a stop, copy the live state for the final checkpoint; the sealed step is the fallback (any thread)."""
-        self.just_in_time.save_own()
+        self._on_planned_end()
         with self._lock:
             job = self._waiting
             sealed = self.durability.sealed
@@ -342,7 +360,7 @@ class Snapshots:
         With `wait` the caller does it. Otherwise a new thread does, and lets an update in progress finish first.
         """
         if self.just_in_time.begin_rescue():
-            rescue = partial(self.just_in_time.rescue, self._save, awaits_update=not wait)
+            rescue = partial(self.just_in_time.rescue, self.save, awaits_update=not wait)
             if wait:
                 rescue()
             else:
@@ -350,21 +368,26 @@ class Snapshots:
         if wait:
             self.just_in_time.await_rescue(RESCUE_S)
 
-    def _submit_once(self, live: LiveState) -> None:
-        with self._lock:
-            if self.submitted != live.step:
-                self.submit(replace(self.describe(live), is_late=True), self.just_in_time.keep)
+    def _on_planned_end(self) -> None:
+        self.is_ending = self.schedule.auto
+        self.just_in_time.save_own()
 
-    def _save(self, live: LiveState) -> bool:
-        """Snapshot the state unless that has been done, and return whether the snapshot is complete."""
-        self._submit_once(live)
+    def _submit_once(self, held: HeldState) -> None:
+        with self._lock:
+            if self.submitted != held.step:
+                self.submit(replace(self.describe(held.live()), is_late=True), self.just_in_time.keep)
+
+    def save(self, held: HeldState) -> bool:
+        """Snapshot the state unless that has been done, and return whether the snapshot is complete (any thread)."""
+        self._submit_once(held)
         self.wait_for_copy()
-        return live.step in self.arenas.steps()
+        return held.step in self.arenas.steps()
 
     def _at_exit(self, process: int) -> None:
         """Complete the snapshot of the last committed step. A forked child has no copy thread to wait for."""
         if os.getpid() == process:
             self.rescue(wait=True)
+            self.on_exit()
             self.wait_for_copy()
 
     # ---- the copy thread ----------------------------------------------------------------------------
@@ -385,7 +408,8 @@ class Snapshots:
             finally:
                 if job.buffer in BUFFERS:  # a stopped job waits until its last step is in a main buffer
                     self._session.lease.set_snapshot_pending(False)
-                    if job.is_late and job.step not in self.arenas.steps():
+                    # A stop waits for the next commit instead, if there can be one.
+                    if job.is_late and job.step not in self.arenas.steps() and not self.is_ending:
                         self.just_in_time.nothing_to_save()
                 with self._lock:
                     self._copies -= 1

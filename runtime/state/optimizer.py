@@ -65,10 +65,10 @@ class OptimizerState:
         """Some optimizers also keep values under keys that are not parameters."""
         return [(key, kept) for key, kept in self._local.state.items() if isinstance(key, torch.Tensor)]
 
-    def unchanged(self) -> bool:
-        """Whether entries() has the same tensors as at the previous call. Cheap enough to run every step."""
+    def unchanged(self, *, update: bool = True) -> bool:
+        """Whether entries() has the same tensors as at the previous call with `update`."""
         before, now = self._seen, list(chain.from_iterable(kept.values() for _, kept in self._of_parameters()))
-        self._seen = now
+        self._seen = now if update else before
         return _same(now, before) or _same(
             *([v for v in seen if isinstance(v, torch.Tensor)] for seen in (now, before))
         )

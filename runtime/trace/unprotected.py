@@ -16,6 +16,7 @@ import itertools
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from types import GeneratorType
 from typing import Any, Final
 
 import torch
@@ -226,7 +227,9 @@ def _not_given(coverage: Coverage, steps: Any) -> list[str]:
         thing for kind in (Optimizer, LRScheduler, GradScaler) for thing in living(kind) if not coverage.has(thing)
     ]
     names = sorted(type(thing).__name__ for thing in found if not isinstance(thing, GradScaler) or thing.is_enabled())
-    if steps is not None and any(type(reader) is enumerate for reader in gc.get_referrers(steps)):
+    loops = [loop for loop in gc.get_referrers(steps) if type(loop) is GeneratorType] if steps is not None else []
+    own = [loop for loop in loops if loop.gi_code is getattr(type(steps).__iter__, "__code__", None)]
+    if own and any(type(reader) is enumerate for reader in gc.get_referrers(*own)):
         names.append("the count of enumerate() (use run.batch)")
     return names
 

@@ -53,17 +53,19 @@ class BarrierRetention:
         if not snapshots.enabled or not ((due := snapshots.committed(step, must=must)) or snapshots.schedule.auto):
             return
         keep = barrier_keep(steps, step, snapshots.durability, must=must, former=self._arenas.table.former)
-        live = snapshots.capture(step) if due or snapshots.holds_steps else None
-        if live and due and not snapshots.submit(snapshots.describe(live), keep) and not snapshots.has_spare:
+        if due and not snapshots.submit(snapshots.describe(snapshots.capture(step)), keep) and not snapshots.has_spare:
             snapshots.count_skipped()
         if snapshots.schedule.auto:
-            snapshots.hold(step, live, keep, recorded=self._needs_records())
+            held = snapshots.held_state(step) if due or snapshots.holds_steps else None
+            snapshots.hold(step, held, keep, recorded=self._needs_records())
 
     def rescue(self, step: int) -> None:
-        """After a failure, snapshot the live state after `step` for the dead replicas that no peer can restore."""
+        """Snapshot the live state after `step` for a host that stops, or lost replicas that no peer can restore."""
         snapshots = self._snapshots
-        if step > 0 and snapshots.enabled and snapshots.holds_steps and self._needs_records():
-            snapshots.hold(step, snapshots.capture(step), snapshots.just_in_time.keep, recorded=True)
+        if step > 0 and snapshots.enabled and snapshots.holds_steps and (self._needs_records() or snapshots.is_ending):
+            snapshots.hold(
+                step, snapshots.held_state(step), snapshots.just_in_time.keep, recorded=self._needs_records()
+            )
             snapshots.rescue(wait=True)
 
     def _needs_records(self) -> bool:

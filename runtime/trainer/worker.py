@@ -106,6 +106,7 @@ class Worker:
         self._pace = PaceWindow()
         self._first = True
         """Whether the next step is the first of its generation."""
+        self._loop_step = 0
         self._began = 0
         """The first step of this generation."""
 
@@ -122,6 +123,7 @@ class Worker:
         Every rank must run the same collectives, whether it runs a step for the first time or repeats it. A validation
         that was due at the resume step therefore runs first.
         """
+        self._loop_step = number
         self._validate()
         while self.step < number:
             self.train_step()
@@ -141,6 +143,7 @@ class Worker:
         except Halted as halted:
             self._halt(halted.redone)
         seconds = time.monotonic() - started
+        self._losses.computed(self.step + 1, gathered.loss)
         lease.set_snapshot_pending(True)
         self.runner.apply(gathered, gradients)
         step, first, before = engine.step, self._first, snapshots.durability
@@ -308,6 +311,8 @@ class Worker:
             rejected=self._candidates.rejected,
             tensor_parallel=engine.config.tensor_parallel,
             one_stage=engine.config.in_rounds,
+            holds_steps=snapshots.schedule.auto,
+            loop_step=self._loop_step if snapshots.exact else 0,
         )
 
     @property
@@ -364,7 +369,9 @@ class Worker:
         session.announced = "; ".join(filter(None, (inexact, ahead)))
         note = "; ".join(filter(None, (restored.note, ahead)))
         starts_over = formed.fresh and not engine.deterministic_start
-        compares = self._losses.resume(comparable=not starts_over and NOT_FINITE not in session.reason)
+        compares = self._losses.resume(
+            comparable=not starts_over and NOT_FINITE not in session.reason, replays=formed.replays
+        )
         return replace(restored, note=note, inexact_since=engine.lossy.since, compares=compares)
 
     def _prepare_weights(self, group: Group) -> None:

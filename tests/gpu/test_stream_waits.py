@@ -57,7 +57,7 @@ def test_the_scan_for_infinities_follows_the_update(weight):
 
 def test_a_recorded_step_is_held_until_the_device_has_reached_the_next_update(weight):
     held = JustInTime(Mock(), backend.device_of([weight]), Mock())
-    held._live = held._writer = Mock()
+    held._held = held._label = Mock()
     held.release()
     assert torch.cuda.current_stream().query()
 

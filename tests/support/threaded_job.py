@@ -159,6 +159,7 @@ class FakeSession:
         self.identity, self.generation, self.solo, self.managed, self.trainer = identity, 1, False, False, 1
         self.injector = Faults(identity.rank)
         self.lease = Lease(LeasePage(memoryview(mmap.mmap(-1, PAGE_BYTES))))
+        self.hosts = {}
         self.redos: list[Any] = []
         self.redone = self.redos.append
 

@@ -216,6 +216,7 @@ def run_to_exit(program: Callable[[], object], *, is_fork: bool = True) -> NoRet
         sys.exit(code)
     if not is_fork:  # Holdfast's threads still use these, as in a fork.
         loaded |= {name for name in list(sys.modules) if name.partition(".")[0] in IN_USE}
+    setup.exits_with(code)
     code = _finish(loaded) or code
     if interrupted:
         signal.signal(signal.SIGINT, signal.SIG_DFL)

@@ -22,7 +22,7 @@ from ..job import Job
 from ..placement.repartition import Division
 from ..recovery.record import formed_event
 from ..state.actions import Action, Record
-from ..state.fanout import links
+from ..state.fanout import host_spans, links
 from ..state.join_checks import lacks_first_snapshot, mismatch, why_not
 from ..state.membership import State
 from ..state.ranks import unfinished
@@ -31,6 +31,8 @@ from .trainer_sequence import left_behind
 
 REPORT_NS: Final = 2_000_000_000
 """How long reports that leave nothing to resume from are trusted. Parity may complete while ranks wait for others."""
+LAG_STEPS: Final = 2
+"""A Trainer may repeat this many steps although each has a snapshot. Those keep the values of the newest."""
 FOREVER_NS: Final = 1 << 62
 
 
@@ -193,6 +195,8 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         skipped_steps=job.recoveries.redo.skipped,
         store=job.restart.kept.store,
         drill_pass=0 if solo else job.drill.on_formed(decision.step),
+        host_spans=host_spans(members) if any(joined.holds_steps for joined in joins.values()) else {},
+        replays=any(joined.loop_step > decision.step + LAG_STEPS for joined in joins.values()),
     )
     return [*actions, *job.publisher.propose(form)]
 

@@ -53,21 +53,23 @@ def begin_planned(job: Job, now_ns: int) -> list[Action]:
     if not job.planned.is_due or job.membership.state is not State.RUNNING or job.recoveries.in_progress:
         return []
     reason = job.planned.reason
-    return begin(job, now_ns, reason, {"rank": None, "reason": reason, "planned": True, "detected_ns": now_ns})
+    cause: dict[str, object] = {"rank": None, "reason": reason, "planned": True, "detected_ns": now_ns}
+    notice = job.recoveries.on_planned_end() if job.membership.policy.coordinated else []
+    return [*notice, *begin(job, now_ns, reason, cause)]
 
 
-def replace_all(job: Job, now_ns: int) -> list[Action]:
-    """Give every member a new process, for the drill."""
-    cause: dict[str, object] = {"rank": None, "reason": DRILL, "planned": True, "detected_ns": now_ns}
+def replace_all(job: Job, now_ns: int, reason: str = DRILL) -> list[Action]:
+    """Give every member a new process."""
+    cause: dict[str, object] = {"rank": None, "reason": reason, "planned": True, "detected_ns": now_ns}
     if job.membership.policy.coordinated:
-        return begin(job, now_ns, DRILL, cause)
+        return begin(job, now_ns, reason, cause)
     orders = []
     for rank in job.membership.members:
         record = job.ranks[rank]
         record.advance_to(record.incarnation + 1)
         record.alive = record.connected = False
         orders.append(Adopt(record.host, rank, record.incarnation))
-    return [*begin(job, now_ns, DRILL, cause), job.publisher.publish(), *orders]
+    return [*begin(job, now_ns, reason, cause), job.publisher.publish(), *orders]
 
 
 def place_waiting(job: Job, now_ns: int) -> list[Action]:

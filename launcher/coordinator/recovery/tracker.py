@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from holdfast.proto.messages.agent import Announce
 from holdfast.proto.messages.fingerprint import Compared, Fingerprint
-from holdfast.proto.messages.rank import Committed, Holds, Join, Keep, NonFinite, Restored
+from holdfast.proto.messages.rank import Committed, Holds, Join, Keep, NonFinite, PlannedEnd, Restored
 from holdfast.proto.recovery.fallback import stages
 from holdfast.proto.recovery.resume_step import Reachable, Resume, decide_before
 
@@ -37,6 +37,7 @@ class RecoveryTracker:
         self.by_hand: tuple[str, ...] = ()
         """`Join.by_hand` of the ranks that have left, until the next commit."""
         self.redo = ScriptRedo()
+        self._ending = 0  # the last generation whose end was announced
         self.epoch_end: int | None = None
         """The last step of the newest epoch that a rank has finished."""
         self.held_steps: dict[int, int] = {}
@@ -206,6 +207,14 @@ class RecoveryTracker:
         if keep.every and self._retention is not None:
             keep = replace(keep, awaited=self._retention.newest)
         return replace(keep, inexact_since=self.exactness.since, replicas_differ=self._verifier.replicas_differ)
+
+    def on_planned_end(self) -> list[Action]:
+        """Have all ranks snapshot their last step, if they do that only at intervals."""
+        generation = self._membership.generation
+        if not self._every or generation == self._ending or not self._membership.is_running(generation):
+            return []
+        self._ending = generation
+        return [PlannedEnd(generation, tuple(sorted(self._membership.members)))]
 
     def on_interval(self, report: Committed) -> list[Action]:
         """Record the interval between snapshots that the ranks have chosen."""

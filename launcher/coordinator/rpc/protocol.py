@@ -34,7 +34,17 @@ from holdfast.proto.messages.agent import (
     StopJob,
     Term,
 )
-from holdfast.proto.messages.rank import Addresses, DrillOrder, Fence, Form, Hello, Keep, RankMessage, RankOrder
+from holdfast.proto.messages.rank import (
+    Addresses,
+    DrillOrder,
+    Fence,
+    Form,
+    Hello,
+    Keep,
+    PlannedEnd,
+    RankMessage,
+    RankOrder,
+)
 from holdfast.proto.messages.stalls import CheckDevice, KillRank
 
 from ...messages import (
@@ -412,7 +422,7 @@ class CoordinatorProtocol:
     def _do(self, actions: Iterable[Action]) -> None:
         for action in actions:
             match action:
-                case Fence() | Form() | Addresses() | Keep() | DrillOrder():
+                case Fence() | Form() | Addresses() | Keep() | DrillOrder() | PlannedEnd():
                     there = [rank for rank in action.ranks if rank in self._ranks]
                     self._out.append(Send(action, tuple(self._ranks[rank].stream for rank in there), tuple(there)))
                 case StopJob(exit_code, reason, but):

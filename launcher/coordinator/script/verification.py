@@ -15,7 +15,14 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages.fingerprint import COMPARED_STEPS, OPTIMIZER_STATE, WEIGHTS, Fingerprint, likely_cause
+from holdfast.proto.messages.fingerprint import (
+    COMPARED_STEPS,
+    OPTIMIZER_STATE,
+    REPLICATED,
+    WEIGHTS,
+    Fingerprint,
+    likely_cause,
+)
 
 RECORDED_STEPS: Final = 32
 
@@ -38,6 +45,10 @@ class Difference:
     def fields(self) -> dict[str, object]:
         """The difference as fields for the event log."""
         return {"step": self.step, "rank": self.rank, "parts": list(self.parts), "cause": self.cause}
+
+
+def _different_parts(old: Fingerprint, new: Fingerprint) -> set[str]:
+    return {part for part, digest in new.parts.items() if old.parts.get(part, digest) != digest}
 
 
 class Verifier:
@@ -108,10 +119,12 @@ class Verifier:
         self._compare_replicas(new, recorded)
         if old is None or old.generation == new.generation or self.difference is not None:
             return None
-        if parts := sorted(part for part, digest in new.parts.items() if old.parts.get(part, digest) != digest):
+        if parts := sorted(_different_parts(old, new) - {REPLICATED}):
             self.difference = Difference(new.step, rank, tuple(parts), likely_cause(parts))
             self._forget_before(new.generation)
             return self.difference
+        if REPLICATED in old.parts or REPLICATED in new.parts:  # Its result cannot be compared.
+            self._awaited.pop(new.step, None)
         if new.step in self._awaited:
             self._awaited[new.step] -= 1
             if not self._awaited[new.step]:
@@ -151,6 +164,6 @@ class Verifier:
             other = recorded.get(peer)
             if other is None or other.generation != new.generation:
                 continue
-            if any(new.parts.get(part) != other.parts.get(part) for part in (WEIGHTS, OPTIMIZER_STATE)):
+            if _different_parts(other, new) & {WEIGHTS, OPTIMIZER_STATE, REPLICATED}:
                 self.replicas_differ = True
                 self._mixed = {new.step, *(step for step in self._mixed if step in self._record)}

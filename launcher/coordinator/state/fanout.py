@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
+from itertools import groupby
 from math import inf
 from typing import Any, Final
 
@@ -72,6 +73,11 @@ def spans(ranks: Iterable[int]) -> tuple[int, ...]:
         else:
             found += [rank, rank]
     return tuple(found)
+
+
+def host_spans(members: Iterable[Participant]) -> dict[int, int]:
+    """See Form.host_spans."""
+    return {next(run).rank: host for host, run in groupby(members, key=lambda member: member.host)}
 
 
 def links(joins: Mapping[int, Join]) -> dict[int, frozenset[int]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from typing import Any
 
 Steps = Generator[tuple[int, Any], None, None]
@@ -14,7 +14,8 @@ class NumberedBatches(Steps):
     The length includes the steps before a restart, so that every process computes the same from it.
     """
 
-    def __init__(self, steps: Steps, loader: Any, until: int | None) -> None:
+    def __init__(self, steps: Steps, loader: Any, until: int | None, on_break: Callable[[], None]) -> None:
+        self._on_break = on_break
         self._steps = steps
         self._loader = loader
         self._until = until
@@ -26,6 +27,15 @@ class NumberedBatches(Steps):
     def throw(self, *error: Any) -> tuple[int, Any]:
         """See Generator."""
         return self._steps.throw(*error)
+
+    def __iter__(self) -> Steps:
+        """A `for` loop closes this generator at a `break`, even if a progress bar still refers to the batches."""
+        try:
+            for item in self._steps:  # noqa: UP028  `yield from` would also close them.
+                yield item
+        except GeneratorExit:
+            self._on_break()
+            raise
 
     def __next__(self) -> tuple[int, Any]:
         return next(self._steps)

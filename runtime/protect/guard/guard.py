@@ -19,6 +19,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from itertools import filterfalse
 from typing import Any, Final
@@ -100,6 +101,8 @@ class Guard:
         self._last = NonFinite(0, 0, "", 0, can_redo=can_redo, may_skip=skip)  # For a report about the last commit.
         if self._finite.enabled:
             retention.snapshots.admits = self._admits
+        if can_redo:
+            session.explains_error = self._explains_error
 
     def entered(self, formed: Form) -> None:
         """Follow the coordinator's orders for a generation, whose state has been restored."""
@@ -117,6 +120,7 @@ class Guard:
     def detach(self) -> None:
         """Stop guarding a state whose training has ended."""
         atexit.unregister(self._at_exit)
+        self._session.explains_error = bool
         self._skipper.skip(())
         self._redo.close()
 
@@ -206,6 +210,7 @@ class Guard:
         if (found := self._finite.scan(step, entries, self._loop.by_design, mark)) is None:
             self._updates = 0
         else:
+            self._retention.snapshots.just_in_time.give_up()
             self._session.send(found)
 
     def _describe(self, step: int, entry: Entry) -> NonFinite:
@@ -226,6 +231,19 @@ class Guard:
             threading.Event().wait(POLL_S)
         kept = "; no snapshot or checkpoint contains that state" if self._retention.snapshots.enabled else ""
         raise JobFailed(self._finite.found.describe() + kept)
+
+    def _explains_error(self) -> bool:
+        """A script that uses non-finite weights may raise before any snapshot has shown them."""
+        if self._session.over or self._session.fenced:
+            return False
+        self._retention.snapshots.wait_for_copy()
+        is_updated = bool(self._state.gradients.stepped())
+        self._updates += is_updated
+        if is_updated and self._position is not None:
+            self._last = replace(self._last, epoch=self._position[0], batch=self._position[1])
+        with suppress(RuntimeError):  # The exception may have left tensors without their memory.
+            self._check(self._state.step + is_updated, self._state.listed)
+        return self._finite.found is not None
 
     def _at_exit(self, process: int) -> None:
         """Fail a script that exits normally with non-finite state, having left its loop early or caught the error."""

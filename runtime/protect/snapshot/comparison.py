@@ -136,7 +136,8 @@ class StepComparison:
         sources = self._doubted.data_sources
 
         def report() -> None:
-            compared = _with_state_apart(self._notes.finish(generation, step))
+            compared = self._notes.finish(generation, step)
+            compared = _with_state_apart(compared) if is_awaited or compared.different else compared
             if is_awaited or compared.different:
                 self._session.send(replace(compared, data_sources=sources))
 

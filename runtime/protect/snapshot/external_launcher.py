@@ -36,6 +36,7 @@ from torch.distributed import PrefixStore
 
 from holdfast.ckpt.ipc.launch import SNAPSHOT_MANAGER, NewsPipe, manager_arguments, module_command, start_daemon
 from holdfast.ckpt.memory.arena import HEADER_BYTES
+from holdfast.ckpt.memory.budget import PARITY_SLOT
 from holdfast.ckpt.memory.client import ManagerClient
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
@@ -49,7 +50,6 @@ from ...rank.fault_injection import Injector
 from ...rank.fork_hooks import install_fork_hooks
 from ...rank.session import Session
 from ...rank.shutdown import DeferredSignals, die_of
-from ...snapshot.rank_records import slot_of
 from .checkpointing import CheckpointRequest, SharedSaver
 
 log = logging.getLogger(__name__)
@@ -162,7 +162,7 @@ class ExternalLauncher:
     def _lasting_page(self, name: str) -> LeasePage:
         """Return a lease page that survives restarts, to record which scripted faults have fired."""
         with ManagerClient(name, job=name, token=name, role="rank", trainer=1) as client:
-            mapped = client.arena(slot_of(self._rank), 0, HEADER_BYTES + PAGE_BYTES)
+            mapped = client.arena(PARITY_SLOT - 1 - self._rank, 0, HEADER_BYTES + PAGE_BYTES)
         return LeasePage(memoryview(mapped.buffer.memory)[HEADER_BYTES:])
 
     # ---- the resume step and snapshot retention ------------------------------------------------------

@@ -14,12 +14,13 @@ from typing import Any
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.messages.fingerprint import COMPARED_STEPS, Fingerprint
+from holdfast.proto.messages.fingerprint import COMPARED_STEPS, REPLICATED, Fingerprint
 from holdfast.proto.messages.rank import Holds
 
 from ...device.backend import Device
 from ...rank.session import Session
 from ...snapshot.fingerprints import Digests, Fingerprinter
+from ...snapshot.state_samples import Sample
 from ...state.owner import Entry
 from ..state.script_state import ScriptState
 from .comparison import StepComparison
@@ -78,21 +79,23 @@ class Reporter:
         fingerprint = self._take(holds.step + 1, entries)
         self._in_order(lambda: self._send(replace(holds, fingerprint=fingerprint())))
 
-    def updated(self, step: int, holds: Holds | None, sampled: Digests | None, *, always: bool) -> None:
+    def updated(self, step: int, holds: Holds | None, sample: Sample | None) -> None:
         """Report a step that gets no snapshot, with `holds` if there are any to report.
 
-        It gets a fingerprint `always`, or if it is among the first steps that a recovery would recompute. `sampled`
-        are the samples of its weights and optimizer state, if they have been taken already.
+        It gets a fingerprint if it is among the first steps that a recovery would recompute. Otherwise a `sample` is
+        reported for the comparison of replicas.
         """
         self._updates += 1
-        if not self._enabled or (self._updates > COMPARED_STEPS and not always):
+        if self._enabled and self._updates <= COMPARED_STEPS:
+            self._state.entries()
+            taken = self._take(step, ())
+        elif self._enabled and sample is not None:
+            taken = self._take(step, (), lambda: {REPLICATED: sample.digest()})
+        else:
             self._fingerprinter.skip()
             if holds is not None:
                 self.holds(holds)
             return
-        if not (always or sampled):  # Otherwise the state has just been listed.
-            self._state.entries()
-        taken = self._take(step, (), sampled)
         self._in_order(lambda: self._session.send(taken() if holds is None else replace(holds, fingerprint=taken())))
 
     def _take(self, step: int, entries: Iterable[Entry], sampled: Digests | None = None) -> Callable[[], Fingerprint]:

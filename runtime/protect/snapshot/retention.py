@@ -27,9 +27,11 @@ from holdfast.proto.recovery.interval import Every
 
 from ...device.backend import Device
 from ...rank.session import Session
+from ...snapshot.held_state import HeldState
 from ...snapshot.replica_shards import LiveState
 from ...snapshot.writer import Snapshots
 from ..state.script_state import ScriptState
+from .holding import ScriptHolder
 from .progress_reporter import Reporter
 from .quiet_steps import QuietSteps
 
@@ -67,6 +69,7 @@ class ScriptRetention:
         """`send` receives what this rank holds, and must not block."""
         self.snapshots = Snapshots(state, session, device, every=every, exact=True)
         self.reporter = Reporter(state, session, device, send, passive=self.snapshots.schedule.auto)
+        self.holder = ScriptHolder(state, self.snapshots.holder)
         session.on_fence(self.on_fence)
         self._state = state
         self._session = session
@@ -92,8 +95,11 @@ class ScriptRetention:
         A recovery avoids an epoch's last step, so with "auto" the updates before and after it get a snapshot.
         """
         snapshots = self.snapshots
-        precedes_end = steps_left is not None and 0 < steps_left <= step - self._updated_at
+        stride = step - self._updated_at
+        precedes_end = steps_left is not None and 0 < steps_left <= stride
         self._updated_at = step
+        if self._keep.replicas_differ:
+            self._state.keep_separately()
         if not snapshots.enabled:
             return
         if snapshots.paused:
@@ -103,15 +109,14 @@ class ScriptRetention:
         last_good = snapshots.schedule.auto and step == self.suspect_step - 1  # The job may stop at the next one.
         beside_end = snapshots.schedule.auto and (precedes_end or snapshots.submitted == self.epoch_end)
         due = snapshots.committed(step, must=must or last_good or beside_end)
-        live = self._capture(step) if due or snapshots.holds_steps else None
-        if live is not None and due:
-            job = snapshots.describe(live)
+        if due:
+            job = snapshots.describe(self._capture(step))
             self._end_quiet()
             self.reporter.snapshotted(self._holds(step - 1), job.entries)
             with self._decisions:
                 snapshots.enqueue(job)  # The state is checked now, even if it never gets a buffer.
                 self._note_outcome(started=snapshots.submit(job, self._keep))
-        sampled = snapshots.hold(step, live, self._keep, recorded=True) if snapshots.schedule.auto else None
+        held = self._hold(step, step + stride, due=due) if snapshots.schedule.auto else None
         if due:
             return
         # The replies to the holds carry the interval and the due checkpoint, and free a buffer for a rescue.
@@ -120,15 +125,22 @@ class ScriptRetention:
             if holds is not None and self._session.managed:
                 holds = self._quiet.filter(holds, self._keep, snapshots.submitted)
             # The coordinator must notice replicas that differ before they save shares of their states.
-            self.reporter.updated(step, holds, sampled, always=live is not None and len(live.peers) > 1)
+            self.reporter.updated(step, holds, held.sample if held is not None and len(held.peers) > 1 else None)
+
+    def _hold(self, step: int, next_step: int, *, due: bool) -> HeldState | None:
+        snapshots = self.snapshots
+        schedule = snapshots.schedule
+        held = self.holder.take(step, step_s=schedule.step_s, complete=due) if due or snapshots.holds_steps else None
+        if held is None or schedule.is_due(next_step, snapshots.durability, has_snapshot=True):
+            self._state.gradients.probes = False
+        snapshots.hold(step, held, self._keep, recorded=True)
+        return held
 
     def _end_quiet(self) -> None:
         with self._decisions:
             self._quiet.forget()
 
     def _capture(self, step: int) -> LiveState:
-        if self._keep.replicas_differ:
-            self._state.keep_separately()
         live = self.snapshots.capture(step)
         watch = self._state.watch()  # The copy thread reads its checksums, so the mark must follow their kernels.
         self._watched = replace(live, changed=watch.changed, mark=self._device.mark())
@@ -144,7 +156,7 @@ class ScriptRetention:
     def on_fence(self) -> None:
         """Save the last committed step, if the generation that has ended is this rank's (any thread)."""
         self.snapshots.redundancy.interrupt()
-        if self._session.fenced and len(self._state.replicas()) > 1:
+        if self._session.fenced and (len(self._state.replicas()) > 1 or self.snapshots.is_ending):
             self.snapshots.rescue(wait=False)
         elif self._session.fenced:  # Without the lost rank's shard, this one's would only delay the restart.
             self.snapshots.just_in_time.give_up()
@@ -153,8 +165,8 @@ class ScriptRetention:
         """Return this rank's final report of the snapshots that it has up to `step`."""
         now = self.snapshots.holdings()
         steps = frozenset({now.one, now.other}) - {NO_STEP}
-        holds = Holds(self._session.generation, step, steps, now.placement, now.parity, now.due, now.protected, last)
-        return replace(holds, stalled=bool(now.stalled), every=now.every)
+        progress = now.placement, now.parity, now.due, now.protected
+        return Holds(self._session.generation, step, steps, *progress, last, stalled=bool(now.stalled), every=now.every)
 
     def on_keep(self, keep: Keep) -> None:
         """Apply a retention decision (any thread)."""
@@ -209,7 +221,8 @@ class ScriptRetention:
         schedule = self.snapshots.schedule
         self._end_quiet()
         self.snapshots.just_in_time.save_own()
-        if self.snapshots.enabled and (self.snapshots.submitted != step if schedule.auto else step % schedule.every):
+        is_missing = self.snapshots.submitted != step if schedule.auto else step % schedule.every
+        if self.snapshots.enabled and is_missing and not self._state.gradients.stepped():  # A `break` leaves an update.
             self.begin(step, must=True)
         while self.snapshots.enabled and self._keep.decided < step and not self.interrupted():
             with self._decisions:
@@ -238,6 +251,12 @@ class ScriptRetention:
         snapshots = self.snapshots
         snapshots.just_in_time.release()
         snapshots.schedule.updating(time.monotonic())
+        if self._watched is not None or self._superseded or snapshots.submitted == self._updated_at:
+            self._await_copy()
+        self._find_changes()
+
+    def _await_copy(self) -> None:
+        snapshots = self.snapshots
         if self._superseded:
             # If a recomputed step differs, some ranks must not hold its first version and others its second.
             snapshots.wait_for_copy()
@@ -256,11 +275,15 @@ class ScriptRetention:
         if snapshots.cancel() and not snapshots.has_spare:
             snapshots.count_skipped()
         snapshots.wait_before_update()
+
+    def _find_changes(self) -> None:
         live = self._watched
         self._watched = None
-        if live is not None and (names := live.changed()):
+        names = self.holder.release().union(live.changed() if live is not None else ())
+        if names - self._state.averages():  # The change may have started during the copy. No rank relies on that yet.
+            self.snapshots.discard(self._updated_at)
+        if names:
             self._state.copy_early(names)
-            snapshots.discard(live.step)  # the change may have started during the copy; no rank relies on this step yet
 
     def resume_from_step(self, step: int, before: int) -> None:
         """Prepare to resume after `step`. Newer snapshots will be recomputed.
@@ -269,6 +292,7 @@ class ScriptRetention:
         the current partition.
         """
         self.snapshots.resumed(step)
+        self.holder.resumed(step)
         self._updated_at = step
         arenas = self.snapshots.arenas
         if before != self._state.partition:

@@ -158,14 +158,19 @@ class OptimizerExtras(Implicit):
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._layers = active_layers(local_optimizer(active_layers(optimizer)[0]))
+        self._key_count = 0
+        self._has_other_keys = False
 
     def _has_extras(self) -> bool:
         outer = self._layers[0]
+        if len(outer.state) != self._key_count:
+            self._key_count = len(outer.state)
+            self._has_other_keys = not all(isinstance(key, torch.Tensor) for key in outer.state)
         return (
             len(self._layers) > 1
             or type(outer).state_dict is not Optimizer.state_dict
             or bool(getattr(outer, "_optimizer_state_dict_post_hooks", None))
-            or not all(isinstance(key, torch.Tensor) for key in outer.state)
+            or self._has_other_keys
         )
 
     def growth_bytes(self) -> int:

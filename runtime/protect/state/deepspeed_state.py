@@ -47,6 +47,8 @@ def state_of(objects: Mapping[str, Any], **options: Any) -> ScriptState:
 class DeepSpeedState(ScriptState):
     """A ScriptState whose `objects` include `engine`. They may also include the engine's module and optimizer."""
 
+    is_predictable = False
+
     def __init__(self, engine: Any, objects: Mapping[str, Any], **options: Any) -> None:
         self._engine, self._progress = engine, EngineProgress(engine)
         self._admitted: int | None = None  # The engine's count of updates at the last snapshot.
@@ -123,10 +125,11 @@ class DeepSpeedState(ScriptState):
                 found += self._moments.entries(name)
             self.listed += [replace(one, early=True, frozen=False) if name in self._early else one for one in found]
 
-    def _watched(self, entry: Entry) -> torch.Tensor:
+    def watched(self, entry: Entry) -> torch.Tensor:
+        """See ScriptState."""
         if entry.state == "weight" and entry.name in self._parts:
             return self._weights[entry.name]
-        return super()._watched(entry)
+        return super().watched(entry)
 
     @property
     def optimizers(self) -> list[torch.optim.Optimizer]:

@@ -21,6 +21,13 @@ from .adapters import parameters_of
 
 Tensors = Mapping[str, torch.Tensor]
 _NUMBERS: Final = (bool, int, float, np.float64)
+PROBES: Final = 16
+
+
+def probed(count: int, turn: int) -> slice:
+    """At most PROBES of `count` items, evenly spaced. Consecutive turns cover them all."""
+    stride = count // PROBES + 1
+    return slice(turn % stride, None, stride)
 
 
 class Flags:
@@ -63,6 +70,17 @@ class Attributes:
             if type(value) in _NUMBERS and key not in ("training", *ZERO_COUNTERS) and not key.startswith("_")
         }
         self._places = {(id(module), key) for module, key, _ in self._first.values()}
+        self._ordered = list(self._first.items())
+
+    def are_as(self, captured: Mapping[str, Any], turn: int) -> bool:
+        """Whether a few attributes, chosen by `turn`, are as in a result of capture()."""
+        for name, (module, key, first) in self._ordered[probed(len(self._ordered), turn)]:
+            now = module.__dict__.get(key)
+            if (now is not first or name in captured) and not (
+                type(now) in _NUMBERS and now == captured.get(name, first)
+            ):
+                return False
+        return True
 
     def restores(self, module: torch.nn.Module, key: str) -> bool:
         """Whether restore() would set this attribute to the value that it has now."""
@@ -106,23 +124,45 @@ class WaitingGradients:
     """
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        self.probes = False
+        """Whether a few gradients stand for all in the next update, because recent steps have had none waiting."""
+        self._turn = 0
         self._serials = itertools.count()
-        self._used: dict[int, list[tuple[int, ...]]] = {}
+        self._used: dict[int, tuple[list[torch.Tensor], list[tuple[int, ...]]]] = {}
         for optimizer in optimizers:
             optimizer.register_step_post_hook(self._stepped)
 
     def _stepped(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        self._used[id(optimizer)] = self._versions(optimizer)
+        if self.probes:
+            groups = [group["params"] for group in optimizer.param_groups]
+            some = probed(sum(map(len, groups)), self._turn)
+            parameters = [parameter for group in groups for parameter in group[some] or group[-1:]]
+        else:
+            parameters = parameters_of(optimizer)
+        self._used[id(optimizer)] = parameters, self._versions(parameters)
 
-    def _versions(self, optimizer: torch.optim.Optimizer) -> list[tuple[int, ...]]:
+    def _versions(self, parameters: list[torch.Tensor]) -> list[tuple[int, ...]]:
         """Values that change with any backward pass. id() would not work, because a new gradient may reuse an id."""
-        found = [one for one in map(_gradient_of, parameters_of(optimizer)) if one is not None]
+        found = [one for one in map(_gradient_of, parameters) if one is not None]
         serials = [vars(one).setdefault("_holdfast_serial", next(self._serials)) for one in found]
         return [(serial, one._version, local_of(one)._version) for serial, one in zip(serials, found, strict=True)]
+
+    def stepped(self) -> dict[int, bool]:
+        """The id() of each optimizer that has stepped since the last commit -> whether no gradient is new."""
+        used = self._used.items()
+        return {key: self._versions(parameters) in ([], versions) for key, (parameters, versions) in used}
+
+    @staticmethod
+    def are_as(present: str, parameters: list[torch.Tensor], some: slice) -> bool:
+        """Whether some parameters have gradients as in a result of present()."""
+        return "".join(["01"[_has_dense_gradient(p)] for p in parameters[some]]).rstrip("0") == present[some].rstrip(
+            "0"
+        )
 
     def next_step(self) -> None:
         """Reset the record of used gradients after a commit."""
         self._used.clear()
+        self._turn += 1
 
     def capture(self, optimizers: Iterable[OptimizerState], untrained: Tensors) -> dict[str, torch.Tensor]:
         """This rank's shards of the unused gradients, by parameter name.
@@ -130,7 +170,8 @@ class WaitingGradients:
         `untrained` are the parameters that belong to no optimizer. Their gradients accumulate, which matters when all
         gradients are clipped together.
         """
-        waiting = [one for one in optimizers if self._used.get(id(one.optimizer)) != self._versions(one.optimizer)]
+        untouched = self.stepped()
+        waiting = [kept for kept in optimizers if not untouched.get(id(kept.optimizer))]
         named = itertools.chain(untrained.items(), *(one.trained.items() for one in waiting))
         found = {name: local_of(_gradient_of(p)) for name, p in named if _has_dense_gradient(p)}
         counts = {name: gradient.count_nonzero() for name, gradient in found.items()}

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping
 from functools import cache, partial
-from itertools import chain
-from operator import is_
+from operator import attrgetter, is_, methodcaller
 from typing import Any, Final
 
 import torch
@@ -22,6 +21,7 @@ from ...state.owner import Entry
 from .objects import ScriptObjects, check_tensor
 from .param_names import Named
 
+_ALL: Final = slice(None)
 _TABLES: Final = (nn.Embedding, nn.EmbeddingBag)
 
 
@@ -60,7 +60,7 @@ class Parameters:
         self.untrained = {n: p for n, p in self.by_name.items() if id(p) not in trained and not p.is_inference()}
         self._places = [found.parameters[name] for name in self.by_name if name not in self.shards]
         self.unsharded = [parameter for name, parameter in self.by_name.items() if name not in self.shards]
-        self._sharded: list[Any] = [parameter for name, parameter in self.by_name.items() if name in self.shards]
+        self.ordered = list(self.by_name.values())
         self._group_sizes = objects.group_sizes()
 
     def _optimizers(self) -> list[OptimizerState]:
@@ -87,21 +87,25 @@ class Parameters:
         there = [place.held.get(place.key) for place in self._places]
         return all(map(is_, there, self.unsharded)) and self._group_sizes == self._objects.group_sizes()
 
-    def signature(self) -> tuple[list[int], list[bool]]:
+    def signature(self, some: slice = _ALL) -> tuple[list[int], list[bool]]:
         """The addresses and `requires_grad`. Some optimizers, and FSDP2 in its first forward, replace the storage."""
-        local = chain(self.unsharded, [parameter._local_tensor for parameter in self._sharded])
-        return [part.data_ptr() for part in local], [parameter.requires_grad for parameter in self.by_name.values()]
+        parameters = self.ordered[some]
+        local = [getattr(p, "_local_tensor", p) for p in parameters] if self.shards else parameters
+        return list(map(methodcaller("data_ptr"), local)), list(map(attrgetter("requires_grad"), parameters))
 
     def replicas(self, rank: int) -> tuple[int, ...]:
-        """The ranks whose wrappers keep all weights and gradients equal to those of `rank`, including that one."""
-        alone = (rank,)
-        replicas: dict[int, tuple[int, ...]] = {}
-        for wrapper in self._replicated:
-            if not wrapper.parameters_to_ignore and not wrapper._comm_hooks:
-                ranks = tuple(sorted(dist.get_process_group_ranks(wrapper.process_group)))
-                replicas |= dict.fromkeys(map(id, wrapper.parameters()), ranks)
-        found = {replicas_of(p) if is_sharded(p) else replicas.get(id(p), alone) for p in self.by_name.values()}
-        return found.pop() if len(found) == 1 else alone
+        """The ranks whose wrappers reduce the gradients of all trained weights with `rank`, including that one."""
+        wrapped = {*self.groups, *(self.by_name.keys() - self.untrained.keys())} & self.by_name.keys()
+        found = {
+            replicas_of(p) if is_sharded(p := self.by_name[name]) else tuple(self.groups.get(name, [rank]))
+            for name in wrapped
+        }
+        return found.pop() if len(found) == 1 else (rank,)
+
+    def are_all_reduced(self) -> bool:
+        """Whether a wrapper has every parameter, and no hook can leave the replicas with different gradients."""
+        is_plain = not any(wrapper.parameters_to_ignore or wrapper._comm_hooks for wrapper in self._replicated)
+        return is_plain and self.by_name.keys() <= self.groups.keys()
 
     def part(self, rank: int, everywhere: Collection[str], layout: str) -> ModelPart:
         """Describe what `rank` holds. `everywhere` names the tensors whose group consists of all ranks."""

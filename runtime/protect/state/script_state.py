@@ -18,10 +18,10 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 from torch.utils.hooks import RemovableHandle
@@ -46,7 +46,7 @@ from ...trace.unprotected import UnprotectedState
 from .adapters import FrameworkRecord, HookStates, Implicit, TrackedGenerators
 from .changes import ParameterChanges, SetupChanges
 from .megatron import tracker_of
-from .module_flags import Attributes, Flags, WaitingGradients
+from .module_flags import Attributes, Flags, WaitingGradients, probed
 from .objects import ScriptObjects
 from .param_names import Named, Registered, named
 from .parameters import Parameters
@@ -142,9 +142,12 @@ class ScriptState:
         """Recompute the ranks with identical state, the plan digest and the origin."""
         differ = self._changes.moving or self._thawed or self._separate
         # The state of torch's own optimizers depends only on the weights and gradients.
-        equal = self._found.replicas(self._rank) if self.objects.only_torch_optimizers and not differ else (self._rank,)
-        self._replicas = tuple(rank for rank in equal if self._near is None or rank in self._near)
-        self._peers = (self._rank,) if self._named.buffers else self._replicas
+        self.may_differ = bool(differ) or not self.objects.only_torch_optimizers or not self._found.are_all_reduced()
+        """Whether only a comparison can show that the replicas are equal."""
+        alike = (self._rank,) if self._thawed or self._found.elsewhere else self._found.replicas(self._rank)
+        self._replicas = tuple(rank for rank in alike if self._near is None or rank in self._near)
+        self._peers = (self._rank,) if self._named.buffers or self.may_differ else self._replicas
+        self.may_differ &= len(self._replicas) > 1
         self._changes.reset(self.untrained)
         layout = [(name, tuple(p.shape), str(p.dtype), *placement_of(p)) for name, p in self._found.by_name.items()]
         self._sharding = _digest([one[3:] for one in layout])
@@ -189,12 +192,19 @@ class ScriptState:
         elif not self._list_is_current():
             self._list()
         self._look()
-        buffers = [
+        return self.listed + self.buffers()
+
+    def buffers(self) -> list[Entry]:
+        """Return the entries of the modules' buffers."""
+        return [
             self._found.entry(name, "buffer", buffer, early=True)
             for name, place in self._named.buffers.items()
             if (buffer := place.get()) is not None
         ]
-        return self.listed + buffers
+
+    def averages(self) -> set[str]:
+        """Return the parameters that no optimizer updates, and that have changed only after an update so far."""
+        return self._changes.moving - self._early - self._found.rescaled
 
     @property
     def optimizers(self) -> list[torch.optim.Optimizer]:
@@ -233,12 +243,13 @@ class ScriptState:
     def watch(self) -> Watch:
         """Watch the entries that must not change before the next optimizer step. Call after entries()."""
         if self._watch is None:
-            self._watch = Watch(self.step, [(one.name, self._watched(one)) for one in self.listed if not one.early])
+            self._watch = Watch(self.step, [(one.name, self.watched(one)) for one in self.listed if not one.early])
         else:
             self._watch = self._watch.again(self.step)
         return self._watch
 
-    def _watched(self, entry: Entry) -> torch.Tensor:
+    def watched(self, entry: Entry) -> torch.Tensor:
+        """Return the tensor whose version counts the writes to an entry."""
         return self._found.by_name[entry.name] if entry.state == "weight" else entry.tensor
 
     def reshard(self) -> None:
@@ -293,21 +304,16 @@ class ScriptState:
 
     def metadata(self) -> SnapshotMetadata:
         """Return all state that is not an entry."""
-        metadata: SnapshotMetadata = {
-            "step": self.step,
+        names = [group["names"] for kept in self._found.optimizer_states for group in kept.groups()]
+        metadata: dict[str, Any] = {
             "signature": self.plan_digest.hex(),
             "origin": self._origin(generation=self.born, resized=bool(self.partition)),
-            "user": self.objects.state_dicts(),
-            "extra": self._extra_histories.condensed(self.extra_states()),
-            "groups": [group for kept in self._found.optimizer_states for group in kept.groups()],
+            **self._varying(names, self._flags[1].capture()),
             "scalars": {
                 name: values for kept in self._found.optimizer_states for name, values in kept.scalars().items()
             },
             "report": None,
             "scaler": {},
-            "rng": rng.capture(self._devices),
-            "outside": self.outside.stored(),
-            "flags": [flags.capture() for flags in self._flags],
             "attributes": self._attributes.capture(),
             "gradients": self.gradients.capture(self._found.optimizer_states, self.untrained),
             "graded": self.gradients.present(self._found.by_name),
@@ -319,15 +325,60 @@ class ScriptState:
         metadata["origin"]["settings"] = self._record
         if topics := self._named.configs.get("model_topics"):
             metadata["model_topics"] = topics
-        if self.metrics[0] == self.step and self.metrics[1]:
-            metadata["metrics"] = self.metrics[1]
         if self._found.shards:
             metadata["sharding"] = self._sharding
         if self._part:
             metadata["part"] = self._part
-        for record in (one for one in self.others.values() if isinstance(one, FrameworkRecord)):
+        return with_devices(cast("SnapshotMetadata", metadata), self._devices)
+
+    def _varying(self, names: Sequence[Any], trainable: str) -> dict[str, Any]:
+        states = self._found.optimizer_states
+        settings = [kept.settings(number) for kept in states for number in range(len(kept.optimizer.param_groups))]
+        metadata: dict[str, Any] = {
+            "step": self.step,
+            "user": self.objects.state_dicts(),
+            "extra": self._extra_histories.condensed(self.extra_states()),
+            "groups": [{**group, "names": named} for group, named in zip(settings, names, strict=True)],
+            "rng": rng.capture(self._devices),
+            "outside": self.outside.stored(),
+            "flags": [self._flags[0].capture(), trainable, self._flags[2].capture()],
+        }
+        if self.metrics[0] == self.step and self.metrics[1]:
+            metadata["metrics"] = self.metrics[1]
+        for record in [other for other in self.others.values() if isinstance(other, FrameworkRecord)]:
             metadata["framework"] = {**record.values, "modules": len(self.objects.modules)}
-        return with_devices(metadata, self._devices)
+        return metadata
+
+    # ---- steps that repeat an earlier one (routine.py) ------------------------------------------------
+
+    is_predictable = True
+
+    def varying_metadata(self, names: Sequence[Any], trainable: str) -> dict[str, Any]:
+        """The part of metadata() that any step may change, given the groups' names and the flags of the parameters."""
+        return dict(with_devices(cast("SnapshotMetadata", self._varying(names, trainable)), self._devices))
+
+    def outline(self) -> object:
+        """A value that changes with the optimizers that have stepped, their sizes, the buffers and the plan."""
+        sizes = [len(optimizer.state) for optimizer in self.optimizers], self.objects.group_sizes()
+        unset = [place.get() is None for place in self._named.buffers.values()]
+        return self.gradients.stepped(), sizes, self.plan_digest, self._separate, unset
+
+    def probe(self, turn: int, metadata: Mapping[str, Any]) -> bool:
+        """Whether a few parameters and attributes, chosen by `turn`, are as they were when `metadata` was captured."""
+        addresses, trainable = self._signature
+        some = probed(len(trainable), turn)
+        return (
+            self._found.signature(some) == (addresses[some], trainable[some])
+            and self.gradients.are_as(metadata["graded"], self._found.ordered, some)
+            and self._attributes.are_as(metadata["attributes"], turn)
+        )
+
+    def matches(self, listed: list[Entry], attributes: Mapping[str, Any]) -> bool:
+        """Whether these are still all entries apart from buffers, and all changed attributes (any thread)."""
+        found = self._found
+        is_listed = listed is self.listed and all(kept.unchanged(update=False) for kept in found.optimizer_states)
+        is_placed = found.are_current() and found.signature() == self._signature
+        return is_listed and is_placed and self._attributes.capture() == attributes
 
     # ---- restore ------------------------------------------------------------------------------------
 
@@ -415,7 +466,7 @@ class ScriptState:
 
     def mark(self) -> None:
         """Remember what was loaded, for changed()."""
-        own = [(entry.name, self._watched(entry)) for entry in self.entries()]
+        own = [(entry.name, self.watched(entry)) for entry in self.entries()]
         self._loaded = SetupChanges(self, Watch(0, own), self._flags, lambda: self._found.unsharded)
 
     def changed(self) -> list[str]:

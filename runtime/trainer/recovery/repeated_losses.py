@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from holdfast.proto.messages.fingerprint import COMPARED_STEPS, LOSS
+from holdfast.proto.messages.rank import ReplayDiffers
 
 from ...rank.session import Session
 from ...snapshot.step_notes import StepNotes
@@ -20,14 +21,26 @@ class RepeatedLosses:
         self._session = session
         self._notes = StepNotes(session.lease.page, session.trainer)
         self._awaited = 0  # The report of the recovery waits for this step.
+        self._replays = False
 
-    def resume(self, *, comparable: bool) -> bool:
+    def resume(self, *, comparable: bool, replays: bool = False) -> bool:
         """Begin a generation. Returns whether its first steps will be compared."""
         step = self._engine.step
+        self._replays = replays
         self._notes.resume(step, comparable=comparable and not self._engine.lossy.since)
         first_steps = range(step + 1, step + 1 + COMPARED_STEPS)
         self._awaited = max((number for number in first_steps if self._notes.expects(number, LOSS)), default=0)
         return bool(self._awaited)
+
+    def computed(self, step: int, loss: float) -> None:
+        """Call before the update. Does not return if the loop may have set other values for the step originally.
+
+        New processes run the loop's body for each step that they repeat, so all ranks are replaced then.
+        """
+        is_compared = self._replays and math.isfinite(loss) and not self._engine.lossy.since
+        if is_compared and self._notes.contradicts(step, LOSS, digest(loss)):
+            self._session.send(ReplayDiffers(self._session.generation, step))
+            self._session.await_end()
 
     def committed(self, step: int, loss: float) -> None:
         """Note the loss of a step, before the step is reported or snapshotted."""

@@ -137,7 +137,7 @@ def main() -> None:
                 if arguments.until is not None and not arguments.until.exists():
                     time.sleep(0.3)
                 if step + 1 == arguments.meet and not run._implementation._session.identity.incarnation:
-                    run._implementation._snapshots.just_in_time._writer.result()
+                    run._implementation._snapshots.just_in_time._label()
                     dist.all_reduce(met := torch.ones(1, device=device))
                     met.item()
                 points.step_begins()

@@ -56,7 +56,8 @@ class Replica(StateOwner):
             live, keep = self.snapshots.capture(self.step), Keep(decided=self.step - 1, steps=frozenset({PERIODIC}))
             if self.step == PERIODIC:
                 self.snapshots.submit(self.snapshots.describe(live), keep)
-            self.snapshots.hold(self.step, live, keep, recorded=True)
+            self.snapshots.hold(self.step, self.snapshots.held_state(self.step), keep, recorded=True)
+            self.snapshots.just_in_time._records.store().labels(0)  # The store has then read the record.
 
     def replicas(self):
         return tuple(range(self.ranks))
@@ -158,14 +159,15 @@ def test_in_doubt_only_the_periodic_snapshot_remains(host, dead, doubt):
     assert PERIODIC in held(survivor)[0]
 
 
-def test_weights_that_were_swapped_through_data_are_not_saved_and_no_stop_waits_for_them(host):
+def test_weights_that_were_swapped_through_data_are_not_saved_and_a_stop_waits_for_the_next_step(host):
     (rank,) = trained(host, 1)
     rank.session.lease.renew(Phase.SCRIPT)
     rank.weights["c"].data.mul_(0.5)
     rank.session.lease.on_hold()
     rank.snapshots.wait_for_copy()
     assert held(rank) == {0: [PERIODIC]}
-    assert not Standing.of(rank.session.lease.page).owes
+    assert Standing.of(rank.session.lease.page).owes
+    assert rank.snapshots.committed(LAST + 1)
 
 
 def test_a_large_own_part_is_neither_held_nor_recorded(host, dead):

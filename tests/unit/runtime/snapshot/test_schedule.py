@@ -14,7 +14,7 @@ def train(schedule, steps, *, step_s=2.0, charged_s=0.3, hidden_s=0.0, mtbf_s=36
         now_s += step_s * (step - previous) + (charged_s + hidden_s) * (previous in taken)
         sealed = max((one for one in taken if one < previous), default=NO_STEP)
         snapshot = schedule.is_due(step, Durability(sealed, due=due), has_snapshot=bool(taken) or steps[0] > 3)
-        schedule.committed(step, now_s, sealed, Exposure(mtbf_s, 0, 0.0, replicated, False), snapshot=snapshot)
+        schedule.committed(step, now_s, sealed, lambda: Exposure(mtbf_s, 0, 0.0, replicated, False), snapshot=snapshot)
         if snapshot:
             taken.append(step)
             schedule.charge(charged_s)

@@ -1,0 +1,66 @@
+"""With automatic snapshots, saves the step in which a script has left its loop after the update, as with `break`.
+
+The update has overwritten the last committed step. Invariant: the step is snapshotted only when the script has ended
+successfully. A recovery from it would continue the loop.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.repeat import setup
+
+from ...snapshot.held_state import HeldState
+from ..state.script_state import ScriptState
+from .retention import ScriptRetention
+
+SAVED: Final = "step {} was not committed, and is saved as the loop has left it: call run.commit() before `break`"
+
+
+class LeftStep:
+    """The context of a loop's body."""
+
+    def __init__(self, state: ScriptState, retention: ScriptRetention, notify: Callable[[str], None]) -> None:
+        self._state = state
+        self._retention = retention
+        self._snapshots = retention.snapshots
+        self._notify = notify
+        self._runner: tuple[int, int] | None = None  # The garbage collector may close a loop anywhere.
+        self._held: HeldState | None = None
+        self._snapshots.on_exit = self._save
+
+    def __enter__(self) -> None:
+        self._runner = os.getpid(), threading.get_ident()
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is GeneratorExit:
+            self.hold()
+        else:
+            self.forget()
+
+    def hold(self) -> None:
+        """Call when the loop is left."""
+        state = self._state
+        is_own = self._runner == (os.getpid(), threading.get_ident())
+        self._runner = None
+        if is_own and self._snapshots.enabled and self._snapshots.holds_steps and state.gradients.stepped():
+            state.step += 1
+            try:
+                with suppress(RuntimeError, ConfigError):  # An exception also leaves the loop, in any state.
+                    self._held = self._retention.holder.take_uncommitted()
+            finally:
+                state.step -= 1
+
+    def forget(self) -> None:
+        """Call when the loop continues, or a later one begins."""
+        self._held = self._runner = None
+
+    def _save(self) -> None:
+        held = self._held
+        if held is not None and held.step > self._state.step and setup.has_succeeded() and self._snapshots.save(held):
+            self._notify(SAVED.format(held.step))
