@@ -69,9 +69,12 @@ test-jobs: venv  ## run the remaining tests that start processes or train severa
 	$(PYTEST) -n 4 -m 'job and not smoke' $(TESTS) $(ARGS)
 
 ON_MOCK_GPUS = env PYTHONPATH=$(CURDIR)/tests $(VENV)/cuda/bin/python -m support.cuda_mock $(VENV)/cuda/bin/python
+# The longest files start first.
+LONGEST := $(wildcard tests/gpu/test_hung_gpus.py tests/gpu/test_jobs.py tests/gpu/test_*_on_devices.py)
+GPU_TESTS := $(LONGEST) $(filter-out $(LONGEST),$(wildcard tests/gpu/test_*.py))
 
 test-cuda: mock-gpus  ## run the device code on torch's CUDA build, over mocks of CUDA and NCCL; needs g++ and 6 GB
-	$(ON_MOCK_GPUS) -m pytest $(PYTEST_OPTIONS) -n 3 tests/gpu $(ARGS)
+	$(ON_MOCK_GPUS) -m pytest $(PYTEST_OPTIONS) -n 4 $(GPU_TESTS) $(ARGS)
 
 mock-gpus: venv $(VENV)/cuda/.ready
 	$(ON_MOCK_GPUS) -c 'import torch'

@@ -13,7 +13,7 @@ uninterrupted = gpu_jobs.uninterrupted
 pytestmark = pytest.mark.slow("each hang lasts for a lease, and each probe imports torch")
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", long_except(KINDS, "ddp", "trainer"))
 @pytest.mark.parametrize("fault", long_except(("reset", "hung"), "reset"))
 def test_each_gpu_in_turn_hangs_and_fails_its_check(kind, fault, uninterrupted, tmp_path, mock):
     """Either NVML asks for a reset, or the probe hangs too."""
