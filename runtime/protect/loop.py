@@ -464,6 +464,7 @@ class ProtectedLoop:
             session.lease.set_snapshot_pending(True)
         self._retention.reporter.comparison.committing()
         state.step += 1
+        state.gradients.has_uncommitted_update = False
         state.born = session.generation
         now = time.monotonic()
         session.lease.committed(state.step, loss, now - self._began, 0, session.trainer)

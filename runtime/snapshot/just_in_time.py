@@ -89,8 +89,6 @@ class JustInTime:
         if held.mark is None:
             label = self._record(held, generation, recorded=recorded)
             return lambda: label
-        if not recorded and self._looking is not None and not self._looking.done():
-            return None  # The host is ahead of its device, and the copies of many steps would pile up.
         self._looking = self._thread.submit(self._record, held, generation, recorded=recorded)
         return self._looking.result
 
@@ -125,6 +123,8 @@ class JustInTime:
             self._changed.wait_for(lambda: not self._rescuing)
             self._released_s = time.monotonic()
             self._held = None
+        if self._looking is not None:  # Records that are slower than the steps must not pile up with their copies.
+            self._looking.cancel()
 
     def reset(self) -> None:
         """Forget the state and any rescue, because a generation begins or the training has ended."""

@@ -204,11 +204,11 @@ class Guard:
         trained = [entry for entry in waiting if entry.name.removeprefix(_GRADIENTS) not in self._state.untrained]
         return self._finite.found is None and not any(map(is_faulty, trained))
 
-    def _check(self, step: int, entries: list[Entry], mark: Any = None) -> None:
+    def _check(self, step: int, entries: list[Entry], mark: Any = None, *, partial: bool = False) -> None:
         if self._finite.found is not None or step <= self._finite.finite_step:
             return
-        if (found := self._finite.scan(step, entries, self._loop.by_design, mark)) is None:
-            self._updates = 0
+        if (found := self._finite.scan(step, entries, self._loop.by_design, mark, partial=partial)) is None:
+            self._updates = self._updates if partial else 0
         else:
             self._retention.snapshots.just_in_time.give_up()
             self._session.send(found)
@@ -237,12 +237,16 @@ class Guard:
         if self._session.over or self._session.fenced:
             return False
         self._retention.snapshots.wait_for_copy()
-        is_updated = bool(self._state.gradients.stepped())
+        is_updated = self._state.gradients.has_uncommitted_update
         self._updates += is_updated
         if is_updated and self._position is not None:
             self._last = replace(self._last, epoch=self._position[0], batch=self._position[1])
         with suppress(RuntimeError):  # The exception may have left tensors without their memory.
-            self._check(self._state.step + is_updated, self._state.listed)
+            # The step that has raised may have changed the buffers, so they are left to the check of a snapshot.
+            self._check(self._state.step + is_updated, self._state.listed, partial=True)
+        if self._finite.found is None:
+            self._retention.snapshots.just_in_time.save_own()
+            self._retention.snapshots.wait_for_copy()
         return self._finite.found is not None
 
     def _at_exit(self, process: int) -> None:

@@ -20,6 +20,7 @@ from ...device.backend import is_capturing
 from ...snapshot import mutation_check
 from ...snapshot.held_state import HeldState, Listing, StateHolder
 from ...snapshot.mutation_check import Watch
+from ...state.digest import checksum, hash_of
 from ..state.adapters import parameters_of
 from ..state.routine import Routine
 from ..state.script_state import ScriptState
@@ -30,7 +31,7 @@ STREAK_MAX: Final = 128
 FIRST_AUDITS: Final = 2
 """In each generation."""
 TENSOR_S: Final = 0.0005
-"""A step that takes this long for each tensor can afford to sample all of them."""
+"""A step that takes this long for each tensor can afford to sample all of them, and to look at all gradients."""
 COPIED_BYTES: Final = 1 << 20
 SMALL_BYTES: Final = 16 << 10
 """If the script's objects have more than COPIED_BYTES in larger tensors, such as averages, those are not copied."""
@@ -47,6 +48,7 @@ class ScriptHolder:
         self._needed = STREAK
         self._has_routine = True
         self._audited_passes = 0
+        self._shapes: set[torch.Size] = set()
         self._addresses: dict[str, int] = {}
         self._copied: set[str] = set()  # Tensors of the metadata that were seen to change before an update.
         self._lasting: list[tuple[str, torch.Tensor]] = []
@@ -74,19 +76,21 @@ class ScriptHolder:
         self._commits += 1
         self._step = step
         routine = self._routine
+        thorough = step_s > TENSOR_S * len(self._state.listed)
         skips = self._has_routine and self._streak >= self._needed and not (complete or audits)
         if routine is not None and routine.advance() and skips:
             listing = Listing(routine.listing.entries, routine.listing.lasting, routine.early())
-            thorough = step_s > TENSOR_S * len(listing.lasting)
             held = self._hold(listing, routine.metadata(), constant=routine.constant, thorough=thorough)
             checks: list[Callable[[], Collection[str]]] = [partial(routine.changed, routine.steps)]
             self._watches = []
         else:
             held, watch = self._describe(audits=audits)
-            self._audited = watch.digest() if all_audit and self._state.may_differ else self._audited
+            if all_audit and len(self._state.replicas()) > 1:
+                others = hash_of([repr([int(checksum(tensor)) for _, tensor in self._lasting]).encode()])
+                self._audited = others ^ (watch.digest() if self._state.may_differ else 0)
             checks = []
             self._watches = [watch]
-        self._state.gradients.probes = skips
+        self._state.gradients.probes = skips and not thorough
         self._passes = [0] * len(self._hooks)
         self._doubts = set()
         if held is not None:
@@ -112,6 +116,7 @@ class ScriptHolder:
         self._audit = routine.watch if audits else None
         if before is None or routine.listed is not before.listed:
             self._count_passes()
+            self._shapes = {entry.tensor.shape for entry in routine.listed if entry.state == "weight"}
         return self._hold(routine.listing, routine.take_metadata()), routine.watch
 
     def _hold(self, listing: Listing, metadata: dict[str, Any], **options: Any) -> HeldState | None:
@@ -120,8 +125,13 @@ class ScriptHolder:
         )
 
     def _lasts(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> Collection[str]:
-        """A tensor at a new address may be a copy that state_dict() has made, which counts as work of the step."""
+        """Choose the tensors that may be averages of weights. Samples and audits show whether the replicas share them.
+
+        A table that is written sparsely could differ unnoticed. A tensor at a new address may be a copy that
+        state_dict() has made, which counts as work of the step.
+        """
         large = [(path, t) for path, t in tensors if t.nbytes > SMALL_BYTES and path.startswith("user.")]
+        large = [(path, t) for path, t in large if t.is_floating_point() and t.shape in self._shapes]
         before = self._addresses
         self._addresses = {path: tensor.data_ptr() for path, tensor in large if path not in self._copied}
         stay = [(p, t) for p, t in large if p in self._addresses and before.get(p, t.data_ptr()) == t.data_ptr()]

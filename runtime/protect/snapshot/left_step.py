@@ -1,4 +1,4 @@
-"""With automatic snapshots, saves the step in which a script has left its loop after the update, as with `break`.
+"""Between two snapshots, saves the step in which a script has left its loop after the update, as with `break`.
 
 The update has overwritten the last committed step. Invariant: the step is snapshotted only when the script has ended
 successfully. A recovery from it would continue the loop.
@@ -48,7 +48,8 @@ class LeftStep:
         state = self._state
         is_own = self._runner == (os.getpid(), threading.get_ident())
         self._runner = None
-        if is_own and self._snapshots.enabled and self._snapshots.holds_steps and state.gradients.stepped():
+        is_behind = self._snapshots.enabled and self._snapshots.submitted != state.step
+        if is_own and is_behind and state.gradients.has_uncommitted_update:
             state.step += 1
             try:
                 with suppress(RuntimeError, ConfigError):  # An exception also leaves the loop, in any state.

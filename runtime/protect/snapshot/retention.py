@@ -222,7 +222,7 @@ class ScriptRetention:
         self._end_quiet()
         self.snapshots.just_in_time.save_own()
         is_missing = self.snapshots.submitted != step if schedule.auto else step % schedule.every
-        if self.snapshots.enabled and is_missing and not self._state.gradients.stepped():  # A `break` leaves an update.
+        if self.snapshots.enabled and is_missing and not self._state.gradients.has_uncommitted_update:
             self.begin(step, must=True)
         while self.snapshots.enabled and self._keep.decided < step and not self.interrupted():
             with self._decisions:

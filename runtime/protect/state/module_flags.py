@@ -126,6 +126,7 @@ class WaitingGradients:
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         self.probes = False
         """Whether a few gradients stand for all in the next update, because recent steps have had none waiting."""
+        self.has_uncommitted_update = False
         self._turn = 0
         self._serials = itertools.count()
         self._used: dict[int, tuple[list[torch.Tensor], list[tuple[int, ...]]]] = {}
@@ -133,6 +134,7 @@ class WaitingGradients:
             optimizer.register_step_post_hook(self._stepped)
 
     def _stepped(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        self.has_uncommitted_update = True
         if self.probes:
             groups = [group["params"] for group in optimizer.param_groups]
             some = probed(sum(map(len, groups)), self._turn)

@@ -406,6 +406,7 @@ class ScriptState:
         """Load the state after `step`: parameters and settings in place, then schedulers and the other objects."""
         self.forget()
         self.overwritten = True
+        self.gradients.has_uncommitted_update = False
         metadata = on_devices(expanded(metadata), self._devices)
         if counts := metadata.get("grown"):
             self.objects.add_groups(self._found.by_name, counts, metadata["groups"])

@@ -104,7 +104,8 @@ def test_a_row_that_is_moved_for_a_second_pass_is_refused_and_then_copied():
 @pytest.mark.parametrize("is_module", [True, False])
 def test_a_large_average_is_held_without_a_copy_until_it_changes_before_an_update(is_module):
     values = torch.zeros(HELD_BYTES // 4 + 1)
-    loop = Loop(1, average=nn.Parameter(values, requires_grad=False) if is_module else values)
+    like = nn.Parameter(torch.zeros_like(values), requires_grad=False)
+    loop = Loop(1, average=nn.Parameter(values, requires_grad=False) if is_module else values, like=like)
     live = loop.train(5, lambda _: values.add_(1)).live()
     assert not live.changed()
     values.add_(1)
@@ -112,6 +113,11 @@ def test_a_large_average_is_held_without_a_copy_until_it_changes_before_an_updat
     loop.train(1, lambda _: values.add_(1))
     values.add_(1)
     assert loop.train() is None
+
+
+def test_a_ranks_own_table_is_copied():
+    held = Loop(1, losses=torch.zeros(1 << 20)).train(3)
+    assert all(entry.early for entry in held.extra)
 
 
 def test_the_sample_shows_nans_that_have_reached_only_the_optimizers_state():
