@@ -201,7 +201,7 @@ interop-smoke: venv  ## train with each framework through a kill, and convert ch
 	HOLDFAST_INTEROP=1 HOLDFAST_INTEROP_QUICK=1 $(VENV)/smoke/bin/python -m pytest -q -n 2 --dist loadfile --durations 10 \
 		tests/interop/test_recovery.py tests/interop/test_smoke.py tests/interop/test_private_names.py \
 		tests/interop/test_leaving.py tests/interop/test_arriving.py tests/interop/test_real_folders.py \
-		tests/interop/test_trackers.py tests/interop/test_owners.py $(ARGS)
+		tests/interop/test_trackers.py tests/interop/test_owners.py tests/interop/test_stream_anchors.py $(ARGS)
 
 # Each end of the supported range has an environment with conda-forge's Python; tests/versions lists its packages.
 ENDS ?= oldest newest

@@ -17,11 +17,12 @@ from __future__ import annotations
 import inspect
 import json
 import os
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import wraps
+from functools import cache, wraps
 from typing import Any
 
 import torch
@@ -317,6 +318,49 @@ def iterator_replaced(loader: DataLoader[Any], make: Callable[[], Iterator[Any]]
     finally:
         del vars(loader)["_get_iterator"]
         loader._iterator = running
+
+
+@contextmanager
+def batches_replaced(
+    loader: DataLoader[Any], dataset: Any, collate: Any, receive: Callable[[Callable[[], Any]], Any], *, untimed: int
+) -> Iterator[None]:
+    """Make the iterators that `loader` creates inside this context read another iterable dataset, without batching.
+
+    Args:
+        loader: A DataLoader over an iterable dataset.
+        dataset: Replaces the loader's dataset.
+        collate: Replaces its collate_fn.
+        receive: Gets a function that returns the next item, and returns what the iterator yields.
+        untimed: The loader's timeout does not apply to this many batches.
+    """
+
+    def adapt(iterator: Any) -> None:
+        reference = weakref.ref(iterator)  # A cycle would keep the workers alive.
+
+        def next_item() -> Any:
+            living: Any = reference()
+            living._timeout = 0 if living._num_yielded < untimed else timeout
+            return type(living)._next_data(living)
+
+        iterator._dataset = dataset
+        iterator._auto_collation = False
+        iterator._collate_fn = collate
+        iterator._next_data = lambda: receive(next_item)
+
+    timeout = loader.timeout
+    adapters = _iterator_adapters()
+    adapters[id(loader)] = adapt
+    try:
+        yield
+    finally:
+        del adapters[id(loader)]
+
+
+@cache
+def _iterator_adapters() -> dict[int, Callable[[Any], None]]:
+    adapters: dict[int, Callable[[Any], None]] = {}
+    hook_base_seed(lambda _: None, lambda loader, iterator: adapters.get(id(loader), lambda _: None)(iterator))
+    return adapters
 
 
 def drop_persistent_workers(loader: DataLoader[Any]) -> None:

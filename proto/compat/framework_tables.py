@@ -6,7 +6,7 @@ A caller may test for a name with hasattr() or getattr() only if it is listed he
 from dataclasses import replace
 from typing import Final
 
-from .features import FRAMEWORK_LOOP, FRAMEWORK_TRAINER, LAUNCH_COMMAND, SAVED_NAMES, TRAINER
+from .features import FRAMEWORK_LOOP, FRAMEWORK_TRAINER, LAUNCH_COMMAND, SAVED_NAMES, STREAMS, TRAINER
 from .library import Library, Use
 
 _TRAINER: Final = (FRAMEWORK_TRAINER,)
@@ -52,6 +52,20 @@ ACCELERATE: Final = Library(
             "accelerate.commands.launch",
             "main simple_launcher tpu_launcher tpu_pod_launcher sagemaker_launcher",
         ),
+    ),
+)
+
+DATASETS: Final = Library(
+    "datasets",
+    "5.2",
+    "5.2",
+    tuple(
+        Use((STREAMS,), f"datasets.iterable_dataset:{owner}", names)
+        for owner, names in {
+            "IterableDataset": "_prepare_ex_iterable_for_iteration self._ex_iterable self._starting_state_dict",
+            "CyclingMultiSourcesExamplesIterable": "_get_indices_iterator _iter_arrow self._state_dict",
+            "InterleavedShardsExamplesIterable": "self._interleaved",
+        }.items()
     ),
 )
 

@@ -21,17 +21,17 @@ from typing import Any, Final, NamedTuple
 
 import torch
 from torch import multiprocessing
-from torch.utils.data import DataLoader, get_worker_info
+from torch.utils.data import DataLoader
 
 from holdfast.proto.errors import ConfigError
 
-from .. import torch_compat
 from ..device import rng
 from ..device.backend import uses_gpu
 from ..state.digest import digest
 from .microbatch import Batch, pair
 from .sampler import Counted
 from .stream import CPU, Steps
+from .workers import WorkerInit, unchanged
 
 _READ: Final = 0xA06
 
@@ -98,8 +98,8 @@ def loading(reader: SampleReader, loader: DataLoader[Any], tasks: Any, **changed
             reader,  # type: ignore[arg-type]
             batch_size=None,
             sampler=tasks,
-            collate_fn=_as_it_is,
-            worker_init_fn=_Begin(loader.worker_init_fn),
+            collate_fn=unchanged,
+            worker_init_fn=WorkerInit(loader.worker_init_fn),
             generator=torch.Generator(),  # Do not draw from the user's generator.
             **settings | changed,
         )
@@ -139,23 +139,6 @@ class _Ahead:
         while self._last < at and (loaded := next(self._loaded, None)) is not None:
             self._last = loaded.step, loaded.microbatch
             yield loaded
-
-
-def _as_it_is(value: Any) -> Any:
-    return value
-
-
-class _Begin:
-    """The worker_init_fn, which wraps the user's."""
-
-    def __init__(self, users: Callable[[int], None] | None) -> None:
-        self._users = users
-
-    def __call__(self, worker: int) -> None:
-        info: Any = get_worker_info()
-        torch_compat.set_worker_dataset(info.dataset.dataset)  # The user's function expects its own dataset there.
-        if self._users is not None:
-            self._users(worker)
 
 
 class DatasetSource:

@@ -2,7 +2,7 @@
 
 That state leaves out the samples that a stage has read but not yet yielded: the content of a shuffle buffer, and the
 rest of an Arrow table that map() or filter() is working through. If a dataset's stages are not known to resume exactly,
-protect() reads it again from the start of the epoch, and Trainer warns.
+it resumes from an anchor instead (anchors/).
 """
 
 from __future__ import annotations
@@ -25,9 +25,14 @@ def _is_streaming(thing: Any) -> bool:
     )
 
 
+def streams_in(loader: Any) -> list[Any]:
+    """Each `datasets.IterableDataset` that the loader is or holds."""
+    return list({id(part): part for part in iterables_in(loader) if _is_streaming(part)}.values())
+
+
 def loses_samples(loader: Any) -> bool:
     """Whether it is or reads a `datasets.IterableDataset` whose state may not describe its position exactly."""
-    return not all(map(_resumes_exactly, filter(_is_streaming, iterables_in(loader))))
+    return not all(map(_resumes_exactly, streams_in(loader)))
 
 
 def _resumes_exactly(dataset: Any) -> bool:
@@ -41,5 +46,5 @@ def _resumes_exactly(dataset: Any) -> bool:
 
 def forget_loaded_state(loader: Any) -> None:
     """Call after the first read. A dataset would otherwise start every later pass of the same epoch number there."""
-    for dataset in filter(_is_streaming, iterables_in(loader)):
+    for dataset in streams_in(loader):
         dataset.load_state_dict(None)

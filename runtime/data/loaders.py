@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from ..state.inspection import CONTAINERS, all_items, attributes_of
 from .rebatching import RestOfEpoch
 
+END: Final = object()
 ITEMS_MAX: Final = 64
 WRAPPERS_MAX: Final = 4
 
@@ -99,6 +100,11 @@ def name_of(value: Any) -> str:
 def is_plain_loader(loader: Any) -> bool:
     """Whether it iterates exactly as torch's DataLoader does, without a subclass's overrides."""
     return has_torchs_iterator(loader) and type(loader).__iter__ is DataLoader.__iter__
+
+
+def is_torchdatas(loader: Any) -> bool:
+    """Whether it iterates as torchdata's StatefulDataLoader does."""
+    return isinstance(loader, DataLoader) and type(loader).__iter__.__module__.startswith("torchdata.")
 
 
 def has_torchs_iterator(loader: Any) -> bool:

@@ -20,6 +20,9 @@ from torch.utils.data import DataLoader, default_collate
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.planning.plan import Path, Plan
 
+from .anchors.cursor import why_no_cursor
+from .anchors.loader import can_anchor
+from .anchors.trainer_stream import AnchoredStream
 from .dataset import DatasetSource, SampleReader
 from .hugging_face import loses_samples
 from .loaders import has_state, is_map_style
@@ -144,6 +147,8 @@ def make_source(
         reader = SampleReader(data.dataset, collate, seed, batched=data.batch_sampler is None)
         order = order_of(data, size=size, count=microbatches, seed=seed)
         return DatasetSource(reader, order, wanted=wanted, loader=data, once=once)
+    if _needs_anchors(data) and not (once and has_state(data)):
+        return StreamSource(AnchoredStream(data), microbatches=microbatches, seed=seed)
     if has_state(data) and hasattr(data, "__iter__"):
         if not once and loses_samples(data):
             log.warning(
@@ -163,6 +168,13 @@ def make_source(
         "data must be a map-style dataset (__len__, __getitem__), a DataLoader, or an iterable with state_dict and "
         f"load_state_dict, got {type(data).__module__}.{type(data).__qualname__}"
     )
+
+
+def _needs_anchors(data: Any) -> bool:
+    """Whether it is a stream whose own state is missing or incomplete, and whose position can be followed."""
+    if (has_state(data) and not loses_samples(data)) or not can_anchor(data) or _positioned(data):
+        return False
+    return not why_no_cursor(data.dataset if isinstance(data, DataLoader) else data)
 
 
 def _positioned(loader: Any) -> bool:

@@ -14,8 +14,10 @@ handles a mismatch.
 from __future__ import annotations
 
 import copy
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Any, Final, Protocol
 
 import torch
@@ -26,10 +28,12 @@ from holdfast.proto.inputs.limits import NESTING
 from ..device import rng
 from ..state.digest import digest
 from ..state.inspection import all_items, instances_in
+from .anchors.trainer_stream import AnchoredStream, is_anchored
 from .hugging_face import forget_loaded_state
+from .loaders import END as END
+from .rereading import RereadCost, why_state_rereads
 
 CPU: Final = torch.device("cpu")
-END: Final = object()
 KEPT_BYTES_MAX: Final = 1 << 28
 """Items of older steps are dropped beyond this size. Rolling back to those steps rewinds the stream itself."""
 _EPOCH, _STEP = 0xE90C, 0x57E9
@@ -69,6 +73,7 @@ class _Read:
     before: Any
     items: list[Any]
     digests: list[int] = field(default_factory=list)
+    size_bytes: int = 0
 
 
 class Steps:
@@ -81,6 +86,8 @@ class Steps:
         self._skip = skip
         self._first: Any = None  # The position at which the script has passed the stream.
         self._stream = stream
+        self._why_reread = why_state_rereads(stream)
+        self._cost = RereadCost(stream)
         self._count = count
         self._seed = seed
         self._what = what
@@ -90,6 +97,7 @@ class Steps:
         self._begun = False
         self._given: Any = None
         self._read: dict[int, _Read] = {}
+        self._kept_bytes = 0
         self._expected: list[int] = []
         self._lost = False
         self._resuming = False  # Whether a position was loaded, and nothing was read since.
@@ -119,8 +127,8 @@ class Steps:
         except Exception:
             self._load(self._newest, {**before, "next": []})  # Never stop in the middle of a step.
             raise
-        self._newest, self._read[step] = step, _Read(before, items)
-        self._prune()
+        self._newest = step
+        self._retain(step, _Read(before, items))
 
     def _begin_epoch(self) -> None:
         with rng.seeded(CPU, rng.key(self._seed, _EPOCH, self._epoch)):
@@ -128,7 +136,10 @@ class Steps:
 
     def _next(self) -> Any:
         assert self._iterator is not None
+        began = time.perf_counter()
         item = next(self._iterator, END)
+        if self._why_reread:
+            self._cost.add(time.perf_counter() - began, self._why_reread, bound="at least")
         if self._resuming:
             self._resuming = False
             forget_loaded_state(self._stream)
@@ -140,13 +151,14 @@ class Steps:
             raise ConfigError(f"{self._what} yields no items, even at the start of an epoch")
         return item
 
-    def _prune(self) -> None:
-        room = KEPT_BYTES_MAX
-        for step in sorted(self._read, reverse=True):
-            tensors = instances_in(enumerate(self._read[step].items), torch.Tensor, NESTING, all_items)
-            room -= sum(tensor.nbytes for tensor in tensors)
-            if room < 0 and step < self._newest - 1:
-                del self._read[step]
+    def _retain(self, step: int, read: _Read) -> None:
+        """Add or replace the newest step, and drop the oldest ones that no longer fit."""
+        tensors = instances_in(enumerate(read.items), torch.Tensor, NESTING, all_items)
+        read.size_bytes = sum(tensor.nbytes for tensor in tensors)
+        self._kept_bytes += read.size_bytes - (self._read[step].size_bytes if step in self._read else 0)
+        self._read[step] = read
+        while self._kept_bytes > KEPT_BYTES_MAX and (oldest := next(iter(self._read))) < self._newest - 1:
+            self.forget(oldest)
 
     # ---- position -------------------------------------------------------------------------------------
 
@@ -184,16 +196,25 @@ class Steps:
             raise ConfigError(
                 "the saved state has no data stream position: it was written with a different kind of data"
             )
+        if is_anchored(state["stream"]) and not isinstance(self._stream, AnchoredStream):
+            self._stream = AnchoredStream(self._stream)
         self._given = {"stream": state["stream"], "epoch": state["epoch"]}
         self._stream.load_state_dict(copy.deepcopy(state["stream"]))
         self._resuming = True
         self._iterator, self._epoch, self._newest, self._begun = None, state["epoch"], step, True
         self._read, self._expected, self._lost = {}, state["next"], False
+        self._kept_bytes = 0
+
+    def catch_up(self) -> bool:
+        """After a position was loaded, repeat the reads that lead to it. Returns whether the stream needs any."""
+        if needed := self._resuming and self._iterator is None and isinstance(self._stream, AnchoredStream):
+            self._begin_epoch()
+        return needed
 
     def forget(self, step: int) -> None:
         """See Position."""
-        for old in [old for old in self._read if old <= step]:
-            del self._read[old]
+        for old in list(takewhile(lambda old: old <= step, self._read)):
+            self._kept_bytes -= self._read.pop(old).size_bytes
 
     @property
     def unsure(self) -> bool:
@@ -208,7 +229,7 @@ class Steps:
             # A different number of microbatches per step changes the run, but not the stream.
             self._lost = any(old != new for old, new in zip(expected, self.digests(step + 1), strict=False))
             if self._lost:  # Later snapshots must record the expected items, not these.
-                self._read[step + 1] = _Read(self._read[step + 1].before, [], expected)
+                self._retain(step + 1, _Read(self._read[step + 1].before, [], expected))
         return self._lost
 
     def reload(self, step: int) -> None:
@@ -227,6 +248,5 @@ class Steps:
 
     def take(self, step: int, given: dict[str, Any]) -> None:
         """Import a step from another rank's give(). This rank's own stream is no longer read."""
-        self._read[step] = _Read(given["before"], given["items"])
         self._newest, self._begun = step, True
-        self._prune()
+        self._retain(step, _Read(given["before"], given["items"]))

@@ -133,6 +133,14 @@ class Prefetcher:
         self._begun = NO_STEP
         self._after = {old: made for old, made in self._after.items() if old <= step + 1}
         self.source.position.load_state(step, metadata["data"])
+        self._catch_up()
+
+    def _catch_up(self) -> None:
+        """The user's objects already include the effects of the reads that a stream repeats to reach its position."""
+        if isinstance(self.source, StreamSource):
+            states = self._states()
+            if self.source.position.catch_up():
+                self._put(states)
 
     # ---- recovery -------------------------------------------------------------------------------------
 
@@ -170,5 +178,6 @@ class Prefetcher:
             self._put(self._before)  # it will be read again
         self._takers, self._after, self._begun = frozenset(), {}, NO_STEP
         self.source.position.reload(step)
+        self._catch_up()
         log.warning("starting at step %d, the data differs from the data read before the failure", first)
         return f"different data from step {first} on: the saved data position does not determine the later batches"

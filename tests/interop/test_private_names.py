@@ -19,7 +19,14 @@ import holdfast
 from holdfast.launcher.cli import run as run_command
 from holdfast.proto import env
 from holdfast.proto.compat import features
-from holdfast.proto.compat.framework_tables import ACCELERATE, DEEPSPEED, LIGHTNING_PACKAGES, TRANSFORMERS, TRL
+from holdfast.proto.compat.framework_tables import (
+    ACCELERATE,
+    DATASETS,
+    DEEPSPEED,
+    LIGHTNING_PACKAGES,
+    TRANSFORMERS,
+    TRL,
+)
 from holdfast.proto.compat.library import INSTANCE, Library, Use, minor_version
 from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
@@ -33,7 +40,15 @@ pytestmark = pytest.mark.slow("imports the frameworks")
 ONLY_IN_CUDA_BUILDS = {features.CUDA, features.NCCL}
 LIBRARIES = [
     pytest.param(library, id=library.name, marks=[pytest.mark.long] * (library is TRL))
-    for library in (TORCH, TRANSFORMERS, ACCELERATE, TRL, DEEPSPEED, *dict.fromkeys(LIGHTNING_PACKAGES.values()))
+    for library in (
+        TORCH,
+        TRANSFORMERS,
+        ACCELERATE,
+        DATASETS,
+        TRL,
+        DEEPSPEED,
+        *dict.fromkeys(LIGHTNING_PACKAGES.values()),
+    )
 ]
 
 

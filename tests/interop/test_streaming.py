@@ -81,9 +81,10 @@ def test_a_loaded_state_does_not_shorten_a_trainers_later_epochs(step: int, stat
     assert [resumed.read(later) for later in range(step + 1, 20)] == expected
 
 
-@pytest.mark.parametrize(("stage", "warns"), [("none", False), ("shuffle", True)])
-def test_a_trainer_warns_of_a_stream_that_loses_samples(stage: str, warns: bool, tmp_path: Path, caplog: Any) -> None:
-    make_source(STAGES[stage](stream("generator", tmp_path)), microbatch_size=1, microbatches=3, seed=0)
+@pytest.mark.parametrize(("size", "warns"), [(5, False), (None, True)])
+def test_a_trainer_warns_of_a_stream_that_loses_samples(size: Any, warns: bool, tmp_path: Path, caplog: Any) -> None:
+    data = STAGES["shuffle"](stream("generator", tmp_path)).map(dict, batched=True, batch_size=size)
+    make_source(data, microbatch_size=1, microbatches=3, seed=0)
     assert ("may omit samples" in caplog.text) == warns
 
 

@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from holdfast.proto.errors import ConfigError
 
+from ...data.generators import KINDS, of_process
 from ...data.hugging_face import loses_samples
 from ...data.loaders import (
     has_state,
@@ -27,7 +28,6 @@ from ...data.loaders import (
     parts_of,
 )
 from ...data.stream import CPU
-from .rng_log import KINDS, of_process
 
 OBJECTS_MAX: Final = 5000
 

@@ -1,12 +1,14 @@
 """Batches of a loader that only its own code can read: a wrapper, a DataLoader's subclass, an iterable.
 
-After a restart a loader with a state_dict() continues from that state. Any other is read again from the start of the
-epoch, with the generator states that its reads had the first time (rng_log.py).
+After a restart a loader with a state_dict() continues from that state, and a stream from its anchor (anchored.py). Any
+other is read again from the start of the epoch, with the generator states that its reads had the first time
+(rng_log.py).
 """
 
 from __future__ import annotations
 
 import copy
+import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -20,12 +22,15 @@ from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import ConfigError
 
 from ... import torch_compat
+from ...data.generators import Generators, States, of_process
 from ...data.hugging_face import forget_loaded_state
 from ...data.loaders import is_map_style, items_of, layers, length_of, name_of, nested, of_torch
+from ...data.rereading import RereadCost, why_state_rereads
 from ...data.stream import END
+from .anchored import anchored
 from .introspection import DataDoubt, has_history, keeper_of, needs_stand_in, own_generators, unseen, unsure
 from .map_style import Around, StandIn
-from .rng_log import OPENING, DrawLog, Generators, States, of_process
+from .rng_log import OPENING, DrawLog
 from .worker_seeds import seeded_by, signature
 
 AHEAD_MAX: Final = 2
@@ -33,6 +38,9 @@ AHEAD_MAX: Final = 2
 RECENT: Final = 4
 """This many records of used batches are retained, because a wrapper may still hold values that it drew for them."""
 NOT_KEPT: Final = DataDoubt("the loader's own state was not saved: it restarts, and is read up to the saved position")
+ANCHORED: Final = DataDoubt(
+    "the stream resumes from a position, which is exact only if it yields the same samples each time", verifiable=True
+)
 
 
 class OwnPosition:
@@ -80,7 +88,8 @@ class OwnPosition:
 
     def use(self, taken: int) -> None:
         """Record that the loop has finished `taken` batches."""
-        self.own = self._before.pop(taken - 1, self.own)
+        self.own = self._before.get(taken - 1, self.own)
+        self._before = {number: state for number, state in self._before.items() if number >= taken}
 
 
 def _can_be_kept(state: Any) -> bool:
@@ -110,11 +119,15 @@ class Streamed:
         self._seeds: dict[str, int] = {}  # The base seeds of all DataLoaders that reads have started, by signature.
         self._started: list[str] = []  # The signatures of those started in this epoch.
         self._iterator: Callable[[], Any] = lambda: None
+        self._anchored = anchored(loader, self._log) if self._stream.keeper is None else None
+        self._cost = RereadCost(loader)
 
     @property
     def doubt(self) -> DataDoubt:
         """See BatchSource."""
         keeper = self._stream.keeper
+        if self._anchored is not None and self._anchored.anchor is not None:
+            return ANCHORED
         if keeper is not None or not (self._indexed and self._started) or has_history(self._inner):
             doubt = unsure(self._loader, keeper) if self._draws else DataDoubt()
             return NOT_KEPT if self._lost and not doubt.reason else doubt
@@ -138,6 +151,8 @@ class Streamed:
             self._stand_in.finish()
         self._note_workers()
         self._log.new_epoch()
+        if self._anchored is not None:
+            self._anchored.new_epoch()
         self._stream.own, self._started, self._early = None, [], False
 
     def batches(self, epoch: int, taken: int, *, early: bool = False) -> Iterator[Any]:
@@ -153,11 +168,14 @@ class Streamed:
         if stream.keeper is not None:
             self._log.separate()
         self._log.rewind()
+        reader = self._anchored or stream
+        if self._anchored is not None:
+            self._anchored.check(taken)
         if not self._early:
-            return stream.batches(stream.open, taken, self._reading)
+            return reader.batches(reader.open, taken, self._reading)
         with self._reading(OPENING):
-            given = stream.open()
-        return stream.batches(lambda: given, taken, self._reading)
+            given = reader.open()
+        return reader.batches(lambda: given, taken, self._reading)
 
     @contextmanager
     def _reading(self, number: int) -> Iterator[None]:
@@ -170,7 +188,20 @@ class Streamed:
         if number <= 0:
             log.pin(number)
         with log.reading(number), seeded_by(self), self._standing_in():
+            began = time.perf_counter()
             yield
+            if number >= 0:
+                self._note_cost(time.perf_counter() - began)
+
+    def _note_cost(self, wait_s: float) -> None:
+        bound = "at least" if getattr(self._inner, "num_workers", 0) else "about"  # Workers read during the step.
+        if self._anchored is not None:
+            if not self._anchored.is_followed:
+                self._cost.add(wait_s, "it was started or given a state before the loop", bound=bound)
+        elif self._stream.keeper is None:
+            self._cost.add(wait_s, "it has no state_dict() with its exact position", bound=bound)
+        elif reason := why_state_rereads(self._loader):
+            self._cost.add(wait_s, reason, bound=bound)
 
     def _is_prefetcher(self, number: int) -> bool:
         """Whether the loader passes on the batches of a DataLoader one by one, so that old draws no longer matter."""
@@ -209,19 +240,24 @@ class Streamed:
     def use(self, taken: int) -> None:
         """See BatchSource."""
         self._stream.use(taken)
-        if self._stream.keeper is None or self._stream.own is not None:
+        if self._anchored is not None:
+            self._anchored.use(taken)
+        elif self._stream.keeper is None or self._stream.own is not None:
             self._log.forget(taken, keep=0 if self._stream.keeper is not None else RECENT)
 
     def state_dict(self) -> dict[str, Any]:
         """See BatchSource."""
         seeds = {"seeds": self._seeds, "started": self._started, "workers": self._workers}
-        return {"own": self._stream.own, "reads": self._log.state_dict(), "early": self._early, **seeds}
+        anchor = {} if self._anchored is None else self._anchored.state_dict()
+        return {"own": self._stream.own, "reads": self._log.state_dict(), "early": self._early, **seeds, **anchor}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See BatchSource."""
         if self._stream.opened and self._stream.keeper is not None and state["own"] is None:
             raise ConfigError(f"a {name_of(self._stream.keeper)} that has been read cannot go back to its start")
         self._log.load_state_dict(state["reads"])
+        if self._anchored is not None:
+            self._anchored.load_state_dict(state)
         self._stream.own, self._early = state["own"], state["early"]
         self._seeds, self._started, self._workers = state["seeds"], state["started"], state["workers"]
         begun = self._log.happened(OPENING)

@@ -1,7 +1,7 @@
 """The user's loader as a stream of batches over epochs, with a position that a restarted process can resume from.
 
     torch's DataLoader over a map-style dataset   map_style.py: the sampler skips ahead, and nothing is loaded twice
-    any other loader                              iterable.py: it resumes from its state_dict(), or is read again
+    any other loader                              iterable.py: it resumes from a state or an anchor, or is read again
 
 Invariant: an uninterrupted run gets the same batches and RNG states as it would without Holdfast; differences.py
 reports the exceptions. protect/state/script_state.py snapshots the global generators, and this module those of the
@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader
 
 from holdfast.proto.errors import ConfigError
 
+from ...data.generators import Generators
 from ...data.loaders import layers, name_of
 from ...data.rebatching import RestOfEpoch
 from ...data.stream import CPU, END
@@ -40,7 +41,6 @@ from .iterable import Streamed
 from .legacy_position import Reseeded, is_legacy
 from .map_style import Indexed, TaskReader
 from .position import LoaderLayout, Sharding, with_order_only
-from .rng_log import Generators
 
 _ALL: Final = 1 << 62
 """More samples than any epoch has."""
@@ -275,7 +275,7 @@ class Batches:
             self._source.close()
             self._source = Reseeded(self._original, ahead=self._ahead)
             differences.note("the job began in an earlier release, which seeded each read of data separately")
-        elif not state.keys() >= self._source.state_dict().keys():
+        elif not state.keys() >= self._source.state_dict().keys() - {"anchor", "carried"}:
             raise ConfigError(
                 "the saved position in the data belongs to another kind of loader: resume with the loader that the "
                 "job used, wrapped in the same way"

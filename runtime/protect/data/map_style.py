@@ -21,13 +21,14 @@ from torch.utils.data import DataLoader, get_worker_info
 from holdfast.proto.errors import ConfigError
 
 from ...data.dataset import SampleReader, loading
+from ...data.generators import Generators, States, changed, of_process
 from ...data.loaders import items_of, length_of, name_of, nested, of_torch, set_epoch
 from ...data.stream import CPU, END
 from ...device import rng
 from ...device.backend import pinned_as
 from ..state import differences
 from .introspection import DataDoubt, has_history, keeps_reading_generators, own_generators, reading_generators, unseen
-from .rng_log import OPENING, DrawLog, Generators, States, changed, of_process
+from .rng_log import OPENING, DrawLog
 from .worker_seeds import seeded_by
 
 Around = Callable[[int], AbstractContextManager[None]]
@@ -256,7 +257,8 @@ class Indexed:
 
     def use(self, taken: int) -> None:
         """See BatchSource."""
-        self._states = self._states_after.pop(taken - 1, self._states)
+        self._states = self._states_after.get(taken - 1, self._states)
+        self._states_after = {number: states for number, states in self._states_after.items() if number >= taken}
         self._samples.forget(taken)
 
     def state_dict(self) -> dict[str, Any]:

@@ -137,8 +137,8 @@ class Sharding:
 
 
 def with_order_only(position: dict[str, Any]) -> dict[str, Any]:
-    """Return the position without the random draws of batches that another layout does not have."""
-    cut = {}
+    """Return the position without the anchor and the random draws of batches that another layout does not have."""
+    cut: dict[str, Any] = {"anchor": None}
     for key, last in _LOGS.items():
         if (log := position.get(key)) is not None:
             records = {number: record for number, record in log["records"].items() if number <= last}

@@ -57,5 +57,5 @@ def test_make_test_versions_installs_both_ends_of_every_range():
     for end in ("oldest", "newest"):
         pins = "".join(path.read_text() for path in (ROOT / "tests" / "versions").glob(f"{end}.*"))
         for library in LIBRARIES:
-            if library is not framework_tables.TRL:
+            if library not in (framework_tables.TRL, framework_tables.DATASETS):  # Only one release is tested.
                 assert re.search(rf"{library.name}(-cpu)?==?{getattr(library, end)}\.", pins), (end, library.name)

@@ -1,0 +1,97 @@
+"""Detects that a user's function keeps state between calls, such as leftover tokens or a set of texts already seen.
+
+The output of such a function depends on every earlier sample, so its stream cannot skip to a position.
+"""
+
+from __future__ import annotations
+
+import dis
+import itertools
+import random
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from ...state.digest import digest
+from ..generators import KINDS, Generators, of_process
+from ..loaders import parts_of
+
+OBJECTS_MAX: Final = 1000
+_LIBRARIES: Final = ("datasets", "holdfast", "logging", "numpy", "pathlib", "torch", "tqdm", "transformers", "trl")
+"""The globals of these packages' functions are not searched."""
+_OPAQUE: Final = (
+    *("datasets.", "logging", "pathlib", "tqdm", "transformers.tokenization_utils_base", "torch.utils.data.dataloader"),
+    *("holdfast.", "accelerate.", "transformers.trainer.", "lightning.pytorch.trainer", "pytorch_lightning.trainer"),
+    *("torch.nn.", "torch.optim."),
+)
+"""Objects of these modules change by caching or by training. Reading from the start would not restore them either."""
+
+
+def state_of(functions: Iterable[Any], without: Any) -> list[Any]:
+    """A summary of the values that the callables can reach, except through the object `without`.
+
+    A container contributes its length and its first items.
+    """
+    summary: list[Any] = []
+    seen = {id(generator): generator for generator in of_process(torch.device("cpu")).values()}
+    seen[id(without)] = without
+    queue = deque(functions)
+    while queue and len(seen) < OBJECTS_MAX:
+        value = queue.popleft()
+        if value is None or isinstance(value, (int, str, bytes)):
+            summary.append(value)
+        elif isinstance(value, (float, np.generic, itertools.count)):
+            summary.append(repr(value))
+        elif id(value) not in seen:
+            seen[id(value)] = value
+            with suppress(RuntimeError):  # A thread that reads ahead is changing it, so the summary differs.
+                queue += _contents(value)
+    return summary
+
+
+def _contents(value: Any) -> Iterator[Any]:
+    if isinstance(value, (ModuleType, random.SystemRandom)):
+        return
+    if isinstance(value, KINDS):
+        yield from Generators({"": value}).get().values()
+    elif isinstance(value, (np.ndarray, torch.Tensor)):
+        if (isinstance(value, np.ndarray) or value.is_cpu) and value.nbytes <= 1 << 16:
+            yield digest(value)
+    elif isinstance(value, (dict, list, tuple, set, deque, bytearray)):
+        yield len(value)
+        yield from itertools.islice(value.values() if isinstance(value, dict) else value, 64)
+    elif isinstance(value, MethodType):
+        yield from (value.__self__, value.__func__)
+    elif isinstance(value, FunctionType):
+        yield from _variables(value)
+    elif isinstance(value, type):
+        if not _is_librarys(value):
+            yield from (part for name, part in vars(value).items() if name == "__call__" or not name.startswith("__"))
+    elif not any(f"{kind.__module__}.".startswith(_OPAQUE) for kind in type(value).__mro__):
+        yield from (part for _, part in parts_of(value))
+        yield type(value)
+
+
+def _is_librarys(definition: Any) -> bool:
+    return str(definition.__module__).partition(".")[0] in (*_LIBRARIES, "builtins")
+
+
+def _variables(function: FunctionType) -> Iterator[Any]:
+    yield from (function.__defaults__, function.__kwdefaults__, vars(function))
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # The variable has no value yet.
+            yield cell.cell_contents
+    if not _is_librarys(function):
+        yield from (function.__globals__.get(name) for name in _global_names(function.__code__))
+
+
+@lru_cache(maxsize=OBJECTS_MAX)
+def _global_names(code: CodeType) -> list[str]:
+    names = [instruction.argval for instruction in dis.get_instructions(code) if instruction.opname == "LOAD_GLOBAL"]
+    return names + [name for inner in code.co_consts if isinstance(inner, CodeType) for name in _global_names(inner)]

@@ -1,0 +1,240 @@
+"""Reads the batches of an iterable dataset as torch does, in a worker or without one, and marks some of them.
+
+A mark describes the moment before a batch. To resume, the reader goes to its latest mark, checks that batch's digest,
+and drops the batches that were already used. If the digest differs, it reads from the start of the epoch instead.
+
+Invariant: a mark is made only while the samples before it cannot affect those after it, except through the position.
+The reader therefore stops marking when a function keeps state, or when work that a resume repeats draws random numbers.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import torch
+from torch.utils.data import IterableDataset, get_worker_info
+
+from holdfast.ckpt.memory import metadata as blob
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.log import terminal
+
+from ...state.digest import digest
+from ..generators import Generators, States, changed, of_process
+from ..hugging_face import forget_loaded_state
+from ..loaders import END, has_state
+from .cursor import Cursor, why_no_cursor
+
+MARK_EVERY: Final = 16
+"""The number of a worker's batches from one mark to the next."""
+_DRAWS: Final = "it draws from a global random generator, other than for each sample in its last map() or filter()"
+_KEEPS_STATE: Final = "one of its functions or the collator uses a variable that changes"
+
+
+@dataclass(frozen=True, slots=True)
+class Batching:
+    """How samples become batches. Without a `size`, each sample is one."""
+
+    size: int | None
+    drop_last: bool
+    collate: Callable[[Any], Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Note:
+    """What a reader sends along with a batch."""
+
+    worker: int
+    has_batch: bool = True
+    mark: bytes | None = None
+    reason: str = ""
+    """Why the reader makes no more marks in this epoch."""
+    read_s: float = 0.0
+    final_states: States = field(default_factory=dict)
+    """After the last batch: the generators that this process has advanced."""
+
+
+class _Epoch:
+    """One pass over the dataset."""
+
+    def __init__(self, dataset: Any, batching: Batching, initial: States) -> None:
+        """`initial` has the states that the generators of a restarted worker have too."""
+        info = get_worker_info()
+        self.worker = 0 if info is None else info.id
+        self._in_worker = info is not None
+        self._dataset = dataset
+        self._batching = batching
+        self._initial = initial
+        self._generators = Generators(of_process(torch.device("cpu")))
+        self._reason = why_no_cursor(dataset)
+        self._cursor = None if self._reason else Cursor(dataset, self._watched)
+        self._following: Any = nullcontext if self._cursor is None else self._cursor.following
+        self._function_state: list[Any] | None = None
+        self._first = self._position()
+        self._count = 0
+        self._draws = False  # Whether the dataset has drawn from a global generator.
+        self._watching = True
+        self._samples: Iterator[Any] = iter(())
+
+    def begin(self) -> None:
+        """Start at the first sample."""
+        before = self._generators.get()
+        with self._following():
+            self._samples = iter(self._dataset)
+        if before != self._generators.get():
+            self._reason = self._reason or _DRAWS
+
+    def _position(self) -> Any:
+        if self._cursor is None or self._reason:
+            return None
+        try:
+            return self._cursor.position()
+        except Exception as error:  # The script itself may never call it, so it must not end the job.
+            self._reason = f"its state_dict() raises {error!r}"
+            return None
+
+    def _watched(self, items: Iterator[Any]) -> Iterator[Any]:
+        while self._watching:
+            before = self._generators.get()
+            item = next(items, END)
+            if before != self._generators.get():
+                self._reason = _DRAWS
+            if item is END:
+                return
+            yield item
+        yield from items
+
+    def _fetch(self) -> Any:
+        size = self._batching.size
+        with self._following():
+            if size is None:
+                return next(self._samples, END)
+            samples: list[Any] = []
+            # Not islice(), whose call of iter() would reset a dataset that is its own iterator.
+            while len(samples) < size and (sample := next(self._samples, END)) is not END:
+                samples.append(sample)
+        if len(samples) < size:
+            self._samples = iter(())
+        return END if len(samples) < (size if self._batching.drop_last else 1) else samples
+
+    def read(self) -> tuple[Any, Note] | None:
+        """The next batch, or None after the last."""
+        began = time.perf_counter()
+        # Without workers, training draws between two batches, so only a marked batch can repeat its random numbers.
+        is_due = self._count % MARK_EVERY == 0 or (self._draws and not self._in_worker)
+        position = self._position() if is_due and self._count else self._first
+        before = {} if self._reason else self._generators.get()
+        if (samples := self._fetch()) is END:
+            return None
+        if self._cursor is not None and not self._reason and before != self._generators.get():
+            self._draws = True
+            if self._cursor.is_users or not self._watching:
+                self._reason = _DRAWS
+        self._watching = self._draws and not self._reason
+        batch = self._batching.collate(samples)
+        mark = self._mark(position, before, batch) if is_due and not self._reason else None
+        self._count += 1
+        return batch, Note(self.worker, mark=mark, reason=self._reason, read_s=time.perf_counter() - began)
+
+    def _mark(self, position: Any, before: States, batch: Any) -> bytes | None:
+        assert self._cursor is not None
+        function_state = self._cursor.function_state(self._batching.collate)
+        if self._function_state is None:  # Not before the first batch, in which functions load what they need.
+            self._function_state = function_state
+        if function_state != self._function_state:
+            self._reason = _KEEPS_STATE
+            return None
+        states = changed(self._initial if self._in_worker else self._generators.get(), before)
+        try:
+            return json.dumps(blob.encode((self._count, position, states, digest(batch)))[0]).encode()
+        except ConfigError:
+            self._reason = "its state has values other than numbers, strings, lists and dictionaries"
+            return None
+
+    def catch_up(self, count: int, mark: bytes | None) -> tuple[Any, Note] | None:
+        """Start after `count` batches, and return the last of them."""
+        last = None
+        if mark is None or self._cursor is None:
+            self.begin()
+        else:
+            last = self._go_to(self._cursor, mark)
+        while self._count < count and (last := self.read()) is not None:
+            pass
+        return last
+
+    def _go_to(self, cursor: Cursor, mark: bytes) -> tuple[Any, Note] | None:
+        found = self._generators.get()
+        self._count, position, states, expected = blob.decode(json.loads(mark))
+        try:
+            with cursor.following():
+                self._samples = cursor.samples(position, is_start=not self._count)
+            self._generators.put(states)
+            if (marked := self.read()) is not None and digest(marked[0]) == expected:
+                return marked
+            problem = "yields another batch"
+        except (LookupError, TypeError, ValueError) as error:  # The position belongs to other stages.
+            problem = f"raises {error!r}"
+        terminal.warning("the data stream %s at its saved position, so it is read from the start of the epoch", problem)
+        self._generators.put(found)
+        self._count = 0
+        self._function_state = None
+        with cursor.following():
+            self._samples = cursor.samples(self._first, is_start=True)
+        return None
+
+    def close(self) -> None:
+        """Release the dataset's iterator, which may have threads and open files."""
+        self._samples = iter(())
+
+
+class MarkingReader(IterableDataset[Any]):
+    """The dataset that torch's iterator sees. It yields (batch, Note)."""
+
+    def __init__(self, dataset: Any, batching: Batching, anchor: Any, carried: dict[int, States]) -> None:
+        """The first pass resumes from `anchor` (loader.py), with the `carried` generators of persistent workers."""
+        self.dataset = dataset
+        self._batching = batching
+        self._anchor = anchor
+        self._carried = carried
+        self._initial: States = {}
+
+    def __iter__(self) -> Iterator[Any]:
+        anchor = self._anchor
+        self._anchor = None
+        generators = Generators(of_process(torch.device("cpu")))
+        if not self._initial and (info := get_worker_info()) is not None:
+            self._initial = generators.get()
+            generators.put(self._carried.get(info.id, {}))
+        if anchor is not None and any(anchor["marks"]):
+            forget_loaded_state(self.dataset)  # A restarted script may have loaded its own, older checkpoint.
+        epoch = _Epoch(self.dataset, self._batching, self._initial)
+        if anchor is None:
+            epoch.begin()
+        return self._items(epoch, anchor, generators)
+
+    def _items(self, epoch: _Epoch, anchor: Any, generators: Generators) -> Iterator[Any]:
+        worker = epoch.worker
+        try:
+            if anchor is not None:
+                last = epoch.catch_up(anchor["counts"][worker], anchor["marks"][worker])
+                if worker < anchor["last"]:  # torch always begins with worker 0.
+                    yield 0, Note(worker, has_batch=False)
+                elif worker == anchor["last"] and last is not None:
+                    yield last
+            yield from iter(epoch.read, None)
+            if self._initial and (states := changed(self._initial, generators.get())):
+                yield 0, Note(worker, has_batch=False, final_states=states)
+        finally:
+            epoch.close()
+
+    def state_dict(self) -> Any:
+        """The dataset's state, which torchdata's loader reports as part of its own."""
+        return self.dataset.state_dict() if has_state(self.dataset) else None
+
+    def load_state_dict(self, state: Any) -> None:
+        """See state_dict()."""
+        self.dataset.load_state_dict(state)

@@ -1,0 +1,68 @@
+"""Gives a Trainer's stream a state_dict() that consists of its anchor."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any, Final
+
+from holdfast.proto.errors import ConfigError
+
+from ..loaders import has_state
+from .loader import Anchors
+
+_KEY: Final = "holdfast_anchor"
+
+
+class AnchoredStream:
+    """A stream.Stream. After a state of the loader itself is loaded, it uses such states until that epoch ends."""
+
+    def __init__(self, loader: Any) -> None:
+        self.loader = loader
+        self._anchors = Anchors(loader)
+        self._by_own_state = False
+
+    def __iter__(self) -> Iterator[Any]:
+        """Go to the position now, so that this draws none of the next step's random numbers."""
+        if self._by_own_state:
+            return self._until_end(iter(self.loader))
+        anchor = self._anchors.tally.latest
+        if anchor is not None and not self._anchors.fits(anchor):
+            batches = self._anchors.open()
+            deque(islice(batches, sum(anchor["counts"])), maxlen=0)
+        else:
+            batches = self._anchors.open(anchor)
+            if anchor is not None:
+                next(batches, None)
+        return self._until_end(batches)
+
+    def _until_end(self, batches: Iterator[Any]) -> Iterator[Any]:
+        yield from batches
+        if self._by_own_state:
+            self._by_own_state = False
+            self._anchors.drop_workers()
+        self._anchors.new_epoch()
+
+    def state_dict(self) -> Any:
+        """See stream.Stream."""
+        if self._by_own_state:
+            return self.loader.state_dict()
+        return {_KEY: self._anchors.tally.latest, "carried": self._anchors.carried}
+
+    def load_state_dict(self, state: Any) -> None:
+        """See stream.Stream."""
+        self._by_own_state = not is_anchored(state)
+        if not self._by_own_state:
+            self._anchors.drop_workers()
+            self._anchors.tally.latest = state[_KEY]
+            self._anchors.carried = state["carried"]
+        elif has_state(self.loader):
+            self.loader.load_state_dict(state)
+        else:
+            raise ConfigError("the saved position belongs to a loader with state_dict(): resume with that loader")
+
+
+def is_anchored(state: Any) -> bool:
+    """Whether it is the state of an AnchoredStream."""
+    return isinstance(state, dict) and _KEY in state

@@ -1,0 +1,60 @@
+"""Announces that a recovery must read a loader again from the start of its epoch, and what that will cost."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from contextlib import suppress
+from typing import Any, Final
+
+from holdfast.proto.log import terminal
+
+from .loaders import has_state, is_map_style, is_torchdatas, length_of, name_of
+
+MEASURED: Final = 8
+"""The number of batches that are timed, after the first, which includes the loader's start."""
+PROJECTED: Final = 100_000
+SHORT_EPOCH: Final = 1000
+"""An epoch with fewer batches is not announced if it can be read within a second."""
+
+
+def projection(batch_s: float, length: int | None) -> str:
+    """The time to read the epoch again, in words; empty if it is negligible."""
+    total_s = batch_s * (length or PROJECTED)
+    if length and length < SHORT_EPOCH and total_s < 1:
+        return ""
+    duration = f"{total_s:.0f} s" if total_s < 120 else f"{total_s / 60:,.0f} min"
+    return f"{duration} after {length or PROJECTED:,} batches"
+
+
+def why_state_rereads(loader: Any) -> str:
+    """Why the loader's own load_state_dict() reads the epoch again, as torchdata's may; empty if it does not."""
+    if not is_torchdatas(loader) or is_map_style(loader) or has_state(dataset := loader.dataset):
+        return ""
+    is_stateless = inspect.isgeneratorfunction(dataset.__iter__)  # Any other iterator may have a state of its own.
+    return f"{name_of(dataset)} has no state_dict() and load_state_dict()" if is_stateless else ""
+
+
+class RereadCost:
+    """Times a loader's first batches, and then logs one line on rank 0."""
+
+    def __init__(self, loader: Any) -> None:
+        self._name = name_of(loader)
+        self._length: int | None = None
+        with suppress(Exception):  # The script itself may never ask for it.
+            self._length = length_of(loader)
+        self._times_s: dict[str, list[float]] = {}
+
+    def add(self, read_s: float, reason: str, *, bound: str = "about") -> None:
+        """Note a batch that a recovery would read again, and why. `bound` qualifies the time."""
+        times_s = self._times_s.setdefault(reason, [])
+        if len(times_s) > MEASURED:
+            return
+        times_s.append(read_s)
+        if len(times_s) <= MEASURED or os.environ.get("RANK", "0") != "0":
+            return
+        if cost := projection(sum(times_s[1:]) / MEASURED, self._length):
+            terminal.warning(
+                f"a recovery reads the data of this {self._name} again from the start of the epoch, because "
+                f"{reason}: that will take {bound} {cost}"
+            )

@@ -1,0 +1,28 @@
+"""What a DataLoader needs to read one of Holdfast's datasets in place of the user's."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from torch.utils.data import get_worker_info
+
+from .. import torch_compat
+
+
+def unchanged(value: Any) -> Any:
+    """The collate_fn for a dataset that returns complete batches."""
+    return value
+
+
+class WorkerInit:
+    """The worker_init_fn for a dataset that wraps the user's."""
+
+    def __init__(self, users: Callable[[int], None] | None) -> None:
+        self._users = users
+
+    def __call__(self, worker: int) -> None:
+        info: Any = get_worker_info()
+        torch_compat.set_worker_dataset(info.dataset.dataset)  # The user's function expects its own dataset there.
+        if self._users is not None:
+            self._users(worker)

@@ -1,0 +1,94 @@
+"""A protected loop's position in a stream: the anchor (data/anchors/) after the last batch that was used.
+
+While there is an anchor, the log of random draws needs only the reads that are ahead of the loop. Without one, as in a
+position from an earlier release, the epoch is read again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import chain, count
+from typing import Any
+
+from ...data.anchors.loader import Anchors, can_anchor
+from ...data.loaders import END, layers
+from .introspection import is_fabrics
+from .map_style import Around
+from .rng_log import DrawLog
+
+
+class AnchoredPosition:
+    """Reads `loader`, which is `inner` or passes on its batches one by one."""
+
+    def __init__(self, loader: Any, inner: Any, log: DrawLog) -> None:
+        self._loader = loader
+        self._anchors = Anchors(inner)
+        self._log = log
+        self.anchor: Any = None
+        self._after: dict[int, Any] = {}  # The anchor after each batch that is read but not used.
+
+    @property
+    def is_followed(self) -> bool:
+        """Whether the batches of this pass come with notes. Those of an iterator that was already running do not."""
+        return self._anchors.tally.latest is not None
+
+    def new_epoch(self) -> None:
+        """See BatchSource."""
+        self._anchors.new_epoch()
+        self.anchor = None
+        self._after = {}
+
+    def check(self, taken: int) -> None:
+        """Drop the anchor unless it is that of this loader after `taken` batches."""
+        if self.anchor is not None and not (self._anchors.fits(self.anchor) and sum(self.anchor["counts"]) == taken):
+            self.anchor = None
+
+    def open(self) -> Iterator[Any]:
+        """Call iter()."""
+        return self._anchors.open(self.anchor, self._loader)
+
+    def batches(self, opened: Callable[[], Iterator[Any]], taken: int, around: Around) -> Iterator[Any]:
+        """Iterate over the rest of the epoch. `opened` is called within the first read."""
+        given = None
+        self._after = {}
+        for number in chain(range(taken if self.anchor is None else 1), count(taken)):
+            is_new = not self._log.happened(number)
+            with around(number):
+                given = opened() if given is None else given
+                batch = next(given, END)
+            if batch is END:
+                return
+            if number >= taken:
+                self._after[number] = self._usable_anchor(is_new=is_new)
+                yield batch
+
+    def _usable_anchor(self, *, is_new: bool) -> Any:
+        anchor = self._anchors.tally.latest
+        if anchor is None or not any(anchor["marks"]):
+            return None
+        if is_new:
+            self._log.separate()
+        return anchor if self._log.separated else None
+
+    def use(self, taken: int) -> None:
+        """See BatchSource."""
+        self.anchor = self._after.get(taken - 1, self.anchor)
+        self._after = {number: anchor for number, anchor in self._after.items() if number >= taken}
+        if self.anchor is not None:
+            self._log.forget(taken)
+
+    def state_dict(self) -> dict[str, Any]:
+        """See BatchSource."""
+        return {"anchor": self.anchor, "carried": self._anchors.carried}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """See BatchSource."""
+        self.anchor = state.get("anchor")
+        self._anchors.carried = state.get("carried", {})
+        self._after = {}
+
+
+def anchored(loader: Any, log: DrawLog) -> AnchoredPosition | None:
+    """The position in `loader`, or None if it cannot have anchors."""
+    inner = layers(loader)[-1] if is_fabrics(loader, "_FabricDataLoader") else loader
+    return AnchoredPosition(loader, inner, log) if can_anchor(inner) else None

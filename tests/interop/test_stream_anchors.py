@@ -1,0 +1,327 @@
+"""A Hugging Face stream resumes with the batches of the plain loader, and reads a bounded number of samples again."""
+
+from __future__ import annotations
+
+import copy
+import json
+import random
+from collections.abc import Callable, Iterator
+from functools import cache, wraps
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from holdfast.ckpt.memory import metadata as blob
+from holdfast.runtime.data.anchors import reader
+from holdfast.runtime.data.source import make_source
+from holdfast.runtime.protect.data.epoch_loader import Epochs
+from holdfast.runtime.protect.data.loader import Batches
+
+from support.variants import long_except
+
+datasets = pytest.importorskip("datasets")
+AGAIN = "from the start of the epoch"
+
+
+@pytest.fixture(autouse=True)
+def frequent_marks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader, "MARK_EVERY", 2)
+
+
+def rows(files: list[int], size: int) -> Iterator[dict[str, int]]:
+    yield from ({"x": file * 1000 + row} for file in files for row in range(size + 3 * file))
+
+
+def built_once(build: Any) -> Any:
+    cached = cache(build)
+    return wraps(build)(lambda *given: copy.deepcopy(cached(*given)))
+
+
+@built_once
+def generated(files: int = 4, size: int = 14) -> Any:
+    return datasets.IterableDataset.from_generator(rows, gen_kwargs={"files": list(range(files)), "size": size})
+
+
+@built_once
+def tables(files: int = 4, size: int = 14) -> Any:
+    return datasets.Dataset.from_list(list(rows(list(range(files)), size))).to_iterable_dataset(files)
+
+
+def shuffled(data: Any, size: int = 7) -> Any:
+    return data.shuffle(seed=1, buffer_size=size, max_buffer_input_shards=2)
+
+
+def packed(data: Any) -> Any:
+    return data.map(lambda rows: {"x": [x + sum(rows["x"]) for x in rows["x"] if x % 4]}, batched=True, batch_size=5)
+
+
+def augmented(data: Any) -> Any:
+    return data.map(lambda row: {"x": row["x"] + random.random()})
+
+
+def mixed(source: Any, strategy: str, **options: Any) -> Any:
+    return datasets.interleave_datasets([shuffled(source()), packed(source(2))], stopping_strategy=strategy, **options)
+
+
+def masking(samples: list[Any]) -> Any:
+    return torch.tensor([float(sample["x"]) for sample in samples], dtype=torch.float64) + torch.rand(())
+
+
+class Packer(IterableDataset):
+    """Packs in its own class, and relies on the stream's state_dict()."""
+
+    def __init__(self, data: Any) -> None:
+        self.data = data
+        self.tokens: list[int] = []
+
+    def __iter__(self) -> Iterator[Any]:
+        for row in self.data:
+            self.tokens += [row["x"]] * (row["x"] % 3 + 1)
+            if len(self.tokens) >= 3:
+                yield {"x": sum(self.tokens.pop(0) for _ in range(3))}
+        self.tokens = []
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"data": self.data.state_dict(), "tokens": self.tokens}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.data.load_state_dict(state["data"])
+        self.tokens = state["tokens"]
+
+
+def sharded(data: Any) -> Any:
+    return pytest.importorskip("accelerate.data_loader").IterableDatasetShard(data, 3, False, 2, 1)
+
+
+def by_node(data: Any) -> Any:
+    return pytest.importorskip("datasets.distributed").split_dataset_by_node(data, 1, 3)
+
+
+STREAMS: dict[str, Callable[[Any], Any]] = {
+    "shuffle": lambda source: shuffled(source()),
+    "two shuffles": lambda source: shuffled(packed(shuffled(source(), 4)), 1).with_format("torch"),
+    "large buffer": lambda source: shuffled(source(), 1000),
+    "filter": lambda source: shuffled(source().filter(lambda row, at: at % 3, with_indices=True)),
+    "indices": lambda source: shuffled(source()).map(lambda _, at: {"x": at}, True, batched=True, batch_size=4),
+    "arrow": lambda source: (
+        shuffled(source()).with_format("arrow").map(lambda rows: rows[1:], batched=True, batch_size=6).with_format(None)
+    ),
+    "arrow filter": lambda source: shuffled(
+        source().with_format("arrow").filter(lambda rows: rows["x"][0].as_py() % 5 < 3).with_format("numpy")
+    ),
+    "first exhausted": lambda source: mixed(source, "first_exhausted"),
+    "all exhausted": lambda source: shuffled(mixed(source, "all_exhausted", probabilities=[0.6, 0.4], seed=2)),
+    "no replacement": lambda source: mixed(source, "all_exhausted_without_replacement"),
+    "concatenate": lambda source: datasets.concatenate_datasets([shuffled(source(2)), shuffled(source(3))]),
+    "skip take repeat": lambda source: shuffled(source()).skip(5).take(25).repeat(3),
+    "by node": lambda source: by_node(shuffled(source())),
+    "augment": lambda source: augmented(shuffled(source())).filter(lambda _: random.random() < 0.8),
+    "own class": lambda source: Packer(shuffled(source())),
+    "shard": lambda source: sharded(augmented(shuffled(source()))),
+}
+
+
+def stored(state: Any) -> Any:
+    return blob.decode(json.loads(json.dumps(blob.encode(state)[0])))
+
+
+def trained(batch: Any) -> Any:
+    return batch.tolist(), torch.rand(()).item()
+
+
+def check_resumes(make: Callable[[], Any], every: int, edit: Callable[[Any], Any] = stored) -> None:
+    """Restart after each `every` batches of two epochs, and compare the batches and draws with the plain loader's."""
+    plain = make()
+    batches = Batches(make())
+    expected = []
+    torch.manual_seed(0)
+    random.seed(0)
+    for epoch in range(2):
+        getattr(plain.dataset, "set_epoch", int)(epoch)
+        expected += map(trained, plain)
+    torch.manual_seed(0)
+    random.seed(0)
+    for number, wanted in enumerate(expected, 1):
+        assert trained(next(batches)) == wanted, number
+        if number % every == 0:
+            state = edit(batches.state_dict())
+            batches.close()
+            generator = random.getstate()
+            batches = Batches(make())
+            random.setstate(generator)
+            batches.load_state_dict(state)
+    batches.close()
+
+
+@pytest.mark.parametrize("source", [generated, tables])
+@pytest.mark.parametrize("name", long_except(STREAMS, "two shuffles", "first exhausted", "shard"))
+def test_a_stream_resumes_after_any_batch(name: str, source: Any, capfd: Any) -> None:
+    check_resumes(lambda: DataLoader(STREAMS[name](source), 3, collate_fn=masking), every=1)
+    assert AGAIN not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("name", "stateful", "options"),
+    [
+        ("augment", False, {"num_workers": 3, "drop_last": True}),
+        pytest.param("shuffle", False, {"num_workers": 2, "persistent_workers": True}, marks=pytest.mark.long),
+        pytest.param("all exhausted", True, {"num_workers": 2}, marks=pytest.mark.long),
+        pytest.param("shuffle", True, {"num_workers": 2, "persistent_workers": True}, marks=pytest.mark.long),
+        pytest.param("arrow", True, {}, marks=pytest.mark.long),
+        pytest.param("shard", False, {"num_workers": 2}, marks=pytest.mark.long),
+        pytest.param("own class", False, {"num_workers": 2}, marks=pytest.mark.long),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:This DataLoader will create")
+def test_workers_resume_in_their_turns(name: str, stateful: bool, options: Any, capfd: Any) -> None:
+    kind = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader if stateful else DataLoader
+    check_resumes(lambda: kind(STREAMS[name](tables), 3, collate_fn=masking, **options), every=5)
+    assert AGAIN not in capfd.readouterr().err
+
+
+def without_duplicates(data: Any) -> Any:
+    seen = set()
+    return data.filter(lambda row: row["x"] % 50 not in seen and not seen.add(row["x"] % 50))
+
+
+@pytest.mark.parametrize(
+    ("stages", "reason"),
+    [(without_duplicates, "a variable that changes"), (lambda data: packed(augmented(data)), "draws from a global")],
+)
+def test_a_stream_that_depends_on_its_history_is_announced_and_read_again(stages: Any, reason: str, capfd: Any) -> None:
+    check_resumes(lambda: DataLoader(stages(shuffled(tables())), 2, collate_fn=masking, num_workers=1), every=12)
+    assert reason in (printed := capfd.readouterr().err)
+    assert "after 100,000 batches" in printed
+
+
+class OwnIterator(IterableDataset):
+    def __iter__(self) -> Any:
+        self.rows = rows([0], 40)
+        return self
+
+    def __next__(self) -> Any:
+        return next(self.rows)
+
+
+def test_a_dataset_without_a_state_is_announced_and_read_again(capfd: Any) -> None:
+    check_resumes(lambda: DataLoader(OwnIterator(), 3, collate_fn=masking), every=11)
+    assert "because OwnIterator has no state_dict()" in capfd.readouterr().err
+
+
+class Stateless(IterableDataset):
+    def __iter__(self) -> Iterator[int]:
+        yield from range(30)
+
+
+@pytest.mark.long
+def test_torchdatas_loader_is_announced_if_its_dataset_has_no_state(capfd: Any) -> None:
+    kind = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
+    steps_of(kind(Stateless())).read(9)
+    list(Epochs(kind(Stateless()), lambda: None))
+    assert capfd.readouterr().err.count("because Stateless has no state_dict()") == 2
+
+
+def test_a_position_without_an_anchor_opens() -> None:
+    def earlier(state: Any) -> Any:
+        return {key: value for key, value in state.items() if key not in ("anchor", "carried")}
+
+    check_resumes(lambda: DataLoader(shuffled(tables()), 3, collate_fn=masking), 9, earlier)
+
+
+@pytest.mark.parametrize("other", [lambda: shuffled(tables(), 9), lambda: packed(shuffled(generated()))])
+def test_another_stream_is_read_from_its_start(other: Any, capfd: Any) -> None:
+    first = Batches(shuffled(tables()))
+    for _ in range(40):
+        next(first)
+    second = Batches(other())
+    second.load_state_dict(first.state_dict())
+    assert [next(second) for _ in range(9)] == list(other())[40:49]
+    assert "at its saved position" in capfd.readouterr().err
+
+
+def test_batches_that_were_read_ahead_keep_their_random_numbers() -> None:
+    loaders = (DataLoader(augmented(shuffled(tables())), 3, collate_fn=masking) for _ in range(2))
+    first, second = (Epochs(loader, lambda: None) for loader in loaders)
+    expected = [trained(batch)[0] for batch in islice(first, 12)]
+    first.used = 9
+    second.load_state_dict(stored(first.state_dict()))
+    assert [batch.tolist() for batch in islice(second, 3)] == expected[9:]
+
+
+def test_neither_the_position_nor_the_repeated_work_grows(tmp_path: Path) -> None:
+    reads = tmp_path / "reads"
+
+    def tokenize(row: Any) -> Any:
+        with reads.open("a") as file:
+            file.write(".")
+        return row
+
+    def make() -> Any:
+        return Batches(DataLoader(shuffled(generated(4, 800).map(tokenize), 16), 10))
+
+    batches = make()
+    for _ in range(299):
+        next(batches)
+    (mark,) = batches.state_dict()["anchor"]["marks"]
+    next(batches)
+    state = batches.state_dict()
+    assert state["anchor"]["marks"][0] is mark
+    assert len(mark) < 1500
+    expected = next(batches)["x"].tolist()
+    batches.close()
+    reads.write_text("")
+    resumed = make()
+    resumed.load_state_dict(state)
+    assert next(resumed)["x"].tolist() == expected
+    assert reads.stat().st_size < 150
+
+
+def steps_of(data: Any) -> Any:
+    return make_source(data, microbatch_size=1, microbatches=3, seed=0).position
+
+
+@pytest.mark.parametrize("workers", long_except([None, 0, 2], None, 0))
+def test_a_trainer_resumes_a_shuffled_stream(workers: int | None, capfd: Any) -> None:
+    def make() -> Any:
+        data = packed(shuffled(tables()))
+        return data.batch(3) if workers is None else DataLoader(data, 3, num_workers=workers, collate_fn=list)
+
+    expected = [*make(), *make()]
+    steps = steps_of(make())
+    for step in range(1, len(expected) // 3):
+        assert steps.read(step) == expected[3 * step - 3 : 3 * step]
+        steps.read(step + 1)
+        state = stored(steps.state(step))
+        steps = steps_of(make())
+        steps.load_state(step, state)
+        steps.catch_up()
+        assert not steps.differs(step)
+    assert AGAIN not in capfd.readouterr().err
+
+
+def test_a_trainer_opens_the_streams_own_state() -> None:
+    data = packed(tables())
+    epoch = list(data)
+    list(islice(data, 9))
+    state = data.state_dict()
+    data.load_state_dict(state)
+    expected = [*data, *epoch]
+    steps = steps_of(packed(tables()))
+    steps.load_state(0, {"stream": state, "epoch": 0, "next": []})
+    assert [row for step in range(1, 26) for row in steps.read(step)] == expected[:75]
+
+
+@pytest.mark.long
+def test_torchdatas_loader_reports_the_same_state_as_without_protection() -> None:
+    kind = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
+    plain, protected = (kind(packed(tables()), 3, num_workers=2, generator=torch.Generator()) for _ in range(2))
+    list(islice(plain, 7))
+    batches = Batches(protected)
+    for _ in range(7):
+        next(batches)
+    assert protected.state_dict() == plain.state_dict()
+    batches.close()
