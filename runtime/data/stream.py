@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import copy
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Any, Final, Protocol
 
 import torch
@@ -133,6 +134,11 @@ class Steps:
     def _begin_epoch(self) -> None:
         with rng.seeded(CPU, rng.key(self._seed, _EPOCH, self._epoch)):
             self._iterator = iter(self._stream)
+        if isinstance(self._stream, AnchoredStream) and self._stream.behind:
+            steps, rest = divmod(self._stream.behind, self._count)
+            for back in range(steps, -1, -1):
+                with rng.seeded(CPU, rng.key(self._seed, _STEP, self._newest - back)):
+                    deque(islice(self._iterator, rest if back == steps else self._count), maxlen=0)
 
     def _next(self) -> Any:
         assert self._iterator is not None

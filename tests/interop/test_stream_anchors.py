@@ -303,6 +303,14 @@ def test_a_trainer_resumes_a_shuffled_stream(workers: int | None, capfd: Any) ->
     assert AGAIN not in capfd.readouterr().err
 
 
+@pytest.mark.parametrize("stages", [augmented, lambda data: packed(augmented(data)), without_duplicates])
+def test_a_trainer_repeats_the_random_numbers_and_the_history_of_a_stream(stages: Any) -> None:
+    unbroken, resumed = (steps_of(stages(shuffled(tables()))) for _ in range(2))
+    expected = [unbroken.read(step) for step in (5, 6, 7)]
+    resumed.load_state(4, stored(unbroken.state(4)))
+    assert [resumed.read(step) for step in (5, 6, 7)] == expected
+
+
 def test_a_trainer_opens_the_streams_own_state() -> None:
     data = packed(tables())
     epoch = list(data)

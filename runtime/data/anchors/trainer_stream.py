@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterator
-from itertools import islice
 from typing import Any, Final
 
 from holdfast.proto.errors import ConfigError
@@ -22,19 +20,21 @@ class AnchoredStream:
         self.loader = loader
         self._anchors = Anchors(loader)
         self._by_own_state = False
+        self.behind = 0
+        """The number of batches that the caller must drop from the last iter(), which could not skip them."""
 
     def __iter__(self) -> Iterator[Any]:
         """Go to the position now, so that this draws none of the next step's random numbers."""
+        self.behind = 0
         if self._by_own_state:
             return self._until_end(iter(self.loader))
         anchor = self._anchors.tally.latest
-        if anchor is not None and not self._anchors.fits(anchor):
-            batches = self._anchors.open()
-            deque(islice(batches, sum(anchor["counts"])), maxlen=0)
-        else:
-            batches = self._anchors.open(anchor)
-            if anchor is not None:
-                next(batches, None)
+        if anchor is not None and not (self._anchors.fits(anchor) and any(anchor["marks"])):
+            self.behind = sum(anchor["counts"])
+            anchor = None
+        batches = self._anchors.open(anchor)
+        if anchor is not None:
+            next(batches, None)
         return self._until_end(batches)
 
     def _until_end(self, batches: Iterator[Any]) -> Iterator[Any]:
