@@ -79,7 +79,9 @@ class _FabricLoop(ProtectedLoop):
             return super().batches(loader, until)
         self._unwraps_loader = True
         batches = super().batches(loader._dataloader, until)
-        self._loop = batches if loader.device is None else NumberedBatches(self._on_device(batches), loader, until)
+        if loader.device is None:
+            return batches
+        self._loop = NumberedBatches(self._on_device(batches), loader, until, self._left.hold)
         return self._loop
 
     def _on_device(self, batches: Iterable[tuple[int, Any]]) -> Steps:

@@ -32,7 +32,7 @@ class QuietObjects:
         self.things = things
         self.ids = set(map(id, things.values()))
         self.parts = parts
-        dicts = list(map(vars, things.values()))
+        dicts: list[Any] = list(map(vars, things.values()))
         dicts += [found["_buffers"] for found in dicts if is_of(found.get("_buffers"), dict)]
         lists = [value.value for value in values if type(value.value) is list]
         self._watch = ContainerWatch(dicts, lists, of_instances=True)

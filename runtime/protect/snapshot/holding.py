@@ -161,7 +161,7 @@ class ScriptHolder:
         for optimizer in self._state.optimizers:
             for parameter in [p for p in parameters_of(optimizer) if p.requires_grad and p.is_leaf][-1:]:
                 hook = partial(self._on_gradient, len(self._hooks))
-                self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
+                self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))
 
     def _on_gradient(self, index: int, _: torch.Tensor) -> None:
         if torch.compiler.is_compiling() or not self._passes:
