@@ -96,7 +96,7 @@ try: links  ## run selected tests without reinstalling: make try ARGS=tests/unit
 # Tests that find rare bugs. Each part has two sizes: `make test-long` runs a sample of every part, and `make long-PART`
 # runs one part at full size. SIZE=full or SIZE=sample overrides either. A part that fails, or exceeds its time limit,
 # does not keep the others from running.
-LONG := planted seeds variants devices models jobs kills checkpoints resumes hosts chaos soak goodput patience interop cluster install cuda
+LONG := planted seeds variants devices models jobs kills checkpoints resumes hosts chaos soak goodput patience age interop cluster install cuda
 SIZE ?= $(if $(filter test-long,$(MAKECMDGOALS)),sample,full)
 # $(call SIZED,sample,full)
 SIZED = $(if $(filter sample,$(SIZE)),$(1),$(if $(filter full,$(SIZE)),$(2),$(error SIZE is sample or full)))
@@ -129,6 +129,8 @@ LONG_chaos = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,90) $(BIN)/python
 LONG_soak = $(call WITHIN,8,60) $(BIN)/holdfast bench soak $(call SIZED,--minutes 1 --layouts 2x2)
 LONG_goodput = $(call WITHIN,10,20) $(BIN)/holdfast bench goodput $(call SIZED,--failures 24 --speedup 16.7)
 LONG_patience = $(call WITHIN,6,40) $(CAMPAIGN)patience --minutes $(call SIZED,0.5,20)
+LONG_age = $(call WITHIN,20,360) env PYTHONPATH=$(CURDIR)/tests $(VENV)/interop/bin/python -m long.age \
+	--steps $(call SIZED,3000,100000)
 INTEROP_SAMPLE = -n 2 --dist loadfile --sample 20 \
 	-k 'not (test_smoke or other_world or master_copy or tied_models or its_universal or loads_deepspeeds_state)'
 LONG_interop = HOLDFAST_INTEROP=1 HOLDFAST_LONG=1 $(call WITHIN,20,120) $(VENV)/interop/bin/python $(PYTEST_LONG) \
@@ -151,7 +153,7 @@ test-long:  ## run a sample of every long campaign; SIZE=full takes hours; LONG=
 	test -z "$$failed" || { echo "to run the failed parts again: make SIZE=$(SIZE)$$failed" >&2; exit 1; }
 
 long-devices: mock-gpus
-long-interop: interop
+long-interop long-age: interop
 long-cluster: cluster
 long-cuda: environment-newest
 long-%: venv
