@@ -11,8 +11,6 @@ from __future__ import annotations
 import json
 from typing import Any, Final, NotRequired, TypedDict
 
-from .memory.history import expanded
-
 MASTER: Final = "fp32"
 """The name of the state that holds a parameter's float32 master copy, as in the universal format."""
 
@@ -188,7 +186,7 @@ def script_origin(
 
 def log_entries(stored: Any) -> list[Any]:
     """Return the `log_history` of a transformers Trainer. Earlier releases stored it as lines of JSON."""
-    return [json.loads(line) for line in stored.splitlines()] if isinstance(stored, str) else list(expanded(stored))
+    return [json.loads(line) for line in stored.splitlines()] if isinstance(stored, str) else list(stored)
 
 
 def is_from_trainer(origin: Origin) -> bool:

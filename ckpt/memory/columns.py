@@ -102,33 +102,50 @@ class Columns:
             raise NotPlain
 
 
-def items_of(chunk: bytes | str) -> list[Any]:
-    """Decode a chunk. Raises SnapshotCorrupt if Columns cannot have produced it."""
-    try:
-        packed = binascii.a2b_base64(chunk, strict_mode=True)
-        if not 0 <= zstandard.frame_content_size(packed) <= RECORD_BYTES:
-            raise ValueError("it is too large")
-        return _values(json.loads(zstandard.decompress(packed)))
-    except (ValueError, TypeError, LookupError, RecursionError, struct.error, zstandard.ZstdError) as error:
-        raise SnapshotCorrupt("a history in the snapshot's metadata is malformed", reason=str(error)) from error
+class Decoded:
+    """The `items` of a chunk, with the attributes of its Columns. Raises SnapshotCorrupt for a malformed chunk."""
 
+    def __init__(self, chunk: bytes) -> None:
+        self.chunk = chunk
+        self.dicts: list[dict[Any, Any]] = []
+        self.lists: list[list[Any]] = []
+        try:
+            packed = binascii.a2b_base64(chunk, strict_mode=True)
+            if not 0 <= zstandard.frame_content_size(packed) <= RECORD_BYTES:
+                raise ValueError("it is too large")
+            self.items = self._values(json.loads(zstandard.decompress(packed)))
+        except (ValueError, TypeError, LookupError, RecursionError, struct.error, zstandard.ZstdError) as error:
+            raise SnapshotCorrupt("a history in the snapshot's metadata is malformed", reason=str(error)) from error
 
-def _values(column: Any) -> list[Any]:
-    match column:
-        case ["json", list(values)]:
-            return values
-        case ["float", text]:
-            return list(struct.unpack(f"<{len(text) // 16}d", bytes.fromhex(text)))
-        case ["numpy", dtype, text] if dtype in NUMPY_TYPES:
-            import numpy  # imported late, so that the checkpoint saver starts without it
+    def _values(self, column: Any) -> list[Any]:
+        match column:
+            case ["json", list(values)]:
+                if values and type(values[0]) is dict:
+                    self.dicts += [value for value in values if type(value) is dict]
+                return values
+            case ["float", text]:
+                return list(struct.unpack(f"<{len(text) // 16}d", bytes.fromhex(text)))
+            case ["numpy", dtype, text] if dtype in NUMPY_TYPES:
+                import numpy  # imported late, so that the checkpoint saver starts without it
 
-            return list(numpy.frombuffer(bytes.fromhex(text), dtype))
-        case ["list" | "tuple" as kind, lengths, inner]:
-            rows = map(islice, repeat(iter(_values(inner))), lengths)
-            return list(map(list, rows)) if kind == "list" else list(map(tuple, rows))
-        case ["dict", keys, *columns]:
-            return list(map(dict, map(zip, repeat(keys), zip(*map(_values, columns), strict=True))))
-        case ["mixed", order, *columns]:
-            groups = [_values(inner)[::-1] for inner in columns]
-            return [groups[number].pop() for number in order]
-    raise ValueError("it has an unknown column")
+                return list(numpy.frombuffer(bytes.fromhex(text), dtype))
+            case ["tuple", lengths, inner]:
+                return list(map(tuple, map(islice, repeat(iter(self._values(inner))), lengths)))
+            case ["list", lengths, inner]:
+                lists = list(map(list, self._values(["tuple", lengths, inner])))
+                self.lists += lists
+                return lists
+            case ["dict", keys, *columns]:
+                return self._dicts(keys, list(map(self._values, columns)))
+            case ["mixed", order, *columns]:
+                groups = [self._values(inner)[::-1] for inner in columns]
+                return [groups[number].pop() for number in order]
+        raise ValueError("it has an unknown column")
+
+    def _dicts(self, keys: list[Any], columns: list[list[Any]]) -> list[Any]:
+        rows: list[dict[Any, Any]] = [{} for _ in columns[0]]
+        for key, values in zip(keys, columns, strict=True):
+            for row, value in zip(rows, values, strict=True):
+                row[key] = value
+        self.dicts += rows
+        return rows

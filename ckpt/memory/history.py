@@ -16,13 +16,13 @@ from __future__ import annotations
 import copy
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
-from itertools import chain
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 from holdfast.proto.compat.cpython import ContainerWatch, has_objects
+from holdfast.proto.errors import SnapshotCorrupt
 
-from .columns import Columns, NotPlain, items_of
+from .columns import Columns, Decoded, NotPlain
 
 LIST: Final = "holdfast.history.list"
 DICT: Final = "holdfast.history.dict"
@@ -43,15 +43,7 @@ def is_history(value: Any) -> bool:
 
 def expanded(value: Any) -> Any:
     """Return `value` with a new list or dict in place of each history. Raises SnapshotCorrupt."""
-    return _replaced(value, _container_of, 2 * _DEPTH_MAX)
-
-
-def _container_of(value: Any) -> Any:
-    if not is_history(value):
-        return value if type(value) is list and len(value) >= LONG_ITEMS else None
-    items = list(chain.from_iterable(map(items_of, value[1:])))
-    half = len(items) // 2
-    return items if value[0] == LIST else dict(zip(items[:half], items[half:], strict=True))
+    return Histories().restored(value)
 
 
 def _replaced(value: Any, replacement: Callable[[Any], Any], depth: int) -> Any:
@@ -80,10 +72,18 @@ def _spans(length: int) -> Iterator[tuple[int, int]]:
         yield start, length
 
 
+def _key(values: list[Any], start: int, stop: int) -> tuple[int, ...]:
+    return start, stop, *map(id, values[start : stop : max(1, (stop - start) // 4)])
+
+
+class RestoresHistories:
+    """An object whose load_state_dict() takes histories as they are, and expands them itself."""
+
+
 class _Encoded:
     """Consecutive items of a list, their chunk, and what is needed to notice a change to them."""
 
-    def __init__(self, items: list[Any], columns: Columns) -> None:
+    def __init__(self, items: list[Any], columns: Columns | Decoded) -> None:
         self.chunk = columns.chunk
         self._items = items
         self._watch = ContainerWatch(columns.dicts, columns.lists)
@@ -116,6 +116,30 @@ class Histories:
         """Like condensed(), but the result is unaffected by later changes to the state."""
         return copy.deepcopy(self.condensed(state))
 
+    def restored(self, state: Any) -> Any:
+        """Like expanded(), and the new lists keep their chunks, so the next step does not encode them again."""
+        return _replaced(state, self._container_of, 2 * _DEPTH_MAX)
+
+    def _container_of(self, value: Any) -> Any:
+        if not is_history(value):
+            return value if type(value) is list and len(value) >= LONG_ITEMS else None
+        if value[0] == LIST:
+            return self._items_of(value[1:])
+        middle = 1 + len(value) // 2
+        keys = self._items_of(value[1:middle])
+        try:
+            return dict(zip(keys, self._items_of(value[middle:]), strict=True))
+        except (ValueError, TypeError) as error:
+            raise SnapshotCorrupt("the history of a dict is malformed", reason=str(error)) from error
+
+    def _items_of(self, chunks: Iterable[bytes]) -> list[Any]:
+        items: list[Any] = []
+        for decoded in map(Decoded, chunks):
+            start = len(items)
+            items += decoded.items
+            self._earlier[_key(items, start, len(items))] = _Encoded(decoded.items, decoded)
+        return items
+
     def _replacement(self, value: Any) -> Any:
         if len(value) < LONG_ITEMS:
             return None
@@ -141,7 +165,7 @@ class Histories:
     def _chunks(self, values: list[Any]) -> list[bytes]:
         chunks = []
         for start, stop in _spans(len(values)):
-            key = (start, stop, *map(id, values[start : stop : max(1, (stop - start) // 4)]))
+            key = _key(values, start, stop)
             encoded = self._earlier.get(key)
             if encoded is None or not encoded.matches(values, start):
                 items = values[start:stop]

@@ -70,12 +70,13 @@ def unmarked(metadata: Any) -> Any:
     return metadata["blob"] if isinstance(metadata, dict) and metadata.get("replicated") is True else metadata
 
 
-def decode(json_value: Any, tensors: Sequence[Any] = ()) -> Any:
+def decode(json_value: Any, tensors: Sequence[Any] = (), *, expand: bool = True) -> Any:
     """Return the value that was passed to encode(). `tensors` must be in the order that encode() returned.
 
-    Raises SnapshotCorrupt for input that encode() cannot have produced.
+    Without `expand`, histories stay as they are. Raises SnapshotCorrupt for input that encode() cannot have produced.
     """
-    return _decode(json_value, tensors, "", 0)
+    value = _decode(json_value, tensors, "", 0)
+    return expanded(value) if expand else value
 
 
 def as_json(value: Any, other: Callable[[Any], Any]) -> Any:
@@ -190,7 +191,7 @@ def _decode(coded: Any, tensors: Sequence[Any], path: str, depth: int) -> Any:
         if tag in _DICT_TYPES:
             return _decode_dict(tag, items, tensors, path, depth)
         if tag == "h" and is_history(tuple(items)):
-            return expanded(tuple(items))
+            return (items[0], *(chunk if type(chunk) is bytes else chunk.encode() for chunk in items[1:]))
         (item,) = items
         if tag == "f":
             return _float_value(item)

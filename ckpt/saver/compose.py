@@ -141,7 +141,7 @@ def _share(taken: Taken | Description) -> Share:
         if entry.state == "extra":
             state = "rng" if entry.name.startswith("rng.") else "extra"
             extras.append(Extra(f"slot{taken.slot}.{entry.name}", state, entry))
-    return Share(taken, extras, blob.decode(taken.metadata, extras))
+    return Share(taken, extras, blob.decode(taken.metadata, extras, expand=False))
 
 
 # ---- tensors ------------------------------------------------------------------------------------------------

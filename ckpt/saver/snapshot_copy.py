@@ -86,7 +86,7 @@ def ranks_of(client: ManagerClient, held: BufferInfo) -> list[int]:
     with client.open(held.slot, held.index) as mapped:
         table = mapped.buffer.read(held.step)
     extras = [None for entry in table.entries if entry.state == "extra"]
-    found: list[int] = blob.decode(unmarked(table.metadata), extras).get("origin", {}).get("ranks", [])
+    found: list[int] = blob.decode(unmarked(table.metadata), extras, expand=False).get("origin", {}).get("ranks", [])
     return found
 
 

@@ -18,7 +18,7 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from holdfast.ckpt.memory.history import Histories, expanded
+from holdfast.ckpt.memory.history import Histories
 from holdfast.ckpt.snapshot_metadata import MASTER
 from holdfast.proto.errors import ConfigError, is_device_error
 from holdfast.proto.planning.plan import Plan
@@ -326,7 +326,7 @@ class ModelState:
         if self.scheduler is not None and "scheduler" in metadata:
             self.scheduler.load_state_dict(metadata["scheduler"])
         for name, value in self.user.items():
-            value.load_state_dict(expanded(metadata["user"][name]))
+            value.load_state_dict(self.histories[name].restored(metadata["user"][name]))
 
     def load_moments(self, tensors: Tensors, metadata: Mapping[str, Any], *, keep: bool = False) -> None:
         """Load the per-parameter optimizer state. With `keep`, the optimizer may use these tensors without copying."""

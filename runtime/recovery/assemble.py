@@ -42,7 +42,7 @@ class Keeper(ABC):
     def metadata(self, tensor: Callable[[str, str], Any]) -> SnapshotMetadata:
         """Decode the metadata. `tensor(name, state)` returns the value to use for each tensor in it."""
         extra = [tensor(self.name(piece), piece.state) for piece in self.pieces if piece.state == "extra"]
-        decoded: SnapshotMetadata = blob.decode(blob.unmarked(self._encoded), extra)
+        decoded: SnapshotMetadata = blob.decode(blob.unmarked(self._encoded), extra, expand=False)
         return decoded
 
 

@@ -260,6 +260,7 @@ class Checkpoints:
                 "samples": meta["step"] * meta["origin"]["microbatches"] * meta["origin"]["microbatch_size"]
             }
         if is_start:
+            meta["user"] = expanded(meta["user"])
             found.report.add(reconcile(meta, expanded(self._owner.metadata()), found.old, self._script()))
         return meta
 

@@ -114,4 +114,4 @@ def receive_parcel(group: Group, src: int, *, direct: bool = False) -> Parcel:
         else:
             received[(name, state)] = tensor
     plane.disconnect(src)
-    return Parcel(blob.decode(header["metadata"], extra), received, size)
+    return Parcel(blob.decode(header["metadata"], extra, expand=False), received, size)

@@ -60,7 +60,7 @@ class Old:
             raise ConfigError(f"{where} was not written by a training run and has no trainer section to resume from")
         try:
             slots = {
-                int(slot): blob.decode(kept["blob"], [Ref(name, state) for name, state in kept["extras"]])
+                int(slot): blob.decode(kept["blob"], [Ref(name, state) for name, state in kept["extras"]], expand=False)
                 for slot, kept in listed.items()
             }
             step_dtype = str(trainer["step_dtype"])

@@ -11,7 +11,6 @@ from typing import Any, cast
 
 import torch
 
-from holdfast.ckpt.memory.history import expanded
 from holdfast.ckpt.snapshot_metadata import PlanOrigin, SnapshotMetadata
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Plan, Stage
@@ -342,7 +341,7 @@ class Engine:
     def load(self, step: int, tensors: Tensors, metadata: Mapping[str, Any], *, moments: bool = True) -> None:
         """Load the state after `step`. With `moments=False`, the caller loads the optimizer state before an update."""
         self.forget()
-        metadata = saved = on_devices(expanded(metadata), self.device.devices)
+        metadata = saved = on_devices(metadata, self.device.devices)
         if self.model is not None:
             self.model.weights.restored(step)
         self.state.load(tensors, metadata, moments=moments)

@@ -12,7 +12,7 @@ import copy
 from collections.abc import Mapping
 from typing import Any
 
-from holdfast.ckpt.memory.history import Histories, expanded
+from holdfast.ckpt.memory.history import Histories
 from holdfast.proto.errors import ConfigError
 
 from ..snapshot.mutation_check import refill
@@ -54,7 +54,7 @@ class LoopMemory:
     def restore(self, step: int) -> None:
         """Restore the copy for `step` in place, because the script may refer to its lists and dictionaries."""
         if self.has(step):
-            refill(self._values, expanded(copy.deepcopy(self._at_run[step])))
+            refill(self._values, self._histories.restored(copy.deepcopy(self._at_run[step])))
 
     def forget(self, step: int) -> None:
         """Drop the copies before `step`, which will not be snapshotted again."""

@@ -28,6 +28,8 @@ from support.loopback import LoopbackJob
 
 SCRIPT = Path(__file__).resolve().parents[1] / "support" / "scripts" / "aging.py"
 HOSTS = 3
+KEPT_HOSTS = 2
+"""The hosts of the first ranks are never lost, so their memory and descriptors show the job's age."""
 SLOWDOWN_MAX = 1.2
 SILENCE_S = 300.0
 BUSY_PERCENT = 10
@@ -84,7 +86,7 @@ class AgingJob(LoopbackJob):
         self.until(lambda: all(self.progress(rank)[-1][0] == step for rank in range(HOSTS)))
 
         def is_idle() -> bool:
-            processes = self.all_processes()
+            processes = [process for host in self.live_hosts() for process in self.processes(host, "host")]
             try:
                 for process in processes:
                     process.cpu_percent()
@@ -95,8 +97,10 @@ class AgingJob(LoopbackJob):
 
         self.until(is_idle)
 
-    def all_processes(self) -> list[psutil.Process]:
-        found = [process for host in self.live_hosts() for process in self.processes(host, "host")]
+    def host_of(self, rank: int) -> list[psutil.Process]:
+        """The processes on the rank's host."""
+        own = psutil.Process(self.progress(rank)[-1][2])
+        found = next(found for host in self.live_hosts() if own in (found := self.processes(host, "host")))
         return [process for process in found if process.status() != psutil.STATUS_ZOMBIE]
 
     def release(self, step: int) -> None:
@@ -107,8 +111,7 @@ class AgingJob(LoopbackJob):
         self.settle_at(step)
         victims = [psutil.Process(self.progress(HOSTS - 1)[-1][2])]
         if what == "host":
-            hosts = [self.processes(host, "host") for host in self.live_hosts()]
-            victims = next(processes for processes in hosts if victims[0] in processes)
+            victims = self.host_of(HOSTS - 1)
         count = len(self.events("recovery"))
         killed = time.time()
         self.send(victims, signal.SIGKILL)
@@ -129,7 +132,7 @@ class AgingJob(LoopbackJob):
         self.settle_at(second)
         times = [when for step, when, _ in self.progress(0, 1 << 16) if first < step <= second]
         step_s = statistics.median(after - before for before, after in pairwise(times)) / 10
-        processes = self.all_processes()
+        processes = [process for rank in range(KEPT_HOSTS) for process in self.host_of(rank)]
         memory_bytes = sum(map(own_bytes, processes))
         descriptors = sum(process.num_fds() for process in processes)
         seconds = {"step": step_s, "rank loss": self.lose("rank", second), "host loss": self.lose("host", third)}
@@ -180,12 +183,12 @@ def check(folder: Path, api: str, steps: int) -> bool:
     for name, early_s in young.seconds.items():
         late_s = old.seconds[name]
         claims[f"{name}: {early_s * 1e3:,.1f} ms, then {late_s * 1e3:,.1f} ms"] = late_s <= SLOWDOWN_MAX * early_s
-    log_bytes = HOSTS * (late[1] - early[1]) * int((folder / "entry-bytes").read_text())
+    log_bytes = KEPT_HOSTS * (late[1] - early[1]) * int((folder / "entry-bytes").read_text())
     grown_bytes = old.memory_bytes - young.memory_bytes
     memory = f"memory: {grown_bytes / 1e6:+.0f} MB, with {log_bytes / 1e6:.0f} MB more in the script's logs"
-    claims[memory] = grown_bytes <= LOG_COPIES * log_bytes + HOSTS * NOISE_BYTES
+    claims[memory] = grown_bytes <= LOG_COPIES * log_bytes + KEPT_HOSTS * NOISE_BYTES
     opened = old.descriptors - young.descriptors
-    claims[f"descriptors: {young.descriptors}, then {old.descriptors}"] = opened <= HOSTS * NOISE_DESCRIPTORS
+    claims[f"descriptors: {young.descriptors}, then {old.descriptors}"] = opened <= KEPT_HOSTS * NOISE_DESCRIPTORS
     for claim, holds in claims.items():
         print(f"  {'ok' if holds else 'FAILED':6} {claim}")
     is_same = digests(folder) == unbroken(folder / "unbroken", api, steps)

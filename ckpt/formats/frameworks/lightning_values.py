@@ -6,6 +6,7 @@ import copy
 from itertools import accumulate, pairwise
 from typing import Any, Final
 
+from ...memory.history import expanded
 from ...universal.accounting import FRAMEWORK
 from .job_state import Additions, facts_of, is_scheduler
 from .optimizers import numbered
@@ -94,8 +95,8 @@ def _unpacked(packed: Any) -> Any:
     match packed:
         case ("tensor", tensor, _):
             return tensor
-        case ("history", values):
-            return values
+        case ("history", history):
+            return expanded(history)
         case ("dict", pairs) if type(packed) is tuple:
             return {_unpacked(key): _unpacked(item) for key, item in pairs}
         case ("list" | "tuple" as tag, items, _):

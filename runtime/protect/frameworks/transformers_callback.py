@@ -26,7 +26,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint
 
-from holdfast.ckpt.memory.history import Histories
+from holdfast.ckpt.memory.history import Histories, RestoresHistories
 from holdfast.ckpt.snapshot_metadata import log_entries
 from holdfast.proto import env
 from holdfast.proto.compat import features
@@ -106,7 +106,7 @@ def protecting(
         yield
 
 
-class _Keeper(TrainerCallback):  # type: ignore[misc]
+class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
     """Reports the Trainer's progress to Holdfast, and moves the Trainer to the restored step."""
 
     def __init__(
@@ -301,7 +301,7 @@ class _Keeper(TrainerCallback):  # type: ignore[misc]
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of state_dict()."""
         trainer = self._trainer
-        history = log_entries(state["log"])
+        history = log_entries(self._histories.restored(state["log"]))
         vars(trainer.state).update(json.loads(state["state"]), log_history=history)
         vars(trainer).update(json.loads(state["counts"]), _tr_loss=state["loss"].to(trainer.args.device))
         for callback, attributes in zip(self._callbacks(), json.loads(state["callbacks"]), strict=True):

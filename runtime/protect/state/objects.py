@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from holdfast.ckpt.memory import metadata as blob
-from holdfast.ckpt.memory.history import Histories
+from holdfast.ckpt.memory.history import Histories, RestoresHistories
 from holdfast.proto.errors import ConfigError
 
 from ...state.dtensor import is_sharded, local_of
@@ -53,6 +53,12 @@ class ScriptObjects:
         """The state of one of the other objects, with histories in place of its long lists."""
         state = self.others[name].state_dict()
         return state if self.is_implicit(name) else self._histories[name].condensed(state)
+
+    def load(self, name: str, state: Any) -> None:
+        """Restore the result of state_of()."""
+        thing = self.others[name]
+        expands_itself = isinstance(thing, (Implicit, RestoresHistories))
+        thing.load_state_dict(state if expands_itself else self._histories[name].restored(state))
 
     def state_dicts(self) -> dict[str, Any]:
         """The state of the other objects, without the implicit ones that have none."""

@@ -27,7 +27,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from holdfast.ckpt.memory import metadata as blob
-from holdfast.ckpt.memory.history import Histories, expanded
+from holdfast.ckpt.memory.history import Histories
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata, script_origin
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
@@ -407,7 +407,7 @@ class ScriptState:
         self.forget()
         self.overwritten = True
         self.gradients.has_uncommitted_update = False
-        metadata = on_devices(expanded(metadata), self._devices)
+        metadata = on_devices(metadata, self._devices)
         if counts := metadata.get("grown"):
             self.objects.add_groups(self._found.by_name, counts, metadata["groups"])
             self._register()
@@ -429,8 +429,9 @@ class ScriptState:
         self.set_attributes()
         self.outside.load(metadata.get("outside", ()))
         self.metrics = (step, metadata.get("metrics", {}))
-        for name in self._named.with_extra_state.keys() & metadata["extra"].keys():
-            self._named.with_extra_state[name].set_extra_state(metadata["extra"][name])
+        extra = self._extra_histories.restored(metadata["extra"])
+        for name in self._named.with_extra_state.keys() & extra.keys():
+            self._named.with_extra_state[name].set_extra_state(extra[name])
         for name, value in self.others.items():
             if name not in metadata["user"] and isinstance(value, Implicit):
                 continue
@@ -438,7 +439,7 @@ class ScriptState:
                 raise ConfigError(f"the snapshot has no state for {name}: it was not protected when it was taken")
             # Loading an object twice would detach the parts that the script has taken from it in between.
             if self._loaded is None or self._loaded.include(name, self.objects.state_of(name)):
-                value.load_state_dict(metadata["user"][name])
+                self.objects.load(name, metadata["user"][name])
         origin = metadata["origin"]
         rng.restore(metadata["rng"], self._devices)
         if origin["replica"] != self._rank:  # a new rank must not draw the same numbers as the one it copied

@@ -50,12 +50,17 @@ def test_a_history_has_the_types_and_bits_of_its_items() -> None:
 
 
 @pytest.mark.parametrize("portable", [False, True])
-def test_every_edit_is_in_the_next_history(portable: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("restored", [False, True])
+def test_every_edit_is_in_the_next_history(restored: bool, portable: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if portable:
         monkeypatch.setattr(cpython, "_has_known_layout", lambda: False)
     log = [{"step": step, "loss": 0.0, "rates": [0.1], "inner": ({},)} for step in range(330)]
     histories = Histories()
-    histories.condensed({"log": log})
+    stored = histories.condensed(log)
+    if restored:
+        histories = Histories()
+        log = histories.restored(stored)
+        assert list(map(id, histories.condensed(log))) == list(map(id, stored))
     for edit in EDITS:
         edit(log)
         assert_stored_exactly(histories, {"log": log})
