@@ -76,7 +76,7 @@ tied weights: two parameters share one gradient tensor, which is scaled twice
     total.clone() if own is None else own.copy_(total) ─▶ total
 rollback: the state_dict of a user's object is not copied, so it keeps changing
     runtime/trainer/rollback.py ─▶ unit/runtime/layers/test_state.py
-    copy.deepcopy(value.state_dict()) ─▶ value.state_dict()
+    state.histories[name].copied(value.state_dict()) ─▶ value.state_dict()
 fanout: a rank is not notified of the ranks that load state from it
     launcher/coordinator/state/fanout.py ─▶ unit/launcher/coordinator/state/test_fanout.py
     {member.rank, member.source.peer} - {-1} ─▶ {member.rank}

@@ -17,6 +17,7 @@ import copy
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from typing import Any, Final
 
 from holdfast.proto.compat.cpython import ContainerWatch, has_objects
@@ -80,11 +81,24 @@ class RestoresHistories:
     """An object whose load_state_dict() takes histories as they are, and expands them itself."""
 
 
+@dataclass(slots=True)
+class Work:
+    """What some histories have cost."""
+
+    items: int = 0
+    encoded: int = 0
+    """The items that had no chunk yet."""
+    compared: int = 0
+    """The values that every call has to read one by one: those of nested lists, and those of a dict's history."""
+    nbytes: int = 0
+
+
 class _Encoded:
     """Consecutive items of a list, their chunk, and what is needed to notice a change to them."""
 
     def __init__(self, items: list[Any], columns: Columns | Decoded) -> None:
         self.chunk = columns.chunk
+        self.nested = sum(map(len, columns.lists))
         self._items = items
         self._watch = ContainerWatch(columns.dicts, columns.lists)
 
@@ -103,6 +117,7 @@ class Histories:
     def __init__(self, *, width_max: int = sys.maxsize, convert: Callable[[Any], Any] | None = None) -> None:
         self._width_max = width_max
         self._convert = convert
+        self.work = Work()
         self._earlier: dict[tuple[int, ...], _Encoded] = {}
         self._current: dict[tuple[int, ...], _Encoded] = {}
 
@@ -152,6 +167,7 @@ class Histories:
                 return (LIST, *self._chunks(value))
             if type(value) is dict:
                 values = self._chunks(list(value.values()))
+                self.work.compared += len(value)
                 return (DICT, *self._chunks(list(value)), *values)
         except NotPlain:
             pass
@@ -171,6 +187,10 @@ class Histories:
                 items = values[start:stop]
                 values_max = self._width_max * max(len(items), LONG_ITEMS)
                 encoded = _Encoded(items, Columns(items, values_max, self._convert))
+                self.work.encoded += len(items)
+            self.work.items += stop - start
+            self.work.compared += encoded.nested
+            self.work.nbytes += len(encoded.chunk)
             self._current[key] = encoded
             chunks.append(encoded.chunk)
         return chunks

@@ -134,7 +134,9 @@ class AgingJob(LoopbackJob):
         step_s = statistics.median(after - before for before, after in pairwise(times)) / 10
         processes = [process for rank in range(KEPT_HOSTS) for process in self.host_of(rank)]
         memory_bytes = sum(map(own_bytes, processes))
-        descriptors = sum(process.num_fds() for process in processes)
+        counts = [(" ".join(process.cmdline())[:44], process.num_fds()) for process in processes]
+        print(f"  descriptors at step {second}: {counts}")
+        descriptors = sum(count for _, count in counts)
         seconds = {"step": step_s, "rank loss": self.lose("rank", second), "host loss": self.lose("host", third)}
         return Measured(seconds, memory_bytes, descriptors)
 

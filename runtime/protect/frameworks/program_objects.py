@@ -11,18 +11,15 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset
 
-from holdfast.ckpt.memory.history import Histories
-
 from ...state.inspection import WIDE, is_of
 from ..state.values import GENERATORS, defines_state
+from .attribute_histories import AttributeHistories
 from .ownership import of_framework, of_program, own_attributes, packages_of, settings_of
-from .plain_values import FLOATS_MAX, PlainValue, kind_of
+from .plain_values import PlainValue, kind_of
 from .quiet_objects import QuietObjects, can_watch
 from .save_hooks import HookVariables
 
 DEPTH: Final = 3
-HISTORY_WIDTH: Final = 128
-"""The entries of a log have at most this many values. Wider ones are outputs or data."""
 Owners = Callable[[], Mapping[str, Any]]
 
 
@@ -90,11 +87,9 @@ class ProgramObjects:
         """The modules, generators and objects with a state_dict() that the holders refer to."""
         self._names: dict[int, str] = {}
         self._roots: set[int] = set()
-        self._histories = Histories(width_max=HISTORY_WIDTH)
-        self._has_searched = False
+        self._histories = AttributeHistories(self._tensor_ids)
         self._quiet: QuietObjects | None = None
         self._active_parts = self._model_parts
-        self._too_large: set[tuple[str, str]] = set()
 
     def search(self) -> dict[str, Holder]:
         """Return the holders by name, and update `stateful`. Do not keep the result, which may hold activations."""
@@ -136,21 +131,8 @@ class ProgramObjects:
             if not _is_callback(thing) or packages_of(type(thing)):
                 self._visit(name, thing, 0, in_callback=_is_callback(thing))
         self._holders = {}
-        self._histories.sweep()
-        self._has_searched = True
+        self._histories.end_search()
         return holders
-
-    def _history_of(self, value: Any) -> Any:
-        """What is very long before training is a dataset or a vocabulary."""
-        return self._histories.of(value) if self._has_searched or len(value) <= FLOATS_MAX else None
-
-    def _described(self, name: str, key: str, value: Any) -> PlainValue:
-        described = PlainValue(value, self._tensor_ids, None if (name, key) in self._too_large else self._history_of)
-        if described.is_complete:
-            self._too_large.discard((name, key))
-        else:
-            self._too_large.add((name, key))
-        return described
 
     def has_found(self, thing: Any) -> bool:
         """Whether it was a holder in the last search."""
@@ -158,7 +140,7 @@ class ProgramObjects:
 
     def _visit(self, name: str, thing: Any, depth: int, *, in_callback: bool) -> None:
         attributes = settings_of(thing) if _is_arguments(thing) else own_attributes(thing)
-        values = {key: self._described(name, key, value) for key, value in attributes.items()}
+        values = {key: self._histories.described((name, key), value) for key, value in attributes.items()}
         holder = Holder(thing, values, in_callback=in_callback, in_model=name in self._model_parts)
         self._holders[name] = holder
         self._names[id(thing)] = name

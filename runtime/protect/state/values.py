@@ -139,6 +139,18 @@ def _attributes(thing: Any) -> dict[str, Any]:
     return {**found, **getattr(thing, "__dict__", {})}
 
 
+def _refilled(there: Any, plain: Any) -> Any:
+    """Put a plain value into the dictionaries of `there`, as unpacking it item by item would."""
+    if isinstance(there, dict) and type(plain) is dict:
+        items = {key: _refilled(there.get(key), item) for key, item in plain.items()}
+        there.clear()
+        there.update(items)
+        return there
+    if isinstance(there, (list, tuple)) and type(plain) in (list, tuple):
+        return type(plain)([*map(_refilled, there, plain), *plain[len(there) :]])
+    return plain
+
+
 class Unpacker:
     """Restores values that a Packer has converted."""
 
@@ -160,7 +172,7 @@ class Unpacker:
             case ("array", data, dtype, shape):
                 return np.frombuffer(data.numpy().tobytes(), dtype).reshape(shape).copy()
             case ("history", history):
-                return expanded(history)
+                return _refilled(there, expanded(history))
             case ("dict", pairs):
                 return self._dict(pairs, there, path)
             case (tag, items, limit) if tag in _SEQUENCES:

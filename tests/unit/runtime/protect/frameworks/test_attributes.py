@@ -16,8 +16,10 @@ import torch
 from torch import nn
 
 from holdfast.ckpt.memory import metadata as blob
+from holdfast.ckpt.memory.history import Histories
 from holdfast.runtime.protect.frameworks.framework_state import ATTRIBUTES, held_by
 from holdfast.runtime.protect.frameworks.save_hooks import HookVariables
+from holdfast.runtime.protect.state.values import Packer, Unpacker
 
 from support.counting import counted
 
@@ -271,3 +273,22 @@ def test_the_first_change_to_a_module_is_in_the_next_snapshot(change):
     assert restart(old, protected(models[1])) == []
     found = [[(part.scale, part.sizes, part.centre.tolist(), part.config) for part in model] for model in models]
     assert found[0] == found[1]
+
+
+def test_data_and_long_windows_get_no_history(monkeypatch):
+    callback = Callback(prompts=[[1] * 100 for _ in range(500)], cache={}, window=list(range(5000)))
+    state = protected(callback=callback)[ATTRIBUTES]
+    callback.cache.update(dict.fromkeys(range(40_000)))
+    for _ in range(4):
+        callback.window.append(callback.window.pop(0))
+        state.state_dict()
+    monkeypatch.delattr(Histories, "of")
+    assert "prompts" not in state.state_dict()["objects"]["callback"]
+
+
+def test_a_long_dict_is_restored_in_place():
+    saved = {key: {"count": key} for key in range(100)}
+    inner = {}
+    there = {7: inner}
+    assert Unpacker().unpack(Packer(histories=Histories()).pack(saved), there) is there
+    assert (there, inner) == (saved, {"count": 7})
