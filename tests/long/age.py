@@ -146,20 +146,21 @@ def own_bytes(process: psutil.Process) -> int:
     return sum(region.pss if "memfd:" in region.path else region.anonymous for region in process.memory_maps())
 
 
-def digests(folder: Path) -> list[str]:
-    return [(folder / f"digest-{rank}").read_text() for rank in range(HOSTS)]
+def digests(folder: Path) -> set[str]:
+    return {path.read_text() for path in folder.glob("digest-*")}
 
 
-def unbroken(folder: Path, api: str, steps: int) -> list[str]:
-    """The digests of a run without failures."""
+def unbroken(folder: Path, api: str, steps: int) -> set[str]:
+    """The digests of a run without failures. A Trainer has the same bits on one rank, which is faster."""
     folder.mkdir(parents=True)
-    launcher = ["torch.distributed.run"]
+    launcher = ["torch.distributed.run", "--nproc-per-node", str(HOSTS)]
     if api == "trainer":
-        launcher = ["holdfast.launcher.cli", "run", "--snapshot-every", "auto"]
-    command = [sys.executable, "-m", *launcher, "--standalone", "--nproc-per-node", str(HOSTS)]
+        launcher = ["holdfast.launcher.cli", "run", "--nproc-per-node", "1", "--snapshot-every", "auto"]
+    command = [sys.executable, "-m", *launcher, "--standalone"]
     command += [str(SCRIPT), api, str(steps), str(folder)]
     ended = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=SILENCE_S + steps / 5)
     assert ended.returncode == 0, ended.stderr[-6000:]
+    assert len(digests(folder)) == 2
     return digests(folder)
 
 

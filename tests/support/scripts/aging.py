@@ -55,8 +55,9 @@ def after_step(rank, step):
 
 def finish(rank, weights, log):
     assert [entry["step"] for entry in log] == list(range(1, STEPS + 1))
-    text = json.dumps([[weight.tolist() for weight in weights], log])
-    (FOLDER / f"digest-{rank}").write_text(hashlib.sha256(text.encode()).hexdigest())
+    for name, values in {"weights": [weight.tolist() for weight in weights], "log": log}.items():
+        if values:  # A Trainer gives its weights only to rank 0.
+            (FOLDER / f"digest-{rank}-{name}").write_text(hashlib.sha256(json.dumps(values).encode()).hexdigest())
     (FOLDER / "entry-bytes").write_text(str(8 + sum(map(sys.getsizeof, [log[-1], *log[-1].values()]))))
 
 
@@ -68,7 +69,7 @@ def with_transformers(model, stream):
             after_step(args.process_index, state.global_step)
 
     settings = transformers.TrainingArguments(
-        "output",
+        "run",
         max_steps=STEPS,
         per_device_train_batch_size=1,
         learning_rate=1e-3,
