@@ -4,8 +4,8 @@
 
 A tiny job (support/scripts/aging.py) runs on three hosts with a shuffled stream, a log entry in every step and
 `--snapshot-every auto`. It loses a rank and then a host near its start, and again near its end. A spare replaces each
-host. The job must end with the weights and the log of an unbroken run, which for transformers is torchrun's. Its late
-steps and recoveries may take 1.2 times as long as its early ones, and its memory may grow only with the script's log.
+host. The job must end with the weights and the log of an unbroken run. Its late steps and recoveries may take 1.2
+times as long as its early ones, and its memory may grow only with the script's log.
 """
 
 from __future__ import annotations
@@ -153,10 +153,8 @@ def digests(folder: Path) -> set[str]:
 def unbroken(folder: Path, api: str, steps: int) -> set[str]:
     """The digests of a run without failures. A Trainer has the same bits on one rank, which is faster."""
     folder.mkdir(parents=True)
-    launcher = ["torch.distributed.run", "--nproc-per-node", str(HOSTS)]
-    if api == "trainer":
-        launcher = ["holdfast.launcher.cli", "run", "--nproc-per-node", "1", "--snapshot-every", "auto"]
-    command = [sys.executable, "-m", *launcher, "--standalone"]
+    ranks = ["--nproc-per-node", "1"] if api == "trainer" else ["--nproc-per-node", str(HOSTS), "--protect"]
+    command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--standalone", "--snapshot-every", "auto", *ranks]
     command += [str(SCRIPT), api, str(steps), str(folder)]
     ended = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=SILENCE_S + steps / 5)
     assert ended.returncode == 0, ended.stderr[-6000:]
