@@ -126,18 +126,21 @@ class AgingJob(LoopbackJob):
 
     def measure(self, pauses: list[int]) -> Measured:
         """Time the steps between the first two pauses, and lose a rank at the second and a host at the third."""
-        first, second, third = pauses
+        first, second, third, fourth = pauses
         self.settle_at(first)
         self.release(first)
         self.settle_at(second)
         times = [when for step, when, _ in self.progress(0, 1 << 16) if first < step <= second]
         step_s = statistics.median(after - before for before, after in pairwise(times)) / 10
+        seconds = {"step": step_s, "rank loss": self.lose("rank", second), "host loss": self.lose("host", third)}
+        # The first recoveries create a few things that later ones reuse, such as buffers for the shares of replicas.
+        self.settle_at(fourth)
         processes = [process for rank in range(KEPT_HOSTS) for process in self.host_of(rank)]
         memory_bytes = sum(map(own_bytes, processes))
-        counts = [(" ".join(process.cmdline())[:44], process.num_fds()) for process in processes]
-        print(f"  descriptors at step {second}: {counts}")
+        counts = [(" ".join(process.cmdline())[:44].strip(), process.num_fds()) for process in processes]
+        print(f"  descriptors at step {fourth}: {counts}")
         descriptors = sum(count for _, count in counts)
-        seconds = {"step": step_s, "rank loss": self.lose("rank", second), "host loss": self.lose("host", third)}
+        self.release(fourth)
         return Measured(seconds, memory_bytes, descriptors)
 
 
@@ -165,8 +168,8 @@ def unbroken(folder: Path, api: str, steps: int) -> set[str]:
 def check(folder: Path, api: str, steps: int) -> bool:
     """Run one API, print each claim with its figures, and return whether all hold."""
     unit = min(100, steps // 300 * 10)
-    early = [2 * unit, 10 * unit, 12 * unit]
-    late = [steps // 10 * 10 - count * unit for count in (17, 9, 7)]
+    early = [2 * unit, 10 * unit, 12 * unit, 14 * unit]
+    late = [steps // 10 * 10 - count * unit for count in (15, 7, 5, 3)]
     folder.mkdir(parents=True)
     for step in (*early, *late):
         (folder / f"pause-{step}").touch()
