@@ -71,6 +71,9 @@ def infer_step(counters: Counters) -> SavedStep:
         ((step, key),) = outermost.items()
         if _is_in_ratio(step, key, most := max(updates, default=0), counters):
             return SavedStep(step, f"the key {key!r}, in a whole ratio to {updates[most]}", counters, key)
+        if not (counters.epochs or counters.updates or counters.positions):  # Weights alone continue no run exactly.
+            source = f"the key {key!r}, unconfirmed; pass --resume-step {step + 1} if it is the index of the last step"
+            return SavedStep(step, source, counters, key)
         if not counters.epochs:
             raise UsageError(_index_or_count(step, key, counters))
         if step > max(updates or positions, default=0):

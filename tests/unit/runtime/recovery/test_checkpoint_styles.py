@@ -169,6 +169,7 @@ STYLES = {
     "nested counters": Style({"state_dict": "@Net", "optimizer": "@Opt", "meta": {"epoch": 2, "iter": 18}}, "sgd"),
     "an epoch of unknown length": Style({**BASE, "epoch": 2, "iter": 18}, "sgd no_loader", needs=STEP),
     "an index that begins an epoch": Style({**BASE, "epoch": 3, "iter": 18}, "sgd", at=19, needs={"resume_step": "19"}),
+    "weights and a count": Style({"model": "@Net", "step": 18}, "sgd stateless"),
     "an index with SGD": Style({**BASE, "step": 17}, "sgd", needs=STEP),
     "an index and a scheduler of epochs": Style({**BASE, "step": 17, "lr": "@StepLR"}, "sgd per_epoch", needs=STEP),
     "a rate that each step sets": Style(BASE, "sets"),
