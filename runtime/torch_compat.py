@@ -280,6 +280,7 @@ def hook_base_seed(
     base: Any = torch.utils.data.dataloader._BaseDataLoaderIter
     original = base.__init__
 
+    @wraps(original)  # The check of private names reads the original code.
     def patched(iterator: Any, loader: DataLoader[Any]) -> None:
         if (seed := seed_for(loader)) is None:
             original(iterator, loader)
