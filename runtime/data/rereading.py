@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import os
-from contextlib import suppress
 from typing import Any, Final
 
 from holdfast.proto.log import terminal
@@ -40,9 +39,10 @@ class RereadCost:
 
     def __init__(self, loader: Any) -> None:
         self._name = name_of(loader)
-        self._length: int | None = None
-        with suppress(Exception):  # The script itself may never ask for it.
+        try:
             self._length = length_of(loader)
+        except Exception:  # The script itself may never ask for it.
+            self._length = None
         self._times_s: dict[str, list[float]] = {}
 
     def add(self, read_s: float, reason: str, *, bound: str = "about") -> None:

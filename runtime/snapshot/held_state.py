@@ -140,6 +140,6 @@ class StateHolder:
 
     def _copy(self, entry: Entry) -> Entry:
         tensor = entry.tensor.detach()
-        if not tensor.is_cpu and tensor.device not in self._device.devices:  # No mark covers that device.
+        if tensor.device not in self._device.devices:  # No mark covers that device.
             tensor = tensor.cpu()
         return Entry(entry.name, entry.state, tensor.clone(memory_format=torch.contiguous_format), True)

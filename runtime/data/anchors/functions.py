@@ -61,7 +61,7 @@ def _contents(value: Any) -> Iterator[Any]:
     if isinstance(value, KINDS):
         yield from Generators({"": value}).get().values()
     elif isinstance(value, (np.ndarray, torch.Tensor)):
-        if (isinstance(value, np.ndarray) or value.is_cpu) and value.nbytes <= 1 << 16:
+        if (isinstance(value, np.ndarray) or value.device.type == "cpu") and value.nbytes <= 1 << 16:
             yield digest(value)
     elif isinstance(value, (dict, list, tuple, set, deque, bytearray)):
         yield len(value)

@@ -207,6 +207,7 @@ class _Blocks(_Pass):
     """The stage reads a block of items, and yields all outputs for it before it reads the next."""
 
     repeats_work = True
+    _held: int
 
     def _outputs(self) -> Iterator[Any]:
         skip, self._held = (0, 0) if self._start is None else self._start[2:4]
