@@ -46,6 +46,7 @@ COMMANDS = (
     "compare --only convert",
     "compare --only export",
     "checkpoints --only save load verify",
+    "per_rank",
     "compression --rounds 2",
     "convergence --out DIR",
     "convergence --out DIR --pretrained EleutherAI/pythia-14m --seeds 1",
