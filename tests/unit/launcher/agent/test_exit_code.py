@@ -13,7 +13,7 @@ import pytest
 from torch.distributed import DistNetworkError, DistStoreError
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousTimeoutError
 
-from holdfast.launcher.agent.exit_code import JobInterrupted, OnDisk, after_finish, after_stop
+from holdfast.launcher.agent.exit_code import JobInterrupted, OnDisk, after_finish, after_stop, unsaved_steps
 from holdfast.launcher.agent.run_context import RunFolder
 from holdfast.launcher.cli.run import _outcome
 from holdfast.proto.errors import ConfigError, JobFailed, TryAgain
@@ -90,3 +90,8 @@ def test_tidying_survives_another_host_that_removes_the_same_folders(
     folder.tidy()
     assert removed
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_planned_end_without_its_last_steps_says_how_many_are_lost():
+    assert "478 steps are lost" in unsaved_steps(OnDisk(folder="saved", step=512), 990)
+    assert unsaved_steps(OnDisk(folder="saved", step=989), 990) == ""
