@@ -1367,7 +1367,7 @@ class Lapse(_message.Message):
     def __init__(self, cause: _Optional[str] = ..., reason: _Optional[str] = ..., seconds: _Optional[float] = ..., protected_step: _Optional[int] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("job", "standby", "generation", "state", "world_size", "max_ranks", "trainer", "step", "loss", "recoveries", "exactness", "ranks", "hosts", "waiting", "redundancy", "stages", "stragglers", "bad_devices", "stall", "tls_options", "seed", "lapse")
+    __slots__ = ("job", "standby", "generation", "state", "world_size", "max_ranks", "trainer", "step", "loss", "recoveries", "exactness", "ranks", "hosts", "waiting", "redundancy", "stages", "stragglers", "bad_devices", "stall", "lapse", "tls_options", "seed")
     JOB_FIELD_NUMBER: _ClassVar[int]
     STANDBY_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
@@ -1387,9 +1387,9 @@ class StatusReply(_message.Message):
     STRAGGLERS_FIELD_NUMBER: _ClassVar[int]
     BAD_DEVICES_FIELD_NUMBER: _ClassVar[int]
     STALL_FIELD_NUMBER: _ClassVar[int]
+    LAPSE_FIELD_NUMBER: _ClassVar[int]
     TLS_OPTIONS_FIELD_NUMBER: _ClassVar[int]
     SEED_FIELD_NUMBER: _ClassVar[int]
-    LAPSE_FIELD_NUMBER: _ClassVar[int]
     job: str
     standby: bool
     generation: int
@@ -1409,10 +1409,10 @@ class StatusReply(_message.Message):
     stragglers: _containers.RepeatedCompositeFieldContainer[StragglerRow]
     bad_devices: _containers.RepeatedCompositeFieldContainer[DeviceRow]
     stall: StallRow
+    lapse: Lapse
     tls_options: str
     seed: str
-    lapse: Lapse
-    def __init__(self, job: _Optional[str] = ..., standby: bool = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., max_ranks: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ..., stragglers: _Optional[_Iterable[_Union[StragglerRow, _Mapping]]] = ..., bad_devices: _Optional[_Iterable[_Union[DeviceRow, _Mapping]]] = ..., stall: _Optional[_Union[StallRow, _Mapping]] = ..., tls_options: _Optional[str] = ..., seed: _Optional[str] = ..., lapse: _Optional[_Union[Lapse, _Mapping]] = ...) -> None: ...
+    def __init__(self, job: _Optional[str] = ..., standby: bool = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., world_size: _Optional[int] = ..., max_ranks: _Optional[int] = ..., trainer: _Optional[int] = ..., step: _Optional[int] = ..., loss: _Optional[float] = ..., recoveries: _Optional[int] = ..., exactness: _Optional[_Union[Exactness, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankRow, _Mapping]]] = ..., hosts: _Optional[_Iterable[_Union[HostRow, _Mapping]]] = ..., waiting: _Optional[_Iterable[int]] = ..., redundancy: _Optional[_Union[RedundancyRow, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[StageRow, _Mapping]]] = ..., stragglers: _Optional[_Iterable[_Union[StragglerRow, _Mapping]]] = ..., bad_devices: _Optional[_Iterable[_Union[DeviceRow, _Mapping]]] = ..., stall: _Optional[_Union[StallRow, _Mapping]] = ..., lapse: _Optional[_Union[Lapse, _Mapping]] = ..., tls_options: _Optional[str] = ..., seed: _Optional[str] = ...) -> None: ...
 
 class StallRow(_message.Message):
     __slots__ = ("step", "seconds", "diagnosis", "suspects", "links", "groups")

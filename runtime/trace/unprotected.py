@@ -227,11 +227,16 @@ def _not_given(coverage: Coverage, steps: Any) -> list[str]:
         thing for kind in (Optimizer, LRScheduler, GradScaler) for thing in living(kind) if not coverage.has(thing)
     ]
     names = sorted(type(thing).__name__ for thing in found if not isinstance(thing, GradScaler) or thing.is_enabled())
-    loops = [loop for loop in gc.get_referrers(steps) if type(loop) is GeneratorType] if steps is not None else []
-    own = [loop for loop in loops if loop.gi_code is getattr(type(steps).__iter__, "__code__", None)]
-    if own and any(type(reader) is enumerate for reader in gc.get_referrers(*own)):
+    if steps is not None and _is_enumerated(steps):
         names.append("the count of enumerate() (use run.batch)")
     return names
+
+
+def _is_enumerated(steps: Any) -> bool:
+    """Whether enumerate() reads the steps, or the generator that their __iter__() returns."""
+    code = getattr(type(steps).__iter__, "__code__", None)
+    loops = [loop for loop in gc.get_referrers(steps) if type(loop) is GeneratorType and loop.gi_code is code]
+    return any(type(reader) is enumerate for reader in gc.get_referrers(steps, *loops))
 
 
 def _loader_iterators(protection: Protection) -> Iterator[Found]:

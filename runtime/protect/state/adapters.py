@@ -163,7 +163,7 @@ class OptimizerExtras(Implicit):
 
     def _has_extras(self) -> bool:
         outer = self._layers[0]
-        if len(outer.state) != self._key_count:
+        if len(self._layers) == 1 and len(outer.state) != self._key_count:
             self._key_count = len(outer.state)
             self._has_other_keys = not all(isinstance(key, torch.Tensor) for key in outer.state)
         return (

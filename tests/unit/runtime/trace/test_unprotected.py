@@ -71,6 +71,12 @@ FORGOTTEN = [
     ("hidden = None", RECURRENT, "the variable hidden (use run.memory)"),
     ("x = [data[:1]]", "model(x[0]); x = [torch.ones(1, 2)]", "the variable x (use run.memory)"),
     ("steps = (n for n in ()); counted = enumerate(steps)", "pass", "the count of enumerate() (use run.batch)"),
+    (
+        "from holdfast.runtime.protect.data.numbered_batches import NumberedBatches\n"
+        "steps = NumberedBatches((n for n in range(2)), None, 2, bool); counted = enumerate(steps); next(counted)",
+        "pass",
+        "the count of enumerate() (use run.batch)",
+    ),
     (SCHEDULES + "given = [scheduler, scaler]", "pass", "AdamW"),
     (SCHEDULES + "given = [optimizer, scaler]", "pass", "ConstantLR, SequentialLR, StepLR"),
     (SCHEDULES + "given = [optimizer, scheduler]", "pass", "GradScaler"),
