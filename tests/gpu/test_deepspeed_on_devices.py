@@ -8,6 +8,7 @@ from support import jobs
 from support.gpu_jobs import SCRIPT, assert_same, events, under_torchrun
 
 
+@pytest.mark.long
 @pytest.mark.slow("two jobs that import DeepSpeed")
 @pytest.mark.skipif(importlib.util.find_spec("deepspeed") is None, reason="needs DeepSpeed")
 def test_zero_3_survives_a_late_kill_with_torchruns_weights(tmp_path, monkeypatch):

@@ -33,7 +33,8 @@ def unprotected(tmp_path_factory):
 
 
 @pytest.mark.slow("two jobs that import transformers")
-@pytest.mark.parametrize(("options", "kept"), [((), []), pytest.param(("--keep-ranks",), [0], marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize(("options", "kept"), [((), []), (("--keep-ranks",), [0])])
 def test_a_trainer_with_tied_weights_survives_a_kill_with_the_same_bits(tmp_path, unprotected, options, kept):
     broken = job(tmp_path, "--protect", "--faults", "rank=1,step=6,at=commit", *options)
     (recovery,) = broken.of("recovery")
@@ -56,7 +57,8 @@ def test_transformers_commits_without_waiting_for_the_gpu_and_survives_a_kill(mo
 
 
 @pytest.mark.slow("imports transformers, and may download a model")
-@pytest.mark.parametrize("name", ["llama", pytest.param("distilgpt2", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["llama", "distilgpt2"])
 def test_a_tied_model_survives_a_kill_with_the_bits_of_a_single_rank(name, tmp_path):
     if torch.cuda.device_count() < 2:
         pytest.skip("needs 2 GPUs")

@@ -15,6 +15,7 @@ from safetensors.torch import save_file
 from torch import nn
 
 import holdfast
+from holdfast.launcher.agent.gpus import nvml_name
 from holdfast.runtime.comm import backends
 from holdfast.runtime.comm.group import Group
 
@@ -31,6 +32,7 @@ parser.add_argument("--stuck", type=int, help="this rank's first process cannot 
 parser.add_argument("--bug", type=int, nargs="+", default=[], help="these ranks fail on any device")
 arguments = parser.parse_args()
 rank, local_rank = int(os.environ.get("RANK", "0")), int(os.environ.get("LOCAL_RANK", "0"))
+place = local_rank if torch.version.cuda is None else int(nvml_name(local_rank, os.environ))
 arguments.out.mkdir(parents=True, exist_ok=True)
 torch.manual_seed(0)
 data = [(x, x.flip(0)) for x in torch.randn(128, DIM)]
@@ -45,7 +47,7 @@ def between_steps(step):
         time.sleep(0.05)
     if step >= 3 and (rank in arguments.bug or os.path.exists("hot")):
         raise RuntimeError("CUDA error: device-side assert triggered")
-    if step >= 3 and local_rank == arguments.flaky:
+    if step >= 3 and place == arguments.flaky:
         controls.fail()
         torch.accelerator.synchronize()
 
@@ -79,4 +81,4 @@ else:
         optimizer.zero_grad()
     state = model.state_dict()
 save_file({name: tensor.cpu() for name, tensor in state.items()}, arguments.out / f"{rank}.safetensors")
-(arguments.out / f"place-{rank}").write_text(str(local_rank))
+(arguments.out / f"place-{rank}").write_text(str(place))
