@@ -1,5 +1,6 @@
 """Tests of device code. `make test-cuda` runs them on mock GPUs, and `make gpu` on real ones."""
 
+import importlib
 import os
 import tempfile
 from unittest.mock import patch
@@ -21,6 +22,9 @@ def gpus():
     with own_machine():
         if not torch.cuda.is_available():
             pytest.skip("needs CUDA: run make test-cuda")
+        # Otherwise NCCL's watchdog imports it to describe a failed collective. A garbage collection during that import
+        # can free the backend, which waits for the watchdog. In a rank, the first optimizer has imported it.
+        importlib.import_module("torch._inductor")
         yield
 
 
