@@ -166,7 +166,7 @@ class Join:
     tensor_parallel: int = 0  # so many consecutive ranks train only together; a stage lists all of them
     one_stage: bool = False  # whether every partition must have a single stage
     holds_steps: bool = False  # whether it snapshots steps just in time
-    loop_step: int = 0  # the step that a Trainer's loop has reached in this process
+    loop_step: int = 0  # with automatic snapshots, the step that a Trainer's loop has reached in this process
 
     def under(self, partition: int) -> Mapping[int, frozenset[int]]:
         """Slot -> steps that are completely copied under that partition."""

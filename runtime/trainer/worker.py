@@ -312,7 +312,7 @@ class Worker:
             tensor_parallel=engine.config.tensor_parallel,
             one_stage=engine.config.in_rounds,
             holds_steps=snapshots.schedule.auto,
-            loop_step=self._loop_step if snapshots.exact else 0,
+            loop_step=self._loop_step if snapshots.exact and snapshots.schedule.auto else 0,
         )
 
     @property

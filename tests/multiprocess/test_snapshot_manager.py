@@ -618,7 +618,7 @@ def ended(sock: socket.socket) -> bool:
 BAD = [
     struct.pack("!II", LIMITS.header_bytes + 1, 0),
     struct.pack("!II", 0xFFFFFFFF, 0xFFFFFFFF) + b"x" * 100,
-    struct.pack("!II", 13, 1) + b'{"op":"list"}x',
+    struct.pack("!II", 13, PART_BYTES + 1) + b'{"op":"list"}x',
     frame(b"{"),
     frame(b"[]"),
     frame(b"{}"),
@@ -726,8 +726,8 @@ def test_arenas_that_grow_leave_no_descriptor_behind(manager: ManagerProcess) ->
         check(client, 0, 0, 1)
         assert not client.corrupt(0, 0, 1)
         theirs = manager.fds(client)
-        for factor in range(2, 12):
-            client.arena(0, 0, factor * NBYTES).close()
+        for _ in range(10):
+            client.arena(0, 0, client.list()[0].nbytes + 1).close()
         assert manager.fds(client) == theirs
         assert client.stats()["created"] == 11
 

@@ -284,7 +284,7 @@ def test_a_host_that_is_too_small_is_refused_before_anything_is_allocated(host: 
     assert host.writer is not None
     rank = Rank(host, torch.zeros(ELEMENTS), own_loop=True)
     host.writer.expect(1, 1 << 45)
-    with pytest.raises(ConfigError, match=r"not enough memory: protection needs 70368.75 GB .* --snapshots off"):
+    with pytest.raises(ConfigError, match=r"not enough memory: protection needs 70918.51 GB .* --snapshots off"):
         rank.retention.resumed(0, [Holdings()])
     assert host.writer.list() == ()
 
@@ -293,7 +293,7 @@ def test_deadlines_grow_with_the_state(host: Host) -> None:
     assert host.writer is not None
     before_s = host.writer._working_s()
     host.writer.expect(0, 500 * SLOWEST_BYTES_PER_S)
-    assert host.writer._working_s() == before_s + 1000
+    assert host.writer._working_s() == pytest.approx(before_s + 1000 * 129 / 128)  # Buffers have a margin.
     assert patient(beat_age_ns=0, held_ns=2 * HOLD_NS, nbytes=100 * SLOWEST_BYTES_PER_S)
 
 
