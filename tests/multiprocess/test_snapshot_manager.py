@@ -29,6 +29,7 @@ from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.arena import ArenaBuffer, ArenaEntry, BufferState, arena_bytes
 from holdfast.ckpt.memory.client import LIMITS, BufferInfo, ManagerClient, MappedBuffer
 from holdfast.ckpt.memory.memfd import create
+from holdfast.ckpt.memory.records import PART_BYTES
 from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 from holdfast.proto.linux import ProcessHandle, memory_file
 
