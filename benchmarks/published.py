@@ -21,7 +21,7 @@ from holdfast.benchmarks.harness.launch import HOLDFAST
 from holdfast.runtime.testing.report import find_checkout
 
 COMMANDS = (
-    "lost_time --full-length --kills 1",
+    "lost_time --only holdfast_ddp dcp_ddp torchft",
     "overhead --seconds 160",
     "compare --only ddp --rounds 3",
     "startup --only trainer --rounds 3 --sides torchrun warm passive",

@@ -39,7 +39,7 @@ from holdfast.runtime.layers.state import build_layer, name_in_block
 from holdfast.runtime.rank.session import Session
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.engine import Engine
-from holdfast.runtime.trainer.recovery.restore import combine
+from holdfast.runtime.trainer.recovery.rebuild import combine
 from holdfast.runtime.trainer.recovery.trial import trial_loss
 from holdfast.runtime.trainer.step import StepRunner
 

@@ -151,6 +151,10 @@ class Job:
         self._await_idle()
         return _cpu_s(tree) - used_s
 
+    def cpu_s(self) -> float:
+        """The CPU time of the job's live processes."""
+        return _cpu_s(self._tree())
+
     def reports(self) -> list[dict[str, Any]]:
         """Wait for the current step, and return the ranks' reports of it."""
         self._collect()

@@ -1,14 +1,15 @@
 """Measure the goodput of a pretrained 135 M model under SIGKILLs, against torchrun with dcp.async_save and torchft.
 
-    holdfast bench lost_time [--publish]       about 20 minutes and 17 GB of memory
+    holdfast bench lost_time [--publish]       about an hour and 23 GB of memory
     holdfast bench lost_time --only holdfast_fsdp2 dcp_fsdp2
-    holdfast bench lost_time --full-length --kills 1        waits out the five minutes of each failure
+    holdfast bench lost_time --full-length     waits out the five minutes of each failure
     holdfast bench lost_time --preset tiny --mtbf 20s       a smoke test
 
 Each system trains on two ranks, set up for one failure in --mtbf: Holdfast chooses its interval, and DCP gets the best
 one for its measured cost. Ranks are killed at seeded moments, in pairs that mirror each other within the interval
-between saves. Lost time is the cost of protection, the downtime and the redone steps. All are counted in the same job's
-nearest undisturbed steps, so that the machine's changing speed cancels.
+between saves. Lost time is what a system lacks of the useful steps of an unbroken torchrun job, by the clock: through
+its slower steps, its saves, its downtime, and steps that it redoes or trains on half of the samples. The unbroken job
+takes turns with it, so that the machine's changing speed cancels.
 
 By default a kill follows as soon as the job has recovered and reached the seeded moment, and the undisturbed time in
 between is counted instead of run. Such a point is called replayed. It is called measured only with --full-length. The
@@ -34,9 +35,9 @@ from typing import Any
 
 from holdfast.benchmarks.harness.environments import draw, environment
 from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, TORCHRUN_ENVIRONMENT, job_command
-from holdfast.benchmarks.harness.lockstep import Job, Turn, outside_share
+from holdfast.benchmarks.harness.lockstep import Job, Turn
 from holdfast.benchmarks.harness.publish import add_publish_option, destination, newest, reason, record, update_page
-from holdfast.benchmarks.recovery.lost_time_model import Costs, compare_losses, curves, summary
+from holdfast.benchmarks.recovery.lost_time_model import Costs, compare_losses, cost_of, curves, summary
 from holdfast.benchmarks.throughput.overhead import CALIBRATION_STEPS, SCRIPT, add_model_options, calibrate, model_of
 from holdfast.benchmarks.throughput.real_size import RANKS
 from holdfast.proto.inputs.values import parse_duration
@@ -47,8 +48,6 @@ RESTARTS = ("--standalone", "--max-restarts", "100")
 SLOW_STEPS = 2
 """The first steps of a new process are slower, which counts as downtime."""
 REQUESTED_SAVES = 2
-BLOCK_STEPS = 8
-"""Enough steps to include the work that a system does only every few seconds."""
 STANDBYS_S = 90.0
 SURVIVED_STEPS = 3
 """A job with replicas that redoes more steps than this has returned to a periodic snapshot."""
@@ -62,7 +61,6 @@ class System:
     script: str
     replicas: bool = True
     warm: bool = False
-    kills: int = 2
 
     @property
     def returns_to_save(self) -> bool:
@@ -74,7 +72,7 @@ class System:
             launcher = (str(environment("torchft")), *TORCHRUN[1:], *RESTARTS)
             first, second = (job_command(*script, "--replica", one, ranks=1, launcher=launcher) for one in (0, 1))
             return Job(first, RANKS, second, env=TORCHRUN_ENVIRONMENT)
-        if self.script == "async_dcp":
+        if self.script in ("async_dcp", "plain"):
             command = job_command(*script, ranks=RANKS, launcher=(*TORCHRUN, *RESTARTS))
             return Job(command, RANKS, env=TORCHRUN_ENVIRONMENT)
         options = ["--snapshot-every", arguments.snapshot_every, "--mtbf", f"{arguments.mtbf:g}s"]
@@ -83,7 +81,7 @@ class System:
 
 
 SYSTEMS = {
-    "holdfast_ddp": System("Holdfast, DDP", "protect", kills=4),
+    "holdfast_ddp": System("Holdfast, DDP", "protect"),
     "holdfast_warm": System("Holdfast, DDP, warm standbys", "protect", warm=True),
     "dcp_ddp": System("torchrun + async DCP, DDP", "async_dcp"),
     "torchft": System("torchft", "torchft"),
@@ -101,8 +99,12 @@ def phases(kills: int, chance: random.Random) -> list[float]:
 class Run:
     """One system's job, and the steps that it took outside recoveries."""
 
-    def __init__(self, system: System, job: Job) -> None:
-        self.system, self.job = system, job
+    def __init__(self, system: System, job: Job, unbroken: Job) -> None:
+        self.system = system
+        self.job = job
+        self._unbroken = unbroken
+        self.pairs: list[tuple[float, float]] = []
+        """The seconds of each step without a save, and of the unbroken job's step after it."""
         self.turns: list[Turn] = []
         self.every = 1
         self.rate: float | None = None
@@ -112,8 +114,15 @@ class Run:
         self._first_periodic = 0
 
     def step(self) -> Turn:
-        self.turns.append(self.job.turn())
-        return self.turns[-1]
+        turn = self.job.turn()
+        self.turns.append(turn)
+        if turn.quiet:
+            own_s = turn.clock_s + self.job.rest() / RANKS
+            used_s = self.job.cpu_s()
+            unbroken_s = self._unbroken.turn().clock_s
+            taken_s = (self.job.cpu_s() - used_s) / RANKS  # by this system's daemons, from the unbroken job
+            self.pairs.append((round(own_s, 4), round(unbroken_s - taken_s, 4)))
+        return turn
 
     def step_s(self, near: int) -> float:
         """Return the time of an undisturbed step around step `near`."""
@@ -148,7 +157,7 @@ class Run:
         self._first_periodic = job.step if frequent else max(job.saves, default=0) + (script == "protect")
         self.step()
         if script == "async_dcp":
-            self.every = Costs(0.0, self.save_cost(), 0.0, 0.5).best_interval(mtbf_s / self.step_s(job.step))
+            self.every = Costs(0.0, cost_of(self.save_costs()), 0.0, 0.5).best_interval(mtbf_s / self.step_s(job.step))
             periodic = (job.saves[-1] + self.every * number for number in range(1, 1000))
             job.saves += [step for step in periodic if step > job.step]
 
@@ -163,20 +172,14 @@ class Run:
         saving = [turn for turn in self.turns if turn.saving]
         return saving, sum(turn.first for turn in saving)
 
-    def save_cost(self) -> float:
-        """Return the steps that a save costs by the clock. Holdfast is charged its CPU time if that is more."""
-        saving, count = self._saves()
-        clock = sum(turn.clock_s / self.step_s(turn.step) - 1 for turn in saving)
-        if saving and self.system.script == "protect":
-            busy = [turn for turn in self.turns if not turn.quiet]
-            clock = max(clock, len(busy) * (outside_share(busy) - self.steady_cost()))
-        return max(0.0, clock) / max(1, count)
-
-    def steady_cost(self) -> float:
-        """Return the median share of blocks of steps. A mean would overweight what a new process does once."""
-        turns = [turn for turn in self.turns if turn.quiet] or [turn for turn in self.turns if not turn.saving]
-        size = BLOCK_STEPS if len(turns) >= BLOCK_STEPS else 1
-        return median(outside_share(turns[end - size : end]) for end in range(len(turns), size - 1, -size))
+    def save_costs(self) -> list[float]:
+        """Return what each save added to the steps that it overlapped, in undisturbed steps."""
+        costs: list[float] = []
+        for turn in self._saves()[0]:
+            costs += [0.0] * turn.first
+            if costs:
+                costs[-1] += turn.clock_s / self.step_s(turn.step) - 1
+        return costs
 
     def _periodic_saves(self) -> set[int]:
         steps = {one.get("held", 0) for one in self.job.history} | {s for s in self.job.saves if s <= self.job.step}
@@ -194,18 +197,20 @@ class Run:
             job.turn()
         return used_s / RANKS
 
-    def reach(self, phase: float) -> float:
-        """Train until `phase` of the interval falls into the next step. Returns the fraction of that step."""
+    def reach(self, remaining: list[float]) -> float:
+        """Train until one of these phases falls into the next step. Removes it, and returns the step's fraction."""
         while self.system.returns_to_save:
             self.every = self.job.reports()[0].get("every") or self.every
             saving, count = self._saves()
             if count and (saves := self._periodic_saves()):
                 # The interval is counted from the moment at which a save becomes usable.
-                ahead = (max(saves) + len(saving) / count - 0.5 + phase * self.every - self.job.step) % self.every
+                start = max(saves) + len(saving) / count - 0.5 - self.job.step
+                ahead, phase = min(((start + phase * self.every) % self.every, phase) for phase in remaining)
                 if ahead < 1:
+                    remaining.remove(phase)
                     return ahead
             self.step()
-        return phase
+        return remaining.pop(0)
 
     def fail(self, rank: int, fraction: float, number: int) -> dict[str, float]:
         """Kill a rank after that fraction of a step, and return what the job's `number`th failure costs, in steps."""
@@ -222,7 +227,9 @@ class Run:
         resumed = before if self.system.script == "torchft" else replacement()[0]["step"]
         last = replacement()[SLOW_STEPS]["step"]
         standbys_s = self._await_standbys(1 + number)
-        if self.rate and self.every == 1:
+        if self.system.script == "protect":
+            standbys_s += job.rest() / RANKS
+        if self.rate and (job.reports()[0]["every"] or 1) <= 2:
             self.skip_snapshots()
         else:
             self.step()
@@ -257,9 +264,11 @@ class Run:
 def measure(system: System, arguments: argparse.Namespace, deadline_s: float, steps: int) -> dict[str, Any]:
     """Run one system for at least that many steps. After `deadline_s`, it gets no further kill."""
     chance, failures = random.Random(arguments.seed), []
-    planned = phases(arguments.kills or system.kills, chance)
-    with contextlib.closing(system.start(arguments)) as job:
-        run = Run(system, job)
+    planned = phases(arguments.kills, chance)
+    plain = System("torchrun", "plain", system.replicas)
+    with contextlib.closing(system.start(arguments)) as job, contextlib.closing(plain.start(arguments)) as unbroken:
+        unbroken.advance(SLOW_STEPS)
+        run = Run(system, job, unbroken)
         run.prepare(arguments.mtbf)
         began_s = time.monotonic()
 
@@ -267,20 +276,23 @@ def measure(system: System, arguments: argparse.Namespace, deadline_s: float, st
             while arguments.full_length and time.monotonic() < began_s + periods * arguments.mtbf:
                 run.step()
 
-        for number, phase in enumerate(planned, 1):
+        for number in range(1, arguments.kills + 1):
             train_for(number - 0.75)
             rank = 1 if system.script == "torchft" else chance.randrange(RANKS)  # Replica 0 hosts the lighthouse.
-            failures.append(run.fail(rank, run.reach(phase), number))
+            failures.append(run.fail(rank, run.reach(planned), number))
             print(f"  {system.title}: {failures[-1]}", file=sys.stderr)
             if time.monotonic() > deadline_s and not arguments.full_length:
                 break
-        train_for(len(planned))
+        train_for(arguments.kills)
         while job.step < steps and time.monotonic() < deadline_s:
             run.step()
         periodic = len(run.turns) / max(1, sum(turn.first for turn in run.turns))
-        if run.rate and system.returns_to_save:  # Its interval is so short that hardly a step was quiet.
-            run.skip_snapshots(BLOCK_STEPS + 1)
-        step_s, save = median(turn.clock_s for turn in run.turns if not turn.saving), run.save_cost()
+        if run.rate and len(run.pairs) < 2 * arguments.kills:  # Its interval is so short that few steps were quiet.
+            run.skip_snapshots(2 * arguments.kills - len(run.pairs) + 1)
+        if not run.pairs:
+            raise RuntimeError("every step overlaps a save")
+        step_s = median(unbroken_s for _, unbroken_s in run.pairs)
+        save = cost_of(run.save_costs())
         every = round(fmean(failure["every"] for failure in failures), 1)
         if arguments.full_length and save:
             every = round(periodic, 1)
@@ -288,11 +300,11 @@ def measure(system: System, arguments: argparse.Namespace, deadline_s: float, st
             every = best_interval(step_s, save * step_s, run.rate)
         kind = "measured" if arguments.full_length else "replayed"
         return {
-            "kind": kind if len(failures) == len(planned) or len(failures) % 2 == 0 else "computed",
+            "kind": "computed" if planned else kind,
             "mtbf_s": arguments.mtbf,
             "step_s": round(step_s, 4),
-            "steady": round(run.steady_cost(), 5),
-            "save": round(save, 3),
+            "pairs": run.pairs,
+            "saves": [round(cost, 3) for cost in run.save_costs()],
             "every": every,
             "rate": run.rate,
             "fallback": round(run.fallback, 3),
@@ -304,20 +316,22 @@ def measure(system: System, arguments: argparse.Namespace, deadline_s: float, st
 def results(path: Path, model: str) -> list[dict[str, Any]]:
     """Return the newest result of each system that has one with this model."""
     found = newest(path)
-    return [line for name in SYSTEMS if (line := found.get(name)) and line["model"] == model and "failed" not in line]
+    return [line for name in SYSTEMS if (line := found.get(name)) and line["model"] == model and "pairs" in line]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="*", choices=SYSTEMS, help="run only these systems; none prints the tables")
     parser.add_argument("--mtbf", type=parse_duration, default=300.0, metavar="DURATION", help="default 5m")
-    parser.add_argument("--kills", type=int, help="for each system; default 2, and 4 for holdfast_ddp")
+    parser.add_argument("--kills", type=int, default=10, help="for each system; default 10")
     parser.add_argument("--full-length", action="store_true", help="run all the time between failures")
-    parser.add_argument("--seconds", type=float, default=200, help="mean time for a system, after which kills stop")
+    parser.add_argument("--seconds", type=float, default=1800, help="mean time for a system, after which kills stop")
     parser.add_argument("--seed", type=int, default=0)
     add_model_options(parser)
     add_publish_option(parser)
     arguments = parser.parse_args()
+    if arguments.kills < 1:
+        parser.error("--kills must be at least 1")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that SIGTERM also ends the jobs
     arguments.trains, model = model_of(arguments), arguments.preset or Path(arguments.model).name
     path, checkout = destination("lost_time", publish=arguments.publish)

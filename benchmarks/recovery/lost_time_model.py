@@ -1,16 +1,18 @@
 """From the costs that lost_time.py measures to goodput at any failure rate, and its tables. Nothing here measures.
 
-Costs are in undisturbed steps of the job that paid them. Systems that train the same way share one step time for the
-conversion to seconds, so the machine's speed during a system's run does not affect the comparison.
+A result gives saves and failures in the job's own undisturbed steps, and pairs those with the steps of an unbroken job.
+Systems that train the same way share one time for that unbroken step, so the machine's speed does not favour any.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+import random
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import zip_longest
-from statistics import fmean, median
+from statistics import fmean, median, quantiles
 from typing import Any
 
 from holdfast.proto.recovery.interval import best_interval, kept_fraction
@@ -25,12 +27,13 @@ KINDS = {
     "replayed": "replayed: real kills of a job set up for this rate; undisturbed time between them counted, not run",
     "computed": "computed from the measured costs",
 }
+RESAMPLES = 200
 Line = Mapping[str, Any]
 
 
 @dataclass(frozen=True)
 class Costs:
-    """What a system loses, in steps."""
+    """What a system loses, in steps of the unbroken job."""
 
     steady: float
     """In every step, apart from saves."""
@@ -44,7 +47,8 @@ class Costs:
     def of(cls, line: Line) -> Costs:
         downtime, redone, intervals = means(line, "downtime", "redone", "intervals")
         growing = fmean(failure["intervals"] * failure["every"] for failure in line["failures"])
-        return cls(line["steady"], line["save"], downtime + max(0.0, redone - growing), intervals)
+        step = max(1.0, step_ratio(line))
+        return cls(step - 1, step * cost_of(line["saves"]), step * (downtime + max(0.0, redone - growing)), intervals)
 
     def goodput(self, every: float, mtbf: float) -> float:
         """The model of `holdfast advise`. `mtbf` is the time between failures, in steps."""
@@ -53,6 +57,28 @@ class Costs:
 
     def best_interval(self, mtbf: float) -> int:
         return max(INTERVALS, key=lambda every: self.goodput(every, mtbf) if every <= max(1, mtbf) else 0.0)
+
+
+def step_ratio(line: Line) -> float:
+    """A step without a save, relative to the unbroken job's."""
+    own_s, unbroken_s = map(sum, zip(*line["pairs"], strict=True))
+    return own_s / unbroken_s
+
+
+def cost_of(saves: Sequence[float]) -> float:
+    """The mean cost. Noise earns no system a credit."""
+    return max(0.0, fmean(saves or [0.0]))
+
+
+def confidence(line: Line, figure: Callable[[Line], float]) -> tuple[float, float]:
+    """The 95% bootstrap interval of a figure, over the steps, saves and kills of one run."""
+    chance = random.Random(0)
+
+    def resampled() -> Line:
+        return {**line, **{key: chance.choices(line[key], k=len(line[key])) for key in ("pairs", "saves", "failures")}}
+
+    cuts = quantiles((figure(resampled()) for _ in range(RESAMPLES)), n=40)
+    return cuts[0], cuts[-1]
 
 
 def means(line: Line, *names: str) -> list[float]:
@@ -74,8 +100,9 @@ def computed(line: Line, step_s: float, mtbf_s: float) -> float:
 
 def observed(line: Line, step_s: float) -> float:
     """Return the goodput at the rate that the job was set up for, from its own interval and its failures."""
-    training = 1 - sum(means(line, "downtime", "redone")) * step_s / line["mtbf_s"]
-    return max(0.0, training) / (1 + line["steady"] + line["save"] / line["every"])
+    costs = Costs.of(line)
+    training = 1 - sum(means(line, "downtime", "redone")) * (1 + costs.steady) * step_s / line["mtbf_s"]
+    return max(0.0, training) / (1 + costs.steady + costs.save / line["every"])
 
 
 def curves(found: Sequence[Line]) -> dict[str, dict[str, list[dict[str, Any]]]]:
@@ -85,10 +112,12 @@ def curves(found: Sequence[Line]) -> dict[str, dict[str, list[dict[str, Any]]]]:
         group = [line for line in found if line["replicas"] == replicas]
         for line in group:
             step_s = median(one["step_s"] for one in group)
-            points = [(line["kind"], line["mtbf_s"], observed(line, step_s))] * (line["kind"] != "computed")
-            points += [("computed", mtbf_s, computed(line, step_s, mtbf_s)) for mtbf_s in RATES.values()]
-            named = [dict(zip(("kind", "mtbf_s", "goodput"), point, strict=True)) for point in points]
-            groups.setdefault(title, {})[line["title"]] = named
+            points = [(line["kind"], line["mtbf_s"], partial(observed, step_s=step_s))] * (line["kind"] != "computed")
+            points += [("computed", mtbf, partial(computed, step_s=step_s, mtbf_s=mtbf)) for mtbf in RATES.values()]
+            groups.setdefault(title, {})[line["title"]] = [
+                {"kind": kind, "mtbf_s": mtbf_s, "goodput": goodput(line), "interval": confidence(line, goodput)}
+                for kind, mtbf_s, goodput in points
+            ]
     return groups
 
 
@@ -107,22 +136,29 @@ def compare_losses(found: Sequence[Line]) -> tuple[list[str], bool]:
 
 
 def cost_table(found: Sequence[Line]) -> str:
-    columns = ["", "step, s", "steady cost, %", "a save, steps", "interval, steps", "kills", "downtime, steps"]
+    columns = ["", "unbroken step, s", "step ratio", "a save, steps", "interval, steps", "kills", "downtime, steps"]
     rows = []
     for line in found:
         new = [failure["new_step"] for failure in line["failures"]]
-        saves = [f"{line['save']:.2f}", line["every"]] if line["save"] else ["", ""]
+        saves = [f"{cost_of(line['saves']):.2f}", line["every"]] if line["saves"] else ["", ""]
+        ratio = "{:.2f} ({:.2f}-{:.2f})".format(step_ratio(line), *confidence(line, step_ratio))
         failure = [f"{mean:.2f}" for mean in means(line, "downtime", "redone")]
         failure.append(f"{median(new):.2f} ({min(new):.2f}-{max(new):.2f})")
-        rows.append([line["title"], f"{line['step_s']:.2f}", f"{100 * line['steady']:.2f}", *saves, len(new), *failure])
+        rows.append([line["title"], f"{line['step_s']:.2f}", ratio, *saves, len(new), *failure])
     return markdown([*columns, "redone, steps", "SIGKILL to the next new step, steps"], rows)
+
+
+def _lost_cell(point: Line) -> str:
+    low, high = point["interval"]
+    return "{:.1f} ({:.1f}-{:.1f}) %".format(*(100 * (1 - goodput) for goodput in (point["goodput"], high, low)))
 
 
 def loss_table(title: str, systems: Mapping[str, Sequence[Line]]) -> str:
     """Tabulate a group's lost time, and Holdfast's ratio to the best baseline of each column."""
     lost = {name: {(p["kind"], p["mtbf_s"]): 1 - p["goodput"] for p in points} for name, points in systems.items()}
     keys = sorted({key for one in lost.values() for key in one}, key=lambda key: (key[0] == "computed", key[1]))
-    rows = [[name, *(f"{100 * one[key]:.2f} %" if key in one else "" for key in keys)] for name, one in lost.items()]
+    cells = {name: {(p["kind"], p["mtbf_s"]): _lost_cell(p) for p in points} for name, points in systems.items()}
+    rows = [[name, *(row.get(key, "") for key in keys)] for name, row in cells.items()]
     baselines = [one for name, one in lost.items() if not name.startswith("Holdfast")]
     best = {key: min(one[key] for one in baselines) for key in keys if all(key in one for one in baselines or [{}])}
     for name, one in lost.items():
@@ -138,5 +174,6 @@ def summary(found: Sequence[Line]) -> str:
     """Return all tables, with the meaning of their labels."""
     kinds = {"computed", *(line["kind"] for line in found)}
     notes = [f"- {text}." for kind, text in KINDS.items() if kind in kinds]
+    notes.append("- Lost time and step ratios have their 95% bootstrap intervals in parentheses.")
     tables = [cost_table(found), *(loss_table(*group) for group in curves(found).items())]
     return "\n\n".join([*tables, "\n".join(notes), *compare_losses(found)[0]])

@@ -15,8 +15,8 @@ from holdfast.benchmarks.throughput import overhead
 
 def system(title: str, *, every: int = 20, intervals: float = 0.5, **changes: Any) -> dict[str, Any]:
     failure = {"downtime": 4.0, "redone": intervals * every + 1, "intervals": intervals, "every": every, "new_step": 5}
-    line = {"title": title, "replicas": True, "kind": "replayed", "mtbf_s": 300.0, "step_s": 1.0, "steady": 0.0}
-    return {**line, "save": 2.0, "every": every, "rate": None, "failures": [failure], "losses": [], **changes}
+    line = {"title": title, "replicas": True, "kind": "replayed", "mtbf_s": 300.0, "step_s": 1.0, "pairs": [(1, 1)]}
+    return {**line, "saves": [2.0], "every": every, "rate": None, "failures": [failure], "losses": [], **changes}
 
 
 @pytest.mark.parametrize("kills", [1, 2, 5])
@@ -38,6 +38,14 @@ def test_a_job_that_survives_every_kill_still_pays_for_its_periodic_snapshots_an
 def test_the_speed_of_the_machine_during_a_run_does_not_change_the_ratio() -> None:
     (group,) = lost_time_model.curves([system("Holdfast", step_s=3.0), system("DCP")]).values()
     assert group["Holdfast"] == group["DCP"]
+
+
+def test_a_slower_step_is_lost_time_and_its_noise_widens_the_interval() -> None:
+    line = system("torchft", intervals=0.0, saves=[], pairs=[(1.0, 1.0), (1.5, 1.0)] * 8)
+    (group,) = lost_time_model.curves([line]).values()
+    point = group["torchft"][0]
+    assert point["goodput"] == pytest.approx((300 / 1.25 - 5) / 300)
+    assert point["interval"] == pytest.approx([1 / 1.375 - 5 / 300, 1 / 1.125 - 5 / 300], abs=0.025)
 
 
 def test_an_observed_point_is_never_compared_with_a_computed_one() -> None:
