@@ -31,6 +31,8 @@ UPON = $(BIN)/python -m venv $(1) \
 
 # With the checkout on sys.path, ./proto would shadow the package of that name in every `python -m`.
 export PYTHONSAFEPATH := 1
+# An older pip would run a setup.py directly, which then cannot import the modules beside it.
+export PIP_USE_PEP517 := 1
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONPATH PYTHONHOME
 
@@ -96,7 +98,7 @@ try: links  ## run selected tests without reinstalling: make try ARGS=tests/unit
 # Tests that find rare bugs. Each part has two sizes: `make test-long` runs a sample of every part, and `make long-PART`
 # runs one part at full size. SIZE=full or SIZE=sample overrides either. A part that fails, or exceeds its time limit,
 # does not keep the others from running.
-LONG := planted seeds variants devices models jobs kills checkpoints resumes hosts chaos soak goodput patience age interop cluster install cuda
+LONG := planted seeds variants devices models jobs kills checkpoints resumes combinations hosts chaos soak goodput patience age interop cluster install cuda
 SIZE ?= $(if $(filter test-long,$(MAKECMDGOALS)),sample,full)
 # $(call SIZED,sample,full)
 SIZED = $(if $(filter sample,$(SIZE)),$(1),$(if $(filter full,$(SIZE)),$(2),$(error SIZE is sample or full)))
@@ -124,19 +126,22 @@ LONG_checkpoints = $(call WITHIN,4,40) $(CAMPAIGN)checkpoint_faults \
 	$(call SIZED,--damage 300 --kill 60 --full 30 --hostile 200)
 LONG_resumes = $(call WITHIN,4,20) $(CAMPAIGN)resume_matrix \
 	$(call SIZED,--sources 'DP=2 x PP=2 ZeRO-1' --targets 'PP=3 uneven' DP=3)
+LONG_combinations = $(call WITHIN,30,180) $(CAMPAIGN)combinations --random $(call SIZED,0,500)
 LONG_hosts = $(call WITHIN,6,120) $(CAMPAIGN)host_losses $(call SIZED,--codes 2+2 --sample 4)
 LONG_chaos = HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,90) $(BIN)/python $(PYTEST_LONG) $(call SIZED,-n 3) $(CHAOS_TESTS)
 LONG_soak = $(call WITHIN,8,60) $(BIN)/holdfast bench soak $(call SIZED,--minutes 1 --layouts 2x2)
 LONG_goodput = $(call WITHIN,10,20) $(BIN)/holdfast bench goodput $(call SIZED,--failures 24 --speedup 16.7)
 LONG_patience = $(call WITHIN,6,40) $(CAMPAIGN)patience --minutes $(call SIZED,0.5,20)
 LONG_age = $(call WITHIN,20,360) env PYTHONPATH=$(CURDIR)/tests $(VENV)/interop/bin/python -m long.age \
-	--steps $(call SIZED,3000,100000)
+	--steps $(call SIZED,3000 --entries 97000,100000)
 INTEROP_SAMPLE = -n 2 --dist loadfile --sample 20 \
 	-k 'not (test_smoke or other_world or master_copy or tied_models or its_universal or loads_deepspeeds_state)'
 LONG_interop = HOLDFAST_INTEROP=1 HOLDFAST_LONG=1 $(call WITHIN,20,120) $(VENV)/interop/bin/python $(PYTEST_LONG) \
 	$(call SIZED,$(INTEROP_SAMPLE)) tests/interop
+# The schedulers' servers run in a network namespace with no route out.
+OFFLINE = unshare --net --uts sh -ec 'ip link set lo up; hostname localhost; exec "$$@"' sh
 CLUSTER_SAMPLE = -k 'test_defaults or schema or scancel or only_the_shell or a_jobset or sigterm_to_the_driver'
-LONG_cluster = HOLDFAST_CLUSTER=1 HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,60) $(VENV)/cluster/bin/python \
+LONG_cluster = HOLDFAST_CLUSTER=1 HOLDFAST_LONG=$(call SIZED,1,20) $(call WITHIN,15,60) $(OFFLINE) $(VENV)/cluster/bin/python \
 	$(PYTEST_LONG) $(call SIZED,$(CLUSTER_SAMPLE)) tests/cluster
 LONG_install = HOLDFAST_LONG=1 $(call WITHIN,15,15) $(BIN)/python $(PYTEST_LONG) tests/install
 LONG_cuda = $(call WITHIN,15,15) $(VENV)/newest/bin/python $(PYTEST_LONG) tests/cuda $(wildcard tests/unit/ckpt/formats/test_dcp*.py)
@@ -241,13 +246,17 @@ $(VENV)/%/.versions: tests/versions/%.conda tests/versions/%.txt
 
 # Slurm is unpacked from Debian's packages, not installed: no service, user or configuration appears on this machine.
 CLUSTER_PIP ?= ray==2.60.0 kubernetes-validate==1.37.0 kubeflow-trainer-api==2.3.0 prometheus-client==0.26.0
-cluster: venv
+cluster: venv $(VENV)/cluster/kubernetes/bin/kube-apiserver
 	$(call UPON,$(VENV)/cluster)
 	$(if $(CLUSTER_PIP),$(VENV)/cluster/bin/pip install -q $(CLUSTER_PIP))
 	tests/cluster/unpack_slurm.sh $(VENV)/cluster/slurm
 
-test-cluster: cluster  ## test the Slurm, Ray and Kubernetes recipes; needs root on Debian
-	HOLDFAST_CLUSTER=1 $(VENV)/cluster/bin/python -m pytest -q -rfEsP $(or $(ARGS),tests/cluster)
+$(VENV)/cluster/kubernetes/bin/kube-apiserver:
+	$(MICROMAMBA) create -q -y -p $(abspath $(VENV)/cluster/kubernetes) --override-channels -c conda-forge \
+		etcd kubernetes-server=1.34
+
+test-cluster: cluster  ## test the Slurm, Ray and Kubernetes recipes; needs micromamba, and root on Debian
+	HOLDFAST_CLUSTER=1 $(OFFLINE) $(VENV)/cluster/bin/python -m pytest -q -rfEsP $(or $(ARGS),tests/cluster)
 
 check: venv $(VENV)/protoc  ## check lint, formatting and generated code
 	$(BIN)/ruff check .

@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-PER_GROUP: Final = frozenset({"base_lrs", "_last_lr", "lr_lambdas", "max_lrs", "base_momentums", "max_momentums"})
+OF_GROUPS: Final = "of_groups"
+"""With several optimizers in a Trainer: for each group, the class of its "optimizer" and its scheduler's "state"."""
+PER_GROUP: Final = frozenset(
+    {OF_GROUPS, "base_lrs", "_last_lr", "lr_lambdas", "max_lrs", "base_momentums", "max_momentums"}
+)
 """Lists in the state of torch's schedulers that have one item for each parameter group."""
 
 

@@ -49,6 +49,8 @@ class PlanOrigin(TypedDict):
     accumulate: NotRequired[int]
     """The Trainer's `accumulate` setting, if it is above 1."""
     tensor_slices: NotRequired[int]
+    all_buffers: NotRequired[bool]
+    """Without it, a Trainer has omitted the buffers that state_dict() renames or drops."""
     gradient_dtype: NotRequired[str]
     master_weights: NotRequired[bool]
     """The Trainer's `master_weights` setting, if it is true."""
@@ -122,7 +124,7 @@ class SnapshotMetadata(TypedDict):
     loop: NotRequired[dict[str, Any] | None]
     """The "memory" of the script's loop and the "rank" that it belongs to, if the script uses it."""
     model: NotRequired[dict[str, Any]]
-    """With Trainer(model=...), the "aliases" needed to export the weights under the model's own names."""
+    """With Trainer(model=...), the "aliases" and "renamed" needed to export the weights under the model's own names."""
     parameter_order: NotRequired[str]
     """With Trainer(model=...), the names of `model.named_parameters()`, one on each line."""
     nonfinite: NotRequired[dict[str, bool]]

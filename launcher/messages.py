@@ -41,6 +41,9 @@ from holdfast.proto.planning.plan import Partition
 
 BEAT_NS = 250_000_000
 """Interval of the heartbeats between agent and coordinator."""
+NOTABLE_NS: Final = 25_000_000_000
+"""Any wait is reported once it has lasted this long."""
+REMINDER_NS: Final = 300_000_000_000
 SILENT_NS = 4 * BEAT_NS
 """A host that has been silent for this long is probed."""
 LONE_BEAT_NS: Final = 5_000_000_000
@@ -119,6 +122,7 @@ class ClusterState:
     term: Term = FIRST  # the term of the coordinator that sent it
     policy: RestartPolicy = RestartPolicy.REPLACE_ONE
     partitions: tuple[Partition, ...] = ()  # partitions under which snapshots may exist
+    tie_epoch: int = 0  # grows when a leader gives up the casting vote; 0 if no rendezvous file breaks ties
 
 
 GONE: Final = -1

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
+from holdfast.ckpt.saver.interval import parse_interval
 from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
@@ -38,7 +39,7 @@ class Option:
     least: int | None = None
     variable: str = ""
     """Passes a value other than the default to the ranks."""
-    parse: Callable[[str], float] | None = None
+    parse: Callable[[str], object] | None = None
 
     @property
     def name(self) -> str:
@@ -55,6 +56,8 @@ class Option:
         elif self.value == "TIME":
             parse = argument_type(self.parse or partial(parse_duration, zero=True))
             add(metavar=self.value, type=parse, help=f"{self.help} (default %(default)gs)")
+        elif self.parse:
+            add(metavar=self.value, type=argument_type(self.parse))
         else:
             add(metavar=self.value, type=int if self.value in ("N", "K") else str)
 
@@ -77,7 +80,14 @@ GROUPS: Final = {
             "s3:// or gs:// URL. Without this option, only the newest state of a stopped or failed run is saved, in "
             "the run's folder; 'none' disables that",
         ),
-        Option("--checkpoint-every", "N", "steps between checkpoints (default %(default)s)", EVERY, least=1),
+        Option(
+            "--checkpoint-every",
+            "N|TIME",
+            "steps between checkpoints, or a time with a unit, such as 30m (default %(default)s)",
+            EVERY,
+            least=1,
+            parse=parse_interval,
+        ),
         Option(
             "--resume",
             "latest|PATH",
@@ -345,7 +355,7 @@ def checked_fields(arguments: argparse.Namespace) -> dict[str, Any]:
         value = getattr(arguments, option.name)
         if option.value == "TIME" and not value > 0:
             raise ConfigError(f"{option.flag} must be above 0 seconds, got {value}")
-        if option.least is not None and value < option.least:
+        if option.least is not None and isinstance(value, int) and value < option.least:
             wanted = f"at least {option.least}" if option.least else "0 or more"
             raise ConfigError(f"{option.flag} must be {wanted}, got {value}")
         fields[f"{option.name}_s" if option.value == "TIME" else option.name] = value

@@ -55,6 +55,8 @@ class JobOptions:
     """The address on which the first coordinator listens; empty means any."""
     endpoint: str = ""
     """The rendezvous endpoint."""
+    tie_folder: str = ""
+    """With --rdzv-file, the shared folder in which a half of the job claims the casting vote."""
     local_address: str = ""
     domain: str = ""
     redundancy: str = "auto"

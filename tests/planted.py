@@ -100,13 +100,13 @@ rebuild: the newer of two complete snapshots is overwritten
     return min(buffers, key= ─▶ return max(buffers, key=
 quorum: both sides of an even network partition continue
     launcher/coordinator/state/hosts.py ─▶ property/test_quorum.py
-    return not counted or min(counted) in reachable_ranks ─▶ return True
+    return min(counted) in reachable_ranks ─▶ return True
 quorum: members act before all live agents know the membership
     launcher/coordinator/state/quorum.py ─▶ unit/launcher/coordinator/state/test_quorum.py
     return not self.missing(live) and all( ─▶ return all(
 election: a coordinator starts before the agents that requested it have promised to reject older terms
     launcher/coordinator/state/quorum.py ─▶ sim/test_hosts.py::test_hosts_that_one_coordinator_leads_are_not_given_up_by_the_one_before
-    [one for one in asking if one.promised == self.term] ─▶ asking
+    if self._may(cluster, promised, wins_tie=False): ─▶ if self._may(cluster, asking, wins_tie=False):
 takeover: an agent accepts only the first cluster state from each coordinator
     launcher/agent/control/protocol.py ─▶ unit/launcher/agent/control/test_protocol.py
     if order.term < self.cluster.term: ─▶ if order.term <= self.cluster.term:

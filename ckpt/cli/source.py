@@ -132,8 +132,9 @@ def open_reader(arguments: argparse.Namespace, path: str, *, layer_numbers: bool
         from ..formats.frameworks.optimizers import with_parameter_names
 
         checkpoint = with_parameter_names(checkpoint, names)
-    named = with_declared_ties(under_model_names(checkpoint))
-    if any(topic in named.metadata for topic in CONFIGS):
+    has_config = any(topic in checkpoint.metadata for topic in CONFIGS)  # from_pretrained() compiles no block
+    named = with_declared_ties(under_model_names(checkpoint, compiled=not has_config))
+    if has_config:
         from ..formats.frameworks.adapters import with_trained_names
 
         named = with_trained_names(named)

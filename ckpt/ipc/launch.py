@@ -46,18 +46,20 @@ def saver_arguments(
     manager_socket: str,
     page: Path | str,
     folder: Path | str,
-    every: int,
+    every: str,
     keep: int,
     keep_best: int = 0,
     world_size: int,
     host: str = "",
     run: str = "",
+    parity_socket: str = "",
 ) -> list[str]:
     """Return the arguments of a checkpoint saver (saver/__main__.py)."""
-    arguments = ["--manager-socket", manager_socket, "--page", str(page), "--dir", str(folder), "--every", str(every)]
+    arguments = ["--manager-socket", manager_socket, "--page", str(page), "--dir", str(folder), "--every", every]
     arguments += ["--keep", str(keep), "--keep-best", str(keep_best), "--world-size", str(world_size)]
     arguments += ["--host", host] if host else []
     arguments += ["--run", run] if run else []
+    arguments += ["--parity-socket", parity_socket] if parity_socket else []
     return arguments
 
 

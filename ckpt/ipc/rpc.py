@@ -52,6 +52,7 @@ _SLOWEST_BYTES_PER_S: Final = 1_000_000
 """A peer slower than this is treated as lost."""
 _INTEGER_MAX: Final = 1 << 62
 _LENGTHS: Final = struct.Struct("!II")
+_JSON: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
 _FD: Final = struct.Struct("i")
 _ERRORS: Final = {
     kind.__name__: kind
@@ -119,7 +120,7 @@ class Channel:
 
     def packed(self, header: Values, payload_bytes: int = 0) -> bytes:
         """Encode a frame without its payload. Raises ProtocolViolation if the header is too long."""
-        body = json.dumps(header, separators=(",", ":"), allow_nan=False).encode()
+        body = _JSON.encode(header).encode()
         if len(body) > self._limits.header_bytes:
             raise ProtocolViolation("the message is too long", nbytes=len(body), limit=self._limits.header_bytes)
         return _LENGTHS.pack(len(body), payload_bytes) + body

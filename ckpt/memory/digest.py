@@ -49,10 +49,15 @@ def block_count(nbytes: int) -> int:
     return -(-nbytes // DIGEST_BLOCK_BYTES)
 
 
+def block_term(data: memoryview, block: int) -> int:
+    """Return the contribution of one block, given its bytes and its number."""
+    return xxhash.xxh3_128_intdigest(data, block)
+
+
 def block_sum(data: memoryview, blocks: Iterable[int]) -> int:
     """Return the contribution of these blocks to the digest of `data`."""
     size = DIGEST_BLOCK_BYTES
-    return sum(xxhash.xxh3_128_intdigest(data[block * size : (block + 1) * size], block) for block in blocks)
+    return sum(block_term(data[block * size : (block + 1) * size], block) for block in blocks)
 
 
 def digest_from(total: int) -> bytes:

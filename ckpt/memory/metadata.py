@@ -122,9 +122,9 @@ class _Encoder:
             if is_history(value):
                 return ["h", *value]
             tag = "l" if type(value) is list else "t"
-            if depth < DEPTH_MAX and set(map(type, value)) == {str}:  # the names of a parameter group, in every step
+            if depth < DEPTH_MAX and _AS_THEY_ARE.issuperset(map(type, value)):  # such as a parameter group's names
                 return [tag, *value]
-            return [tag, *(self.encode(item, f"{path}[{i}]", depth + 1) for i, item in enumerate(value))]
+            return [tag, *[self.encode(item, f"{path}[{i}]", depth + 1) for i, item in enumerate(value)]]
         if type(value) in _DICTS:
             assert isinstance(value, dict)
             return self._dict(value, path, depth)
@@ -141,7 +141,14 @@ class _Encoder:
     def _dict(self, value: dict[Any, Any], path: str, depth: int) -> list[Any]:
         coded: list[Any] = [_DICTS[type(value)]]
         for key, item in value.items():
-            if type(key) not in (str, int):
+            if type(key) is str and depth < DEPTH_MAX:  # Most items need neither a path nor a call.
+                if type(item) in _AS_THEY_ARE or (type(item) is int and item.bit_length() <= _INT_BITS_MAX):
+                    coded += (key, item)
+                    continue
+                if type(item) is float:
+                    coded += (key, ["f", _float_text(item)])
+                    continue
+            elif type(key) not in (str, int):
                 kind = type(key)
                 named = f"{kind.__module__}.{kind.__qualname__}"
                 raise ConfigError(
@@ -150,9 +157,6 @@ class _Encoder:
                     key=repr(key)[:80],
                     type=named,
                 )
-            if type(key) is str and depth < DEPTH_MAX and type(item) in _AS_THEY_ARE:  # Most items, in every step.
-                coded += (key, item)
-                continue
             inner = f"{path}[{key}]" if type(key) is int else f"{path}.{key}" if path else key
             coded += (
                 key if type(key) is str else self.encode(key, inner, depth + 1),

@@ -29,6 +29,10 @@ RETAINED: Final = 3
 """A lost rank may have committed later steps than the one that its replicas hold."""
 SEND_S: Final = 2.0
 """A daemon that has stopped delays a step by at most this long."""
+WATCH_S: Final = 5.0
+"""A request for diverged steps is answered after this long if there are no new ones."""
+COMPARED: Final = 256
+"""The number of digests that wait for the records of slower ranks."""
 
 
 class Label(NamedTuple):
@@ -44,6 +48,8 @@ class Label(NamedTuple):
     """The host that gets a copy, or -1."""
     replicated: int
     """Digest of samples of the state that the record leaves out."""
+    group: int = -1
+    """The first of the ranks that would share a snapshot of this step, or -1 if the rank stores its own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +69,12 @@ def send_record(channel: Channel, record: Record, known: Collection[str]) -> Non
     channel.send({"op": "record_end", "label": record.label, "keys": [*others, last]}, record.parts[last])
 
 
+def _stop_preempting() -> None:
+    """Let this thread wait for its turn on a core, instead of interrupting the rank whose record has woken it."""
+    with contextlib.suppress(OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+
 class RecordStore:
     """The newest records of each rank. Any thread."""
 
@@ -71,6 +83,9 @@ class RecordStore:
         self._lock = threading.Lock()
         self._records: dict[int, deque[Record]] = defaultdict(lambda: deque(maxlen=RETAINED))
         self._arriving: dict[int, dict[str, bytes]] = defaultdict(dict)
+        self._digests: dict[tuple[int, int, int], int] = {}  # by generation, step and group
+        self._diverged: deque[Label] = deque(maxlen=COMPARED)
+        self._has_diverged = threading.Condition(self._lock)
 
     def operations(self, roles: Collection[str]) -> Operations:
         """The operations of a server that has this store."""
@@ -79,6 +94,7 @@ class RecordStore:
             "record_end": (roles, self._end),
             "record_labels": (roles, lambda call: {"labels": self.labels(call.integer("generation"))}),
             "record_read": (roles, self._read),
+            "record_diverged": (roles, self._await_diverged),
         }
 
     def labels(self, generation: int) -> list[Label]:
@@ -99,12 +115,34 @@ class RecordStore:
                 records = self._records[label.rank]
                 if records and records[-1].label.process != label.process:
                     records.clear()
+                if not records and label.second_host < 0:
+                    _stop_preempting()
                 parts = {**(records[-1].parts if records else {}), **self._arriving.pop(label.rank, {})}
                 parts[keys[-1]] = bytes(call.payload)
                 records.append(record := Record(label, {key: parts[key] for key in keys}))
+                self._compare(label)
         except (LookupError, TypeError) as error:
             raise ProtocolViolation("the record is incomplete", reason=repr(error)[:80]) from None
         self._on_record(record)
+
+    def _compare(self, label: Label) -> None:
+        if label.group < 0:
+            return
+        if self._digests.setdefault((label.generation, label.step, label.group), label.replicated) != label.replicated:
+            self._diverged.append(label)
+            self._has_diverged.notify_all()
+        if len(self._digests) > COMPARED:
+            del self._digests[next(iter(self._digests))]
+
+    def _await_diverged(self, call: Call) -> dict[str, Any]:
+        generation = call.integer("generation")
+
+        def steps() -> list[int]:
+            return sorted({label.step for label in self._diverged if label.generation == generation})
+
+        with self._has_diverged:
+            self._has_diverged.wait_for(lambda: steps() != call.header.get("known"), WATCH_S)
+            return {"steps": steps()}
 
     def _read(self, call: Call) -> None:
         with self._lock:
@@ -128,19 +166,25 @@ class RecordClient(Client):
 
     def write(self, record: Record) -> None:
         """Send a record. It is stored even if this process dies on return."""
-        with self._lock, contextlib.ExitStack() as on_error:
-            on_error.callback(self._abandon)
+        with self._lock:
             self._channel.until = time.monotonic() + SEND_S
             try:
                 send_record(self._channel, record, self._known)
             except OSError as error:
+                self._abandon()
                 raise PeerLost("lost the store of records", reason=str(error)) from error
-            on_error.pop_all()
+            except BaseException:
+                self._abandon()
+                raise
         self._known = record.parts.keys()
 
     def labels(self, generation: int) -> list[Label]:
         """See RecordStore."""
         return [Label(*values) for values in self._call("record_labels", generation=generation)["labels"]]
+
+    def diverged(self, generation: int, known: list[int]) -> list[int]:
+        """The steps at which ranks of one group have differed. Waits up to WATCH_S while they are the `known` ones."""
+        return list(self._call("record_diverged", generation=generation, known=known)["steps"])
 
     def read(self, label: Label) -> Record:
         """Fetch a record. Raises SnapshotIncomplete if it is gone."""

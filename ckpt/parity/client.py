@@ -2,7 +2,7 @@
 
     agents:     topology(), reserve(), bye()
     ranks:      announce(), deliver(), withdraw()        see replica_delivery.py
-    all roles:  rebuild(), status(), keep(), page()
+    all roles:  rebuild(), status(), hosts(), keep(), page()
 
 A connection carries one request at a time, so rebuilding two slots concurrently takes two clients. The client neither
 retries nor reconnects, and it is closed after PeerLost. A received descriptor is owned by the returned ProtectedPage.
@@ -107,6 +107,11 @@ class ParityServiceClient(Client):
         status = self._call("status")["status"]
         assert isinstance(status, dict)
         return status
+
+    def hosts(self) -> tuple[int, int, dict[int, str]]:
+        """Return `number`, `me` and `hosts`, as topology() has last set them."""
+        reply = self._call("hosts")
+        return reply["number"], reply["me"], dict(reply["hosts"])
 
     def keep(self, step: int) -> None:
         """Mark `step` as protected on every host. Its parity is retained until a newer step is marked."""

@@ -93,10 +93,8 @@ class _ImagePart:
         """Return the first block that ends after `done`."""
         return next((block for block, _, stop in self.blocks.spans() if stop > done), None)
 
-    def take(self, block: int, target: _Target) -> None:
-        """Store one block at its place in the target and verify it there."""
-        start, stop = self.blocks.span(block)
-        room = target.room(start, stop)
+    def take(self, block: int, room: memoryview) -> None:
+        """Store one block in `room` and verify it there."""
         if self.code is None:
             self.reader.read(block, room)
             return
@@ -241,9 +239,7 @@ class SlotRebuild:
             try:
                 layout = SurveyedStripes.of(self.sources, self.store, found, number)
                 target = self._begin(sealed := self._checked(layout.mirrored(self.slot)))
-                mine = [(c, s) for s in layout.placement.stripes for c in s.data if c.slot == self.slot]
-                in_order = sorted(mine, key=lambda one: one[0].start)
-                self._fill(target, (self._decoded_part(layout, chunk, stripe) for chunk, stripe in in_order))
+                self._fill(target, (decoded_part(layout, *place) for place in layout.chunks_of(self.slot)))
                 if target.done < sealed.record.image_bytes:
                     raise SnapshotIncomplete("the snapshot is larger than its stripes", slot=self.slot)
             except LOST as error:
@@ -252,25 +248,6 @@ class SlotRebuild:
                 continue
             return "parity"
         return ""
-
-    def _decoded_part(self, layout: SurveyedStripes, chunk: Chunk, stripe: Stripe) -> _ImagePart:
-        from . import erasure
-
-        # The target's record may come from a source with another placement and other chunk boundaries.
-        placement, blocks = layout.placement, layout.mirrored(self.slot).record.chunk(chunk.start)
-        column = next(i for i, one in enumerate(stripe.data) if one == chunk)
-        shards, lengths = layout.shards(stripe)
-        named = {"slot": self.slot, "step": self.step, "stripe": stripe.number, "missing": layout.missing(stripe)}
-        reader = StripeReader(
-            self.sources,
-            [shard for shard in shards if shard.index != column],
-            k=placement.k,
-            chunk=placement.chunk,
-            lengths=lengths,
-            named=named,
-            avoid=layout.found.avoid,
-        )
-        return _ImagePart(reader, blocks, named, erasure.Code(placement.k, placement.m), column)
 
     def _fill(self, target: _Target, parts: Iterator[_ImagePart]) -> None:
         """Fill the target part by part, prefetching the next part's first blocks."""
@@ -282,10 +259,10 @@ class SlotRebuild:
                     following = next(parts, None)
                     if following is not None and (first := following.first(target.done)) is not None:
                         following.reader.ask(first)
-                    for block, _, stop in part.blocks.spans():
+                    for block, start, stop in part.blocks.spans():
                         if stop > target.done:
                             self._check_deadline()
-                            part.take(block, target)
+                            part.take(block, target.room(start, stop))
                             target.mark_verified(stop)
                     self._used |= part.reader.used
         finally:
@@ -299,7 +276,7 @@ class SlotRebuild:
         if self._target is not None and self._target.sealed.record.same_state(sealed.record):
             return self._target
         record = sealed.record
-        table = _table(sealed)
+        table = table_of(sealed)
         buffer = least_needed(self.buffers, [info for info in self.client.list() if info.slot == self.slot])
         with self.client.arena(self.slot, buffer, arena_bytes(table.entries, table.metadata)) as mapped:
             number = mapped.memory_number
@@ -369,13 +346,37 @@ class RebuildTurns:
                 self._changed.notify_all()
 
 
+def decoded_part(layout: SurveyedStripes, chunk: Chunk, stripe: Stripe, until: int | None = None) -> _ImagePart:
+    """Prepare to decode a chunk, or its blocks before `until`."""
+    from . import erasure
+
+    # The target's record may come from a source with another placement and other chunk boundaries.
+    placement = layout.placement
+    blocks = layout.mirrored(chunk.slot).record.chunk(chunk.start)
+    column = next(i for i, one in enumerate(stripe.data) if one == chunk)
+    shards, lengths = layout.shards(stripe)
+    named = {"slot": chunk.slot, "step": layout.found.step, "stripe": stripe.number, "missing": layout.missing(stripe)}
+    reader = StripeReader(
+        layout.sources,
+        [shard for shard in shards if shard.index != column],
+        k=placement.k,
+        chunk=placement.chunk,
+        lengths=lengths,
+        named=named,
+        avoid=layout.found.avoid,
+        until=until,
+    )
+    return _ImagePart(reader, blocks, named, erasure.Code(placement.k, placement.m), column)
+
+
 def least_needed(buffers: Iterable[int], held: Iterable[BufferInfo]) -> int:
     """Choose the buffer to fill: one without a complete snapshot, or else the older. `held` lists the slot's."""
     whole = {info.index: info.step for info in held if info.whole}
     return min(buffers, key=lambda buffer: (buffer in whole, whole.get(buffer, -1), buffer))
 
 
-def _table(sealed: Sealed) -> Table:
+def table_of(sealed: Sealed) -> Table:
+    """Parse the table in a mirrored tail. Raises SnapshotCorrupt."""
     record = sealed.record
     raw = sealed.tail[len(sealed.tail) - record.table_bytes :]
     try:

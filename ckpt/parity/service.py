@@ -46,7 +46,7 @@ from .stripe_reader import Sources
 log = logging.getLogger("holdfast.protect")
 
 _MANAGER_S: Final = 10.0
-ROLES: Final = ("agent", "rank", "admin")
+ROLES: Final = ("agent", "rank", "admin", "saver")
 AGENTS: Final = ("agent", "admin")
 RANKS: Final = ("rank", "admin")
 
@@ -71,6 +71,7 @@ class ParityService:
         self._lock = threading.Lock()
         self._number, self._me = -1, -1
         self._placement: Placement | None = None
+        self._addresses: dict[int, str] = {}
         self._changes = ChangeCounter()
         self._local_changes = ChangeCounter(self._changes)
         self._page = ProtectedPageWriter()
@@ -190,6 +191,7 @@ class ParityService:
             "reserve": (AGENTS, self._reserve),
             "rebuild": (ROLES, self._rebuild),
             "status": (ROLES, self._status),
+            "hosts": (ROLES, self._hosts),
             "keep": (ROLES, self._keep),
             "page": (ROLES, lambda call: call.answer({}, fd=self._page.descriptor())),
             "announce": (RANKS, self._announce),
@@ -206,6 +208,7 @@ class ParityService:
                 return {"accepted": False}
             changed = (number, me) != (self._number, self._me) or placement != self._placement
             self._number, self._me = number, me
+            self._addresses = hosts
             self._peers.set_hosts({host: address for host, address in hosts.items() if host != me})
             if changed:
                 self._apply_placement(placement, me)
@@ -263,6 +266,10 @@ class ParityService:
             except PeerLost as error:
                 raise SnapshotError(error.message, **error.fields) from error
         return asdict(rebuilt)
+
+    def _hosts(self, call: Call) -> dict[str, Any]:
+        with self._lock:
+            return {"number": self._number, "me": self._me, "hosts": list(self._addresses.items())}
 
     def _keep(self, call: Call) -> dict[str, Any]:
         self._store.keep = call.integer("step")

@@ -18,7 +18,7 @@ from holdfast.proto.errors import SnapshotCorrupt, SnapshotIncomplete
 from ..memory.digest import digest_of
 from .client import PARITY_SLOT
 from .peers import LOST, Inventory, Sealed
-from .placement.redundancy import Placement, Stripe
+from .placement.redundancy import Chunk, Placement, Stripe
 from .seal_record import SealRecord
 from .store import ParityStore
 from .stripe_reader import Sources, StripeShard
@@ -48,17 +48,33 @@ class Survey:
     behind: bool = False
     """Whether a host is about to offer more. Only a thorough survey finds that out."""
 
+    def add(self, inventories: Mapping[int, Inventory]) -> Survey:
+        """Record what these hosts hold of the step, with this host first."""
+        for host, inventory in sorted(inventories.items(), key=lambda item: (item[0] != self.me, item[0])):
+            for (slot, step), (token, _) in inventory.slots.items():
+                if step == self.step:
+                    self.slots.setdefault(slot, []).append(Holder(host, token))
+            for (number, step), token in inventory.parity.items():
+                if step == self.step:
+                    self.parity.setdefault(number, []).append(Holder(host, token))
+        return self
+
 
 def survey(sources: Sources, step: int, *, thorough: bool = False) -> Survey:
     """Query all hosts in parallel. A `thorough` survey waits longer, and first has them consult their managers."""
     me = sources.me()
-    patience_s = sources.options.io_s if thorough else sources.options.survey_s
     result = Survey(step, me, behind=thorough and sources.local.is_behind(step))
-    found: dict[int, Inventory] = {me: sources.local.inventory()}
+    return result.add({me: sources.local.inventory(), **ask_hosts(sources, result, thorough=thorough)})
+
+
+def ask_hosts(sources: Sources, result: Survey, *, thorough: bool = False) -> dict[int, Inventory]:
+    """Return the inventories of the other hosts, and note in `result` whether any is silent or behind."""
+    patience_s = sources.options.io_s if thorough else sources.options.survey_s
+    found: dict[int, Inventory] = {}
 
     def ask(host: int) -> None:
         try:
-            if thorough and sources.peers.is_behind(host, step):
+            if thorough and sources.peers.is_behind(host, result.step):
                 result.behind = True
             found[host] = sources.peers.survey(host, patience_s)
         except LOST as error:
@@ -69,14 +85,7 @@ def survey(sources: Sources, step: int, *, thorough: bool = False) -> Survey:
         thread.start()
     for thread in threads:
         thread.join(3 * patience_s)
-    for host, inventory in sorted(dict(found).items(), key=lambda item: (item[0] != me, item[0])):
-        for (slot, at), (token, _) in inventory.slots.items():
-            if at == step:
-                result.slots.setdefault(slot, []).append(Holder(host, token))
-        for (number, at), token in inventory.parity.items():
-            if at == step:
-                result.parity.setdefault(number, []).append(Holder(host, token))
-    return result
+    return dict(found)
 
 
 @dataclass(slots=True)
@@ -84,19 +93,19 @@ class SurveyedStripes:
     """The stripes of one step under one placement, with the records that verify their blocks."""
 
     sources: Sources
-    store: ParityStore
+    store: ParityStore | None  # None outside a parity service
     found: Survey
     placement: Placement
     _mirrored: dict[int, Sealed] = field(default_factory=dict)
     _parity: dict[int, SealRecord] = field(default_factory=dict)
 
     @staticmethod
-    def of(sources: Sources, store: ParityStore, found: Survey, number: int) -> SurveyedStripes:
+    def of(sources: Sources, store: ParityStore | None, found: Survey, number: int) -> SurveyedStripes:
         """Fetch placement `number` from any host that has parity under it."""
         failed = []
         for holder in found.parity[number]:
             try:
-                if holder.host == found.me:
+                if store is not None and holder.host == found.me:
                     text = store.placement_text(number)
                 else:
                     with sources.peers.channel(holder.host) as channel:
@@ -119,7 +128,7 @@ class SurveyedStripes:
             if holder.host not in keepers:
                 continue
             try:
-                if holder.host == self.found.me:
+                if self.store is not None and holder.host == self.found.me:
                     sealed = self.store.mirrored(number, step, slot)
                 else:
                     header = {"op": "mirrored", "placement": number, "step": step, "slot": slot}
@@ -132,6 +141,11 @@ class SurveyedStripes:
             self._mirrored[slot] = sealed
             return sealed
         raise SnapshotIncomplete("no host has the slot's seal record", slot=slot, step=step, failed=failed)
+
+    def chunks_of(self, slot: int) -> list[tuple[Chunk, Stripe]]:
+        """Return a slot's chunks in the order of its image, each with its stripe."""
+        found = [(chunk, stripe) for stripe in self.placement.stripes for chunk in stripe.data if chunk.slot == slot]
+        return sorted(found, key=lambda place: place[0].start)
 
     def shards(self, stripe: Stripe) -> tuple[list[StripeShard], dict[int, int]]:
         """Return the available shards of a stripe, and the real length of each data shard."""

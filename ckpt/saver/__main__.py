@@ -2,9 +2,10 @@
 
     python -m holdfast.ckpt.saver --manager-socket NAME --job ID --page F --dir FOLDER --every N --keep N --keep-best N
                                   --world-size N --start STEP --token-env VARIABLE [--news-fd N] [--nice N]
-                                  [--compression none|zstd]
+                                  [--compression none|zstd] [--grace SECONDS]
                                   [--trainer N]                      which of the script's trainers to save
                                   [--host NAME [--run ID]]           this host, in a multi-host job
+                                  [--parity-socket NAME]             its parity service
 
 The agent holds the saver's standard input open. End of file means that the job is over or the agent was killed, and the
 saver then writes the newest state. The exit code is 0 if that state is on disk, 1 if it is not, and 2 for bad
@@ -28,6 +29,8 @@ from holdfast.proto.errors import ConfigError, HoldfastError
 
 from ..ipc import daemon
 from ..memory.client import ManagerClient
+from ..parity.reader import ParityReader
+from .interval import parse_interval
 from .multihost import MultiHostSaver
 from .service import Options, Saver
 from .shared_page import SaverPage
@@ -43,7 +46,8 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--page", required=True, metavar="FILE", help="page shared with the ranks")
     add("--dir", required=True, metavar="FOLDER", help="a folder or a URL")
     add("--compression", choices=COMPRESSIONS, default="none")
-    add("--every", required=True, type=int, metavar="N", help="steps between checkpoints")
+    add("--every", required=True, type=parse_interval, metavar="N|TIME", help="steps or time between checkpoints")
+    add("--grace", type=float, default="inf", metavar="SECONDS", help="time for the checkpoint of a stopped job")
     add("--keep", required=True, type=int, metavar="N")
     add("--keep-best", type=int, default=0, metavar="N")
     add("--world-size", required=True, type=int, metavar="N")
@@ -51,6 +55,7 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--start", type=int, default=-1, metavar="STEP", help="step that the job started from")
     add("--host", default="", metavar="NAME", help="name of this host in a multi-host job")
     add("--run", default="", metavar="ID", help="ID shared by all hosts (default: derived from job and token)")
+    add("--parity-socket", default="", metavar="NAME", help="abstract socket of the parity service")
     return parser.parse_args(argv)
 
 
@@ -69,6 +74,7 @@ def main(argv: Sequence[str]) -> int:
     options = Options(
         folder=folder_of(arguments.dir, arguments.trainer).absolute(),
         every=arguments.every,
+        grace_s=arguments.grace,
         keep=arguments.keep,
         keep_best=arguments.keep_best,
         world_size=arguments.world_size,
@@ -96,7 +102,11 @@ def main(argv: Sequence[str]) -> int:
         saver: Saver
         if arguments.host:
             run = hmac.new(token.encode(), f"savers of {options.job}".encode(), "sha256").hexdigest()[:16]
-            saver = MultiHostSaver(connect, page, options, report, run=arguments.run or run, host=arguments.host)
+            name = arguments.parity_socket
+            parity = ParityReader(name, job=arguments.job, token=token) if name else None
+            saver = MultiHostSaver(
+                connect, page, options, report, run=arguments.run or run, host=arguments.host, parity=parity
+            )
         else:
             saver = Saver(connect, page, options, report)
     except HoldfastError as error:

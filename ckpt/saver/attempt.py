@@ -2,7 +2,9 @@
 
     runs/.step-00000010.tmp-RUN-ID@HOST/    created by the leader, which also removes it whatever the outcome
       HOST.held-N       complete snapshots on this host, by slot; republished on change     every host
+      HOST.parity       the address of its parity service, if it can decode lost shares     every host
       HOST.choice       the step, and the host that copies each slot's share                the leader
+      HOST.informed     it has read a choice whose step is already saved                    every host
       HOST.shares       descriptions of the copied shares, without tensor data              chosen hosts
       HOST.part/        this host's part of the checkpoint, durable
       HOST.beat-N       heartbeat: replaces N-1 every second while the host takes part

@@ -2,7 +2,7 @@
 
     watch snapshots ──▶ pick ──▶ copy (ranks retain the step) ──▶ nothing is due ──▶ compose ▸ write ▸ latest ▸ prune
           ▲                                                                                            │
-          └──────────────────────── due = next multiple after the newest step ◀───────────────────────┘
+          └──────────────────────── due = one interval after the newest step ◀────────────────────────┘
 
 Nothing is due during a write, so training that outpaces the disk gets fewer checkpoints but never fewer snapshots. A
 failure is reported and costs only that checkpoint. The loop ends on stop() or when the script moves to its next
@@ -17,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -28,6 +29,7 @@ from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError, Snapsh
 from holdfast.proto.ids import NO_STEP
 
 from ..memory.client import BufferInfo, ManagerClient
+from ..memory.deadlines import allowance_s
 from ..parity.client import PARITY_SLOT
 from ..remote.location import Place
 from ..remote.retry import within
@@ -38,6 +40,7 @@ from ..universal.objects import read_range
 from ..universal.retention import Candidate, leftovers, plan_prune, prune, write_latest
 from .compose import Composed, compose
 from .disk_space import is_disk_full, plan_early_prune
+from .interval import DueStep, Interval
 from .shared_page import SaverPage
 from .snapshot_copy import Taken, free, ranks_of, take
 from .step_selection import (
@@ -46,7 +49,6 @@ from .step_selection import (
     common,
     holdings,
     name_of,
-    next_due,
     pick,
     pick_last,
 )
@@ -72,7 +74,7 @@ class Options:
     """When and where to save checkpoints, and how many to retain."""
 
     folder: Place
-    every: int
+    every: Interval
     keep: int
     keep_best: int
     world_size: int
@@ -83,6 +85,8 @@ class Options:
     """Number of the script's trainer to save. Its final checkpoint is written when the ranks reach the next one."""
     archive: bool = False
     """Compress the tensors with zstd."""
+    grace_s: float = math.inf
+    """The time that a stopped job has for its final checkpoint."""
 
 
 class Saver:
@@ -112,7 +116,7 @@ class Saver:
         publish = partial(page.add_checkpoints, options.trainer)
         self._store = store_at(options.folder, self._disk, archive=options.archive, publish=publish)
         self._saved = self._newest_saved()
-        self._next = next_due(self._saved, options.every)
+        self._due = DueStep(options.every, self._saved)
         self._last_reason = ""
         self._was_full = False
 
@@ -141,6 +145,7 @@ class Saver:
                     continue
                 if version != since:
                     since, changed_s = version, time.monotonic()
+                self._schedule(buffers)
                 if self._turn(buffers):
                     since = 0  # changes during the save have not been seen
             return self._last() and not self._newest_is_damaged()
@@ -148,6 +153,15 @@ class Saver:
             self._page.due = NO_STEP
             self._ended.set()
             beats.join()
+
+    def _schedule(self, buffers: tuple[BufferInfo, ...]) -> None:
+        """Update the due step. If a write may outlast the grace period, the first is early, in order to measure it."""
+        newest = self._newest_of(buffers)
+        self._due.observe(newest, time.monotonic())
+        if newest > max(self._saved, 0) and not self._page.write_s and not self._page.failed:
+            share = max(buffer.nbytes for buffer in buffers if buffer.slot in self._slots)
+            if allowance_s(share * len(self._slots)) > self._options.grace_s / 2:
+                self._due.bring_forward(newest)
 
     def _under(self, buffers: Iterable[BufferInfo], partition: int | None = None) -> tuple[BufferInfo, ...]:
         """Return the complete snapshots of a partition (default: the newest), and select its ranks for saving."""
@@ -164,8 +178,8 @@ class Saver:
     def _turn(self, buffers: tuple[BufferInfo, ...]) -> bool:
         """Save the due step if it is available. Returns whether a save was attempted, which takes time."""
         buffers = self._under(buffers)
-        self._page.due = self._next
-        step = pick(buffers, self._slots, self._next)
+        self._page.due = self._due.step
+        step = pick(buffers, self._slots, self._due.step)
         if step is not None:
             self._save(step, buffers)
         return step is not None
@@ -256,8 +270,9 @@ class Saver:
 
     def _written(self, step: int, checkpoint: Checkpoint, *, started: float, copied: float) -> None:
         self._saved = max(self._saved, step)
-        self._next = next_due(max(self._saved, self._newest()), self._options.every)
+        self._due = DueStep(self._options.every, max(self._saved, self._newest()))
         self._last_reason, self._page.failed = "", False
+        self._page.write_s = time.monotonic() - started
         path, nbytes = checkpoint.root, sum(facts.nbytes for facts in checkpoint.files.values())
         seconds = {"seconds": round(time.monotonic() - started, 3), "copy_seconds": round(copied - started, 3)}
         self._report({"event": "checkpoint_written", "step": step, "path": str(path), "bytes": nbytes, **seconds})
@@ -292,19 +307,21 @@ class Saver:
 
     def _newest(self) -> int:
         try:
-            buffers = self._need_client().list()
+            return self._newest_of(self._need_client().list())
         except PeerLost:
             return NO_STEP
+
+    def _newest_of(self, buffers: Iterable[BufferInfo]) -> int:
         return max((buffer.step for buffer in buffers if buffer.slot in self._slots), default=NO_STEP)
 
     def _failed(self, step: int, error: HoldfastError) -> bool:
         """Report a failure and schedule the next checkpoint. An incomplete step is only logged. Returns False."""
         if isinstance(error, SnapshotIncomplete):
             log.info("step %d is incomplete: %s", step, error)
-            self._next = step + 1
+            self._due.step = step + 1
             return False
         self._page.due, self._page.failed = NO_STEP, True
-        self._next = next_due(max(step, self._newest()), self._options.every)
+        self._due = DueStep(self._options.every, max(step, self._newest()))
         reason = str(error)
         first = reason.partition("[")[0] != self._last_reason
         self._last_reason = reason.partition("[")[0]

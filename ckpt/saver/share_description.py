@@ -10,12 +10,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from ..memory.table import ArenaEntry
 from ..selection import from_json, to_json
 from ..universal.chunks import Buffer
 from .snapshot_copy import Taken
+
+if TYPE_CHECKING:
+    from .decoded_share import DecodedShare
 
 STEP_BYTES_MAX: Final = 8
 SETTING_BYTES_MAX: Final = 4096
@@ -76,7 +79,7 @@ def is_setting(entry: ArenaEntry) -> bool:
     return entry.state == "extra" and entry.name.startswith("groups[") and entry.nbytes <= SETTING_BYTES_MAX
 
 
-def describe(taken: Taken) -> dict[str, Any]:
+def describe(taken: Taken | DecodedShare) -> dict[str, Any]:
     """Describe a share as JSON."""
     rows = []
     for e in taken.entries:

@@ -6,7 +6,9 @@
     rank 0  RESERVED             the step that is complete on every rank and retained for the saver
     saver   FAILED               the last attempt to write a checkpoint failed
     saver   LISTED, CHECKPOINTS  the newest checkpoints in object storage, so that a recovery need not ask the store
+    saver   WRITE_MS             how long the last checkpoint took, by which the agent stops before a time limit
     agent   TRAINER              number of the script's current trainer
+    agent   DUTY                 whether to save now, because hosts are missing
 
 The agent creates the one-page file before the saver and the ranks start. Each word has one writer and is stored
 atomically. Invariants: an unset due step reads as NO_STEP, and a loss is always read together with its step.
@@ -25,6 +27,7 @@ from typing import Final
 
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.recovery.save_duty import SaveDuty
 
 PAGE_BYTES: Final = 4096
 LISTED_STEPS: Final = 4
@@ -39,11 +42,13 @@ class SaverWord(IntEnum):
     DUE = 0  # step + 1; 0 if nothing is due
     BEAT_NS = 1  # monotonic clock
     VALIDATED = 2  # the number of validations so far
+    DUTY = 3
     RESERVED = 4  # step + 1; 0 if none
     TRAINER = 5  # 0 means the first
     FAILED = 6
     LISTED = 7  # the trainer whose checkpoints follow; 0 until the store has answered
     CHECKPOINTS = 8  # LISTED_STEPS words, newest first: step + 1, or 0
+    WRITE_MS = 15  # 0 until a checkpoint is written
     LOSSES = 16  # a ring of VALIDATIONS pairs: the key of a trainer's step, or 0, and the bits of a double
 
 
@@ -108,6 +113,15 @@ class SaverPage:
         self._words[SaverWord.TRAINER] = number
 
     @property
+    def duty(self) -> SaveDuty:
+        """What the agent asks of the saver."""
+        return SaveDuty(self._words[SaverWord.DUTY])
+
+    @duty.setter
+    def duty(self, duty: SaveDuty) -> None:
+        self._words[SaverWord.DUTY] = duty
+
+    @property
     def failed(self) -> bool:
         """Whether the saver's last attempt to write a checkpoint failed. Ranks without an agent read it at exit."""
         return bool(self._words[SaverWord.FAILED])
@@ -115,6 +129,15 @@ class SaverPage:
     @failed.setter
     def failed(self, failed: bool) -> None:
         self._words[SaverWord.FAILED] = int(failed)
+
+    @property
+    def write_s(self) -> float:
+        """How long the last checkpoint that this host took part in needed, or 0 before the first."""
+        return self._words[SaverWord.WRITE_MS] / 1000
+
+    @write_s.setter
+    def write_s(self, seconds: float) -> None:
+        self._words[SaverWord.WRITE_MS] = max(1, round(seconds * 1000))
 
     def checkpoints(self, trainer: int) -> set[int] | None:
         """Return the newest steps that the trainer's saver has seen committed, or None if it has not looked yet."""

@@ -41,10 +41,10 @@ class Taken:
     """The metadata, still encoded."""
     memory: mmap.mmap
 
-    def view(self, entry: ArenaEntry) -> memoryview:
-        """Return the bytes of one entry."""
-        start = entry.offset - HEADER_BYTES
-        return memoryview(self.memory)[start : start + entry.nbytes]
+    def view(self, entry: ArenaEntry, start: int = 0, stop: int | None = None) -> memoryview:
+        """Return the bytes of one entry, or a range of them."""
+        first = entry.offset - HEADER_BYTES
+        return memoryview(self.memory)[first : first + entry.nbytes][start:stop]
 
     def data(self, entry: ArenaEntry) -> memoryview:
         """Return the bytes of one entry for the checkpoint writer."""

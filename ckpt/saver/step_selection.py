@@ -10,7 +10,8 @@ from __future__ import annotations
 import itertools
 import re
 from collections.abc import Collection, Iterable, Mapping
-from typing import Final
+from dataclasses import dataclass
+from typing import Any, Final
 
 from holdfast.proto.ids import NO_STEP
 
@@ -28,6 +29,26 @@ BRIEF_S: Final = 5.0
 COMPRESSIONS: Final = ("none", "zstd")
 Holdings = Mapping[int, Collection[int]]
 """Maps a slot to the steps for which a host has a complete snapshot."""
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """What the hosts of an attempt write."""
+
+    step: int
+    hosts: Mapping[int, str]
+    """The host that provides each slot's share. Empty if the step is already saved."""
+    last: bool = False
+    """Whether it is the newest step of a job that has ended or stands still."""
+    decoded: Collection[int] = ()
+    """The slots whose shares come from parity."""
+
+    def to_json(self) -> dict[str, Any]:
+        return {"step": self.step, "hosts": list(self.hosts.items()), "last": self.last, "decoded": list(self.decoded)}
+
+    @staticmethod
+    def from_json(value: Any) -> Choice:
+        return Choice(value["step"], dict(value["hosts"]), value["last"], value["decoded"])
 
 
 def still_exists(start: Place, step: int) -> bool:
@@ -91,6 +112,15 @@ def common(held: Collection[Holdings], slots: Iterable[int]) -> list[int]:
 def holders(held: Mapping[str, Holdings], slots: Iterable[int], step: int) -> dict[int, str]:
     """Map each slot to the first host with its complete snapshot of `step`, which must be a common step."""
     return {slot: next(host for host in sorted(held) if step in held[host].get(slot, ())) for slot in slots}
+
+
+def choose_last(
+    held: Mapping[str, Holdings], slots: Collection[int], step: int, lost: Holdings, decoders: Iterable[str]
+) -> Choice:
+    """Assign the shares of `step`. The `decoders` take turns at those that are `lost`."""
+    decoded = dict(zip((slot for slot in slots if step in lost.get(slot, ())), itertools.cycle(decoders)))
+    copied = holders(held, (slot for slot in slots if slot not in decoded), step)
+    return Choice(step, copied | decoded, last=True, decoded=tuple(decoded))
 
 
 def pick(buffers: Iterable[BufferInfo], slots: Collection[int], due: int) -> int | None:

@@ -1,19 +1,37 @@
 """A checkpoint of `Trainer(model=...)` under the model's own tensor names.
 
 Training stores a tensor as "LAYER.name", and a tensor that several layers use once for each of them. Without the layer
-numbers the names are those of the model's `state_dict()`. The files are not touched: only the index is renamed.
+numbers and torch's wrappers, and after the renamings of the model's hooks, the names are those of its `state_dict()`.
+The files are not touched: only the index is renamed.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from .errors import CorruptError
 from .model import Checkpoint, TensorState
 
 MODEL_NAMES: Final = "model_names"
-"""A metadata topic. Its "aliases" map the additional names of each tied tensor to its first name."""
+"""A metadata topic. Its "aliases" map the additional names of each tied tensor to its first name. Its optional
+"renamed" has a line for each tensor that state_dict() calls differently: the name, a tab, and that key."""
+WRAPPED: Final = frozenset(("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"))
+"""The attributes under which torch's wrappers hold a module."""
+_HIDDEN: Final = WRAPPED - {"_orig_mod"}
+"""Those that state_dict() omits."""
+
+
+def unwrapped(name: str, wrappers: frozenset[str] = WRAPPED) -> str:
+    """The name that a tensor or module would have without torch's wrappers."""
+    return ".".join(part for part in name.split(".") if part not in wrappers)
+
+
+def renamings(topic: Mapping[str, Any]) -> dict[str, str]:
+    """The "renamed" tensors of a MODEL_NAMES topic."""
+    lines = (line.partition("\t") for line in str(topic.get("renamed", "")).splitlines())
+    return {name: key for name, _, key in lines if key}
 
 
 def has_layer_numbers(checkpoint: Checkpoint) -> bool:
@@ -24,8 +42,11 @@ def has_layer_numbers(checkpoint: Checkpoint) -> bool:
     return MODEL_NAMES in checkpoint.metadata or (is_merge and all(numbered))
 
 
-def under_model_names(checkpoint: Checkpoint) -> Checkpoint:
+def under_model_names(checkpoint: Checkpoint, *, hooks: bool = True, compiled: bool = True) -> Checkpoint:
     """The checkpoint with the model's own names; unchanged if `Trainer(model=...)` did not write it.
+
+    Without `hooks`, the names are the paths under which the tensors are registered. Without `compiled`, they are
+    those of a model whose blocks are not wrapped by torch.compile().
 
     Raises:
         CorruptError: The table of aliases is malformed.
@@ -37,9 +58,14 @@ def under_model_names(checkpoint: Checkpoint) -> Checkpoint:
     if not isinstance(aliases, dict) or not all(isinstance(owner, str) for owner in aliases.values()):
         raise CorruptError("the model's tensor names cannot be read", topic=MODEL_NAMES)
 
+    renamed = renamings(checkpoint.topic(MODEL_NAMES)) if hooks else {}
+
+    def saved(path: str) -> str:
+        return unwrapped(renamed.get(unwrapped(path), path), _HIDDEN if compiled else WRAPPED)
+
     def own(name: str) -> str:
         layer, _, rest = name.partition(".")
-        return str(aliases.get(rest, rest)) if layer.isdigit() else name
+        return saved(aliases.get(rest, rest)) if layer.isdigit() else name
 
     states: dict[tuple[str, str], TensorState] = {}
     for (name, state), tensor in checkpoint.states.items():
@@ -55,6 +81,6 @@ def under_model_names(checkpoint: Checkpoint) -> Checkpoint:
         states=states,
         groups=tuple(groups),
         steps={own(name): step for name, step in checkpoint.steps.items()},
-        aliases={alias: owner for alias, owner in aliases.items() if owner in names},
+        aliases={saved(alias): saved(owner) for alias, owner in aliases.items() if saved(owner) in names},
         metadata={key: value for key, value in checkpoint.metadata.items() if key != MODEL_NAMES},
     )

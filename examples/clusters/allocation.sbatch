@@ -24,4 +24,4 @@ export HOLDFAST_TOKEN
 # Without these three options srun kills all tasks when one node is lost.
 srun --no-kill --kill-on-bad-exit=0 --wait=0 \
     holdfast run --require-auth --drill --snapshot-every auto --nproc-per-node "${gpus##*:}" \
-    --log-dir "$run" --checkpoint-dir "$run/checkpoints" --resume latest "$@"
+    --log-dir "$run" --checkpoint-dir "$run/checkpoints" --checkpoint-every 30m --resume latest "$@"

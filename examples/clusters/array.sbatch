@@ -24,7 +24,7 @@ end=${SLURM_JOB_END_TIME:-$(SLURM_TIME_FORMAT=%s squeue --noheader --jobs "$task
 # Only hosts that can read the private file $run/.rendezvous.secret, which Holdfast creates, can join the job.
 holdfast run --nnodes "${HOSTS:-3}" --rdzv-file "$run/rendezvous" --lost-host wait --host-wait 3600 \
     --require-auth --drill --snapshot-every auto --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" \
-    --log-dir "$run" --checkpoint-dir "$run/checkpoints" --resume latest "$@" &
+    --log-dir "$run" --checkpoint-dir "$run/checkpoints" --checkpoint-every 30m --resume latest "$@" &
 agent=$!
 
 # With proctrack/cgroup only this shell gets Slurm's SIGTERM. A signal also ends `wait`, so wait again.

@@ -1,5 +1,5 @@
 # Kubeflow Trainer: a runtime for any number of jobs, and one job. Trainer passes the job size in PET_* variables.
-# Set the image, the arguments and the resources; the claim "shared" must be ReadWriteMany.
+# Set the image, the arguments and the resources; the claim "shared" must be ReadWriteMany. Apply pod-policy.yaml first.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainingRuntime
 metadata:
@@ -16,15 +16,10 @@ spec:
             metadata:
               labels: {trainer.kubeflow.org/trainjob-ancestor-step: trainer}
             spec:
-              backoffLimit: 100 # counts pods killed for running out of memory or by the liveness probe
-              podFailurePolicy:
-                rules:
-                  - action: Ignore # evicted or preempted
-                    onPodConditions: [{type: DisruptionTarget, status: "True"}]
-                  - action: Ignore # stopped, state saved
-                    onExitCodes: {containerName: node, operator: In, values: [75]}
-                  - action: FailJob # failed, or wrong arguments
-                    onExitCodes: {containerName: node, operator: In, values: [1, 2]}
+              # Add no podFailurePolicy: with one, the Job waits for a dead node to report that its pod has ended.
+              podReplacementPolicy: TerminatingOrFailed
+              backoffLimitPerIndex: 6 # with pod-policy.yaml, only failures in a row count
+              maxFailedIndexes: 0
               template:
                 metadata:
                   labels: {app.kubernetes.io/name: holdfast}
@@ -32,6 +27,9 @@ spec:
                 spec:
                   restartPolicy: Never
                   terminationGracePeriodSeconds: 60 # a little more than --checkpoint-grace
+                  tolerations: # by default, a pod stays on a dead node for 300 s
+                    - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+                    - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
                   affinity:
                     podAntiAffinity: # parity on the same node would be lost with the state
                       requiredDuringSchedulingIgnoredDuringExecution:
@@ -39,7 +37,7 @@ spec:
                           labelSelector: {matchLabels: {app.kubernetes.io/name: holdfast}}
                   containers:
                     - name: node
-                      image: your-image-with-holdfast
+                      image: your-image-with-holdfast # see Dockerfile
                       securityContext: # RDMA locks memory; for a user other than root, raise the runtime's LimitMEMLOCK
                         capabilities: {add: [IPC_LOCK]}
                       command:
@@ -55,6 +53,7 @@ spec:
                         - --lost-host=wait
                         - --log-dir=/shared/$(NAME)
                         - --checkpoint-dir=/shared/$(NAME)/checkpoints
+                        - --checkpoint-every=30m
                         - --checkpoint-grace=50
                         - --resume=latest
                         - --metrics=9400
@@ -69,6 +68,7 @@ spec:
                           valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
                       ports: [{name: metrics, containerPort: 9400}]
                       startupProbe: {httpGet: {path: /healthz, port: metrics}, periodSeconds: 5, failureThreshold: 60}
+                      readinessProbe: {httpGet: {path: /healthz, port: metrics}, timeoutSeconds: 10, initialDelaySeconds: 60}
                       livenessProbe: {httpGet: {path: /healthz, port: metrics}, timeoutSeconds: 10, failureThreshold: 6}
                       volumeMounts: [{name: shared, mountPath: /shared}, {name: shm, mountPath: /dev/shm}]
                   volumes:

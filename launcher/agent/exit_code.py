@@ -35,6 +35,11 @@ class OnDisk:
     missing: str = ""
     """Names trained state that should be in the folder and is not."""
 
+    @property
+    def is_working(self) -> bool:
+        """Whether the job has a folder that accepts checkpoints."""
+        return bool(self.folder) and not self.write_failed
+
 
 def unsaved_steps(disk: OnDisk, trained: int) -> str:
     """A warning if a job that has ended as planned could save only an older snapshot. Otherwise empty."""
@@ -71,4 +76,6 @@ def after_stop(signal_name: str, disk: OnDisk, *, saved: bool) -> tuple[int, str
 
 def after_interruption(reason: str, disk: OnDisk) -> tuple[int, str]:
     """Exit code and reason after JobInterrupted. Without checkpoints every new start would begin at step 0."""
-    return exits.AGAIN if disk.folder and not disk.write_failed else exits.FAILED, reason
+    if disk.step > 0:
+        reason += f"; --resume latest continues from step {disk.step} in {disk.folder}"
+    return exits.AGAIN if disk.is_working else exits.FAILED, reason

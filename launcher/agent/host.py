@@ -24,6 +24,7 @@ from holdfast.proto.log import job_log
 from holdfast.proto.messages.agent import JobDone
 from holdfast.proto.net.channel import verified
 from holdfast.proto.net.tls.credentials import check_tls, tls_options
+from holdfast.proto.recovery.save_duty import SaveDuty
 
 from .. import job_registry
 from ..coordinator_client import ControlClient
@@ -33,6 +34,7 @@ from ..option_table import rank_variables
 from ..processes import become_subreaper
 from .control.client import CoordinatorSession, Hooks
 from .control.liveness_port import Ending, LivenessPort, farewell
+from .control.protocol import OwnWait
 from .event_loop import Loop
 from .forkserver.standby_pool import StandbyPool
 from .forkserver.warm_standbys import WarmStandbys
@@ -54,6 +56,7 @@ FENCE_FRACTION: Final = 0.8
 """A host that hears no leader for this fraction of its lease kills its ranks, before other hosts assume that it has."""
 STUCK_S: Final = 60.0
 """The event loop runs at least once a second. After this long without an iteration, the agent counts as stuck."""
+DUTY_S: Final = 0.5
 STATUS_S: Final = 2.0
 GLOO: Final = "GLOO_SOCKET_IFNAME"
 
@@ -214,10 +217,14 @@ class HostServices:
         """Whether the agent is still monitoring its ranks, or is shutting down."""
         return self.ending or time.monotonic() - self._parts.loop.turned_at < STUCK_S
 
-    def is_stalled(self) -> bool:
-        """Whether the leader reports that no rank makes progress, or is silent itself."""
-        session = self._parts.session
-        return session is not None and (session.last_beat.stalled or session.silence_s > self.run.options.host_lease_s)
+    def why_stalled(self) -> str | None:
+        """What the leader says that the job waits for. Empty if its ranks are stalled, and None if it trains."""
+        beat = self.session.last_beat
+        return beat.wait if beat.wait or beat.stalled else None
+
+    def own_wait(self) -> OwnWait | None:
+        """What this host is waiting for, if no leader can say so."""
+        return None if self.ending or "finished" in self.endings else self.session.own_wait()
 
     def is_cut_off(self) -> bool:
         """Whether no leader with a quorum has been heard for a host lease. The answer is fixed once the host closes."""
@@ -352,12 +359,14 @@ class HostServices:
         parts.preemption.start(parts.loop)
         TimeLimit(
             run.end_time,
-            parts.daemons.saving.grace_s,
+            parts.daemons.stop_s,
             has_state=lambda: self.supervisor.view().managed or parts.memory.has_checkpoints(),
             is_ending=lambda: self.ending,
         ).start(parts.loop)
         self.session.start(self._first_leader)
         parts.loop.later(1.0, self._restore_directory)
+        if parts.daemons.parity_service is not None:
+            parts.loop.later(DUTY_S, partial(self._pass_save_duty, time.monotonic()))
         parts.loop.start()
 
     # ---- callbacks (loop thread) ----------------------------------------------------------------------
@@ -366,6 +375,17 @@ class HostServices:
         self._parts.daemons.restore_directory()
         if not self.shutdown.closed:
             self._parts.loop.later(1.0, self._restore_directory)
+
+    def _pass_save_duty(self, since_s: float) -> None:
+        """Have the saver save a job that lacks hosts, once the ranks have snapshotted their last step."""
+        duty = self.session.save_duty()
+        saver = self._parts.daemons.saver
+        if duty is SaveDuty.NONE:
+            since_s = time.monotonic()
+        is_early = duty is SaveDuty.WAITING and self.supervisor.awaits_rescue(time.monotonic() - since_s)
+        if saver is not None and not is_early:
+            saver.set_duty(duty)
+        self._parts.loop.later(DUTY_S, partial(self._pass_save_duty, since_s))
 
     def _on_probe(self, message: str) -> None:
         for ending in ("finished", "failed"):

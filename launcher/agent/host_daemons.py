@@ -15,6 +15,7 @@ from pathlib import Path
 
 from holdfast.ckpt.ipc.sockets import interface_addresses
 from holdfast.ckpt.remote.location import locate
+from holdfast.ckpt.saver.interval import parse_interval
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
@@ -82,6 +83,7 @@ class HostDaemons:
         self._site = site
         self._parity_address = parity_address(site.address) if site.several and options.redundancy != "none" else ""
         self._label = label
+        self._parity_socket = f"{job}-protect-{label}" if self._parity_address else ""
         self.saving = saving
         self.local = LocalJob(job, token, Path(tempfile.mkdtemp(prefix="holdfast-")))
         SaverPage.create(self.local.saver_page)
@@ -109,7 +111,7 @@ class HostDaemons:
         if self._parity_address:
             self.parity_service = Protection(
                 self.local,
-                f"{self.local.job}-protect-{self._label}",
+                self._parity_socket,
                 manager_socket=self.manager.name,
                 bind=join(self._parity_address, 0),
                 on_refused=on_parity_refused,
@@ -144,12 +146,13 @@ class HostDaemons:
             world_size=site.world_size,
             events=self.events,
             host=host,
+            parity_socket=self._parity_socket,
         )
 
-    def enable_checkpoints(self, loop: Loop, folder: str, every: int | None, compression: str) -> None:
+    def enable_checkpoints(self, loop: Loop, folder: str, interval: str, compression: str) -> None:
         """Start a saver for the folder that the script passed to protect(), unless one is running (loop thread)."""
         if self.saver is None:
-            every = every or self.saving.every
+            every = parse_interval(interval) if interval else self.saving.every
             compression = self.saving.compression if compression == "none" else compression
             self.saving = replace(
                 self.saving, folder=locate(folder), every=every, compression=compression, by_script=True
@@ -157,6 +160,12 @@ class HostDaemons:
             self.saver = self.make_saver(self.saving)
             self.saver.child.start()
             self.saver.child.watch(loop)
+
+    def stop_s(self) -> float:
+        """How long a stop may take, given the time that the last checkpoint took (any thread)."""
+        with contextlib.suppress(ConfigError), contextlib.closing(SaverPage(self.local.saver_page)) as page:
+            return self.saving.stop_s(page.write_s)
+        return self.saving.grace_s
 
     def follow(self, trainer: int) -> None:
         """Move the saver and the parity service on to the script's next trainer."""

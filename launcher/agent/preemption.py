@@ -79,29 +79,37 @@ class Preemption:
 
 
 class TimeLimit:
-    """Stops the job one grace period before the allocation ends, since the scheduler's own grace period is unknown.
+    """Stops the job in time to save before the allocation ends, since the scheduler's own grace period is unknown.
 
     Args:
         end_time: When the allocation ends, in seconds since the epoch; infinite if there is no limit.
-        grace_s: Time needed for the last checkpoint.
+        stop_s: The time that a stop needs. It is the grace period until a checkpoint has been measured.
         has_state: Whether the job has state to save. A job without any is left to run until the limit.
         is_ending: Whether the host is already shutting down.
     """
 
     def __init__(
-        self, end_time: float, grace_s: float, *, has_state: Callable[[], bool], is_ending: Callable[[], bool]
+        self,
+        end_time: float,
+        stop_s: Callable[[], float],
+        *,
+        has_state: Callable[[], bool],
+        is_ending: Callable[[], bool],
     ) -> None:
-        self._end_time, self._grace_s = end_time, grace_s
+        self._end_time = end_time
+        self._stop_s = stop_s
+        # A slow write must leave time to train, or a chain of short allocations would make no progress.
+        self._longest_s = max(stop_s(), (end_time - time.time()) / 2)
         self._has_state, self._is_ending = has_state, is_ending
 
     def start(self, loop: Loop) -> None:
         """Start polling, unless the allocation is shorter than the grace period: every run would then stop at once."""
-        if time.time() + self._grace_s < self._end_time < math.inf:
+        if time.time() + self._stop_s() < self._end_time < math.inf:
             self._poll(loop)
 
     def _poll(self, loop: Loop) -> None:
         left_s = self._end_time - time.time()
-        if left_s > self._grace_s or not self._has_state():
+        if left_s > min(self._stop_s(), self._longest_s) or not self._has_state():
             loop.later(1.0, lambda: self._poll(loop))
         elif not self._is_ending():
             job_log.warning(f"the allocation ends in {left_s:.0f} s: stopping")

@@ -17,6 +17,7 @@ from holdfast.proto.errors import ConfigError, HoldfastError
 from holdfast.proto.log import job_log
 
 from ..options import JobOptions
+from .control.protocol import OwnWait
 from .exit_code import OnDisk
 from .forkserver.standby_pool import ForkServer
 from .memory_dir.folder import MemoryFolder
@@ -42,8 +43,11 @@ class RunningHost(Protocol):
     def is_alive(self) -> bool:
         """Whether the agent is still monitoring its ranks."""
 
-    def is_stalled(self) -> bool:
-        """Whether the leader reports that no rank makes progress, or is silent itself."""
+    def why_stalled(self) -> str | None:
+        """What the leader says that the job waits for. Empty if its ranks are stalled, and None if it trains."""
+
+    def own_wait(self) -> OwnWait | None:
+        """What this host is waiting for, if no leader can say so."""
 
     def is_cut_off(self) -> bool:
         """Whether no leader has been heard for a host lease."""

@@ -23,7 +23,7 @@ from ..processes import kill_leaders
 from .control.client import CoordinatorSession
 from .control.liveness_port import LivenessPort
 from .event_loop import Loop
-from .exit_code import unsaved_steps
+from .exit_code import JobInterrupted, unsaved_steps
 from .host_daemons import HostDaemons
 from .host_spec import Site
 from .memory_dir.lifecycle import HostMemory
@@ -124,12 +124,14 @@ class HostShutdown:
             stack.callback(self._kill_untracked_ranks)
             stack.callback(daemons.manager.close)
             stack.callback(self._save_memory_folder)
+            if daemons.parity_service is not None:  # the last checkpoint may need parity
+                stack.callback(daemons.parity_service.close)
             # A stopped host leaves the job only after it has saved. The other hosts, which may be stopped later or not
             # at all, then retain that step and write their part of it instead of rolling back to a recoverable step.
             stopped = self._deadline is not None
             if not stopped:
                 stack.callback(self._save_snapshot, finished=finished, idle=idle)
-            for part in (daemons.parity_service, daemons.coordinator, parts.liveness_port, parts.preemption, session):
+            for part in (daemons.coordinator, parts.liveness_port, parts.preemption, session):
                 if part is not None:
                     stack.callback(part.close)
             if finished and session is not None and session.address == daemons.coordinator.address:
@@ -147,7 +149,8 @@ class HostShutdown:
         if self._parts.recorder is not None:
             self._parts.recorder.stopping()
         left_s = self._run.end_time - time.time()  # a scheduler may signal minutes before the time limit
-        grace_s = max(self._parts.daemons.saving.grace_s, left_s if left_s < END_S else 0)
+        is_near = left_s < max(END_S, self._parts.daemons.stop_s())
+        grace_s = max(self._parts.daemons.saving.grace_s, left_s if is_near else 0)
         self._deadline = self._deadline or time.monotonic() + grace_s
 
     def _save_snapshot(self, *, finished: bool, idle: bool) -> None:
@@ -192,7 +195,8 @@ class HostShutdown:
         recorder, supervisor = self._parts.recorder, self._parts.supervisor
         if recorder is not None:
             assert supervisor is not None
-            outcome = "finished" if finished else "failed" if self._deadline is None else "stopped"
+            can_resume = isinstance(supervisor.status.error, JobInterrupted) and self._run.disk.is_working
+            outcome = "finished" if finished else "stopped" if can_resume or self._deadline is not None else "failed"
             leads = supervisor.spawner.coordinator == self._parts.daemons.coordinator.address
             recorder.close(outcome, leads=leads, deadline=self._deadline)
 

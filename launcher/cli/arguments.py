@@ -164,7 +164,8 @@ def plan_recovering(arguments: argparse.Namespace) -> Recovering:
     if mode in ("neighbours", "neighbours+"):
         # Snapshots are taken only if there are checkpoints, which are written from them.
         saving = bool(arguments.checkpoint_dir)
-        return Recovering(mode=mode, snapshots=saving, every=arguments.checkpoint_every if saving else 0)
+        steps = arguments.checkpoint_every if isinstance(arguments.checkpoint_every, int) else STALE_EVERY
+        return Recovering(mode=mode, snapshots=saving, every=steps if saving else 0)
     return Recovering(mode=mode, snapshots=snapshots, every=_interval(arguments.snapshot_every), mtbf_s=arguments.mtbf)
 
 
@@ -193,8 +194,10 @@ def _check(arguments: argparse.Namespace) -> None:
         raise ConfigError(f"--max-restarts must be 0 or more, got {arguments.max_restarts}")
     if arguments.standbys > limits.PROCESSES_PER_HOST:
         raise ConfigError(f"--standbys {arguments.standbys} is above the limit of {limits.PROCESSES_PER_HOST}")
-    if arguments.min_ranks and (arguments.recovery != "exact" or arguments.snapshots == "off"):
-        raise ConfigError("--min-ranks needs the state of the lost ranks: use --snapshots on and --recovery exact")
+    if arguments.min_ranks and (arguments.recovery not in ("exact", "auto") or arguments.snapshots == "off"):
+        raise ConfigError(
+            "--min-ranks needs the state of the lost ranks: use --snapshots on and --recovery exact or auto"
+        )
     if arguments.drill and (arguments.recovery not in ("exact", "auto") or arguments.snapshots == "off"):
         raise ConfigError("--drill restores all ranks from a snapshot: use --snapshots on and --recovery exact or auto")
     if arguments.drill and arguments.max_restarts == 0:

@@ -1,8 +1,9 @@
-"""`holdfast plan MODEL`: lists the layouts of a model with their memory (proto/planning/memory.py)."""
+"""`holdfast plan MODEL`: lists the layouts of a model with their memory and overhead (proto/planning)."""
 
 from __future__ import annotations
 
 import argparse
+import math
 from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any, Final
@@ -11,16 +12,20 @@ from holdfast.ckpt.cli.console import human, table
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.values import size_argument
 from holdfast.proto.planning.memory import Training, footprints, layouts
+from holdfast.proto.planning.overhead import overhead
 
 from .model_shape import read_shape
 from .values import at_least
 
-OPTIONS: Final = "--device-memory --tokens --precision --gradient-dtype --accumulate --activation-checkpointing"
+OPTIONS: Final = (
+    "--device-memory --nproc-per-node --tokens --precision --gradient-dtype --accumulate --activation-checkpointing"
+)
 USABLE: Final = 0.9
 """The rest of a device is left to its driver, communicators and fragmentation."""
 NOTES: Final = """\
 Sizes are those of the fullest rank, with AdamW and no frozen weights. Snapshots are in host memory, before parity.
-Temporary memory includes the activations, which are a rough estimate: try a layout before you rely on it."""
+Temporary memory includes the activations, which are a rough estimate: try a layout before you rely on it.
+Slowdown combines the bubble with the traffic, of which network is what a rank sends to other hosts per step."""
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -28,6 +33,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("memory of a model on --ranks N").add_argument
     add("model", nargs="?", metavar="MODEL", help="a transformers config.json, its folder, or a name on the Hub")
     add("--device-memory", type=size_argument, metavar="SIZE", help="memory of one device, as in 80GiB")
+    add("--nproc-per-node", type=at_least(1), default=8, metavar="N", help="ranks on a host (default: %(default)s)")
     add("--tokens", type=at_least(1), default=4096, metavar="N", help="tokens per microbatch (default: %(default)s)")
     add(
         "--precision",
@@ -41,7 +47,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def explain(arguments: argparse.Namespace) -> dict[str, Any]:
-    """Return the layouts, the smallest first, as JSON-compatible values. Raises ConfigError."""
+    """Return the layouts as JSON values: those that fit by speed, then the rest by size. Raises ConfigError."""
     if (arguments.ranks or 0) < 1 or not arguments.device_memory:
         raise ConfigError("a MODEL needs --ranks and --device-memory above 0, as in --ranks 8 --device-memory 80GiB")
     if arguments.microbatches is not None and arguments.microbatches < 1:
@@ -62,7 +68,9 @@ def explain(arguments: argparse.Namespace) -> dict[str, Any]:
             stages = [*footprints(model, training, layout)]
             fullest = max(stages, key=lambda one: one.device)
             sizes = asdict(fullest) | {"device": fullest.device, "snapshots": max(one.snapshots for one in stages)}
-            rows.append(asdict(layout) | {"bytes": sizes, "fits": fullest.device <= USABLE * arguments.device_memory})
+            cost = asdict(overhead(model, training, layout, arguments.nproc_per_node))
+            fits = fullest.device <= USABLE * arguments.device_memory
+            rows.append(asdict(layout) | cost | {"bytes": sizes, "fits": fits})
     if not rows:
         raise ConfigError(
             f"no layout of {arguments.ranks} ranks matches: change --stages, --replicas, --microbatches or --accumulate"
@@ -70,7 +78,7 @@ def explain(arguments: argparse.Namespace) -> dict[str, Any]:
     return {
         "parameters": sum(part.parameters for layer in model.layers for part in layer) - model.tied,
         "device_bytes": arguments.device_memory,
-        "layouts": sorted(rows, key=lambda row: row["bytes"]["device"]),
+        "layouts": sorted(rows, key=lambda row: (row["slowdown"] if row["fits"] else math.inf, row["bytes"]["device"])),
     }
 
 
@@ -79,11 +87,18 @@ def describe(found: Mapping[str, Any]) -> list[str]:
     names = ("stages", "tensor_parallel", "replicas", "zero")
     sizes = ("state", "gradients", "temporary", "device", "snapshots")
     rows = [
-        (*map(row.get, names), *(human(row["bytes"][size]) for size in sizes), "yes" if row["fits"] else "no")
+        (
+            *map(row.get, names),
+            *(human(row["bytes"][size]) for size in sizes),
+            "yes" if row["fits"] else "no",
+            f"{row['bubble']:.0%}",
+            human(row["network_bytes"]),
+            f"{row['slowdown']:.2f}",
+        )
         for row in found["layouts"]
     ]
     fitting = sum(row["fits"] for row in found["layouts"])
     verdict = f"{fitting} of {len(rows)} layouts fit in {USABLE:.0%} of {human(found['device_bytes'])}."
     advice = "" if fitting else " Try more ranks, fewer --tokens, --accumulate or --activation-checkpointing."
-    lines = table((*names, *sizes, "fits"), rows)
+    lines = table((*names, *sizes, "fits", "bubble", "network", "slowdown"), rows)
     return [f"{found['parameters']:,} parameters: {verdict}{advice}", "", *lines, "", NOTES]

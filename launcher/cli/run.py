@@ -125,7 +125,8 @@ def parse(argv: Sequence[str]) -> tuple[argparse.Namespace, LocalRun]:
     if most > 1 and options.redundancy != "none":
         parity_address("")  # after the rendezvous, the other hosts would report a lost host instead of this error
     unused = unused_run_options(arguments, most)
-    if least < most and arguments.recovery == "exact" and arguments.snapshots == "on":
+    may_resize = arguments.recovery == "exact" or (arguments.recovery == "auto" and options.min_ranks)
+    if least < most and may_resize and arguments.snapshots == "on":
         most = 1 if arguments.standalone else most  # no other host could find a standalone rendezvous
         options = replace(options, min_ranks=options.min_ranks or least * processes, max_hosts=most)
     _check_script(arguments)
@@ -230,7 +231,7 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
     try:
         arguments.signals_to_handle = _without_hangup(arguments.signals_to_handle)
         os.environ[torch_compat.SIGNALS] = arguments.signals_to_handle  # for the ranks; torch 2.9 does not set it
-        with _signals(arguments.signals_to_handle, run), _agent(run), _metrics(arguments, run):
+        with _signals(arguments.signals_to_handle, run), _agent(run), _monitored(arguments, run):
             for number in tuple(early):
                 signal.raise_signal(number)
             _take_part(arguments, run)
@@ -344,6 +345,7 @@ def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:
                 f"job {run_id} has already ended with exit code {met}; use another --rdzv-id to start a new one"
             )
             raise Stopped(met)
+        run.options = replace(run.options, tie_folder=str(rendezvous.tie_folder()))
         if isinstance(met, Bootstrap):
             serve(arguments, run, met)
         else:
@@ -360,20 +362,41 @@ def _meet_by_file(arguments: argparse.Namespace, run: LocalRun) -> None:
         rendezvous.close(None if code == exits.AGAIN else code, finished=finished)  # a requeued job resumes
 
 
-def _metrics(arguments: argparse.Namespace, run: LocalRun) -> contextlib.AbstractContextManager[object]:
-    """Serve metrics. This starts before the rendezvous, which may take longer than a liveness probe waits."""
-    if not (bind := arguments.metrics):
-        return contextlib.nullcontext()
-    from ..agent.telemetry.metrics import serving
+@contextlib.contextmanager
+def _monitored(arguments: argparse.Namespace, run: LocalRun) -> Iterator[None]:
+    """Report waits and serve metrics. This starts before the rendezvous, which may outlast a liveness probe."""
+    from ..agent.telemetry.waits import HostWaits
 
-    if run.local and bind.isdecimal() and not arguments.rdzv_file:  # a cluster's probes come from another address
-        bind = f"{LOOPBACK}:{bind}"
-    return serving(
-        bind,
-        lambda: not run.host or run.host.is_alive(),
-        lambda: run.host.status() if run.host else None,
-        lambda: bool(run.host and run.host.is_stalled()),
-    )
+    waits = HostWaits(run, _rendezvous_wait(arguments, run))
+    with waits.announced(), contextlib.ExitStack() as stack:
+        if bind := arguments.metrics:
+            from ..agent.telemetry.metrics import serving
+
+            if run.local and bind.isdecimal() and not arguments.rdzv_file:  # a cluster's probes come from elsewhere
+                bind = f"{LOOPBACK}:{bind}"
+            server = serving(
+                bind,
+                lambda: not run.host or run.host.is_alive(),
+                lambda: run.host.status() if run.host else None,
+                waits.why_stalled,
+                waits.seconds,
+            )
+            stack.enter_context(server)
+        yield
+
+
+def _rendezvous_wait(arguments: argparse.Namespace, run: LocalRun) -> str:
+    from ..agent.rendezvous.store_deadlines import join_timeout_s
+
+    if arguments.run_path or (arguments.nnodes in ("1", "1:1") and not (arguments.spare or arguments.join)):
+        return ""
+    if arguments.rdzv_file:
+        then = f"this host exits after {run.options.host_wait_s:g} s (--host-wait)"
+    elif arguments.spare:
+        then = "a spare waits until the job starts"
+    else:
+        then = f"this host exits after {join_timeout_s(arguments.rdzv_backend, arguments.rdzv_conf):g} s (--rdzv-conf)"
+    return f"waiting for the other hosts at {arguments.rdzv_file or arguments.join or run.options.endpoint}; {then}"
 
 
 def _agent(run: LocalRun) -> contextlib.AbstractContextManager[None]:

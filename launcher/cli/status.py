@@ -80,7 +80,7 @@ def describe(job: str, events: str, state: dict[str, Any]) -> list[str]:
             if not row["connected"]
             else "joined, waiting for other ranks"
             if row["joined"]
-            else stalled.get(row["rank"], "stalled")
+            else stalled.get(row["rank"], "stalled" if stalled else "waiting")
             if stall
             else "training"
             if state["state"] == "running"
@@ -133,11 +133,13 @@ def _describe_hosts(state: dict[str, Any]) -> list[str]:
     redundancy = state.get("redundancy")
     if redundancy is None:
         lines.append("redundancy: none; the loss of a host ends the job unless replicas hold its state")
+    elif redundancy["protected_step"] < 0 and state["state"] != "running":
+        lines.append(f"redundancy: {redundancy['code']}; new parity is computed once the job trains")
     else:
         step = redundancy["protected_step"]
         protected = f"step {step} protected" if step >= 0 else "parity is being computed"
         left = Counter(redundancy["stripes"].values())
-        stripes = ", ".join(f"{count} stripes {tolerated}" for tolerated, count in sorted(left.items()))
+        stripes = ", ".join(f"{tolerated} for {count} of the stripes" for tolerated, count in sorted(left.items()))
         tolerated = redundancy["losses_tolerated"]
         lines.append(
             f"redundancy: {redundancy['code']}, {protected}; {tolerated} more hosts may be lost now ({stripes})"

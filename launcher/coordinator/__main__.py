@@ -113,10 +113,11 @@ async def serve(arguments: argparse.Namespace, token: str) -> int:
     job = Job(arguments.world_size, generation=generation, members=members, **options) if leads else None
     if job is not None:
         job.book.reserved = arguments.hosts
+        job.quorum.tie_epoch = 1 if asked.tie_folder else 0
         job.drill.wanted = asked.drill and not has_formed(lines)
     server = grpc.aio.server(interceptors=[TokenCheck(token)], options=SERVER)
     protocol = CoordinatorProtocol(arguments.world_size, job, options)
-    control = Control(arguments.job, protocol, log, token)
+    control = Control(arguments.job, protocol, log, token, asked.tie_folder)
     control_pb2_grpc.add_ControlServicer_to_server(control, server)
     try:
         port = add_port(server, arguments.bind, token)

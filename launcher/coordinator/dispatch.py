@@ -43,7 +43,7 @@ from holdfast.proto.messages.rank import (
 from holdfast.proto.messages.stalls import Stalls
 
 from ..messages import AgentMessage, Host, WarmRanks
-from .events import bad_devices, drain, elastic, host_events, rank_events
+from .events import bad_devices, bad_links, drain, elastic, host_events, rank_events
 from .generation import forming, start
 from .job import Job
 from .state.actions import Action, Record
@@ -140,7 +140,7 @@ def on_agent_message(job: Job, host: int, message: AgentMessage, now_ns: int, *,
         case Beat():
             return host_events.on_beat(job, now_ns, host, message)
         case Stalls():
-            return job.hangs.on_stalls(now_ns, host, message, partial(start.begin, job))
+            return job.hangs.on_stalls(now_ns, host, message, partial(bad_links.restart_after_hang, job))
         case Leaving():
             return drain.on_leaving(job, now_ns, host)
         case Acknowledged(term, number):
@@ -166,6 +166,8 @@ def on_agent_hello(
     actions: list[Action] = [AgentWelcome(host.index)]
     if index != host.index or host.index not in job.quorum.newest.values():
         actions.append(Record({"event": "host_joined", "host": host.index, "name": host.name}))
+    if index != host.index:
+        actions += bad_links.on_joined(job, now_ns, host)
     running: dict[int, int] = {}
     for rank, incarnation, pid in ranks:
         running[rank] = incarnation
@@ -175,11 +177,14 @@ def on_agent_hello(
 
 def on_tick(job: Job, now_ns: int) -> list[Action]:
     """Act on every deadline that has passed."""
-    actions = rank_events.redo_if_due(job, now_ns)
+    actions = [*rank_events.redo_if_due(job, now_ns), *bad_links.readmit_if_needed(job, now_ns)]
+    if job.managed or job.quorum.newest:  # Any other script may be training without Holdfast.
+        actions += job.waits.on_tick(now_ns, job.recoveries.began_ns)
     if (rejoin := job.restart.kept.deadline()) is not None and now_ns >= rejoin[0]:
         actions += start.fall_back(job, now_ns, rejoin[1])
     if reason := job.membership.take_expired_suspicion(now_ns):
-        if why := unfinished(job.ranks, needed=True):
+        # A Trainer's ranks may have left their loops too, which their Joins will show.
+        if not job.membership.policy.owns_step and (why := unfinished(job.ranks, needed=True)):
             return [*actions, StopJob(1, why)]
         actions += start.begin(job, now_ns, reason, {"rank": None, "reason": reason, "detected_ns": now_ns})
     if late := sorted(rank for rank, until in job.assignment.deadlines() if now_ns > until):
@@ -221,6 +226,6 @@ def status(job: Job) -> dict[str, Any]:
         "stages": stage_rows(stages, partitioner.loads()),
         "stragglers": [elastic.straggler_row(job, rank) for rank in sorted(partitioner.stragglers.slow)],
         "bad_devices": bad_devices.device_rows(job.book.live().values()),
-        "stall": job.hangs.stall,
+        "stall": job.hangs.stall or job.waits.stall,
         "lapse": job.parity.monitor.lapse,
     }

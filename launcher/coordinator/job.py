@@ -18,6 +18,7 @@ from .recovery.drill import Drill
 from .recovery.hangs import HangDetector
 from .recovery.host_wait import HostWait
 from .recovery.tracker import RecoveryTracker
+from .recovery.waits import WaitReporter
 from .script.restart import ScriptRestart
 from .state.hosts import HostBook
 from .state.membership import Membership, State
@@ -68,12 +69,19 @@ class Job:
         self.restart = ScriptRestart(membership, assignment, publisher)
         self.host_wait = HostWait(book)
         self.hangs = HangDetector(membership, book, assignment)
+        self.waits = WaitReporter(membership, book, assignment)
         self.ranks = membership.ranks
         self.quorum = publisher.quorum
         self.noticed_ns: dict[int, int] = {}
         """When the stop notice of each host first arrived."""
         self.stopped = False
         """Whether a bad step has stopped the job. Other ranks may still report it."""
+        self.skipped = (0, 0)
+        """The trainer and the step of the newest update that a rank has reported as skipped."""
+        self.stuck_links: tuple[int, set[frozenset[int]]] = (0, set())
+        """When data was last stuck in a hang, and between which hosts."""
+        self.excluded_hosts: set[int] = set()
+        """Those that were drained because of their links."""
         self.script_is_blamed = False
         """Whether an error has followed its rank to another device. Other ranks may still report it."""
         self.managed = False
@@ -103,6 +111,7 @@ class Job:
     def recall(self, now_ns: int, cluster: ClusterState) -> None:
         """Restore hosts and ranks from the previous coordinator's cluster state. Its event log has only the members."""
         self.membership.policy = max(self.membership.policy, cluster.policy)
+        self.managed |= cluster.policy.coordinated  # restarted ranks cannot connect until all of them have started
         # Parity services ignore a topology with a lower number than the one that they have.
         self.publisher.number = max(self.publisher.number, cluster.number)
         if self.book.all or not cluster.number:
@@ -123,4 +132,8 @@ class Job:
 
         Agents terminate their ranks 0.8 leases after the last heartbeat that was not marked as alone.
         """
-        return not self.quorum.decides(self.book.reachable(now_ns, 6), self.book.dead())
+        return not self.quorum.decides(self.heard(now_ns), self.book.dead())
+
+    def heard(self, now_ns: int) -> set[int]:
+        """The hosts that were heard so recently that they count for the renewal of leases."""
+        return self.book.reachable(now_ns, 6)

@@ -347,10 +347,10 @@ class RunModel:
                 self.log.append(LogLine(time, "stop", self.stop_reason))
 
     def _stalls(self, kind: str, time: float, event: Fields) -> None:
-        if kind in ("stall", "hang"):
+        if kind in ("stall", "hang", "wait"):
             self.stall = str(event["diagnosis"])
             self.log.append(LogLine(time, kind, f"no progress for {event['seconds']:.0f} s: {self.stall}"))
-        elif kind in ("stall_ended", "fence", "coordinator_restarted", "coordinator_took_over"):
+        elif kind in ("stall_ended", "wait_ended", "fence", "coordinator_restarted", "coordinator_took_over"):
             self.stall = ""  # a new coordinator reports it again
         if kind == "stall_ended":
             self.log.append(LogLine(time, "stall ended", f"after {event['seconds']:.0f} s"))

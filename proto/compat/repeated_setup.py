@@ -6,6 +6,7 @@ tests/interop/test_trackers.py uses the real packages. Besides the table below, 
     wandb          init; in a resumed run, Config._sanitize
     MLflow         MlflowClient.create_run; after a restart, log_param and log_batch
     TensorBoard    SummaryWriter.__init__ of torch and tensorboardX
+    datasets       IterableDataset.shuffle and interleave_datasets, which get a seed if they have none
     ms-swift       add_version_to_work_dir
     Hydra          datetime in hydra.core.utils
     Lightning      the loggers' _get_next_version, and SaveConfigCallback.setup

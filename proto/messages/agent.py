@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from ..ids import NO_STEP
 from .bad_device import BadDevice
 from .rank import HeldBefore, RestartPolicy, local
 
@@ -45,6 +46,10 @@ class Beat:
     device: str = ""
     """From an agent: `Host.device`."""
     outage_ns: int = 0  # from the leader: how long a host has been silent, or a recovery has lasted
+    wait: str = ""
+    """From a leader: what the job is waiting for, and what happens next."""
+    lacks_hosts: bool = False  # from the leader: the job cannot continue until a host arrives
+    step: int = NO_STEP  # from the leader: the newest committed step, for its successor
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,8 @@ OPTIMIZER_SETTINGS: Final = "optimizer settings"
 GENERATORS: Final = "random generators"
 REPLICATED: Final = "sample for replicas"
 """Compared only within one generation, since another may sample other tensors."""
+DIVERGED: Final = "replicas have diverged"
+"""The only part of a report that the records of a step differ (runtime/snapshot/divergence.py)."""
 COMPARED_STEPS: Final = 4
 """Number of updates after each snapshot that get a fingerprint. A recovery is reported after at most this many."""
 

@@ -167,6 +167,14 @@ class Join:
     one_stage: bool = False  # whether every partition must have a single stage
     holds_steps: bool = False  # whether it snapshots steps just in time
     loop_step: int = 0  # with automatic snapshots, the step that a Trainer's loop has reached in this process
+    left_step: int = 0  # the step after which its script has left a Trainer's loop early
+    passed_step: int = 0  # the newest step after whose body this process has continued that loop
+    can_start: bool = False  # whether it can take part in a new exchange of the initial weights
+    fewest_ranks: int = 0  # in a smaller job, its ZeRO shards would not fit in its memory
+    partial_step: int = NO_STEP  # like ready_step, but the update needs other ranks, so only its weights are usable
+    sharded: bool = False  # whether ZeRO divides its state among the replicas
+    all_layers: Mapping[int, str] = field(default_factory=dict)
+    """The kind of every layer, if this rank has trained and may have to rebuild the layers of others."""
 
     def under(self, partition: int) -> Mapping[int, frozenset[int]]:
         """Slot -> steps that are completely copied under that partition."""
@@ -491,6 +499,7 @@ class Form:
     """If the ranks hold steps: the first rank of each run of members on one host -> that host."""
     replays: bool = False
     """Whether some rank of a Trainer will repeat several steps without running its loop's body for them."""
+    last_step: int = 0  # the step after which some rank has left a Trainer's loop early
 
     @property
     def hosts(self) -> dict[int, int]:

@@ -3,6 +3,8 @@
     average      the neighbours' weights, as in the CheckFree paper (neighbours.py)
     checkpoint   the stage's own weights in the newest checkpoint
     initial      the stage's own weights as the script built them, if there is no checkpoint
+    live         no choice is needed, because live ranks have the stage's weights and optimizer state
+    replica      likewise, but they lack a shard of the optimizer state
 
 The blocks of a pretrained model differ far more from each other than from their own older selves. In a young model
 it can be the other way round. Invariant: all ranks pass the same losses, so they decide alike without a vote.
@@ -55,6 +57,9 @@ class RebuildChoice:
 
     def line(self, stage: int) -> str:
         """Describe the choice for the operator."""
+        if self.chosen in ("live", "replica"):
+            restarted = ", and its incomplete optimizer state restarts" * (self.chosen == "replica")
+            return f"stage {stage} took its weights from live ranks{restarted}"
         source = f"its neighbours{f' and {self.older}' * bool(self.unmatched)}"
         return f"stage {stage} rebuilt from {source if self.chosen == 'average' else self.older}{self.measured}"
 

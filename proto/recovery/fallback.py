@@ -25,15 +25,14 @@ gradients. Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, Literal
 
 from ..ids import NO_STEP
 from ..messages.rank import Join, Source
-from ..planning.plan import NO_STATE
 from .choice import RebuildChoice
-from .neighbours import LayerLayout, plan_rebuild
+from .neighbours import FROZEN, LayerLayout, plan_rebuild
 from .resume_step import (
     Impossible,
     Reachable,
@@ -55,25 +54,45 @@ def decide(
 ) -> Resume | Impossible:
     """Choose the resume step and each rank's source. With `solo`, each rank restores alone and exactly."""
     reachable = reachable or {}
-    newest = max((report.live_step for report in reports), default=NO_STEP)
+    newest = max((_lending(report).live_step for report in reports), default=NO_STEP)
     if newest == NO_STEP or solo:
         return decide_resume(reports, reachable, solo=solo)
     step = _present(reports, newest)
     if mode == "exact":
         return _exactly(reports, step, reachable)
+    return decide_inexact(mode, reports, reachable, lambda usable: _exactly(usable, step, reachable), reports)
+
+
+def decide_inexact(
+    mode: str,
+    reports: Sequence[Join],
+    reachable: Reachable,
+    exactly: Callable[[Sequence[Join]], Resume | Impossible],
+    before: Sequence[Join],
+) -> Resume | Impossible:
+    """Try the sources of a mode other than "exact" in their order. Some rank must have a live state.
+
+    Args:
+        reports: The ranks under the partition that they will train with. One whose layers move has no live state.
+        exactly: Returns the best exact decision for such reports.
+        before: The ranks as they joined.
+    """
+    before = [*map(_lending, before)]
+    step = _present(before, max(report.live_step for report in before))
     present = [_at(report, step) for report in reports]
+    live = {report.rank: report.layers for report in before if _at(report, step).live_step == step}
     if mode == "auto":
         # A checkpoint is exact but old, so it comes last unless it has the current step.
-        memory = _exactly([replace(report, disk=report.disk & {step}) for report in reports], step, reachable)
-        if isinstance(memory, Resume):
+        memory = exactly([replace(report, disk=report.disk & {step}) for report in reports])
+        if isinstance(memory, Resume) and not memory.fresh:
             return memory
-    found = _with_fallbacks(mode, present, step, reachable)
+    found = _with_fallbacks(mode, present, step, reachable, live)
     if isinstance(found, Resume):
         return _with_ready(found, reports)
-    back = _exactly(reports, step, reachable)
-    if isinstance(back, Resume):
+    back = exactly(reports)
+    if isinstance(back, Resume) and not back.fresh:
         return back
-    found = _with_fallbacks(mode, present, step, reachable, initial=True)
+    found = _with_fallbacks(mode, present, step, reachable, live, initial=True)
     return _with_ready(found, reports) if isinstance(found, Resume) else found
 
 
@@ -112,17 +131,19 @@ def announce(sources: Mapping[int, Source], numbers: Mapping[int, int], step: in
     return "; ".join(lines)
 
 
-def layout_of(reports: Sequence[Join]) -> LayerLayout:
-    """The layout of all layers, assembled from the ranks' reports."""
-    kinds: dict[int, str] = {}
-    ranks: dict[int, list[int]] = {}
-    for report in reports:
-        kinds |= report.layers
-        for layer in report.layers:
-            ranks.setdefault(layer, []).append(report.rank)
-    layers = range(max(kinds, default=-1) + 1)
-    holders = tuple(tuple(sorted(ranks.get(layer, ()))) for layer in layers)
-    return LayerLayout(tuple(kinds.get(layer, NO_STATE) for layer in layers), holders)
+def layout_of(reports: Sequence[Join], live: Mapping[int, Collection[int]] | None = None) -> LayerLayout:
+    """The layout of all layers, assembled from the ranks' reports and the layers that the `live` ranks have."""
+    kinds = {layer: kind for report in reports for layer, kind in report.layers.items()}
+    return LayerLayout.of(kinds, live or {}, {report.rank: report.layers for report in reports})
+
+
+def _lending(report: Join) -> Join:
+    """The report of a rank as a source of weights, for which an incomplete update is good enough."""
+    if report.partial_step <= 0:
+        return report
+    if report.reported_step == report.partial_step:
+        return replace(report, live_step=report.partial_step)
+    return replace(report, ready_step=report.partial_step)
 
 
 def _present(reports: Sequence[Join], newest: int) -> int:
@@ -148,33 +169,48 @@ def _with_ready(decision: Resume, reports: Sequence[Join]) -> Resume:
 
 
 def _with_fallbacks(
-    mode: str, reports: Sequence[Join], step: int, reachable: Reachable, *, initial: bool = False
+    mode: str,
+    reports: Sequence[Join],
+    step: int,
+    reachable: Reachable,
+    live: Mapping[int, Collection[int]],
+    *,
+    initial: bool = False,
 ) -> Resume | Impossible:
     """Resume at `step`, giving each rank without an exact source the inexact source that `mode` allows.
 
     With `initial`, layers that no live layer resembles may continue from their initial weights.
     """
     without = {*ranks_without_source(reports, step, reachable)}
+    # Shards are useless without the rest of their weights, which only a live replica has.
+    damaged = {_stage_of(report) for report in reports if report.rank in without}
+    damaged -= {_stage_of(report) for report in reports if report.live_step == step}
+    without |= {report.rank for report in reports if report.sharded and _stage_of(report) in damaged}
+    is_divided = any(report.sharded or report.tensor_parallel > 1 for report in reports)
     # A replica that alone could read the step from disk uses its peers' source, or they would diverge.
     lost = [report.rank for report in reports if not without.isdisjoint((report.rank, *report.peers))]
     sources = choose_sources(reports, step, reachable)
     by_rank = {report.rank: report for report in reports}
-    live = [report.rank for report in reports if report.live_step == step]
-    layout = layout_of(reports)
+    layout = layout_of(reports, live)
     held = held_everywhere(reports, reachable)
     failed: dict[int, str] = {}
     for rank in lost:
-        older = _older(by_rank[rank], step, held) if mode in ("stale", "auto") else NO_STEP
+        report = by_rank[rank]
+        older = _older(report, step, held) if mode in ("stale", "auto") and not is_divided else NO_STEP
         if older != NO_STEP:
             sources[rank] = Source("stale", step=older)
             continue
-        missing = plan_rebuild(layout, rank, live, {}).missing
+        seen = layout.seen_by(rank, report.tensor_parallel)
+        missing = plan_rebuild(seen, rank, live, {}, layers=report.layers).missing
+        frozen = [u for u, kind in report.layers.items() if FROZEN in kind and not live.keys() & seen.holders[u]]
         if mode == "stale":
             failed[rank] = "no older snapshot of it is left"
-        elif missing and not (initial and live and by_rank[rank].has_initial):
+        elif missing and not (initial and live and report.has_initial):
             failed[rank] = f"no live rank has {_layers(missing)}, nor a layer of the same kind"
-            if (tried := by_rank[rank].rejected) is not None and tried.losses:
+            if (tried := report.rejected) is not None and tried.losses:
                 failed[rank] += f", and the loss is too high with {tried.older}{tried.measured}"
+        elif frozen and report.all_layers and not report.has_initial and not report.disk:  # a survivor takes them over
+            failed[rank] = f"neither a live rank nor a checkpoint has the frozen weights of {_layers(frozen)}"
         else:
             sources[rank] = Source("neighbours")
     if not failed:
@@ -182,6 +218,10 @@ def _with_fallbacks(
     where = stages(reports)
     reasons = "; ".join(f"stage {where[rank]} (rank {rank}): {reason}" for rank, reason in sorted(failed.items()))
     return Impossible(step, tuple(sorted(failed)), reasons)
+
+
+def _stage_of(report: Join) -> tuple[frozenset[int], int]:
+    return frozenset(report.layers), report.rank % (report.tensor_parallel or 1)
 
 
 def _older(report: Join, step: int, held: Mapping[int, frozenset[int]]) -> int:

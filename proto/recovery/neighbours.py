@@ -32,6 +32,9 @@ FLOOR: Final = 1e-4
 """Added to every weight, so that a stage whose gradient is 0 still contributes a little."""
 STAGES_MIN: Final = 4
 """The fewest stages that can be swapped. With fewer, one stage would be in both pairs."""
+SLICED: Final = "+sliced"
+FROZEN: Final = "+frozen"
+"""Marks in the kind of a layer that has such weights."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,6 +133,27 @@ class LayerLayout:
     kinds: tuple[str, ...]
     holders: tuple[tuple[int, ...], ...]
 
+    @staticmethod
+    def of(
+        kinds: Mapping[int, str], live: Mapping[int, Collection[int]], hosted: Mapping[int, Collection[int]]
+    ) -> LayerLayout:
+        """Combine the layers that the `live` ranks have with those that the other ranks are to host."""
+        layers = range(max(kinds, default=-1) + 1)
+        ranks: dict[int, list[int]] = {}
+        for rank, own in sorted({**hosted, **live}.items()):
+            for layer in own:
+                ranks.setdefault(layer, []).append(rank)
+        holders = tuple(tuple(ranks.get(layer, ())) for layer in layers)
+        return LayerLayout(tuple(kinds.get(layer, NO_STATE) for layer in layers), holders)
+
+    def seen_by(self, rank: int, degree: int) -> LayerLayout:
+        """Leave out the holders that have other slices than `rank`, in tensor-parallel groups of `degree` ranks."""
+        holders = (
+            tuple(other for other in ranks if SLICED not in kind or other % degree == rank % degree)
+            for kind, ranks in zip(self.kinds, self.holders, strict=True)
+        )
+        return LayerLayout(self.kinds, tuple(holders)) if degree > 1 else self
+
     @property
     def blocks(self) -> tuple[int, ...]:
         """The longest run of layers of one kind."""
@@ -153,13 +177,18 @@ def plan_rebuild(
     options: NeighbourOptions | None = None,
     *,
     swapped: bool = False,
+    layers: Collection[int] | None = None,
 ) -> RebuildPlan:
     """Plan how the lost `rank` gets its layers from the `live` ranks.
 
     `norms` maps each layer to the norm of its last gradient. A stage without one counts as the average of the others.
+    If `layers` names those that the rank is to host, it may itself be live, with other layers.
     """
-    planner = _Planner(layout, frozenset(live) - {rank}, norms, options or NeighbourOptions(), swapped)
-    return planner.plan(layout.hosted(rank))
+    if layers is None:
+        layers = layout.hosted(rank)
+        live = {*live} - {rank}
+    planner = _Planner(layout, frozenset(live), norms, options or NeighbourOptions(), swapped)
+    return planner.plan(rank, [layer for layer in sorted(layers) if layout.kinds[layer] != NO_STATE])
 
 
 @dataclass(eq=False)
@@ -177,15 +206,15 @@ class _Planner:
         self._depth = {layer: depth for depth, layer in enumerate(self.layout.blocks)}
         self._there = [self._holder(segment[0]) is not None for segment in self._segments]
 
-    def plan(self, layers: Sequence[int]) -> RebuildPlan:
+    def plan(self, rank: int, layers: Sequence[int]) -> RebuildPlan:
         recipes: dict[int, Recipe] = {}
         for layer in layers:
-            holder = self._holder(layer)
+            holder = rank if rank in self.live and rank in self.layout.holders[layer] else self._holder(layer)
             if holder is not None:
                 recipes[layer] = Copy(layer, layer, holder, exact=True)
         for index, segment in enumerate(self._segments):
-            if segment[0] in layers and segment[0] not in recipes:
-                recipes |= {recipe.layer: recipe for recipe in self._segment(index)}
+            if not self._there[index] and not {*segment}.isdisjoint(layers):
+                recipes |= {recipe.layer: recipe for recipe in self._segment(index) if recipe.layer in layers}
         missing = tuple(layer for layer in layers if layer not in recipes)
         return RebuildPlan(tuple(recipes[layer] for layer in sorted(recipes)), missing)
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 NAMES: Final = frozenset(
     {"mkdir", "remove", "unlink", "rmdir", "rename", "replace", "truncate", "open", "save"}
-    | {"stat", "lstat", "chmod", "utime", "access", "listdir", "scandir"}
+    | {"stat", "lstat", "chmod", "utime", "access", "listdir", "scandir", "interleave_datasets"}
 )
 """The names of the functions that Holdfast replaces."""
 _unrelated: Final[set[str]] = set()  # the modules that have none of them

@@ -28,6 +28,7 @@ from .import_hooks import after_import
 from .journal import SetupJournal
 from .output_folders import OutputFolders
 from .patches import replace_everywhere
+from .stream_seeds import StreamSeeds
 from .trackers import Trackers
 
 NOTE_LIMIT: Final = 400
@@ -50,9 +51,11 @@ class SetupRun:
         self._outputs = OutputFolders(self.choices, folder)
         self._trackers = Trackers(self.choices, self._outputs, waits=waits)
         after_import(frameworks.hooks(self.choices.first_value, repeats=self._repeats))
+        after_import(StreamSeeds(self.choices, os.environ).hooks())
         if os.environ.get(env.SAME_RUN) != "off":
             after_import(frameworks.folder_hooks(self._outputs) | self._trackers.hooks())
         self.at_joining: list[Callable[[], None]] = []
+        self.at_success: Callable[[], None] = lambda: None
         self._in_setup = True
         self._guard = self._new_guard(since)
 
@@ -165,6 +168,29 @@ def ended_by(error: BaseException) -> None:
     """The script has exited or failed with this exception."""
     if _current is not None:
         _current.ended_by(error)
+
+
+def remember(key: str, value: Any) -> None:
+    """Record a JSON value for this rank's later processes."""
+    if _current is not None:
+        _current.choices.record(key, value)
+
+
+def recalled(key: str) -> Any:
+    """What an earlier process of this rank has passed to remember(), or None."""
+    return None if _current is None else _current.choices.earlier().get(key)
+
+
+def at_success(call: Callable[[], None]) -> None:
+    """Have succeeded() make this call, instead of any earlier one."""
+    if _current is not None:
+        _current.at_success = call
+
+
+def succeeded() -> None:
+    """The script has ended with code 0. Unlike in an exit handler, threads still work and an error fails the rank."""
+    if _current is not None:
+        _current.at_success()
 
 
 def exits_with(code: int) -> None:

@@ -1,7 +1,8 @@
 """The range of tags for each kind of message. Only tags distinguish the messages between two ranks.
 
     activations and their gradients | gradient reduction | tied weights | shadow layers | shards | state transfers |
-    layer migration | requests for weights | collectives | torch.distributed's confirmations and store entries
+    layer migration | requests for weights | collectives | torch.distributed's confirmations and store entries |
+    the end of the loop
 
 Each kind numbers its messages from 0, and the module that sends them defines the numbers. The ranges do not overlap.
 """
@@ -32,6 +33,6 @@ def _in_a_row(*counts: int) -> Iterator[Tags]:
         first += count
 
 
-STEP, EXCHANGE, TIES, SHADOWS, SHARDS, PARCELS, MOVES, WEIGHTS, GATHER, REDUCE, CONFIRMATIONS, STORE = _in_a_row(
-    1 << 29, 3, 1 << 20, 1 << 28, 2, 1 << 24, 4, 1, 1, 1, 1, 1
+STEP, EXCHANGE, TIES, SHADOWS, SHARDS, PARCELS, MOVES, WEIGHTS, GATHER, REDUCE, CONFIRMATIONS, STORE, LOOP_END = (
+    _in_a_row(1 << 29, 3, 1 << 20, 1 << 28, 2, 1 << 24, 4, 1, 1, 1, 1, 1, 2)
 )

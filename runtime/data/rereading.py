@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import inspect
 import os
+from dataclasses import dataclass
 from typing import Any, Final
 
 from holdfast.proto.log import terminal
 
 from .loaders import has_state, is_map_style, is_torchdatas, length_of, name_of
 
-MEASURED: Final = 8
-"""The number of batches that are timed, after the first, which includes the loader's start."""
+MEASURED: Final = (8, 512, 8192)
+"""The cost is projected after these numbers of batches, without the first, which includes the loader's start.
+
+A shuffle buffer or a batched map() does the work for hundreds of batches at once, which the first few do not show.
+"""
+CORRECTED_AT: Final = 2
+"""A projection is logged again if it has grown by this factor."""
+FEW_FILES: Final = "a worker has a single file or generator, or shuffle() reads all of its files at once"
 PROJECTED: Final = 100_000
 SHORT_EPOCH: Final = 1000
 """An epoch with fewer batches is not announced if it can be read within a second."""
@@ -34,8 +41,15 @@ def why_state_rereads(loader: Any) -> str:
     return f"{name_of(dataset)} has no state_dict() and load_state_dict()" if is_stateless else ""
 
 
+@dataclass(slots=True)
+class _Timing:
+    batches: int = 0
+    total_s: float = 0.0
+    announced_s: float = 0.0
+
+
 class RereadCost:
-    """Times a loader's first batches, and then logs one line on rank 0."""
+    """Times a loader's batches, and logs the projection on rank 0."""
 
     def __init__(self, loader: Any) -> None:
         self._name = name_of(loader)
@@ -43,18 +57,22 @@ class RereadCost:
             self._length = length_of(loader)
         except Exception:  # The script itself may never ask for it.
             self._length = None
-        self._times_s: dict[str, list[float]] = {}
+        self._timings: dict[str, _Timing] = {}
 
     def add(self, read_s: float, reason: str, *, bound: str = "about") -> None:
         """Note a batch that a recovery would read again, and why. `bound` qualifies the time."""
-        times_s = self._times_s.setdefault(reason, [])
-        if len(times_s) > MEASURED:
+        timing = self._timings.get(reason)
+        if timing is None:
+            self._timings[reason] = _Timing()
             return
-        times_s.append(read_s)
-        if len(times_s) <= MEASURED or os.environ.get("RANK", "0") != "0":
+        timing.batches += 1
+        timing.total_s += read_s
+        if timing.batches not in MEASURED or os.environ.get("RANK", "0") != "0":
             return
-        if cost := projection(sum(times_s[1:]) / MEASURED, self._length):
-            terminal.warning(
-                f"a recovery reads the data of this {self._name} again from the start of the epoch, because "
-                f"{reason}: that will take {bound} {cost}"
-            )
+        batch_s = timing.total_s / timing.batches
+        if batch_s >= CORRECTED_AT * timing.announced_s and (cost := projection(batch_s, self._length)):
+            timing.announced_s = batch_s
+            what = f"the data of this {self._name} again from the start of the epoch"
+            if reason == FEW_FILES:
+                what = f"the files of this {self._name} again up to its position"
+            terminal.warning(f"a recovery reads {what}, because {reason}: that will take {bound} {cost}")

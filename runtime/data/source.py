@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, default_collate
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.planning.plan import Path, Plan
 
-from .anchors.cursor import why_no_cursor
+from .anchors.cursor import calls_functions, why_no_cursor
 from .anchors.loader import can_anchor
 from .anchors.trainer_stream import AnchoredStream
 from .dataset import DatasetSource, SampleReader
@@ -172,7 +172,8 @@ def make_source(
 
 def _needs_anchors(data: Any) -> bool:
     """Whether it is a stream whose own state is missing or incomplete, and whose position can be followed."""
-    if (has_state(data) and not loses_samples(data)) or not can_anchor(data) or _positioned(data):
+    is_complete = has_state(data) and not loses_samples(data) and not calls_functions(data)
+    if is_complete or not can_anchor(data) or _positioned(data):
         return False
     return not why_no_cursor(data.dataset if isinstance(data, DataLoader) else data)
 

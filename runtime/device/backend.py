@@ -190,6 +190,12 @@ def device_count() -> int:
     return torch.accelerator.device_count()
 
 
+def spare_bytes(device: torch.device) -> int:
+    """The memory that an accelerator would have left if this process were at its peak so far."""
+    module = torch.get_device_module(device)
+    return int(module.mem_get_info(device)[0] + module.memory_reserved(device) - module.max_memory_allocated(device))
+
+
 def numa_node(device: torch.device) -> int | None:
     """The NUMA node that a GPU is attached to, or None if sysfs does not name one."""
     describe = getattr(torch.get_device_module(device), "get_device_properties", None) if device.type != "cpu" else None

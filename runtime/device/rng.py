@@ -108,7 +108,7 @@ def capture(device: Devices) -> dict[str, Any]:
     return {
         "python": {
             "version": version,
-            "internal": torch.from_numpy(np.array(internal, dtype=np.int64)),
+            "internal": torch.from_numpy(np.fromiter(internal, np.int64, len(internal))),
             "gauss": gauss,
         },
         "numpy": {

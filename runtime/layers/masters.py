@@ -12,7 +12,7 @@ Invariant: outside an update, a weight is the rounding of its master, if it has 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -74,9 +74,10 @@ def set_aside(optimizer: torch.optim.Optimizer) -> Iterator[dict[nn.Parameter, t
 
 
 @contextmanager
-def updating(optimizer: torch.optim.Optimizer) -> Iterator[None]:
-    """Let the optimizer update the masters. Gradients must be set and cleared inside the block."""
-    with set_aside(optimizer) as masters, in_float32(with_masters(optimizer), masters):
+def updating(optimizer: torch.optim.Optimizer, elsewhere: Container[nn.Parameter] = ()) -> Iterator[None]:
+    """Let the optimizer update the masters, except those owned `elsewhere`. Set and clear gradients in the block."""
+    local = [parameter for parameter in with_masters(optimizer) if parameter not in elsewhere]
+    with set_aside(optimizer) as masters, in_float32(local, masters):
         yield
 
 
@@ -90,4 +91,6 @@ def start_master(optimizer: torch.optim.Optimizer, parameter: nn.Parameter, valu
     if value is None:
         optimizer.state.get(parameter, {}).pop(MASTER, None)
     else:
-        optimizer.state[parameter][MASTER] = torch.empty_like(parameter, dtype=torch.float32).copy_(value)
+        like = parameter if parameter.shape == value.shape else value.contiguous()  # an owner's master is complete
+        master = torch.empty_like(like, dtype=torch.float32, device=parameter.device)
+        optimizer.state[parameter][MASTER] = master.copy_(value)

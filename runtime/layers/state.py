@@ -7,10 +7,9 @@ same weights as in any other layout. Optimizer state is read and written per par
 from __future__ import annotations
 
 import hashlib
-import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -20,26 +19,30 @@ from torch.nn.parameter import is_lazy
 
 from holdfast.ckpt.memory.history import Histories
 from holdfast.ckpt.snapshot_metadata import MASTER
+from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto.errors import ConfigError, is_device_error
 from holdfast.proto.planning.plan import Plan
 
 from ..device import rng
+from ..parallel.collectives import InPass
 from ..parallel.grad_buckets import sum_dtype
+from ..parallel.owners import Division, Owners, divisions_of
 from ..parallel.zero1 import Shards, make_shards
 from ..parallel.zero1_check import prove
 from ..state.optimizer import OptimizerState
+from ..state.optimizer_views import with_parameters
 from ..state.owner import Entry, Region, Tensors, is_selection, needed, view_of
-from ..state.placeholders import is_absent, stand_in
+from ..state.placeholders import is_absent, stand_in, with_data
+from ..state.registered import missing_from, persistent_buffers
 from ..state.script import SCHEDULER, InitialSettings
 from ..state.slicing import slicing_of
 from . import masters
+from .optimizers import MakeOptimizer, Names, make_optimizer, make_scheduler, members_of, parameters_of
 from .skip_init import unfilled
 
 LayerSpec = nn.Module | Callable[[], nn.Module]
 Key = tuple[int, str]
 """Identifies a parameter by its layer and its path in that layer's module."""
-SAME = "holdfast_same"
-"""An attribute that holds the same marker object on all copies of one tied Parameter (tied_weights.py)."""
 
 
 def build_layer(layer: LayerSpec, index: int, seed: int, device: torch.device, *, filled: bool = True) -> nn.Module:
@@ -102,33 +105,26 @@ def resting(layers: Sequence[LayerSpec], modules: Mapping[int, nn.Module]) -> li
     return found
 
 
-class NamedParameters(list[nn.Parameter]):
-    """The argument of the optimizer function: a list of this rank's trainable parameters that also has their names."""
-
-    def __init__(self, names: Mapping[nn.Parameter, str]) -> None:
-        super().__init__(names)
-        self._names = names
-
-    def named_parameters(self) -> list[tuple[str, nn.Parameter]]:
-        """Return (name, parameter) pairs, with the model's own names, or "LAYER.NAME" for a list of layers."""
-        return [(self._names[parameter], parameter) for parameter in self]
-
-
 class ModelState:
     """All state of a rank that a training step changes, addressed by name."""
 
     def __init__(
         self,
         modules: Mapping[int, nn.Module],
-        optimizer: Callable[[list[nn.Parameter]], torch.optim.Optimizer],
+        optimizer: MakeOptimizer,
         scheduler: Callable[[torch.optim.Optimizer], Any] | None,
         user: Mapping[str, Any],
         same: Mapping[Key, Key] | None = None,
         *,
         master_weights: bool = False,
         gradient_dtype: torch.dtype | None = None,
+        model_weights: Iterable[nn.Parameter] = (),
+        other_stages: Callable[[], Names] = dict,
     ) -> None:
-        """`same` maps a tied parameter to the local one whose memory it shares. Only the latter is optimised."""
+        """`same` maps a tied parameter to the local one whose memory it shares. Only the latter is optimised.
+
+        `model_weights` are those of the script's entire model. For `other_stages`, see make_optimizer().
+        """
         self._master_weights = master_weights
         self.modules = dict(sorted(modules.items()))
         for layer, module in self.modules.items():
@@ -141,7 +137,7 @@ class ModelState:
         }
         """Modules that define get_extra_state()."""
         self._index_weights(gradient_dtype)
-        self._elementwise: frozenset[str] = frozenset()
+        self._start_undivided(model_weights)
         self._tied = dict(same or {})
         self.filled = False
         """Whether the weights were loaded, or set by start_weight()."""
@@ -156,15 +152,10 @@ class ModelState:
         self.shared = {f"{key[0]}.{key[1]}": f"{first[0]}.{first[1]}" for key, first in (same or {}).items()}
         """The name of a tied weight, trained or frozen -> the name of the local one whose memory it shares."""
         self.trained = {key: self.parameters[self._same.get(key, key)] for key in self.parameters}
-        names: dict[nn.Parameter, str] = {}
-        for (layer, name), parameter in self.trained.items():
-            names.setdefault(parameter, name if hasattr(modules[layer], "block_prefix") else f"{layer}.{name}")
-        with masters.in_float32(names if master_weights else ()):  # some optimizers create their state at once
-            self.optimizer = _make_optimizer(optimizer, NamedParameters(names))
+        with self.complete_shapes():
+            self.optimizer = self._make_optimizer(optimizer, other_stages) if self.trained else None
+            self.scheduler = make_scheduler(scheduler, self.optimizer)
         self._kept = self._optimizer_state()
-        self.scheduler = scheduler(self.optimizer) if scheduler is not None and self.optimizer is not None else None
-        if isinstance(self.scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
-            raise ConfigError("ReduceLROnPlateau needs a metric in step(): use a scheduler that needs no metric")
         self.histories: defaultdict[str, Histories] = defaultdict(Histories)
         self.user = dict(user)
         for name, value in self.user.items():
@@ -174,6 +165,52 @@ class ModelState:
                 )
         objects = self.user if self.scheduler is None else {**self.user, SCHEDULER: self.scheduler}
         self.initial = InitialSettings(self.optimizer.param_groups if self.optimizer is not None else (), objects)
+
+    def _start_undivided(self, model_weights: Iterable[nn.Parameter]) -> None:
+        self.elementwise: frozenset[str] = frozenset()
+        """The optimizer states that are divided like their parameters, unless those have an owner."""
+        self.divisions: dict[Key, Division] = {}
+        self.owners = Owners(0, {}, {}, None)
+        self._is_owner: dict[str, bool] = {}
+        self._owned_elsewhere: dict[nn.Parameter, None] = {}
+        self.originals: dict[nn.Parameter, nn.Parameter] = {}
+        """A shard in the optimizer -> the script's parameter."""
+        self.elsewhere = {*model_weights} - {*self.weights.values()}
+        """The model's weights that only other stages have."""
+        self.hooks_checked = False
+        """Whether step hooks have used those without harm (trainer/step_hooks.py)."""
+        self._unsliced = {
+            weight: stand_in(slicing.whole, weight.dtype, weight.device)
+            for weight in (*self.weights.values(), *self.elsewhere)
+            if (slicing := slicing_of(weight)) and slicing.count < slicing.slices
+        }
+
+    def complete_shapes(self) -> AbstractContextManager[None]:
+        """Make sliced weights placeholders of their complete shapes, for the script's functions."""
+        return with_data(self._unsliced, absent=True)
+
+    def _make_optimizer(self, make: MakeOptimizer, other_stages: Callable[[], Names]) -> torch.optim.Optimizer:
+        names: dict[nn.Parameter, str] = {}
+        for (layer, name), parameter in self.trained.items():
+            names.setdefault(parameter, name_for_script(layer, self.modules[layer], name))
+        try:
+            with masters.in_float32(
+                names if self._master_weights else ()
+            ):  # some optimizers create their state at once
+                optimizer = make_optimizer(make, names, other_stages)
+        except (RuntimeError, ValueError, TypeError) as error:
+            if is_device_error(error):
+                raise
+            raise ConfigError(f"the optimizer cannot be created: {one_line(error)}") from error
+        for parameter in filter(is_absent, names):
+            if any(
+                torch.is_tensor(kept) and kept.isnan().any() for kept in optimizer.state.get(parameter, {}).values()
+            ):
+                raise ConfigError(
+                    f"the optimizer copies {names[parameter]} when it is created, but a divided weight has no values "
+                    "yet: create that state in the first step(), or train without zero=3 and tensor_parallel"
+                )
+        return optimizer
 
     def _index_weights(self, gradient_dtype: torch.dtype | None) -> None:
         self.weights: dict[Key, nn.Parameter] = {
@@ -198,13 +235,44 @@ class ModelState:
         would change its results. For `frozen`, see make_shards().
         """
         self.shards = make_shards(plan, rank, self.weights, self._tied, stage, frozen=frozen) if stage else None
-        if self.shards is not None and self.optimizer is not None:
-            self.trained = self.shards.take_over(
-                self.optimizer, self.trained, proven=proven, masters=self._master_weights
-            )
-            self._kept, self._elementwise = self._optimizer_state(), self.shards.elementwise
-        elif self._slicings and self.optimizer is not None:
-            self._elementwise = prove(self.optimizer, again=proven, masters=self._master_weights) | {MASTER}
+        distinct = {key: weight for key, weight in self.weights.items() if key not in self._tied}
+        self.divisions = divisions_of(distinct, self.shards, rank)
+        if self.optimizer is None or (self.shards is None and not self._slicings):
+            return
+        verdicts = [prove(member, again=proven, masters=self._master_weights) for member in members_of(self.optimizer)]
+        self.elementwise = frozenset([MASTER] * self._master_weights).union(*(found.elementwise for found in verdicts))
+        indivisible = {parameter for found in verdicts for parameter in found.indivisible}
+        owned = {key: division for key, division in self.divisions.items() if self.weights[key] in indivisible}
+        self.owners = Owners(rank, self.weights, owned, self.shards)
+        here = self.owners.here
+        self._is_owner = {f"{layer}.{name}": here[p] for (layer, name), p in self.trained.items() if p in here}
+        self._owned_elsewhere = dict.fromkeys(parameter for parameter in here if not here[parameter])
+        self._drop_others_state()
+        divisible = {key: parameter for key, parameter in self.trained.items() if parameter not in here}
+        for parameter in divisible.values():
+            if slicing := slicing_of(parameter):
+                kept = self.optimizer.state.get(parameter, {})
+                kept.update({name: slicing.take(kept[name]).clone() for name in self.elementwise & kept.keys()})
+        if self.shards is not None:
+            self.trained |= self.shards.take_over(self.optimizer, divisible, self.elementwise)
+            self.originals = {self.trained[key]: parameter for key, parameter in divisible.items()}
+        self._kept = self._optimizer_state()
+
+    def _drop_others_state(self) -> None:
+        assert self.optimizer is not None
+        for parameter in self._owned_elsewhere:
+            self.optimizer.state.pop(parameter, None)
+
+    def first(self, key: Key) -> Key:
+        """Return the local place of a weight that has its memory."""
+        return self._tied.get(key, key)
+
+    def holder(self, key: Key) -> nn.Parameter:
+        """Return the Parameter that has this rank's part of a weight during an update."""
+        if key in self.trained:
+            return self.trained[key]
+        weight = self.weights[key]
+        return self.shards.own[key] if self.shards is not None and is_absent(weight) else weight
 
     def _optimizer_state(self) -> OptimizerState | None:
         if self.optimizer is None:
@@ -223,7 +291,9 @@ class ModelState:
                 found.append(self._entry(full, "weight", owned, frozen=frozen, sharded=sharded))
                 if not frozen and self._kept is not None:
                     found += self._kept.entries(full)
-            found += [Entry(f"{layer}.{name}", "buffer", buffer, early=True) for name, buffer in _persistent(module)]
+            found += [
+                Entry(f"{layer}.{name}", "buffer", buffer, early=True) for name, buffer in persistent_buffers(module)
+            ]
         return found
 
     def unsharded(self, key: Key) -> Entry:
@@ -245,18 +315,30 @@ class ModelState:
 
     def region(self, name: str, state: str, *, sharded: bool = True) -> Region:
         """Return this rank's elements of a weight or of one of its optimizer states, or None if it has all."""
+        if state != "weight" and name in self._is_owner:
+            return None if self._is_owner[name] else (0, 0)
         shard = self.shards.region(name, state) if self.shards is not None and sharded else None
-        if name in self._slicings and (state == "weight" or state in self._elementwise):
+        if name in self._slicings and (state == "weight" or state in self.elementwise):
             return self._slicings[name].region(shard)
         return shard
 
     def future_entries(self, *, at_most: bool = False) -> list[Entry]:
         """Return the entries that the optimizer will have after its first step (state/optimizer.py)."""
-        found = self._kept.future_entries(at_most=at_most) if self._kept is not None else []
+        found: list[Entry] = []
+        like = {key: self._as_updated(parameter) for key, parameter in self.trained.items()}
+        for member in members_of(self.optimizer):
+            updated = {*parameters_of(member)} - self._owned_elsewhere.keys()
+            named = {f"{key[0]}.{key[1]}": like[key] for key in like if self.trained[key] in updated}
+            found += OptimizerState(member, named, self._entry).future_entries(at_most=at_most)
         if not self._master_weights:
             return found
-        found += [self._entry(f"{layer}.{name}", MASTER, self.trained[layer, name]) for layer, name in self.masters()]
+        found += [self._entry(f"{layer}.{name}", MASTER, like[layer, name]) for layer, name in self.masters()]
         return [replace(one, tensor=masters.widened(one.tensor.new_empty(())).expand_as(one.tensor)) for one in found]
+
+    def _as_updated(self, parameter: nn.Parameter) -> nn.Parameter:
+        """Return a Parameter of the shape in which the optimizer gets one of the `trained` ones."""
+        is_joined = parameter in self.owners.here and parameter in self._unsliced
+        return nn.Parameter(self._unsliced[parameter]) if is_joined else parameter
 
     def check_movable(self) -> None:
         """Raise ConfigError if the optimizer stacks a group's state in one tensor, as some Muon implementations do."""
@@ -312,7 +394,7 @@ class ModelState:
                 for name, parameter in module.named_parameters():
                     if f"{layer}.{name}" not in self.shared:
                         self._owned((layer, name), parameter).copy_(needed(shaped, f"{layer}.{name}", "weight"))
-                for name, buffer in _persistent(module):
+                for name, buffer in persistent_buffers(module):
                     kept = needed(tensors, f"{layer}.{name}", "buffer")
                     if buffer.shape != kept.shape:  # observers of quantization-aware training resize theirs
                         buffer.data = buffer.new_empty(kept.shape)
@@ -332,25 +414,59 @@ class ModelState:
         """Load the per-parameter optimizer state. With `keep`, the optimizer may use these tensors without copying."""
         if self._kept is not None:
             self._kept.load_moments(_Shaped(tensors, self), metadata.get("scalars", {}), keep=keep)
+            self._drop_others_state()
 
-    def apply_gradients(self, gradients: Mapping[tuple[int, str], torch.Tensor | None]) -> None:
-        """Set the gradients, step the optimizer and the scheduler, clear the gradients."""
-        if self.optimizer is None:
-            return
-        with masters.updating(self.optimizer) if self._master_weights else nullcontext():
-            for key, gradient in gradients.items():
-                part = self.shards.part(key, gradient) if self.shards is not None else gradient
-                # A 16-bit parameter that the optimizer omits has no master, and cannot take a float32 gradient.
-                if part is not None and (not self._master_weights or part.dtype == self.trained[key].dtype):
-                    self.trained[key].grad = part.to(self.trained[key].dtype)
-                elif part is None:
-                    self.trained[key].grad = None
-            self.optimizer.step()
-            for parameter in self.trained.values():
-                parameter.grad = None
+    def apply_gradients(
+        self,
+        gradients: Mapping[Key, torch.Tensor | None],
+        running: InPass | None = None,
+        step_all: Callable[[], None] | None = None,
+    ) -> None:
+        """Set the gradients, step the optimizers and the scheduler, clear the gradients.
+
+        With owners, this is a collective over `running`, and raises Fenced or PeerLost. `step_all` replaces the calls
+        of step().
+        """
+        with ExitStack() as stack:
+            parts = {
+                key: self.shards.part(key, gradient) if self.shards is not None else gradient
+                for key, gradient in gradients.items()
+                if self.first(key) not in self.owners.roots
+            }
+            if self.owners.roots:
+                assert running is not None
+                parts |= stack.enter_context(self.owners.completed(gradients, running))
+            if self._master_weights and self.optimizer is not None:
+                stack.enter_context(masters.updating(self.optimizer, self._owned_elsewhere))
+            stack.callback(self._set_gradients, dict.fromkeys(self.trained))
+            self._set_gradients(parts)
+            if step_all is not None:
+                step_all()
+            else:
+                for member in members_of(self.optimizer):
+                    self.step(member)
         self.share_tied_memory()  # some optimizers replace a parameter's storage
-        if self.scheduler is not None:
-            self.scheduler.step()
+        self.step_scheduler()
+
+    def step_scheduler(self) -> None:
+        """Step the scheduler, if there is one."""
+        if self.scheduler is not None and self.optimizer is not None:
+            with self.complete_shapes(), with_parameters(self.optimizer, self.originals):
+                self.scheduler.step()
+
+    def _set_gradients(self, parts: Mapping[Key, torch.Tensor | None]) -> None:
+        for key, part in parts.items():
+            parameter = self.trained[key]
+            if part is None:
+                parameter.grad = None
+            # A 16-bit parameter that the optimizer omits has no master, and cannot take a float32 gradient.
+            elif not self._master_weights or part.dtype == parameter.dtype:
+                parameter.grad = part.to(parameter.dtype)
+
+    def step(self, optimizer: torch.optim.Optimizer, *args: Any, **kwargs: Any) -> None:
+        """Step one of the script's optimizers, without the parameters that other ranks own."""
+        with with_parameters(optimizer, self._owned_elsewhere):
+            optimizer.step(*args, **kwargs)
 
     def share_tied_memory(self) -> None:
         """Point this rank's copies of each tied weight at the memory of the first one."""
@@ -361,14 +477,15 @@ class ModelState:
         """Map each parameter that is updated through a master to whether that master exists yet."""
         if self.optimizer is None or not self._master_weights:
             return {}
-        needing = {*masters.with_masters(self.optimizer)}
+        needing = {*masters.with_masters(self.optimizer)} - self._owned_elsewhere.keys()
         return {key: masters.has_master(self.optimizer, p) for key, p in self.trained.items() if p in needing}
 
     def start_master(self, key: Key, value: torch.Tensor | None) -> None:
         """Set a master, or this rank's shard of it, from a complete unrounded `value`. None stands for the weight."""
         assert self.optimizer is not None
         if value is not None:
-            value = view_of(value, self.region(f"{key[0]}.{key[1]}", MASTER)).reshape(self.trained[key].shape)
+            shape = self._as_updated(self.trained[key]).shape
+            value = view_of(value, self.region(f"{key[0]}.{key[1]}", MASTER)).reshape(shape)
         masters.start_master(self.optimizer, self.trained[key], value)
 
     def start_weight(self, key: Key, value: torch.Tensor) -> None:
@@ -380,7 +497,7 @@ class ModelState:
 
     def buffers(self, layer: int) -> list[torch.Tensor]:
         """Return a layer's persistent buffers, which a forward pass may modify."""
-        return [buffer for _, buffer in _persistent(self.modules[layer])]
+        return [buffer for _, buffer in persistent_buffers(self.modules[layer])]
 
     def keys(self, layers: Iterable[int]) -> list[tuple[int, str]]:
         """Return the keys of these layers' trainable parameters, in order."""
@@ -401,7 +518,7 @@ class _Shaped(Mapping[tuple[str, str], torch.Tensor]):
 
     def __getitem__(self, key: tuple[str, str]) -> torch.Tensor:
         tensor, state = self._tensors[key], self._state
-        if state.region(*key) is None:
+        if state.region(*key) in (None, (0, 0)):
             return tensor
         layer, _, path = key[0].partition(".")
         is_flat = state.shards is not None and (int(layer), path) in state.shards.cuts
@@ -420,58 +537,30 @@ def _check_trainable(layer: int, module: nn.Module) -> None:
             f"layer {layer} ({type(module).__name__}) has lazy parameters: specify its sizes, so that a "
             "replacement process can build it without data"
         )
+    for name in missing_from([module], module):
+        raise ConfigError(f"cannot snapshot {name} of layer {layer}, because its named_parameters() omits it")
     if any(_sparse(part) for part in module.modules()):
         raise ConfigError(
             f"layer {layer} ({type(module).__name__}) has an embedding with sparse=True: use sparse=False"
         )
 
 
-def _make_optimizer(
-    make: Callable[[list[nn.Parameter]], torch.optim.Optimizer], parameters: list[nn.Parameter]
-) -> torch.optim.Optimizer | None:
-    """Call the user's optimizer function. Returns None if this rank has no trainable parameters."""
-    if not parameters:
-        return None
-    try:
-        made: Any = make(parameters)
-    except (RuntimeError, ValueError, TypeError) as error:
-        if is_device_error(error):
-            raise
-        raise ConfigError(f"the optimizer cannot be created: {one_line(error)}") from error
-    if not isinstance(made, torch.optim.Optimizer):
-        raise ConfigError(f"the optimizer function must return a torch optimizer, got {type(made).__qualname__}")
-    # The function may have used `model.parameters()`. Remove those that are frozen or trained by other ranks.
-    given = {id(parameter) for parameter in parameters}
-    for group in made.param_groups:
-        ours = [id(parameter) in given for parameter in group["params"]]
-        for key in ("params", "param_names") if "param_names" in group else ("params",):
-            group[key] = list(itertools.compress(group[key], ours))
-    # With ZeRO-1 and shadows, each copy of a tied weight is updated separately, but the script knows only one.
-    grouped = {id(parameter) for group in made.param_groups for parameter in group["params"]}
-    for copy in (one for one in parameters if id(one) not in grouped and SAME in vars(one)):
-        for group in made.param_groups:
-            places = [at for at, one in enumerate(group["params"]) if vars(one).get(SAME) is vars(copy)[SAME]]
-            if places:
-                group["params"].append(copy)
-                if "param_names" in group:
-                    group["param_names"].append(group["param_names"][places[0]])
-                break
-    if not any(group["params"] for group in made.param_groups):
-        raise ConfigError("the optimizer has none of the parameters that its function was given")
-    return made
+def name_for_script(layer: int, module: nn.Module, name: str) -> str:
+    """Return the name under which the optimizer function gets a parameter."""
+    return name if hasattr(module, "block_prefix") else f"{layer}.{name}"
 
 
 def kind_of(module: nn.Module) -> str:
     """Return a short hash of the names, shapes and types of a module's tensors; empty if it has none."""
     tensors = [(name, p.shape, p.dtype, p.requires_grad) for name, p in module.named_parameters()]
-    tensors += [(name, buffer.shape, buffer.dtype, False) for name, buffer in _persistent(module)]
+    tensors += [(name, buffer.shape, buffer.dtype, False) for name, buffer in persistent_buffers(module)]
     tensors = [(name_in_block(module, name), *rest) for name, *rest in tensors]  # type: ignore[misc]
     return hashlib.sha256(repr(tensors).encode()).hexdigest()[:12] if tensors else ""
 
 
 def name_in_block(layer: LayerSpec, name: str) -> str:
     """Return a tensor's name without the prefix that distinguishes one block from another (model/layers.py)."""
-    return name.removeprefix(getattr(layer, "block_prefix", ""))
+    return unwrapped(name.removeprefix(getattr(layer, "block_prefix", "")))
 
 
 def one_line(error: BaseException) -> str:
@@ -487,10 +576,3 @@ def is_out_of_memory(error: BaseException) -> bool:
 def _sparse(module: nn.Module) -> bool:
     """Whether the module has sparse gradients, which norms and gradient reduction do not support."""
     return isinstance(module, (nn.Embedding, nn.EmbeddingBag)) and module.sparse and module.weight.requires_grad
-
-
-def _persistent(module: nn.Module) -> Iterable[tuple[str, torch.Tensor]]:
-    """Return the buffers that state_dict() includes."""
-    buffers = list(module.named_buffers())
-    kept = module.state_dict(keep_vars=True) if buffers else {}
-    return [(name, buffer) for name, buffer in buffers if name in kept]

@@ -26,7 +26,8 @@ from torch import nn
 from holdfast.proto.errors import ConfigError
 
 from ..state.placeholders import is_absent, set_data
-from .state import SAME, Key, LayerSpec, build_layer, make_layer, one_line
+from .optimizers import SAME
+from .state import Key, LayerSpec, build_layer, make_layer, one_line
 
 
 @dataclass(frozen=True, slots=True, order=True)

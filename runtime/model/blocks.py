@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from torch import nn
 
+from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto.errors import ConfigError
 
 SplitAt = Sequence[str | type[nn.Module]]
@@ -18,7 +19,8 @@ def find_blocks(model: nn.Module, split_at: SplitAt | None = None) -> dict[str, 
     Raises:
         ConfigError: The model has no such list, or `split_at` names something that the model does not have.
     """
-    paths = {id(module): path for path, module in model.named_modules()}
+    modules = dict(model.named_modules())
+    paths = {id(module): path for path, module in modules.items()}
     if split_at is not None:
         found = [block for wanted in split_at for block in _named(model, wanted)]
     else:
@@ -34,10 +36,16 @@ def find_blocks(model: nn.Module, split_at: SplitAt | None = None) -> dict[str, 
             f"cannot split {type(model).__name__}: it has no ModuleList or Sequential of blocks with parameters; name "
             "its blocks with split_at=[...], by path or by class"
         )
-    by_path = {paths[id(block)]: block for block in found}
+    by_path = {path: modules[path] for path in (_outside_compile(paths[id(block)]) for block in found)}
     for wrapper in (path.partition("._orig_mod")[0] for path in by_path if "_orig_mod" in path.split(".")):
-        raise ConfigError(f"cannot split inside {wrapper}, which torch.compile() wraps: call block.compile() instead")
+        raise ConfigError(f"cannot split inside {wrapper}, which torch.compile() wraps: compile each block instead")
     return by_path
+
+
+def _outside_compile(path: str) -> str:
+    """The path of the torch.compile() wrapper around a block, if it has one."""
+    outer = path.partition("._orig_mod")[0]
+    return outer if unwrapped(outer) == unwrapped(path) else path
 
 
 def _is_list(module: nn.Module) -> bool:
@@ -71,7 +79,7 @@ def _named(model: nn.Module, wanted: str | type[nn.Module]) -> list[nn.Module]:
         if not found:
             raise ConfigError(f"split_at names the class {wanted.__name__}, but the model has no such submodule")
         return found
-    module = dict(model.named_modules()).get(wanted)
+    module = next((module for path, module in model.named_modules() if wanted in (path, unwrapped(path))), None)
     if module is None or module is model:
         raise ConfigError(f"split_at names {wanted!r}, but the model has no such submodule")
     return list(_callable_members(module)) if _is_list(module) else [module]

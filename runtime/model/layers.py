@@ -46,7 +46,7 @@ def make_layers(parts: ModelParts, traces: Iterable[Trace]) -> list[ModelLayer]:
     own: dict[str, set[int]] = {}  # module path -> layers that use its own tensors
     below: dict[str, set[int]] = {}  # the same, including submodules; contains -1 if something in it is an alias
     for path, module in reversed(parts.modules.items()):
-        names = [parts.parameter_names[id(p)] for p in module.parameters(recurse=False)]
+        names = [parts.parameter_names[id(p)] for p in module._parameters.values() if p is not None]
         names += [join(path, key) for key in module._buffers if join(path, key) in parts.buffers]
         own[path] = {layer for name in names for layer in users[name]}
         if _has_extra_state(module) and not own[path]:

@@ -62,7 +62,7 @@ def remove_hooks(parts: ModelParts) -> None:
 
 
 def _before_saving(module: nn.Module, prefix: str, keep_vars: bool) -> None:
-    if not keep_vars:  # Holdfast itself passes keep_vars to list the tensors of other ranks' layers
+    if not keep_vars:  # With keep_vars, the caller gets the Parameters themselves, as from named_parameters().
         _refuse_absent(module.named_parameters(prefix.removesuffix("."), recurse=False))
 
 

@@ -19,11 +19,13 @@ from ..comm.activations import Tensors
 from ..layers.state import ModelState, is_out_of_memory, one_line
 from ..parallel.tensor_group import TensorGroup
 from ..state.model_configs import configs_of
+from ..state.registered import missing_from, tensors_of
 from .blocks import SplitAt, find_blocks
 from .layers import make_layers
 from .loss import Objective, Scored
 from .loss_terms import StepTargets, as_sum, is_only_term
 from .partial_model_guard import install_guard, remove_hooks, take_over
+from .saved_names import SavedNames, observe_names, refusing_other_state
 from .slices.model import SlicedModel
 from .stage import StageForward, StageSpan
 from .traced_layout import ModelParts, Trace, join
@@ -97,6 +99,7 @@ class SplitModel:
             model.train()
         self.parts = ModelParts(model, find_blocks(model, config.split_at))
         self.weights = Weights(self.parts, device, config.dtype, config.seed, masters=config.master_weights)
+        self._saved = observe_names(self.parts)
         self.mastered: ModelState | None = None
         """The state of the hosted layers, if it has master weights."""
         self._device, self._objective = device, Objective(model, config.loss, config.metrics)
@@ -113,10 +116,12 @@ class SplitModel:
             self.sliced.decide(config.autocast)
         self.weights.divide(self.sliced.slicings if self.sliced is not None else {}, on_demand=config.zero == 3)
         self.layers = make_layers(self.parts, self._traces.values())
+        for name in missing_from([*self.layers], model):
+            raise ConfigError(f"cannot initialise, snapshot or save {name}: none of the model's layers has it")
         regions = [region.path for region in self.sliced.regions] if self.sliced is not None else []
         self.digest = hashlib.sha256(repr((trace.operations, trace.live, *regions)).encode()).hexdigest()[:12]
         """Equal on ranks that split the model in the same way."""
-        self.description = _describe(self.parts)
+        self.description = _describe(self.parts, self._saved)
         """Metadata that lets a checkpoint be exported under the model's own tensor names."""
         self.guard = install_guard(self.parts, self.layers)
 
@@ -127,7 +132,8 @@ class SplitModel:
         flow = None if self.sliced is None else self.sliced.dataflow
         try:
             with torch.set_grad_enabled(train), cast, flow.watching() if flow else nullcontext():
-                return trace_model(self.parts, forward, self._device, flow.operation if flow else None)
+                check = refusing_other_state(self.parts, self._saved)
+                return trace_model(self.parts, forward, self._device, flow.operation if flow else None, check)
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
             if is_out_of_memory(error) or is_device_error(error):
                 raise
@@ -205,29 +211,35 @@ class SplitModel:
             remove_hooks(self.parts)
 
     def _install_buffers(self, collected: Collected) -> None:
-        hosted = {name for layer in self._owned for name in self.layers[layer].state_dict(keep_vars=True)}
-        for name in collected.tensors.keys() & self.parts.buffers.keys() - hosted:
-            module, key = self.parts.buffers[name]
-            module._buffers[key] = collected.tensors[name].to(self._device)
+        places = {name: (module, key) for name, (module, key) in self.parts.buffers.items() if key in module._buffers}
+        hosted = {id(tensor) for layer in self._owned for tensor in tensors_of(self.layers[layer]).values()}
+        identities = {name: id(module._buffers[key]) for name, (module, key) in places.items()}
+        names = [name for name in places if name in collected.tensors and identities[name] not in hosted]
+        values = {name: collected.tensors[name].to(self._device) for name in names}
+        shared = {identities[name]: values[name] for name in names}
+        for name, (module, key) in places.items():
+            if identities[name] in shared:
+                module._buffers[key] = values.get(name, shared[identities[name]])
         for path, state in collected.extra.items():
             self.parts.modules[path].set_extra_state(state)
 
 
-def _describe(parts: ModelParts) -> dict[str, Any]:
+def _describe(parts: ModelParts, saved: SavedNames) -> dict[str, Any]:
     model = parts.model
     first = {id(module._buffers[key]): name for name, (module, key) in reversed(parts.buffers.items())}
     first |= parts.parameter_names
-    named = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
-    aliases = {name: first[id(tensor)] for name, tensor in named if first.get(id(tensor), name) != name}
-    order = "\n".join(name for name, _ in model.named_parameters())  # One string is quick to encode in every step.
-    return {"parameter_order": order, "model": {"aliases": aliases}, **configs_of(model)}
+    named = parts.named_with_aliases()
+    topic: dict[str, Any] = {"aliases": {name: first[id(t)] for name, t in named if first[id(t)] != name}}
+    if saved.renamed:  # One string is quick to encode in every step.
+        topic["renamed"] = "\n".join(f"{name}\t{key}" for name, key in saved.renamed.items())
+    return {"parameter_order": "\n".join(parts.parameters), "model": topic, **configs_of(model)}
 
 
 def _check(model: nn.Module) -> None:
     if isinstance(model, (nn.parallel.DistributedDataParallel, nn.DataParallel)):
         raise ConfigError(f"pass the model without {type(model).__name__}: Trainer(replicas=N) replicates it")
     if hasattr(model, "_orig_mod") or model._compiled_call_impl is not None:
-        raise ConfigError("a model that is compiled as a whole cannot be split: call block.compile() on each block")
+        raise ConfigError("a model that is compiled as a whole cannot be split: compile each block instead")
     for path, module in model.named_modules():
         if isinstance(module, torch.jit.ScriptModule) and next(module.parameters(), None) is not None:
             raise ConfigError(f"{path or 'the model'} is a TorchScript module with parameters, which cannot be split")

@@ -12,7 +12,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from torch import nn
+from torch import Tensor, nn
+
+from ..state.registered import buffer_places
 
 Key = str
 """Names a tensor that a recorded operation produced: the operation's number, then the place in its result."""
@@ -57,21 +59,25 @@ class ModelParts:
         self.blocks = dict(blocks)
         self.modules: dict[str, nn.Module] = dict(model.named_modules())
         self.paths = {id(module): path for path, module in self.modules.items()}
-        self.parameters: dict[str, nn.Parameter] = dict(model.named_parameters())
-        """A tied parameter has its first name only."""
+        self.parameters: dict[str, nn.Parameter] = dict(nn.Module.named_parameters(model))
+        """A tied parameter has its first name only. The model's own method may rename or omit parameters."""
         self.parameter_names = {id(parameter): name for name, parameter in self.parameters.items()}
         self.inner = {path: list(block.modules()) for path, block in self.blocks.items()}
         """Block -> its modules, beginning with the block itself."""
         inside = {id(module) for modules in self.inner.values() for module in modules}
         self.outer = [module for module in self.modules.values() if id(module) not in inside]
         """Modules that are in no block."""
-        self.buffers = {
-            join(path, key): (module, key)
-            for path, module in self.modules.items()
-            for key, buffer in module._buffers.items()
-            if buffer is not None and key not in module._non_persistent_buffers_set
-        }
+        self.buffers = buffer_places(model)
         """Persistent buffers by where they are registered, because a forward may replace the tensor."""
+
+    def named_with_aliases(self) -> list[tuple[str, Tensor]]:
+        """Return the parameters and persistent buffers under each of their paths."""
+        return [
+            (join(path, key), tensor)
+            for path, module in self.model.named_modules(remove_duplicate=False)
+            for key, tensor in (*module._parameters.items(), *module._buffers.items())
+            if tensor is not None and key not in module._non_persistent_buffers_set
+        ]
 
 
 def join(path: str, name: str) -> str:

@@ -35,15 +35,19 @@ _SEED: Final = 0x7ACE
 
 
 def trace_model(
-    parts: ModelParts, forward: Callable[[], Any], device: torch.device, watch: Watch | None = None
+    parts: ModelParts,
+    forward: Callable[[], Any],
+    device: torch.device,
+    watch: Watch | None,
+    check: AbstractContextManager[None],
 ) -> Trace:
-    """Trace `forward`, which calls the model and the loss on the first microbatch.
+    """Trace `forward`, which calls the model and the loss on the first microbatch, inside the context `check`.
 
     Raises:
         ConfigError: The forward cannot be split; the message names the reason.
     """
     restoring = left_unchanged(parts.modules.values())
-    with restoring, _constant_weights(parts, device), rng.seeded(device, _SEED), uncompiled(), _saving_nothing():
+    with restoring, _constant_weights(parts, device), rng.seeded(device, _SEED), uncompiled(), _saving_nothing(), check:
         return _Tracer(parts, device, watch).run(forward)
 
 
@@ -251,7 +255,7 @@ class _Tracer(Recording):
         self._calls.append(path)
         self.layer = len(self._calls)
         self._next_phase()
-        for parameter in self.parts.blocks[path].parameters():  # also experts that this microbatch does not reach
+        for _, parameter in nn.Module.named_parameters(self.parts.blocks[path]):  # also experts that are not reached
             self.use(parameter)
         for buffer in self.parts.blocks[path].buffers():
             self.use(buffer)

@@ -14,6 +14,7 @@ from typing import Final
 import torch
 from torch import nn
 
+from holdfast.ckpt.universal.model_names import WRAPPED, unwrapped
 from holdfast.proto.errors import ConfigError
 
 from ..device import rng
@@ -76,6 +77,9 @@ class Weights:
                 replacement = nn.Parameter(stand_in(parameter.shape, kind, device), parameter.requires_grad)
                 vars(replacement).update(vars(parameter))
                 torch.utils.swap_tensors(parameter, replacement)
+                for table in ("_backward_hooks", "_post_accumulate_grad_hooks"):
+                    if hooks := getattr(parameter, table):  # Assigning them registers them with the new tensor.
+                        setattr(parameter, table, hooks)
             self._remove(parameter, kind)
         for module in parts.modules.values():
             self._place_buffers(module)
@@ -212,11 +216,12 @@ class Weights:
     def _run_initialisers(self, modules: Sequence[nn.Module], label: str) -> dict[str, torch.Tensor]:
         """Return new values for these modules' parameters, initialising children first. The model is unchanged."""
         parts = self._parts
-        before = {parts.parameter_names[id(p)]: p.data for module in modules for p in module.parameters(recurse=False)}
+        reached = (p for module in modules for p in module.parameters(recurse=module not in parts.outer))
+        before = {parts.parameter_names[id(p)]: p.data for p in reached}
         for name in before:
             parts.parameters[name].data = self._empty(name).copy_(stand_in((), before[name].dtype, self._device))
         try:
-            with rng.seeded(self._device, rng.key(self._seed, _INIT, *label.encode())), torch.no_grad():
+            with rng.seeded(self._device, rng.key(self._seed, _INIT, *unwrapped(label).encode())), torch.no_grad():
                 for module in reversed(modules):
                     for initialise in _initialisers(parts, module):
                         initialise()
@@ -230,6 +235,8 @@ class Weights:
 
 def _initialisers(parts: ModelParts, module: nn.Module) -> Iterable[Callable[[], object]]:
     """Yield `reset_parameters()`, as in FSDP, and then `_init_weights` of the nearest transformers model."""
+    if WRAPPED & module._modules.keys():  # A wrapper forwards the methods of its module, which has its own turn.
+        return
     if callable(reset := getattr(module, "reset_parameters", None)):
         yield reset
     path = parts.paths[id(module)].split(".")

@@ -1,7 +1,9 @@
-"""Waits for the collectives that ZeRO-2, ZeRO-3 and tensor parallelism run inside a forward or backward pass."""
+"""Waits for the collectives that ZeRO-2, ZeRO-3 and tensor parallelism run inside a pass or an update."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from holdfast.proto.lease import Phase
@@ -14,7 +16,7 @@ from ..rank.heartbeat import Lease
 
 @dataclass(slots=True)
 class InPass:
-    """The connections and the position of one run of the executor."""
+    """The connections and the position of one run of the executor, or of one update."""
 
     group: Group
     lease: Lease
@@ -24,9 +26,15 @@ class InPass:
 
     def wait(self, work: Work, point: str) -> None:
         """Wait without appearing hung. `point` names the collective for fault injection. Raises Fenced or PeerLost."""
+        with self.waiting(point):
+            self.group.wait(work)
+
+    @contextmanager
+    def waiting(self, point: str = "") -> Iterator[None]:
+        """Like wait(), around calls that block."""
         phase = self.lease.page.phase
-        if self.injector is not None:
+        if point and self.injector is not None:
             self.injector.at(point, self.step, self.microbatch)
         self.lease.renew(Phase.WAITING)
-        self.group.wait(work)
+        yield
         self.lease.renew(phase)

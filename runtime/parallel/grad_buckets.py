@@ -45,7 +45,7 @@ class Buffer:
             torch._foreach_copy_(views, values)
         for view, present in zip(self.views, self.present, strict=True):
             if not present:
-                _real(view).fill_(-0.0)
+                real_view(view).fill_(-0.0)
 
     def add(self, gradients: Values) -> None:
         """Add one microbatch."""
@@ -66,7 +66,7 @@ class Buffer:
 
     def _matched(self, gradients: Values) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
         pairs = [(view, one) for view, one in zip(self.views, gradients, strict=True) if one is not None]
-        return [_real(view) for view, _ in pairs], [_real(one) for _, one in pairs]
+        return [real_view(view) for view, _ in pairs], [real_view(one) for _, one in pairs]
 
 
 class Bucket:
@@ -86,9 +86,12 @@ class Bucket:
         for parameter in self.parameters:
             self.offsets.append(self.offsets[-1] + -(-parameter.numel() // grain) * grain)
 
-    def add(self, leaf: int, gradients: Values, *, completes: bool = True) -> None:
-        """Add one microbatch to a leaf of the tree. `completes` marks the last microbatch of that leaf."""
-        node = (0, leaf)
+    def add(self, leaf: int, gradients: Values, *, completes: bool = True, level: int = 0) -> None:
+        """Add one microbatch to a leaf of the tree. `completes` marks the last microbatch of that leaf.
+
+        With `level`, the gradients are the sum of the node on that level which begins at the leaf.
+        """
+        node = (level, leaf >> level)
         if (buffer := self._open.pop(leaf, None)) is not None:
             buffer.add(gradients)
         elif completes and (buffer := self.nodes.pop(sibling(node), None)) is not None:
@@ -108,7 +111,7 @@ class Bucket:
     def clear(self) -> None:
         """Start a new sum. Buffers are reused unless still referenced, since an optimizer may retain a gradient."""
         used = [*self._open.values(), *self.nodes.values()]
-        self._free += [buffer for buffer in used if _references(buffer.flat) <= buffer.references]
+        self._free += [buffer for buffer in used if storage_references(buffer.flat) <= buffer.references]
         self._open, self.nodes = {}, {}
 
     def release(self) -> None:
@@ -121,8 +124,8 @@ class Bucket:
             memory.as_strided(parameter.shape, _gradient_strides(parameter), offset)
             for parameter, offset in zip(self.parameters, self.offsets, strict=False)
         ]
-        flat = _real(memory).view(-1)
-        return Buffer(flat, views, [False] * len(views), _references(flat))
+        flat = real_view(memory).view(-1)
+        return Buffer(flat, views, [False] * len(views), storage_references(flat))
 
 
 def sum_dtype(parameter: torch.Tensor, least: torch.dtype | None) -> torch.dtype:
@@ -138,7 +141,7 @@ def allocate(elements: int, like: torch.Tensor) -> torch.Tensor:
     return memory
 
 
-def _references(tensor: torch.Tensor) -> int:
+def storage_references(tensor: torch.Tensor) -> int:
     """Return the reference count of the tensor's storage."""
     count: int = torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
     return count
@@ -152,6 +155,6 @@ def _gradient_strides(parameter: torch.Tensor) -> tuple[int, ...]:
     return tuple(parameter.shape[dim + 1 :].numel() for dim in range(parameter.dim()))
 
 
-def _real(tensor: torch.Tensor) -> torch.Tensor:
+def real_view(tensor: torch.Tensor) -> torch.Tensor:
     """View a complex tensor as real. Complex addition multiplies by alpha = 1 + 0j, which can flip a zero's sign."""
     return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor

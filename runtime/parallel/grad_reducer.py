@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby, takewhile
 from queue import SimpleQueue
@@ -31,7 +31,8 @@ from ..background import in_background
 from ..comm.shares import ShareTransport
 from .grad_buckets import Bucket, Buffer, Values, allocate
 from .grad_exchange import Exchange, Holders
-from .tree_sum import Node, maximal_nodes, tree_total
+from .host_sums import host_sums
+from .tree_sum import Node, leaves_of, maximal_nodes, tree_total
 from .zero1 import cut_layer
 from .zero1_ranges import Range
 
@@ -93,6 +94,7 @@ class GradientReducer:
         accumulate: int = 1,
         apart: Mapping[int, Collection[int]] | None = None,
         dtype: torch.dtype | None = None,
+        hosts: Mapping[int, int] | None = None,
     ) -> None:
         """Plan the buckets. Their memory is allocated in the first step.
 
@@ -102,11 +104,13 @@ class GradientReducer:
             accumulate: Number of consecutive microbatches that form one leaf.
             apart: By layer, the indices of parameters for which each replica needs only its ZeRO-1 shard.
             dtype: The least precision of the sums.
+            hosts: The host of each rank, if known.
         """
         self._sizes = {layer: len(parameters[layer]) for layer in plan.worked(rank)}
         self._entries: list[_Entry] = []
         for layers in _together(plan, rank):
             holders, leaf_of = _holders(plan, rank, layers[0], exact=exact, accumulate=accumulate)
+            holders = _on_hosts(holders, hosts) if hosts else holders
             cuts = _parts(parameters, layers, len(holders.ranks), apart or {})
             for slots in _buckets(parameters, layers):
                 slots.sort(key=cuts.__contains__)
@@ -286,6 +290,12 @@ def _holders(plan: Plan, rank: int, layer: int, *, exact: bool, accumulate: int)
     }
     nodes = tuple(maximal_nodes({*leaves[holder].values()}) for holder in ranks)
     return Holders(ranks, nodes, plan.microbatches // accumulate if exact else len(ranks)), leaves[rank]
+
+
+def _on_hosts(holders: Holders, hosts: Mapping[int, int]) -> Holders:
+    pairs = zip(holders.ranks, holders.nodes, strict=True)
+    computed = {leaf: (rank,) for rank, nodes in pairs for node in nodes for leaf in leaves_of(node)}
+    return replace(holders, sums=tuple(host_sums(computed, {rank: hosts[rank] for rank in holders.ranks})))
 
 
 def _buckets(parameters: Parameters, layers: Sequence[int]) -> list[list[Slot]]:

@@ -110,6 +110,8 @@ class BarrierValues:
     tokens: tuple[float, ...] = exact(())
     squares: tuple[float, ...] = exact(())
     """The squared gradient norm."""
+    hooked: int = field(default=0, kw_only=True)
+    """The most optimizers on a rank whose script has step hooks (trainer/step_hooks.py)."""
 
     def __add__(self, other: BarrierValues) -> BarrierValues:
         """Combine two contributions. The operation is exactly associative and commutative."""
@@ -125,6 +127,7 @@ class BarrierValues:
             exact((*self.counts, *other.counts)),
             exact((*self.tokens, *other.tokens)),
             exact((*self.squares, *other.squares)),
+            hooked=max(self.hooked, other.hooked),
         )
 
     def vector(self) -> torch.Tensor:
@@ -136,6 +139,7 @@ class BarrierValues:
             self.rank,
             self.rate,
             self.trains,
+            self.hooked,
             data.balance,
             data.whole,
             *data.least,
@@ -149,10 +153,10 @@ class BarrierValues:
         values = vector.tolist()
         width = len(Holdings._fields)
         held = tuple(Holdings(*map(int, values[i : i + width])) for i in (0, width))
-        rank, rate, trains, balance, whole, *edges = values[2 * width : 2 * width + 9]
+        rank, rate, trains, hooked, balance, whole, *edges = values[2 * width : 2 * width + 10]
         data = DataRead(int(balance), int(whole), (edges[0], edges[1]), (edges[2], edges[3]))
-        sums = [tuple(values[i : i + PARTS]) for i in range(2 * width + 9, len(values), PARTS)]
-        return BarrierValues(held, int(rank), rate, trains, data, *sums)
+        sums = [tuple(values[i : i + PARTS]) for i in range(2 * width + 10, len(values), PARTS)]
+        return BarrierValues(held, int(rank), rate, trains, data, *sums, hooked=int(hooked))
 
 
 def entered(ledger: int, data: int) -> int:
@@ -180,6 +184,8 @@ class BarrierResult:
     data: int = 0
     """Checksum of the step's data over all ranks."""
     metrics: dict[str, float] = field(default_factory=dict)
+    hooked: int = 0
+    """See BarrierValues."""
 
     @property
     def sealed(self) -> int:

@@ -29,6 +29,11 @@ def sibling(node: Node) -> Node:
     return node[0], node[1] ^ 1
 
 
+def leaves_of(node: Node) -> range:
+    """Return the leaves under a complete node."""
+    return range(node[1] << node[0], (node[1] + 1) << node[0])
+
+
 def maximal_nodes(microbatches: Iterable[int]) -> tuple[Node, ...]:
     """Return the largest complete nodes that cover exactly `microbatches`, from left to right."""
     nodes: set[Node] = set()
@@ -47,6 +52,11 @@ def tree_total(nodes: Mapping[Node, T], microbatches: int, add: Callable[[T, T],
     Raises KeyError naming a microbatch that no node covers.
     """
     return _node(nodes, microbatches, add, max(0, (microbatches - 1).bit_length()), 0)
+
+
+def node_total(nodes: Mapping[Node, T], node: Node, add: Callable[[T, T], T]) -> T:
+    """Like tree_total(), for one complete `node`."""
+    return _node(nodes, leaves_of(node).stop, add, *node)
 
 
 def _node(nodes: Mapping[Node, T], microbatches: int, add: Callable[[T, T], T], level: int, index: int) -> T:

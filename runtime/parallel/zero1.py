@@ -11,7 +11,8 @@ at a time in stage 3 (layer_walk.py). A rank receives only its shards of large g
 gradient. A non-contiguous parameter is not sharded: every replica updates it. zero1_ranges.py chooses the shard
 boundaries. Invariants:
 
-- An optimizer is accepted only if a trial gave identical bits on shards and on complete tensors (zero1_check.py).
+- An optimizer gets shards only if a trial gave identical bits on shards and on complete tensors (zero1_check.py).
+  Otherwise one rank updates each complete parameter (owners.py).
 - From optimizer.step() until gather() returns, the weights mix two steps and must not be used as a valid state.
 """
 
@@ -24,14 +25,13 @@ from itertools import groupby
 import torch
 from torch import nn
 
-from holdfast.ckpt.snapshot_metadata import MASTER
 from holdfast.proto.planning.plan import Plan
 
 from ..comm.group import Group
 from ..comm.mailbox import Work
 from ..state.placeholders import is_absent, set_data
 from ..state.slicing import slicing_of
-from .zero1_check import prove, stand_in
+from .zero1_check import stand_in
 from .zero1_ranges import BLOCKED, Range, shard_layer
 
 Key = tuple[int, str]
@@ -78,6 +78,8 @@ class Shards:
         self.elementwise: frozenset[str] = frozenset()
         self.stale = False
         """Whether the shards were loaded, and the rest of the complete weights has not been gathered since."""
+        self.behind = False
+        """Whether the other holders' shards may be one step old. A gather then copies only confirmed data."""
         self._initial: dict[Key, torch.Tensor] = {}
         self.own: dict[Key, nn.Parameter] = {}
         for key, (start, stop) in self._own.items():
@@ -103,14 +105,13 @@ class Shards:
         return found
 
     def take_over(
-        self, optimizer: torch.optim.Optimizer, parameters: Mapping[Key, nn.Parameter], *, proven: bool, masters: bool
+        self, optimizer: torch.optim.Optimizer, parameters: Mapping[Key, nn.Parameter], elementwise: frozenset[str]
     ) -> dict[Key, nn.Parameter]:
-        """Replace the parameters of an unused optimizer by their shards. Returns the tensors that it now updates.
+        """Replace these parameters of an unused optimizer by their shards. Returns the tensors that it now updates.
 
-        `proven` means that this rank's previous process already tested the optimizer, and `masters` that it updates
-        float32 master weights, which are sharded too. Raises ConfigError if sharding would change its results.
+        `elementwise` names the optimizer states that are sharded too.
         """
-        self.elementwise = prove(optimizer, again=proven, masters=masters) | ({MASTER} if masters else set())
+        self.elementwise = elementwise
         trained = {key: self.own.get(key, parameter) for key, parameter in parameters.items()}
         cut = {id(parameters[key]): (trained[key], own) for key, own in self._own.items() if key in parameters}
         stand_in(optimizer, cut, self.elementwise)
@@ -147,17 +148,18 @@ class Shards:
         for layer in layers:
             swap = _start(group, layer)
             if under_way is not None:
-                _end(group, *under_way)
+                _end(group, *under_way, confirms=self.behind)
                 between()
             under_way = layer, swap
         if under_way is not None:
-            _end(group, *under_way)
+            _end(group, *under_way, confirms=self.behind)
         group.tensors.confirm({holder for layer in layers for holder in layer.holders} - {group.rank})
+        self.behind = False
 
     def refresh(self, group: Group) -> None:
         """Make every weight complete, including the frozen ones. Raises Fenced or PeerLost."""
         self.make_room()
-        self.stale = True
+        self.stale |= not self.behind
         self._gather(group, self._layers_of(self.cuts))
         self.stale = False
 
@@ -261,8 +263,10 @@ def _start(group: Group, layer: _Layer) -> _Swap:
     return _Swap(work, outgoing, incoming)
 
 
-def _end(group: Group, layer: _Layer, swap: _Swap) -> None:
+def _end(group: Group, layer: _Layer, swap: _Swap, *, confirms: bool) -> None:
     group.wait(swap.work)
+    if confirms:
+        group.tensors.confirm({*layer.holders} - {group.rank})
     for index, buffer in swap.incoming.items():
         parts = layer.parts[index]
         for part, data in zip(parts, buffer.split([part.numel() for part in parts]), strict=True):

@@ -3,7 +3,8 @@
     example   ── one optimizer over the complete tensors ─▶ weights, state ─┐
               ── one optimizer per shard ─────────────────▶ weights, state ─┴─ identical? ▶ names of sharded states
 
-LAMB, Adafactor and Muon use statistics of entire tensors, and other optimizers use all tensors together. The
+LAMB, Adafactor and Muon use statistics of entire tensors. They pass a second trial, with one optimizer per complete
+tensor, and their parameters get owners (owners.py). Optimizers that use all tensors together fail both. The
 instructions for the last few elements of a tensor may also round differently (zero1_ranges.py). An optimizer's class
 reveals none of this, so the trial uses its actual settings, on this machine and with its thread count. The example is
 small and has odd sizes, but is large enough for torch to use several threads. The trial cannot detect behaviour that
@@ -14,8 +15,10 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
 from typing import Any, Final
 
 import torch
@@ -23,6 +26,11 @@ from torch import nn
 
 from holdfast.proto.errors import ConfigError
 
+from ..device import rng
+from ..state.optimizer import is_torchs
+from ..state.optimizer_views import with_parameters, without_script_hooks
+from ..state.placeholders import ABSENT
+from ..state.slicing import SLICING
 from .zero1_ranges import Range, shard_layer
 
 Shapes = tuple[tuple[int, ...], ...]
@@ -35,25 +43,126 @@ STEPS: Final = 8
 SHAPES_AGAIN: Final[Shapes] = SHAPES[1:]
 STEPS_AGAIN: Final = 2
 """A shorter trial for a replacement process: its predecessor ran the full trial, which would delay the recovery."""
+CHOICES_MAX: Final = 16
+"""An attribute with more values than this, such as a name, does not get a trial for each."""
 _DIFFERS: Final = "gives different results on a shard than on the complete parameter"
+_COUPLED: Final = "updates a parameter differently without the other parameters"
+_FAILURES: Final = (RuntimeError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError, AssertionError)
 
 
-def prove(optimizer: torch.optim.Optimizer, *, again: bool = False, masters: bool = False) -> frozenset[str]:
-    """Run the trial, and return the names of the elementwise optimizer states. Raises ConfigError if it fails.
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """How an optimizer's work can be divided."""
 
-    `again` means that the optimizer has already passed on this machine, so a short trial to find the names is enough.
-    With `masters`, the optimizer updates 16-bit parameters in float32.
+    elementwise: frozenset[str]
+    """The states that are divided like their parameters."""
+    indivisible: frozenset[nn.Parameter]
+    """The parameters that it must get in full."""
+
+
+def prove(optimizer: torch.optim.Optimizer, *, again: bool = False, masters: bool = False) -> Verdict:
+    """Run the trials for each kind of parameter in each group. Raises ConfigError if one fails both.
+
+    `again` means that the optimizer has already passed on this machine. It does not change the verdict, on which all
+    ranks must agree. With `masters`, the optimizer updates 16-bit parameters in float32.
     """
-    found: frozenset[str] = frozenset()
+    elementwise: set[str] = set()
+    indivisible: set[nn.Parameter] = set()
     for group in optimizer.param_groups:
-        kinds = {(torch.float32 if masters and p.itemsize == 2 else p.dtype, str(p.device)) for p in group["params"]}
-        for kind in sorted(kinds, key=str):
+        kinds: dict[tuple[Any, ...], list[nn.Parameter]] = {}
+        for parameter, traits in zip(group["params"], _traits(optimizer, group["params"]), strict=True):
+            dtype = torch.float32 if masters and parameter.itemsize == 2 else parameter.dtype
+            kinds.setdefault((dtype, parameter.device, () if is_torchs(optimizer) else traits), []).append(parameter)
+        for (dtype, *_), alike in kinds.items():
             try:
-                found |= _prove(optimizer, group, *kind, again=again)
-            except (RuntimeError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError) as error:
-                what = f"cannot be tested on parameter shards: {' '.join(str(error).split())}"
+                with without_script_hooks(optimizer), rng.preserved(alike[0].device):
+                    states = _judge(_Sample(optimizer, group, max(alike, key=torch.Tensor.dim), dtype), again=again)
+            except _FAILURES as error:
+                what = f"cannot be tested on other parameters: {' '.join(str(error).split())}"
                 raise ConfigError(_line(optimizer, what)) from error
-    return found
+            if states is None:
+                indivisible.update(alike)
+            else:
+                elementwise |= states
+    return Verdict(frozenset(elementwise), frozenset(indivisible))
+
+
+def _attributes(parameter: nn.Parameter) -> dict[str, Any]:
+    """The attributes that the script has given a parameter."""
+    return {name: value for name, value in vars(parameter).items() if name not in (ABSENT, SLICING)}
+
+
+def _traits(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]) -> list[tuple[object, ...]]:
+    """For each parameter, what an optimizer may choose its algorithm by."""
+    marks = []
+    for parameter in parameters:
+        flags = {name: value for name, value in optimizer.state.get(parameter, {}).items() if isinstance(value, bool)}
+        named = _attributes(parameter) | flags
+        marks.append([(name, value if isinstance(value, (int, str, Enum)) else None) for name, value in named.items()])
+    choices = Counter(name for name, _ in {mark for own in marks for mark in own})
+    return [
+        (max(parameter.dim(), 2), *((name, choices[name] <= CHOICES_MAX and value) for name, value in own))
+        for parameter, own in zip(parameters, marks, strict=True)
+    ]
+
+
+@dataclass(frozen=True, slots=True)
+class _Sample:
+    """One parameter of a group, which stands for all of its kind."""
+
+    optimizer: torch.optim.Optimizer
+    group: Mapping[str, Any]
+    parameter: nn.Parameter
+    dtype: torch.dtype
+
+    def drawn(self, shapes: Shapes, generator: torch.Generator) -> list[torch.Tensor]:
+        """Return random tensors."""
+        return [torch.randn(shape, generator=generator).to(self.parameter.device, self.dtype) for shape in shapes]
+
+    def build(self, values: Sequence[torch.Tensor]) -> tuple[torch.optim.Optimizer, list[nn.Parameter]]:
+        """Return a new optimizer and its parameters, which have the sample's attributes and flags."""
+        parameters = [nn.Parameter(value.clone()) for value in values]
+        for parameter in parameters:
+            vars(parameter).update(_attributes(self.parameter))
+        made = _like(self.optimizer, self.group, parameters)
+        for name, value in self.optimizer.state.get(self.parameter, {}).items():
+            for parameter in parameters if isinstance(value, bool) else ():
+                made.state[parameter][name] = value
+        return made, parameters
+
+
+def _judge(sample: _Sample, *, again: bool) -> frozenset[str] | None:
+    """Return the element-wise states, or None if the optimizer needs complete parameters.
+
+    torch's own optimizers have one algorithm for all sizes, so the short trial decides. The long one tests rounding.
+    """
+    short = is_torchs(sample.optimizer)
+    try:
+        states = _prove(sample, short=short)
+    except (ConfigError, *_FAILURES):
+        _prove_separable(sample)
+        return None
+    return _prove(sample, short=False) if short and not again else states
+
+
+def _prove_separable(sample: _Sample) -> None:
+    """Compare one optimizer with an owner for each tensor, and with a rank that owns none. Raises ConfigError."""
+    generator = torch.Generator().manual_seed(1)
+    shapes = ((12, 8, *[2] * sample.parameter.dim())[: sample.parameter.dim()],) * 2
+    start = sample.drawn(shapes, generator)
+    whole, wholes = sample.build(start)
+    owners = [sample.build(start) for _ in range(len(start) + 1)]
+    for number in range(STEPS):
+        gradients = [tensor * _scale(sample.group, number) for tensor in sample.drawn(shapes, generator)]
+        _step(whole, wholes, gradients)
+        for index, (made, own) in enumerate(owners):
+            with with_parameters(made, dict.fromkeys(own[:index] + own[index + 1 :])):
+                _step(made, own[index : index + 1], gradients[index : index + 1])
+    for index, (made, own) in enumerate(owners):
+        ours = [(p.detach(), made.state.get(p)) for p in own[index : index + 1]]
+        theirs = [(p.detach(), whole.state.get(p)) for p in wholes[index : index + 1]]
+        if not _same(ours, theirs) or not _same_settings(whole, made):
+            raise ConfigError(_line(sample.optimizer, _COUPLED))
 
 
 def stand_in(
@@ -66,6 +175,8 @@ def stand_in(
     `elementwise` names the states to shard. By default, these are the states that have the parameter's shape.
     """
     for group in optimizer.param_groups:
+        for parameter in (p for p in group["params"] if id(p) in parts):
+            vars(parts[id(parameter)][0]).update(_attributes(parameter))
         group["params"] = [parts[id(p)][0] if id(p) in parts else p for p in group["params"]]
     for whole in [p for p in optimizer.state if id(p) in parts]:
         part, (start, stop) = parts[id(whole)]
@@ -80,33 +191,27 @@ def stand_in(
         optimizer.state[part] = kept
 
 
-def _prove(
-    optimizer: torch.optim.Optimizer, group: Mapping[str, Any], dtype: torch.dtype, device: str, *, again: bool
-) -> frozenset[str]:
+def _prove(sample: _Sample, *, short: bool) -> frozenset[str]:
     generator = torch.Generator().manual_seed(1)
-    shapes = SHAPES_AGAIN if again else SHAPES
-
-    def drawn() -> list[torch.Tensor]:
-        return [torch.randn(shape, generator=generator).to(device, dtype) for shape in shapes]
-
-    start = drawn()
+    shapes = SHAPES_AGAIN if short else SHAPES
+    if sample.parameter.dim() > 2:
+        shapes += ((9, 7, *[3] * (sample.parameter.dim() - 2)),)
+    start = sample.drawn(shapes, generator)
     ranges = shard_layer([tensor.numel() for tensor in start], HOLDERS)
-    wholes = [nn.Parameter(tensor.clone()) for tensor in start]
-    whole = _like(optimizer, group, wholes)
+    whole, wholes = sample.build(start)
     holders: list[tuple[torch.optim.Optimizer, list[nn.Parameter]]] = []
     for holder in range(HOLDERS):
-        copies = [nn.Parameter(tensor.clone()) for tensor in start]
+        made, copies = sample.build(start)
         own = [nn.Parameter(p.detach().view(-1)[slice(*r[holder])]) for p, r in zip(copies, ranges, strict=True)]
-        made = _like(optimizer, group, copies)
         stand_in(made, {id(p): (o, r[holder]) for p, o, r in zip(copies, own, ranges, strict=True)})
         holders.append((made, own))
-    for number in range(STEPS_AGAIN if again else STEPS):
-        gradients = [tensor * _scale(group, number) for tensor in drawn()]
+    for number in range(STEPS_AGAIN if short else STEPS):
+        gradients = [tensor * _scale(sample.group, number) for tensor in sample.drawn(shapes, generator)]
         _step(whole, wholes, gradients)
         for holder, (made, own) in enumerate(holders):
             parts = [g.view(-1)[slice(*r[holder])] for g, r in zip(gradients, ranges, strict=True)]
             _step(made, own, parts)
-    return _compare(optimizer, (whole, wholes), holders)
+    return _compare(sample.optimizer, (whole, wholes), holders)
 
 
 def _scale(group: Mapping[str, Any], number: int) -> float:
@@ -143,12 +248,14 @@ def _compare(
                 same = all(_same(value, part) for part in parts)
             if not same:
                 raise ConfigError(_line(optimizer, f"{_DIFFERS}, in its {name}"))
-    for number, group in enumerate(whole[0].param_groups):
-        for made, _ in holders:
-            other = made.param_groups[number]
-            if any(not _same(value, other.get(key)) for key, value in group.items() if key != "params"):
-                raise ConfigError(_line(optimizer, f"{_DIFFERS}, in the settings of its groups"))
+    if not all(_same_settings(whole[0], made) for made, _ in holders):
+        raise ConfigError(_line(optimizer, f"{_DIFFERS}, in the settings of its groups"))
     return frozenset(elementwise)
+
+
+def _same_settings(whole: torch.optim.Optimizer, part: torch.optim.Optimizer) -> bool:
+    pairs = zip(whole.param_groups, part.param_groups, strict=True)
+    return all(_same(group[key], other.get(key)) for group, other in pairs for key in group if key != "params")
 
 
 def _equal(whole: torch.Tensor, parts: Sequence[torch.Tensor]) -> bool:
@@ -156,11 +263,17 @@ def _equal(whole: torch.Tensor, parts: Sequence[torch.Tensor]) -> bool:
     return _same(whole.reshape(-1), torch.cat([part.reshape(-1) for part in parts]))
 
 
-def _same(one: Any, other: Any) -> bool:
-    if torch.is_tensor(one) and torch.is_tensor(other):
-        bits = [value.reshape(-1).contiguous().view(torch.uint8) for value in (one, other)]
-        return one.shape == other.shape and one.dtype == other.dtype and torch.equal(*bits)
-    return bool(type(one) is type(other) and one == other)
+def _same(first: Any, other: Any) -> bool:
+    if torch.is_tensor(first) and torch.is_tensor(other):
+        bits = [value.reshape(-1).contiguous().view(torch.uint8) for value in (first, other)]
+        return first.shape == other.shape and first.dtype == other.dtype and torch.equal(*bits)
+    if type(first) is not type(other):
+        return False
+    if isinstance(first, dict):
+        return _same([*first.items()], [*other.items()])
+    if isinstance(first, (list, tuple)):
+        return len(first) == len(other) and all(map(_same, first, other))
+    return bool(first == other)
 
 
 def _like(
@@ -175,7 +288,7 @@ def _like(
     try:
         made: torch.optim.Optimizer = kind(parameters, **{k: v for k, v in settings.items() if k in taken})
         made.param_groups[0].update({k: v for k, v in settings.items() if k not in taken})  # such as a mode flag
-    except (RuntimeError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError):
+    except _FAILURES:
         # The constructor needs arguments that are not in the group, so copy the original's attributes instead.
         made = object.__new__(kind)
         made.__dict__.update(
@@ -189,6 +302,6 @@ def _like(
 def _line(optimizer: torch.optim.Optimizer, what: str) -> str:
     kind = f"{type(optimizer).__module__}.{type(optimizer).__qualname__}"
     return (
-        f"ZeRO-1 shards parameters, but {kind} (torch with {torch.get_num_threads()} threads) {what}: "
-        "choose an optimizer that updates each element independently, or train without zero= (--zero) and tensor slices"
+        f"this job divides parameters, but {kind} (torch with {torch.get_num_threads()} threads) {what}: "
+        "choose an optimizer that updates each parameter independently, or remove zero= (--zero) and tensor slices"
     )

@@ -43,8 +43,8 @@ from ..parallel.tensor_group import TensorGroup
 from ..parallel.zero1 import Shards
 from ..rank.fault_injection import Injector
 from ..rank.heartbeat import Lease
+from ..rank.layer_timer import LayerTimer
 from .evidence import Checked, Evidence
-from .layer_timer import LayerTimer
 from .schedule import Action, RankSchedule
 
 LossFn = Callable[[Any, Any], Any]

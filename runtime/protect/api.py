@@ -6,6 +6,7 @@ import math
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
+from datetime import timedelta
 from typing import Any, Literal, SupportsFloat
 
 from holdfast.proto.errors import ConfigError
@@ -163,9 +164,10 @@ class Protected(DeprecatedMembers):
         self._implementation.wait_for_copy()
 
     def end(self) -> None:
-        """Declare that training is over. The last step is snapshotted, and later code is not timed as a step.
+        """Declare that training is over. The last committed step is snapshotted, and later code is not timed.
 
-        The iterators do this when they are exhausted.
+        The iterators do this when they are exhausted. At a snapshot interval above 1, the weights of an update that has
+        not been committed are not snapshotted here. They are saved when the script exits successfully.
         """
         self._implementation.end()
 
@@ -181,7 +183,7 @@ def protect(
     *objects: Any,
     every: int | Literal["auto"] = 1,
     checkpoint_dir: str | os.PathLike[str] | None = None,
-    checkpoint_every: int | None = None,
+    checkpoint_every: int | str | timedelta | None = None,
     checkpoint_compression: Literal["none", "zstd"] = "none",
     skip_nonfinite: bool = False,
     **named: Any,
@@ -214,7 +216,7 @@ def protect(
         checkpoint_dir: A folder that all hosts share, or an s3:// or gs:// URL, for universal checkpoints. They are
             written from memory periodically, at the end, and on SIGTERM, under any launcher or none. A new job resumes
             from the newest one. `holdfast run --checkpoint-dir` overrides this argument and the next two.
-        checkpoint_every: Steps between checkpoints. The default is 1000.
+        checkpoint_every: Steps between checkpoints, or a time such as "30m". The default is 1000 steps.
         checkpoint_compression: "zstd" compresses checkpoints without loss. Only Holdfast can then read the weights.
         skip_nonfinite: Skip the update of a step that makes the state non-finite, instead of stopping the job. Under
             `holdfast run` such a step is first redone from the last snapshot, in case the fault was transient.

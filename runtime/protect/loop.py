@@ -46,6 +46,7 @@ from .data.worker_seeds import OtherLoaders
 from .frameworks.automatic import refuse_unless_supported
 from .guard.guard import Guard
 from .loop_warnings import LoopWarnings
+from .pace import ScriptPace
 from .restart.import_reporter import ImportReporter
 from .restart.keeper import RankKeeper
 from .restorer import Restorer
@@ -115,7 +116,7 @@ class ProtectedLoop:
         own_resume = session.identity.resume != launcher_resume  # Otherwise the launcher logs the resume.
         if session.identity.checkpoints:
             setup.checkpoints_to(session.identity.checkpoints)
-            session.notify_agent(checkpoints=[session.identity.checkpoints, disk.every, disk.compression])
+            session.notify_agent(checkpoints=[session.identity.checkpoints, disk.interval, disk.compression])
         others = None if session.managed else connect(session, device.device, disk)
         session.check_faults()
         registered = early or register(objects, session.identity, others.near if others else None)
@@ -189,6 +190,7 @@ class ProtectedLoop:
         """Register the hooks that observe optimizer updates and DDP wrappers that are created later."""
         self._modules = [value for value in objects if isinstance(value, torch.nn.Module)]
         self._retention.reporter.comparison.attach(self._modules, self._protection)
+        self._pace = ScriptPace(self._session, self._modules, self._device.device)
         self._wrapper_hook = register_module_module_registration_hook(self._refuse_later_wrapper)
         optimizers = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
         # An optimizer wrapper may have no hooks, or never call them.
@@ -202,6 +204,7 @@ class ProtectedLoop:
         for hook in (self._wrapper_hook, *self.copy_hooks):
             hook.remove()
         self._guard.detach()
+        self._pace.detach()
         self._retention.holder.detach()
         self._left.forget()
         self._retention.reporter.comparison.detach()
@@ -468,6 +471,7 @@ class ProtectedLoop:
         state.born = session.generation
         now = time.monotonic()
         session.lease.committed(state.step, loss, now - self._began, 0, session.trainer)
+        self._pace.committed(now - self._began)
         self._began = now
         session.committed(state.step, loss, snapshots.durability, first=self._first, alarm=snapshots.redundancy.alarm())
         self._first = False

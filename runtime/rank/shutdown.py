@@ -137,13 +137,16 @@ class Stopping:
             pause.wait(POLL_S)
         return bool(self._page.get(Word.HOLD))
 
+    def is_under_way(self) -> bool:
+        """Whether the job is being stopped. A script's own handler may react to the signal before the agent does."""
+        return self._held_soon() if self.own_end() else bool(self._page.get(Word.HOLD))
+
     def own_end(self) -> int:
         """The stop signals that the script handles itself, as the value of Word.OWN_END (any thread)."""
         return sum(1 << (number - 1) for number in self._numbers if self._signals.is_scripts(number))
 
     def border(self) -> None:
         """Call between steps. While the job is being stopped, block until the rank is released to exit by itself."""
-        pause = threading.Event()
         while self._page.get(Word.HOLD) == HELD:
             self._page.set(Word.PARKED, 1)
-            pause.wait(POLL_S)
+            threading.Event().wait(POLL_S)

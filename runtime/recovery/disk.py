@@ -18,7 +18,7 @@ import contextlib
 import json
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import asdict, replace
 from typing import Any, Final
 
@@ -36,6 +36,7 @@ from holdfast.ckpt.saver.step_selection import BRIEF_S, committed_steps, folder_
 from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.selection import Selection, shape_of, tiles_of
 from holdfast.ckpt.snapshot_metadata import Origin, SnapshotMetadata, is_from_trainer
+from holdfast.ckpt.universal.accounting import some
 from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, ObjectStoreError
 from holdfast.ckpt.universal.geometry import lengths_of
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
@@ -56,6 +57,7 @@ from ..state.tensor_views import STORED, arena_entry, bytes_of, read_tensor
 from .foreign import Assumptions, FirstValues, Restorable, present
 from .foreign_choice import Chooser
 from .remap import Old, compose, trained, wanted
+from .rewrapped import rewrap
 from .settings import ResumeReport, reconcile
 
 log = logging.getLogger(__name__)
@@ -187,8 +189,13 @@ class Checkpoints:
             return self._own_part(checkpoint)
         if is_of_job(checkpoint) or step != self._start:
             old = Old.of(checkpoint)
-            if old.by_trainer == is_from_trainer(self._owner.metadata()["origin"]):
-                return Restorable(checkpoint, old, self._examine(checkpoint, old))
+            own = self._owner.metadata()
+            if old.by_trainer == is_from_trainer(own["origin"]):
+                if old.by_trainer:
+                    names = [*(entry.name for entry in self._owner.entries()), *own.get("extra", ())]
+                    checkpoint, old = rewrap(checkpoint, old, names)
+                kept = self._omitted_buffers(checkpoint, old)
+                return Restorable(checkpoint, old, self._examine(checkpoint, old, kept), kept=kept)
         identity = self._session.identity
         if (saved := saved_step(checkpoint, identity.resume_step)).step != step:
             raise CorruptError("the checkpoint was replaced while the job was running", step=saved.step, expected=step)
@@ -207,14 +214,23 @@ class Checkpoints:
         old = replace(old, slots={rank: old.slots[rank]})
         return Restorable(checkpoint, old, self._examine(checkpoint, old))
 
-    def _examine(self, checkpoint: Checkpoint, old: Old) -> ResumeReport:
+    def _omitted_buffers(self, checkpoint: Checkpoint, old: Old) -> dict[tuple[str, str], torch.Tensor]:
+        """Return the script's values of the buffers that the Trainer of an earlier release has not saved."""
+        if not old.by_trainer or old.first.get("all_buffers"):
+            return {}
+        buffers = {(entry.name, "buffer"): entry.tensor for entry in self._owner.entries() if entry.state == "buffer"}
+        return {key: self._first_values.tensor(key, now) for key, now in buffers.items() if not _find(checkpoint, *key)}
+
+    def _examine(self, checkpoint: Checkpoint, old: Old, omitted: Collection[tuple[str, str]] = ()) -> ResumeReport:
         """Check that a job's checkpoint matches this model. Raises a one-line ConfigError."""
         own, where, report = self._owner.metadata(), old.where, ResumeReport()
         origin = own["origin"]
         if old.layers != origin["units"]:
             raise ConfigError(f"{where} has {old.layers} layers, but the script's model has {origin['units']}")
         ours = {(entry.name, entry.state): entry for entry in self._owner.entries() if entry.state in MODEL_STATES}
-        for (name, state), entry in ours.items():
+        if omitted:
+            report.lost.append(f"buffers that an earlier release did not save ({some(name for name, _ in omitted)})")
+        for (name, state), entry in (pair for pair in ours.items() if pair[0] not in omitted):
             its_own = _own(checkpoint, old, own, name, state) if entry.whole is None else None
             found = its_own or _find(checkpoint, name, state)
             if found is None:
@@ -236,7 +252,9 @@ class Checkpoints:
                 raise ConfigError(f"{where} has a {state} {name} that the script's model does not have")
         _check_masters(old, origin)
         kind = origin["optimizer"]
-        if kind and old.optimizers and kind not in old.optimizers:
+        # A stage of a Trainer may have any part of the script's optimizers.
+        is_part = old.by_trainer and {*kind.split(" and ")} <= {*" and ".join(old.optimizers).split(" and ")}
+        if kind and old.optimizers and kind not in old.optimizers and not is_part:
             raise ConfigError(f"{where} has the state of {' and '.join(old.optimizers)}, but the script uses {kind}")
         if missing := sorted(set(own["user"]) - old.user_names() - {*self._script().implicit}):
             raise ConfigError(f"{where} has no state for {', '.join(missing)}: the run that wrote it did not save that")

@@ -143,7 +143,8 @@ def present(
     if chooser.given.get(RATE, "saved") not in RATE_CHOICES and RATE not in script.objects:
         raise ConfigError(f"--resume-map takes {RATE}=saved or {RATE}=script: set another learning rate in the script")
     entries = [entry for entry in owner.entries() if entry.state in MODEL_STATES]
-    converted = convert(with_declared_ties(under_model_names(checkpoint)), script.modules.values(), where)
+    named = under_model_names(checkpoint, hooks=False, compiled=False)
+    converted = convert(with_declared_ties(named), script.modules.values(), where)
     found = match(converted.checkpoint, entries, own, script, chooser)
     assumed = Assumptions(step, schedulers)
     made = Restorable(found.checkpoint, Old(where, {}, {}, {}), assumed=assumed, converted=converted)

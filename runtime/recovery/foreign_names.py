@@ -15,12 +15,13 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from holdfast.ckpt.formats.builder import CLIENT
+from holdfast.ckpt.formats.resuming import is_of_job
 from holdfast.ckpt.formats.saved_values import key_of
 from holdfast.ckpt.snapshot_metadata import MASTER, SnapshotMetadata, is_from_trainer
 from holdfast.ckpt.universal.accounting import is_unnamed
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
+from holdfast.ckpt.universal.model_names import WRAPPED, renamings, unwrapped
 
-from ..state.model_configs import WRAPPED
 from ..state.owner import MODEL_STATES, Entry
 from ..state.script import MODEL, ScriptSetup
 from ..state.tensor_views import arena_entry
@@ -81,6 +82,8 @@ def match(
         label = module_of(name, script)
         modules.setdefault(label, {})[name] = _bare(name.removeprefix(f"{label}." * (len(script.modules) > 1)))
     paths = _paths(checkpoint)
+    if is_split and not is_of_job(checkpoint):
+        modules = {label: _as_saved(module, renamings(own["model"]), paths) for label, module in modules.items()}
     for label, module in modules.items():  # protect() wraps a bare parameter in a module, as "value".
         if [*module.values()] == ["value"] and (key := chooser.given.get(label, label)) in paths:
             paths[f"{key}.value"] = paths[key]
@@ -109,6 +112,13 @@ def match(
 
 def _bare(name: str) -> str:
     return ".".join(part for part in name.split(".") if part not in _INSERTED)
+
+
+def _as_saved(module: _Names, renamed: _Names, paths: _Names) -> _Names:
+    """Look for each tensor under the key that the model's state_dict() gives it, if the checkpoint has that key."""
+    endings = {path.split(".", depth)[-1] for path in paths for depth in range(path.count(".") + 1)}
+    keys = {name: _bare(renamed[unwrapped(name)]) for name in module if unwrapped(name) in renamed}
+    return module | {name: key for name, key in keys.items() if key in endings}
 
 
 def _paths(checkpoint: Checkpoint) -> _Names:

@@ -87,6 +87,11 @@ class Memory:
                 raise
         return [Fetched(kind, tensors.nbytes, len(tensors))]
 
+    def discard(self, step: int) -> None:
+        """Discard this rank's snapshots of `step`, because its state after that step changes."""
+        if self._snapshots.enabled:
+            self._snapshots.discard(step)
+
     def fill(self, step: int, wished: Mapping[str, torch.Tensor]) -> list[str]:
         """Fill named weights and buffers from any rank's snapshot of `step`. Returns the names not found here."""
         lost = dict(wished) if self._snapshots.enabled else {}

@@ -4,7 +4,7 @@
 
 The Form names every sender and receiver, so both sides know their role. The sender's state is that of the resume step
 and does not change during the transfer. Parcels are also used to rebuild a stage from its neighbours
-(trainer/recovery/restore.py).
+(trainer/recovery/rebuild.py).
 """
 
 from __future__ import annotations

@@ -204,17 +204,37 @@ def _pairs(
 ) -> list[tuple[int, int]]:
     """For each optimizer group, return (slot, index) of the old group that contained its parameters."""
     pairs: list[tuple[int, int]] = []
+    boosted = {slot for slot, meta in old.slots.items() if "lossy" in meta and meta["lossy"]["rebuilt"]}
     for number, group in enumerate(groups):
         found = [where[name] for name in group["names"] if name in where]
         if len(found) < len(group["names"]):
             lost = next(name for name in group["names"] if name not in where)
             raise ConfigError(f"{old.where} has {lost} in no optimizer group: that run did not train it")
-        if len({_text(old.slots[slot]["groups"][index], read) for slot, index in set(found)}) > 1:
+        merged = [old.slots[slot]["groups"][index] for slot, index in set(found)]
+        # What an optimizer has derived from a rebuilt layer's higher rate, such as its maximum, may differ.
+        if boosted and merged:
+            found.sort(key=lambda place: place[0] in boosted)
+            derived = {key for key in merged[0] if all(_has_changed(key, group, other) for other in merged)} - {"lr"}
+            merged = [{key: other[key] for key in other if key not in derived} for other in merged]
+        if len({_text(other, read) for other in merged}) > 1:
             raise ConfigError(
                 f"{old.where}: the parameters of optimizer group {number} were in groups with different settings"
             )
-        pairs.append(found[0] if found else next(iter(where.values())))
+        pairs.append(found[0] if found else _counterpart(group, number, old) or next(iter(where.values())))
     return pairs
+
+
+def _counterpart(group: Mapping[str, Any], number: int, old: Old) -> tuple[int, int] | None:
+    """For an empty group, find an old one in the same position that has the same kinds of settings."""
+    for slot, meta in old.slots.items():
+        groups = meta.get("groups", [])
+        if number < len(groups) and groups[number].keys() >= group.keys():
+            return slot, number
+    return None
+
+
+def _has_changed(key: str, initial: Mapping[str, Any], group: Mapping[str, Any]) -> bool:
+    return isinstance(group.get(key), float) and group[key] != initial.get(key)
 
 
 def _text(group: Mapping[str, Any], read: Callable[[str, str], torch.Tensor]) -> str:

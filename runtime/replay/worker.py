@@ -39,6 +39,7 @@ from ..rank.fault_injection import Injector
 from ..rank.heartbeat import Lease
 from ..rank.session import Session
 from ..trainer.config import TrainerConfig
+from ..trainer.saved_slices import with_saved_slices
 from ..trainer.worker import Worker
 from .nonfinite import NonFiniteSearch, NonFiniteTensor
 from .verdict import Comparison, layout_doubts
@@ -124,6 +125,7 @@ class ReplayWorker(Worker):
         if threads := re.search(r"\bthreads (\d+)", replay.record.numerics):
             torch.set_num_threads(int(threads[1]))
         loss = self._search.around_loss(config.loss) if config.loss is not None else None
+        config = with_saved_slices(config, replay.session.identity, 1)
         super().__init__(replace(on_one_rank(config, request), loss=loss), replay.session)
         self.checkpoints.compared = True  # A replay changes the layout on purpose.
         buffers = any(map(self.engine.state.buffers, self.engine.state.modules)) or bool(self.engine.state.extra())
@@ -171,7 +173,7 @@ class ReplayWorker(Worker):
         """Finish an earlier trainer. The script must not continue after the loop of the requested one."""
         if self._is_target:
             step = self._replay.request.step
-            terminal.error(f"error: the script's loop ends at step {self.until}, before step {step}")
+            terminal.error(f"error: the script's loop ends at step {self.last_step}, before step {step}")
             self._exit(exits.USAGE)
         return super().finish()
 

@@ -104,9 +104,13 @@ class StateHolder:
         owner = self._owner
         coded, tensors = blob.encode(metadata, is_tensor=torch.is_tensor)
         lasting = lasts(tensors)
-        extra = [Entry(path, "extra", tensor.detach(), path not in lasting) for path, tensor in tensors]
-        if sum([entry.tensor.nbytes for entry in (*listing.early, *extra) if entry.early]) > HELD_BYTES:
+        copied = [entry.tensor for entry in listing.early] + [tensor for path, tensor in tensors if path not in lasting]
+        if sum([tensor.nbytes for tensor in copied]) > HELD_BYTES:
             return None
+        extra = [
+            Entry(path, "extra", tensor.detach()) if path in lasting else self._copy(path, "extra", tensor)
+            for path, tensor in tensors
+        ]
         sampled = listing.lasting + [entry for entry in extra if not entry.early] if lasting else listing.lasting
         return HeldState(
             step=step,
@@ -114,8 +118,8 @@ class StateHolder:
             peers=owner.peers(),
             replicas=owner.replicas(),
             entries=listing.entries,
-            copies=[self._copy(entry) for entry in listing.early],
-            extra=[self._copy(entry) if entry.early else entry for entry in extra],
+            copies=[self._copy(entry.name, entry.state, entry.tensor) for entry in listing.early],
+            extra=extra,
             metadata=[constant, coded],
             sample=self._sampler.take(sampled, step, thorough=thorough, compare_all=compare_all or bool(lasting)),
             mark=self._device.mark(),
@@ -138,8 +142,8 @@ class StateHolder:
             changed=live.changed,
         )
 
-    def _copy(self, entry: Entry) -> Entry:
-        tensor = entry.tensor.detach()
+    def _copy(self, name: str, state: str, tensor: torch.Tensor) -> Entry:
+        tensor = tensor.detach() if tensor.requires_grad else tensor
         if tensor.device not in self._device.devices:  # No mark covers that device.
             tensor = tensor.cpu()
-        return Entry(entry.name, entry.state, tensor.clone(memory_format=torch.contiguous_format), True)
+        return Entry(name, state, tensor.clone(memory_format=torch.contiguous_format), True)

@@ -29,6 +29,7 @@ from holdfast.proto.recovery.rescuers import remote_rescuers
 
 from ..device.backend import Device
 from ..rank.session import Session
+from .divergence import DivergenceWatch
 from .held_state import HeldState
 from .lost_replicas import POLL_S, LostReplicas
 from .rank_records import RankRecords
@@ -67,6 +68,7 @@ class JustInTime:
         self._looking: Future[Label | None] | None = None
         self._replicas: tuple[int, ...] | None = None
         self._rescuers: Mapping[int, int] = {}
+        self._watch: DivergenceWatch | None = None
         self._rescuing = self._over = False
         self._released_s = self._update_s = 0.0
 
@@ -102,7 +104,8 @@ class JustInTime:
             self._replicas = held.replicas
             self._rescuers = remote_rescuers(held.replicas, hosts)
         places = hosts.get(rank, 0), hosts.get(self._rescuers.get(rank, -1), -1)
-        label = Label(rank, generation, held.step, self._process, *places, held.sample.digest() ^ held.audited)
+        group = min(held.peers) if len(held.peers) > 1 else -1
+        label = Label(rank, generation, held.step, self._process, *places, held.sample.digest() ^ held.audited, group)
         try:
             self._records.write(held, label)
             self.status.recorded(label, held.replicas, lambda: self._records.store().labels(generation))
@@ -110,6 +113,14 @@ class JustInTime:
             self.status.not_recorded(error)
             return None
         return label
+
+    def watches_replicas(self) -> bool:
+        """Have differing records reported to the coordinator. Returns whether that covers the held step."""
+        if not (self.status.is_protected and self.status.is_current):
+            return False
+        if self._watch is None:
+            self._watch = DivergenceWatch(self._records.connect, self._session.generation, self._session.send)
+        return self._watch.is_connected
 
     def release(self) -> None:
         """Let go of the state, because it is about to change. Waits for a rescue in progress."""
@@ -128,6 +139,9 @@ class JustInTime:
 
     def reset(self) -> None:
         """Forget the state and any rescue, because a generation begins or the training has ended."""
+        if self._watch is not None:
+            self._watch.close()
+            self._watch = None
         with self._changed:
             self._changed.wait_for(lambda: not self._rescuing)
             self._held = self._replicas = None

@@ -57,12 +57,14 @@ class RankRecords:
             self._client.close()
             self._client = None
         if self._client is None:
-            identity = self._identity
-            name = identity.parity_service or identity.manager_socket
-            self._client = RecordClient(
-                name, job=identity.job, token=identity.token, role="rank", trainer=self._trainer
-            )
+            self._client = self.connect()
         return self._client
+
+    def connect(self) -> RecordClient:
+        """Open another connection to that store (any thread). Raises PeerLost."""
+        identity = self._identity
+        name = identity.parity_service or identity.manager_socket
+        return RecordClient(name, job=identity.job, token=identity.token, role="rank", trainer=self._trainer)
 
     def write(self, held: HeldState, label: Label) -> None:
         """Send the record of a step. Raises PeerLost or SnapshotError."""

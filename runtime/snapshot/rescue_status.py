@@ -26,6 +26,11 @@ class RescueStatus:
         self._own: deque[Label] = deque(maxlen=CHECK_STEPS)
         self._countdown = 2
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the last comparison is recent, and all of this rank's records since then were stored."""
+        return self._countdown > 0
+
     def protected(self, *, covers_hosts: bool) -> None:
         """Note that a replica can supply this rank's state."""
         self.is_protected = True

@@ -308,7 +308,7 @@ class Snapshots:
     def settled(self) -> bool:
         """Whether no copy is in progress or waiting."""
         with self._lock:
-            return self._waiting is None and self.wait_for_copy(0)
+            return self._waiting is None and self._idle.is_set()
 
     def cancel(self) -> bool:
         """Cancel the copy that is waiting for a buffer. Returns whether there was one."""

@@ -7,17 +7,15 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 from torch import Tensor, nn
 
 from holdfast.ckpt.universal.accounting import MISREAD
+from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto.errors import ConfigError
 
 from .transformers_names import misread, pretrained_in
-
-WRAPPED: Final = frozenset(("_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"))
-"""The attributes under which torch's wrappers hold a module. Tensor names in a checkpoint omit them."""
 
 
 def configs_of(model: nn.Module) -> dict[str, str]:
@@ -50,7 +48,7 @@ def configs_of(model: nn.Module) -> dict[str, str]:
 def named_tensors(model: nn.Module) -> dict[str, Tensor]:
     """A model's parameters and buffers, named without wrappers. Unlike state_dict(), it runs no hooks."""
     named = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
-    return {".".join(part for part in name.split(".") if part not in WRAPPED): tensor for name, tensor in named}
+    return {unwrapped(name): tensor for name, tensor in named}
 
 
 def _class_name(model: nn.Module) -> str:
@@ -90,7 +88,7 @@ def _embedding_names(model: nn.Module, base: Any) -> list[str]:
         layers = [base.get_input_embeddings(), base.get_output_embeddings()]
     held = {id(parameter) for layer in layers if layer is not None for parameter in layer.parameters()}
     names = [name for name, parameter in model.named_parameters(remove_duplicate=False) if id(parameter) in held]
-    return [".".join(part for part in name.split(".") if part not in WRAPPED) for name in names]
+    return [unwrapped(name) for name in names]
 
 
 def _json_value(value: Any) -> object:

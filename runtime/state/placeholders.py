@@ -7,7 +7,8 @@ and makes accidental use obvious.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Final
 
 import torch
@@ -35,3 +36,24 @@ def set_data(parameter: torch.Tensor, data: torch.Tensor | None) -> None:
     else:
         parameter.data = data
         vars(parameter).pop(ABSENT, None)
+
+
+@contextmanager
+def with_data(data: Mapping[torch.nn.Parameter, torch.Tensor], *, absent: bool = False) -> Iterator[None]:
+    """Temporarily give parameters other data, of any shape, and no gradient. `absent` marks them as placeholders."""
+
+    def put(parameter: torch.Tensor, value: torch.Tensor, gradient: torch.Tensor | None, marked: bool) -> None:
+        parameter.grad = None
+        set_data(parameter, value)
+        parameter.grad = gradient
+        if marked:
+            vars(parameter)[ABSENT] = True
+
+    before = [(parameter, parameter.data, parameter.grad, is_absent(parameter)) for parameter in data]
+    try:
+        for parameter, value in data.items():
+            put(parameter, value, None, absent)
+        yield
+    finally:
+        for saved in before:
+            put(*saved)

@@ -17,7 +17,7 @@ from typing import Any, Final
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from holdfast.ckpt.scheduler_state import PER_GROUP, position_of
+from holdfast.ckpt.scheduler_state import OF_GROUPS, PER_GROUP, position_of
 from holdfast.proto.errors import ConfigError
 
 from .owner import Entry
@@ -50,6 +50,9 @@ def settings_in(state: Any) -> dict[str, Any]:
     for key, value in state.items() if isinstance(state, Mapping) else ():
         if key == "_schedulers":
             found |= {f"{at}.{name}": one for at, inner in enumerate(value) for name, one in settings_in(inner).items()}
+        elif key == OF_GROUPS:
+            for item in value:
+                found |= {f"{item['optimizer']}.{name}": kept for name, kept in settings_in(item["state"]).items()}
         elif key not in _NOT_SETTINGS and (kept := plain(value)) is not None:
             # How many groups there are depends on the layout.
             found[str(key)] = (

@@ -5,6 +5,7 @@ Whether a state_dict() includes all that its object holds cannot be seen here. O
 
 from __future__ import annotations
 
+import gc
 import types
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -65,6 +66,9 @@ class Coverage:
             return []
         if is_of(value, torch.nn.Module):
             return self._add_module(value)
+        if type(value) in (zip, map):  # Reading it again also advances the iterators that it holds.
+            held = [item for part in gc.get_referents(value) if type(part) is tuple for item in part]
+            return [item for item in held if has_method(item, "__next__")]
         items = [item for _, item in list(all_items(value, TENSORS_MAX))]
         if len(items) > WIDE:
             items = [item for item in items if is_of(item, torch.Tensor)]

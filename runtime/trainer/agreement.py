@@ -44,13 +44,16 @@ def agree_on_start(
     layers: dict[str, Any] = {"names": names, "position": position}
     layers |= {"outside": engine.outside.names, "by_hand": engine.adjustments.report(engine.step)}
     layers |= {"ties": [tie.names for tie in engine.ties], "groups": settings(engine.state.groups())}
+    layers["kinds"] = [*engine.kinds().items()] if engine.lossy.allowed and engine.may_move else []
     lease.renew(Phase.WAITING)
     rows = group.allgather_bytes(json.dumps(layers).encode())
-    own = allgather_json(group, [data, holdings, engine.unrepeatable])
+    own = allgather_json(group, [data, holdings, engine.identity.host, engine.unrepeatable])
+    engine.hosts = {rank: host for rank, (_, _, host, _) in own.items()}
     lease.renew(Phase.RECOVERING)
     first = {row: rank for rank, row in reversed(rows.items())}  # the replicas of a stage send identical rows
     reports = {rank: json.loads(rows[rank]) for rank in sorted(first.values())}
     stages = list(reports.values())
+    engine.all_kinds = {layer: kind for row in stages for layer, kind in row["kinds"]}
     ties = agree([row["ties"] for row in stages], [row["names"] for row in stages])
     tied = {name for tie in ties for name in tie.names}
     engine.lossy.boosts.exempt(p for (layer, name), p in engine.state.trained.items() if f"{layer}.{name}" in tied)
@@ -70,7 +73,7 @@ def agree_on_start(
     )
     if other := "; ".join(filter(None, notes)):
         engine.lossy.began(engine.step + 1)
-    return ties, other, [Holdings(*held) for _, held, _ in own.values()]
+    return ties, other, [Holdings(*held) for _, held, *_ in own.values()]
 
 
 def settings(groups: Iterable[Mapping[str, Any]]) -> list[GroupSettings]:

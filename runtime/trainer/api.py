@@ -12,6 +12,7 @@ from __future__ import annotations
 import atexit
 import os
 import sys
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -30,8 +31,9 @@ from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.recovery.neighbours import NeighbourOptions
+from holdfast.proto.repeat import setup
 
-from ..layers.state import NamedParameters
+from ..layers.optimizers import NamedParameters
 from ..model.saving import copied_state, save_pretrained
 from ..model.split import Collected
 from ..rank.session import Session
@@ -39,7 +41,6 @@ from ..replay.worker import Replay, ReplayWorker
 from ..requirements import require
 from ..state.owner import Entry, is_selection
 from .config import TrainerConfig
-from .gather_weights import WeightGatherer
 from .worker import Worker
 
 
@@ -151,12 +152,12 @@ class Trainer:
             same in every layout. It may be called several times in a process and must build the same layer each time. A
             parameter or module may appear in any number of layers and is trained as one tied weight; each occurrence
             has its own buffers, such as batch-norm statistics.
-        optimizer: A function that takes a list of parameters and returns a torch optimizer. Each rank that has
-            trainable parameters calls it with those parameters, and the list's `named_parameters()` method returns
-            their names. Groups and learning rates may differ between layers. The loop may set a group's `lr` before
-            `step.run()`, as a function of the step's number. Results are identical in every layout only if the update
-            of one parameter does not depend on the others, so use `clip_norm` instead of an optimizer's own clipping
-            (such as LAMB's `max_grad_norm`).
+        optimizer: A function that takes a list of parameters and returns a torch optimizer, or a list or tuple of them.
+            Each rank that has trainable parameters calls it with those parameters in their complete shapes, and the
+            list's `named_parameters()` method returns their names. Groups and learning rates may differ between layers.
+            The loop may set a group's `lr` before `step.run()`, as a function of the step's number. Results are
+            identical in every layout only if the update of one parameter does not depend on the others, so use
+            `clip_norm` instead of an optimizer's own clipping (such as LAMB's `max_grad_norm`).
         data: A map-style dataset of `(input, target)` samples; a DataLoader over one; or an iterable of collated
             `(inputs, targets)` microbatches that has `state_dict()` and `load_state_dict()`. A DataLoader's sampler,
             `collate_fn` and workers are used, and its `batch_size` and `pin_memory` are ignored. Pass the same data on
@@ -174,10 +175,10 @@ class Trainer:
         metrics: A function of the output and the target that returns a dictionary of scalars or `(sum, count)` pairs.
             See `StepResult.metrics`.
         scheduler: A function that takes the optimizer and returns a learning-rate scheduler, which is stepped after
-            each optimizer update.
+            each optimizer update. With several optimizers, it is called for each, and may return None.
         split_at: Paths or classes of the blocks of `model`. By default, the blocks are the members of its outermost
             ModuleLists or Sequentials.
-        dtype: Floating-point type to which each rank converts its own weights of `model`.
+        dtype: Floating-point type to which each rank converts its own weights of `model`. Buffers keep their type.
         master_weights: Keep a float32 master copy of each trained bfloat16 or float16 parameter. The optimizer updates
             the masters from float32 gradients and has float32 state, and the weights are the rounded masters. With
             `dtype`, the masters start from the model's unrounded values. Snapshots and checkpoints store them as the
@@ -213,12 +214,13 @@ class Trainer:
             layout. On a GPU, True also turns on torch's deterministic algorithms.
         zero: What to shard over the replicas of each layer, with identical results: 1 the optimizer state, 2 also the
             gradients, 3 also the weights. 2 and 3 need a single stage, which is then the default. The optimizer must
-            update each element independently, which is tested at startup. Defaults to `holdfast run --zero`, or 0.
+            update each parameter independently, which is tested at startup. Defaults to `holdfast run --zero`, or 0.
         gradient_dtype: `torch.float32` sums 16-bit gradients in float32. By default, sums have the parameter's dtype.
         tensor_parallel: Divide the attention heads, MLPs and experts of `model` over groups of this many consecutive
             ranks. A group then takes the place of one rank in `stages` and `replicas`.
         tensor_slices: Into how many slices those weights are divided: a multiple of `tensor_parallel`, which is the
-            default. Rounding and dropout depend on this number, but not on `tensor_parallel`.
+            default unless a resumed checkpoint has another multiple. Rounding and dropout depend on this number, but
+            not on `tensor_parallel`.
         tensor_plan: Module paths, with `*` for an index, and how to slice each: "colwise", "rowwise" or "experts".
             Defaults to the `tp_plan` and `ep_plan` of a transformers model.
         snapshot_every: Steps between in-memory snapshots. A recovery repeats the steps since the last snapshot,
@@ -243,7 +245,7 @@ class Trainer:
         *,
         model: nn.Module | None = None,
         layers: Iterable[nn.Module | Callable[[], nn.Module]] | None = None,
-        optimizer: Callable[[NamedParameters], torch.optim.Optimizer] = _REQUIRED,
+        optimizer: Callable[[NamedParameters], torch.optim.Optimizer | Sequence[torch.optim.Optimizer]] = _REQUIRED,
         data: Any = _REQUIRED,
         microbatch_size: int = _REQUIRED,
         microbatches: int | None = None,
@@ -295,6 +297,8 @@ class Trainer:
         self._over = NO_STEP
         """A step that was committed before this process joined, and that steps() yields again without training."""
         self._finished = False
+        self._closed = False
+        """Whether the loop was left, by `break` or by an exception."""
         try:
             _check_libraries()
             config = _make_config(arguments)
@@ -357,35 +361,48 @@ class Trainer:
             )
         self._session.guarded(self._check_model)
         tracer, wanted = self._worker.tracer, until
-        self._worker.until = until = until if tracer is None else min(until, tracer.last_step)
+        self._worker.until = until if tracer is None else min(until, tracer.last_step)
         self._session.guarded(self._session.begin)
         self._session.leave = self._break_off
         self._session.guarded(self._join)
-        engine = self._worker.engine
-        engine.loop.begin()
-        if self._worker.gatherer is not None:
-            atexit.register(_linger, weakref.ref(self._worker.gatherer), os.getpid())
-        if (self._session.solo or self.step == until) and engine.report is not None:
-            self._worker.until = until = self._over = self.step  # the step at which the other ranks finished
-            yield Step(self, until)
-        elif engine.loop.has(self.step):
-            self._over = self.step
-            self._session.lease.renew(Phase.USER)
-            yield Step(self, self.step)
-        while self.step < until:
-            number = self.step + 1
-            self._session.lease.renew(Phase.USER)
-            self._session.injector.at("user", number)
-            if tracer is not None:
-                tracer.resumed()
-            yield Step(self, number)
-            if self.step < number:
-                self._session.refuse(ConfigError(f"step {number} was not run: call step.run() in the loop"))
-            self._session.guarded(self._worker.engine.adjustments.check_after_run)
+        self._worker.engine.loop.begin()
+        atexit.register(_at_exit, weakref.ref(self._worker), os.getpid())
+        runner = os.getpid(), threading.get_ident()
+        setup.at_success(partial(_end_with_script, weakref.ref(self), runner))
+        try:
+            yield from self._remaining_steps()
+        except GeneratorExit:
+            self._closed = True
+            if not sys.is_finalizing() and runner == (os.getpid(), threading.get_ident()) and self._may_end_early():
+                self._worker.snapshot_now()
+            raise
+        if self._worker.early_end.last_step and not self._session.solo:  # The others may be busy after their `break`.
+            self._worker.early_end.leave(self.step)
+            return
         self._finish()
         if tracer is not None and self.step == tracer.last_step < wanted:
             tracer.exit()
         self._session.lease.renew(Phase.USER)
+
+    def _remaining_steps(self) -> Iterator[Step]:
+        worker = self._worker
+        engine = worker.engine
+        if self._session.solo and engine.report is not None:
+            worker.until = self.step  # the step at which the other ranks finished
+        if (self.step == worker.last_step and engine.report is not None) or engine.loop.has(self.step):
+            self._over = self.step
+            self._session.lease.renew(Phase.USER)
+            yield Step(self, self.step)
+        while self.step < worker.last_step:
+            number = self.step + 1
+            self._session.lease.renew(Phase.USER)
+            self._session.injector.at("user", number)
+            if worker.tracer is not None:
+                worker.tracer.resumed()
+            yield Step(self, number)
+            if self.step < number:
+                self._session.refuse(ConfigError(f"step {number} was not run: call step.run() in the loop"))
+            self._session.guarded(engine.adjustments.check_after_run)
 
     def state_dict(self) -> dict[str, Any]:
         """Return a CPU copy of the complete model's `state_dict()` after the current step.
@@ -429,6 +446,8 @@ class Trainer:
             self._check_model()
             if not worker.engine.begun:
                 raise ConfigError(f"{caller}() was called before trainer.steps(): call it inside or after the loop")
+            if self._closed and sys.exception() is None and self._may_end_early():
+                worker.early_end.leave(self.step)
             collected = Collected() if self._finished else worker.collect()
             if collected is None or not worker.gatherer.asks:
                 yield None
@@ -474,9 +493,16 @@ class Trainer:
         self._session.rejoin(self._worker, PeerLost("start"))
         self._worker.survive(lambda: self._worker.advance(0))
 
+    def _may_end_early(self) -> bool:
+        """Whether the loop stands between two steps. A job that is being stopped continues later, so it has no end."""
+        is_between = self.step >= max(1, self._worker.early_end.requested_step)
+        return self._session.managed and is_between and not self._finished and not self._session.stopping.is_under_way()
+
     def _break_off(self) -> None:
-        """Finish a loop that the script left early in order to start another Trainer."""
-        self._worker.until = self.step
+        """Finish a loop that the script has left early."""
+        self._worker.early_end.leave(self.step)
+        if not self.step:
+            self._worker.until = 0
         self._finish()
 
     def _finish(self) -> None:
@@ -491,13 +517,14 @@ class Trainer:
             return self._result(number, time.monotonic(), [])
         if number != self.step + 1:
             self._session.refuse(ConfigError(f"step {number} was run already: call step.run() once per step"))
-        if number > self._worker.until:
+        if self._finished:
             self._session.refuse(
                 ConfigError(
                     f"cannot run step {number} of trainer {self._session.trainer}: a later Trainer has started; use "
                     "Trainers one after the other, not in turns"
                 )
             )
+        self._worker.early_end.requested(number)
         self._session.stopping.border()
         started = time.monotonic()
         self._session.guarded(lambda: self._worker.engine.adjustments.record_for(number))
@@ -541,10 +568,22 @@ def _end_loop(session: Callable[[], Session | None]) -> None:
         alive.leave()
 
 
-def _linger(gatherer: Callable[[], WeightGatherer | None], process: int) -> None:
-    """Exit handler for WeightGatherer.linger(). It does nothing after an uncaught exception or in a forked child."""
-    if (alive := gatherer()) is not None and os.getpid() == process and not hasattr(sys, "last_value"):
-        alive.linger()
+def _end_with_script(trainer: Callable[[], Trainer | None], runner: tuple[int, int]) -> None:
+    """Finish a loop that a successful script has left early. `runner` is the loop's process and thread."""
+    if (alive := trainer()) is not None and runner == (os.getpid(), threading.get_ident()) and alive._may_end_early():
+        alive._break_off()
+
+
+def _at_exit(worker: Callable[[], Worker | None], process: int) -> None:
+    """Exit handler for a loop that was not finished. It does nothing in a forked child."""
+    if (alive := worker()) is None or os.getpid() != process or alive.session.over:
+        return
+    if not setup.has_succeeded():  # The script may have caught an error, saved the model, and then failed.
+        alive.early_end.leave(0)
+        if step := alive.early_end.snapshot_step:
+            alive.snapshots.discard(step)
+    if alive.gatherer is not None and not hasattr(sys, "last_value"):
+        alive.gatherer.linger()
 
 
 def _label(entry: Entry, *, divided: bool) -> str:

@@ -13,6 +13,8 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.recovery.interval import AUTO, Every
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 
+from ..layers.optimizers import MakeOptimizer
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainerConfig:
@@ -25,7 +27,7 @@ class TrainerConfig:
     master_weights: bool = False
     loss: Callable[[Any, Any], Any] | None = None
     metrics: Callable[[Any, Any], Mapping[str, Any]] | None = None
-    optimizer: Callable[[list[nn.Parameter]], torch.optim.Optimizer]
+    optimizer: MakeOptimizer
     data: Any
     microbatch_size: int
     microbatches: int | None = None
@@ -136,6 +138,11 @@ class TrainerConfig:
         return self.tensor_slices or self.tensor_parallel
 
     @property
+    def divides(self) -> bool:
+        """Whether ranks may update parts of a weight."""
+        return bool(self.zero) or self.tensor_parallel > 1
+
+    @property
     def in_rounds(self) -> bool:
         """Whether the replicas compute their microbatches together, layer by layer: ZeRO-2 and ZeRO-3."""
         return (self.zero or 0) > 1
@@ -173,17 +180,19 @@ class TrainerConfig:
     def with_zero(self, option: str, recovery: str) -> TrainerConfig:
         """Return this configuration merged with the `--zero` option (empty if it was not passed). Raises ConfigError.
 
-        ZeRO requires the "exact" `recovery` mode, because no other rank's memory has a lost rank's optimizer state.
+        ZeRO-2 and ZeRO-3 have no neighbouring stage, and a shard or slice cannot go back to an older step alone.
         """
         if option not in ("", "0", "1", "2", "3"):
             raise ConfigError(f"--zero must be 0, 1, 2 or 3, got {option!r}")
         if option and self.zero not in (None, int(option)):
             raise ConfigError(f"zero={self.zero} in the script conflicts with --zero {option}: remove one of them")
         zero = int(option) if option else self.zero or 0
-        if zero and recovery != "exact":
+        if (zero > 1 and recovery != "exact") or (zero and recovery == "stale"):
             raise ConfigError(f"--recovery {recovery} is incompatible with ZeRO-{zero}: remove one of them")
-        if self.slices > 1 and recovery != "exact":
+        if self.slices > 1 and recovery in ("stale", "neighbours+"):
             raise ConfigError(f"--recovery {recovery} is incompatible with tensor parallelism: remove one of them")
+        if zero and recovery == "neighbours+":
+            return replace(self, zero=zero, swap=True, shadows=True)
         return replace(self, zero=zero)
 
     @property

@@ -21,7 +21,7 @@ from ..device import rng
 from ..device.backend import choose_device, numerics_identity
 from ..device.determinism import is_repeatable, make_repeatable
 from ..device.placement import on_devices, with_devices
-from ..layers.state import check_layers, kind_of
+from ..layers.state import check_layers
 from ..model.split import SplitModel
 from ..parallel.step_barrier import BarrierResult
 from ..parallel.tensor_group import TensorGroup
@@ -41,7 +41,7 @@ from .loop_memory import LoopMemory
 from .loss_scaler import LossScaler
 from .lr_overrides import OptimizerOverrides
 from .prefetch import Prefetcher
-from .recovery.inexact import Boosts, Lossy
+from .recovery.inexact import Lossy, marked_kind
 from .recovery.roll_forward import RollForward
 from .validation import Validation
 
@@ -109,6 +109,10 @@ class Engine:
         self.numerics = Numerics(config.seed, config.autocast, config.checkpoint_activations)
         self.compute_identity = numerics_identity(config.autocast, self.device.device)
         self.deterministic_start = all(not isinstance(layer, torch.nn.Module) for layer in self.layers)
+        self.hosts: dict[int, int] = {}
+        """The host of each rank in the current generation."""
+        self.all_kinds: dict[int, str] = {}
+        """See Join.all_layers."""
         self._group: Group | None = None
         # An error in a replacement is not a setup error, because its predecessor ran the same layers.
         self._proven = {LOSS, *self.plan.hosted(self.rank)} if identity.incarnation else set()
@@ -140,8 +144,7 @@ class Engine:
         adapted = hasattr(config.model, "peft_config")  # Its base weights are constant, and most of its state.
         self.state.shard(self.plan, self.rank, proven=identity.incarnation > 0, stage=config.zero or 0, frozen=adapted)
         self.adjustments.watch(self.state)
-        boosts = Boosts(self.state.optimizer, self.state.by_layer, config.neighbours, lambda: self.step)
-        self.lossy = Lossy(identity.recovery, boosts, clipped=config.neighbours.clip == "after")
+        self.lossy = Lossy.of(self.state, identity.recovery, config.neighbours, lambda: self.step)
 
     def _lay_out(self) -> None:
         """Rebuild everything that depends on the plan and the hosted layers."""
@@ -279,7 +282,7 @@ class Engine:
 
     def kinds(self) -> dict[int, str]:
         """Map each hosted layer to its kind. Layers of one kind have the same tensor names, shapes and dtypes."""
-        return {layer: kind_of(module) for layer, module in self.state.modules.items()}
+        return {layer: marked_kind(module) for layer, module in self.state.modules.items()}
 
     def forget(self) -> None:
         """Mark the state as invalid for training, because it mixes two steps or is about to."""
@@ -294,7 +297,12 @@ class Engine:
 
     def stages(self) -> tuple[Stage, ...]:
         """Return the stages of the script's own plan if the coordinator may repartition them, else nothing."""
-        return self.layout.initial_stages() if self.lossy.mode == "exact" else ()
+        return self.layout.initial_stages() if self.may_move else ()
+
+    @property
+    def may_move(self) -> bool:
+        """Whether the recovery mode allows a repartition."""
+        return self.lossy.mode == "exact" or (self.lossy.mode == "auto" and self.identity.elastic)
 
     def keepers(self, before: Partition) -> tuple[int, ...]:
         """Return the ranks that held any of this rank's layers under partition `before`."""

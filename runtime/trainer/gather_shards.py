@@ -27,8 +27,8 @@ from ..recovery.memory import Memory
 from ..recovery.peer import receive_parcel, send_parcel
 from ..state.owner import MODEL_STATES, Region, view_of
 from ..state.placeholders import stand_in
+from ..state.registered import tensors_of
 from .gather_weights import WeightGatherer
-from .weight_sync import tensors_of
 
 log = logging.getLogger(__name__)
 TRIM_S: Final = 0.02

@@ -30,8 +30,8 @@ from ..device.streams import adopt, current_stream, new_stream
 from ..model.split import Collected, SplitModel
 from ..recovery.memory import Memory
 from ..recovery.peer import receive_parcel, send_parcel
+from ..state.registered import tensors_of
 from .engine import Engine
-from .weight_sync import tensors_of
 
 LINGER_S: Final = 60.0
 """How long a rank whose script broke out of the loop waits at exit for the lowest rank to request its weights."""
@@ -56,7 +56,7 @@ class WeightGatherer:
         """Rank -> names of the tensors that it provides."""
         self._layer_of: dict[str, int] = {}
         for index, layer in enumerate(model.layers):
-            for name in layer.state_dict(keep_vars=True):
+            for name in tensors_of(layer):
                 self._layer_of.setdefault(name, index)
 
     def _providers(self, layer: int) -> list[int]:
@@ -149,7 +149,7 @@ class WeightGatherer:
             self._model.finish(collected)
 
     def linger(self) -> None:
-        """Wait at exit if the loop did not finish: the script may have broken out of it in order to save the model."""
+        """Wait at exit if the loop was not finished, as in a job that is being stopped: rank 0 may save the model."""
         if self._group is not None and self.asks:
             with contextlib.suppress(Fenced, PeerLost):
                 for rank in self._names.keys() - {self._group.rank}:

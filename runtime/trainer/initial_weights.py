@@ -19,7 +19,8 @@ from ..layers.state import ModelState
 from ..model.split import SplitModel
 from ..model.weight_residency import Weights
 from ..recovery.peer import fan_out, receive_parcel, send_parcel
-from .weight_sync import digest_of_tensors, tensors_of
+from ..state.registered import tensors_of
+from .weight_sync import digest_of_tensors
 
 
 def choose_sources(
@@ -48,7 +49,6 @@ def share_initial_weights(model: SplitModel, modules: Mapping[int, nn.Module], g
         assert found is not None
         return found
 
-    hosted = {name: places for name, places in hosted.items() if name in parts.parameters or name in parts.buffers}
     wanted = {name: digest_of_tensors(places[:1]) for name, places in hosted.items() if name not in weights.agreed}
     known = weights.known | parts.buffers.keys()
     rows = allgather_json(group, [wanted, sorted(weights.agreed & known), sorted(known)])
@@ -91,6 +91,7 @@ def fill_divided(model: SplitModel, state: ModelState, group: Group) -> None:
             state.start_weight(key, value := values[key[1]])
             if key in masters:
                 state.start_master(key, value if value.itemsize > state.weights[key].itemsize else None)
+    assert all(name in done and name in model.weights.hosted for _, name in state.weights), "a weight has no value"
     state.filled = True
 
 

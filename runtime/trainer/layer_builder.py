@@ -11,7 +11,8 @@ from torch import nn
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.planning.plan import Plan
 
-from ..layers.state import LayerSpec, ModelState, build_layer, resting
+from ..layers.optimizers import classes_of
+from ..layers.state import LayerSpec, ModelState, build_layer, make_layer, name_for_script, resting
 from ..layers.tied_weights import Tie, equalise, find_ties, living, reject_hidden_ties, reunite, separate
 from ..model.split import SplitModel
 from ..state.owner import Entry, view_of
@@ -74,10 +75,24 @@ class LayerBuilder:
             same,
             master_weights=config.master_weights,
             gradient_dtype=config.gradient_dtype,
+            model_weights=self._model.parts.parameters.values() if self._model is not None else (),
+            other_stages=lambda: self._other_parameters(hosted),
         )
         if self._model is not None and config.master_weights:
             self._model.mastered = state
         return state
+
+    def _other_parameters(self, hosted: Collection[int]) -> dict[nn.Parameter, str]:
+        """Name the trainable parameters of the other layers. Those of layer functions are not initialized."""
+        names: dict[nn.Parameter, str] = {}
+        for index in sorted({*range(len(self._layers))} - {*hosted}):
+            layer = self._layers[index]
+            if not isinstance(layer, nn.Module):
+                layer = make_layer(layer, index, self._config.seed, torch.device("cpu"), filled=False)
+            for name, parameter in layer.named_parameters():
+                if parameter.requires_grad:
+                    names.setdefault(parameter, name_for_script(index, layer, name))
+        return names
 
     def release(self, state: ModelState, staying: Collection[int], *, rebuild: bool) -> None:
         """Free device memory for other layers. Unless `rebuild` is set, layers in `staying` are not built again."""
@@ -121,7 +136,8 @@ def origin_of(
         "replica": plan.workers(worked[0]).index(rank) if worked else 0,
         "replicas": len(plan.workers(0)),
         "ties": [[tie.names[0], name] for tie in ties for name in tie.names[1:]],
-        "optimizer": f"{type(optimizer).__module__}.{type(optimizer).__qualname__}" if optimizer else "",
+        "all_buffers": True,
+        "optimizer": classes_of(optimizer),
         "seed": config.seed,
         "shuffle": config.shuffle,
         "microbatch_size": config.microbatch_size,

@@ -22,6 +22,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 
 from ..layers.state import ModelState
+from .gradient_hooks import GradientHooks
 
 GroupSettings = tuple[Mapping[str, Any], Sequence[str]]
 """The settings of an optimizer's parameter group, and the names of its parameters."""
@@ -53,12 +54,14 @@ class OptimizerOverrides:
         """The last committed step that had an override on this rank. It is included in snapshots."""
         self._reached = 0  # the loop's current step
         self._records: list[_Record] = []
+        self._gradient_hooks = GradientHooks()
 
     def watch(self, state: ModelState) -> None:
         """Start tracking the optimizer and parameters of `state`."""
         self._groups: Sequence[dict[str, Any]] = state.optimizer.param_groups if state.optimizer is not None else ()
         weights = [weight for module in state.modules.values() for weight in module.parameters()]
-        self._trained = [weight for weight in weights if weight.requires_grad]
+        self._state = state
+        self._gradient_hooks.check(state)
         self._frozen = [weight for weight in weights if not weight.requires_grad]
         self._records = [
             one for one in self._records if max(one.made, default=-KEPT_STEPS) > self._reached - KEPT_STEPS
@@ -136,12 +139,15 @@ class OptimizerOverrides:
 
     def record_for(self, step: int) -> None:
         """Record the overrides when the script runs `step`. Raises ConfigError if the trainable parameters changed."""
-        same = len(self._groups) == len(self._captured) and all(p.requires_grad for p in self._trained)
+        same = len(self._groups) == len(self._captured) and all(
+            p.requires_grad for p in self._state.parameters.values()
+        )
         if not same or any(p.requires_grad for p in self._frozen):
             raise ConfigError(
                 "requires_grad was changed after the Trainer was created, but its trainable parameters are fixed: end "
                 "the loop there, and create another Trainer for the remaining steps"
             )
+        self._gradient_hooks.check(self._state)
         self._made.pop(step - KEPT_STEPS, None)
         self._reached, self._made[step] = step, changed if any(changed := self._changed()) else []
         if self._made[step]:

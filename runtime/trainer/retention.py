@@ -10,6 +10,7 @@ from typing import Final
 import torch
 
 from holdfast.ckpt.memory.deadlines import allowance_s
+from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.rank import Form
 from holdfast.proto.recovery.durability import Durability, Holdings
@@ -37,6 +38,7 @@ class BarrierRetention:
         self._session = session
         self._device = device
         self._inherited = Durability()
+        self._is_fresh = False
 
     def begin(self, step: int, *, must: bool = False) -> None:
         """Start copying the state after `step` into a buffer that recovery does not need. Never blocks.
@@ -83,6 +85,7 @@ class BarrierRetention:
         self._snapshots.redundancy.placement = form.placement
         self._snapshots.redundancy.keep(form.fallback_step)
         self._inherited = Durability(fallback=form.fallback_step)
+        self._is_fresh = form.fresh
 
     def resumed(
         self, step: int, holdings: Sequence[Holdings], before: int = 0, partition: int = 0, *, repeats: bool = True
@@ -103,8 +106,8 @@ class BarrierRetention:
         identity = self._session.identity
         each_step = snapshots.schedule.every == 1 and not snapshots.schedule.auto
         repeats &= identity.recovery == "exact" and is_repeatable(self._device) and each_step
-        for buffer in table.forget_after(step):
-            if not repeats:
+        for buffer in table.forget_after(NO_STEP if self._is_fresh else step):
+            if self._is_fresh or not repeats:
                 self._arenas.discard(buffer)  # the recomputed step may differ
         if self._snapshots.enabled and before == partition and step not in self._arenas.steps():
             self.begin(step, must=identity.recovery in ("exact", "auto") or not identity.snapshot_every)

@@ -34,6 +34,7 @@ from ..parallel.grad_reducer import GradientReducer
 from ..parallel.metrics import gather_metrics
 from ..parallel.shard_reducer import ShardReducer
 from ..parallel.step_barrier import BarrierResult, BarrierValues, DataRead, add, check_data, entered, exact
+from ..parallel.zero1 import Shards
 from ..pipeline.evidence import Evidence
 from ..pipeline.executor import Outcome
 from ..pipeline.routes import routes_of
@@ -44,8 +45,10 @@ from .agreement import agree_on_start
 from .engine import Engine, StepReport
 from .guard.redo import Halted, Redo
 from .guard.suspicion import extended
+from .recovery.inexact import parts_of
 from .recovery.roll_forward import Gradients, PendingStep
 from .rollback import Undo
+from .step_hooks import count_hooked, step_with_hooks
 
 _UPDATE = 0x09DA7E
 
@@ -59,6 +62,7 @@ class StepRunner:
         self._on_redone = on_redone
         self._before: Undo | None = None  # the state from before the step that is not yet applied
         self._final: Gradients | None = None  # the gradients of the pass in progress, once they are final
+        self._hooked = 0  # of the latest update
         self._movable = False  # whether the optimizer is known to store its state per parameter
         self._counted: set[tuple[int, str]] = set()  # parameters whose norm this rank contributes to the barrier
         self._trained_ties: tuple[Tie, ...] = ()
@@ -68,7 +72,7 @@ class StepRunner:
     def lay_out(self) -> None:
         """Follow the engine's current plan."""
         engine = self.engine
-        self._reducer: GradientReducer | ShardReducer = self._make_reducer({})
+        self._reducer: GradientReducer | ShardReducer = self._make_reducer({}, {})
         # Repartitioned stages differ in length, and a schedule that ignores this makes them wait.
         costs = engine.layout.costs if not engine.division.stages else (1.0,) * engine.plan.layers
         self._executor = engine.make_executor(engine.plan, costs)
@@ -100,29 +104,36 @@ class StepRunner:
             engine.group.tensors.connect({*routes_of(engine.plan, engine.rank, ties), members} - {(engine.rank,)})
             self._lease.renew(Phase.RECOVERING)
 
-    def _make_reducer(self, apart: Mapping[int, Collection[int]]) -> GradientReducer:
+    def _make_reducer(self, apart: Mapping[int, Collection[int]], hosts: Mapping[int, int]) -> GradientReducer:
         engine = self.engine
         return GradientReducer(
             engine.plan,
             engine.rank,
             engine.state.by_layer,
             apart=apart,
+            hosts=hosts,
             exact=engine.config.exact,
             accumulate=engine.config.accumulate,
             dtype=engine.config.gradient_dtype,
         )
 
     def _take_parts(self, tied: Collection[str]) -> None:
-        """With ZeRO, receive only this rank's shards of large gradients; in stage 1, not of those named in `tied`."""
+        """Plan the gradient sums for this generation's hosts.
+
+        With ZeRO, a rank receives only its shards of large gradients; in stage 1, not of those named in `tied`.
+        """
         engine = self.engine
         shards = engine.state.shards
         state = engine.state
         if shards is None:
+            self._reducer = self._make_reducer({}, engine.hosts)
             return
         if (config := engine.config).in_rounds:  # All places of a tied weight are local, and have the same shards.
             shards.take_parts(engine.worked)
             accumulate = config.accumulate if config.exact else engine.plan.microbatches
-            self._reducer = ShardReducer(engine.plan, shards, accumulate=accumulate, dtype=config.gradient_dtype)
+            self._reducer = ShardReducer(
+                engine.plan, engine.rank, shards, hosts=engine.hosts, accumulate=accumulate, dtype=config.gradient_dtype
+            )
             return
         keys = [
             key for key in engine.worked if key[0] not in engine.shadows.layers and f"{key[0]}.{key[1]}" not in tied
@@ -130,7 +141,7 @@ class StepRunner:
         shards.take_parts(keys)
         layers = engine.plan.worked(engine.rank)
         apart = {layer: {i for i, key in enumerate(state.keys([layer])) if key in shards.apart} for layer in layers}
-        self._reducer = self._make_reducer(apart)
+        self._reducer = self._make_reducer(apart, engine.hosts)
 
     def costs(self) -> dict[int, LayerCost]:
         """Return the time and memory cost of the layers that this rank runs."""
@@ -170,9 +181,11 @@ class StepRunner:
             )
         except (Fenced, PeerLost, Halted) as error:
             self._reducer.abort()
-            # With ZeRO-1 the update needs the other holders, which may already have applied it.
-            if self._final is not None and engine.state.shards is None and not isinstance(error, Halted):
-                engine.roll_forward.pending = PendingStep(step, self._final, Undo(engine.state, engine.device.device))
+            # A collective update needs the other ranks, which may already have applied it.
+            is_local = not self._is_collective(max(self._hooked, count_hooked(engine.state)))
+            if self._final is not None and (is_local or engine.lossy.allowed) and not isinstance(error, Halted):
+                after = Undo(engine.state, engine.device.device)
+                engine.roll_forward.pending = PendingStep(step, self._final if is_local else None, after)
             before.restore()
             engine.adjustments.take_back()
             raise
@@ -225,7 +238,7 @@ class StepRunner:
         blocks = [slicing.block if (slicing := slicing_of(weight)) else 0 for _, weight in present.values()]
         found = squared_norms([(gradient, weight.numel()) for gradient, weight in present.values()], blocks)
         squares = dict(zip(present, found, strict=True))
-        engine.lossy.measured({key: math.sqrt(own[0]) for key, own in squares.items()})
+        engine.lossy.measured({key: math.sqrt(own[0] * parts_of(engine.state, key)) for key, own in squares.items()})
         if evidence is not None:
             evidence.final((key[0], own[0]) for key, own in squares.items())
         return [part for key, own in squares.items() if key in self._counted or math.isinf(own[0]) for part in own]
@@ -251,6 +264,7 @@ class StepRunner:
             exact(float(count) for _, count in losses.values()),
             exact(float(int(outcome.tokens[microbatch])) for microbatch in losses),
             exact(squares),
+            hooked=count_hooked(engine.state),
         )
         self._lease.renew(Phase.WAITING)
         metrics = gather_metrics(group, outcome.metrics) if engine.config.metrics is not None else {}
@@ -260,10 +274,10 @@ class StepRunner:
             for microbatch, digest in digests.items():
                 row[microbatch] = digest
             check_data(step, dict(zip(group.ranks, group.allgather(row), strict=True)))
-        return replace(BarrierResult.of(total), metrics=metrics)
+        return replace(BarrierResult.of(total), metrics=metrics, hooked=total.hooked)
 
-    def apply(self, gathered: BarrierResult, gradients: Gradients) -> None:
-        """Apply the next step's update. No other rank's failure can interrupt it before the ZeRO-1 all-gather."""
+    def apply(self, gathered: BarrierResult, gradients: Gradients | None) -> None:
+        """Apply the next step's update. Another rank's failure can interrupt it only if it is collective."""
         engine = self.engine
         config = engine.config
         lease = self._lease
@@ -280,24 +294,21 @@ class StepRunner:
         skipped = engine.judge(gathered).action == "skipped"
         if skipped and before is not None:
             before.restore_nonfinite()
-        if not skipped:
+        if not skipped and gradients is None:  # see PendingStep
+            engine.state.step_scheduler()
+        elif not skipped and gradients is not None:
             if config.clip_norm is not None and norm > config.clip_norm:
                 scale *= config.clip_norm / (norm + 1e-6)
             if present := [gradient for gradient in gradients.values() if gradient is not None]:
                 torch._foreach_mul_(present, scale)
             engine.injector.at("optimizer", step)
-            if (shards := engine.state.shards) is not None:
-                engine.forget()  # the weights mix two steps until the other holders' shards arrive
-            with rng.seeded(engine.device.device, rng.key(config.seed, _UPDATE, step)):
-                engine.state.apply_gradients(gradients)
+            self._update(step, gradients, gathered)
             engine.injector.at("applied", step)
             if engine.identity.elastic and not self._movable:
                 engine.state.check_movable()
                 self._movable = True
-            if shards is not None:
-                lease.renew(Phase.WAITING)
-                shards.gather(engine.group, lambda: engine.injector.at("gather", step))
-                lease.renew(Phase.OPTIMIZER)
+            if (shards := engine.state.shards) is not None and not shards.behind:
+                self._gather_shards(shards, step)
         if gathered.count:
             engine.scaler.update(math.isfinite(norm))
         engine.adjustments.applied(step)
@@ -311,6 +322,46 @@ class StepRunner:
         engine.roll_forward.applied(step, gathered)
         engine.lossy.applied(mean, scale, gathered.loss)
 
+    def _is_collective(self, hooked: int) -> bool:
+        """Whether this rank's update communicates."""
+        state = self.engine.state
+        gathers = state.shards is not None and not self.engine.lossy.allowed
+        return gathers or bool(state.owners.roots) or (hooked > 0 and self.engine.config.divides)
+
+    def _update(self, step: int, gradients: Gradients, gathered: BarrierResult) -> None:
+        engine = self.engine
+        state = engine.state
+        hooked = self._hooked = gathered.hooked
+        running = None
+        if state.shards is not None:
+            state.shards.behind = engine.lossy.allowed  # until gather_committed()
+        if self._is_collective(hooked):
+            engine.forget()  # the weights mix two steps until the other ranks' parts arrive
+            running = InPass(engine.group, self._lease, engine.injector, step)
+        is_partial = engine.config.divides or bool(state.elsewhere)
+        step_all = partial(step_with_hooks, state, running, hooked) if hooked and is_partial else None
+        try:
+            with rng.seeded(engine.device.device, rng.key(engine.config.seed, _UPDATE, step)):
+                state.apply_gradients(gradients, running, step_all)
+        except (Fenced, PeerLost):
+            if engine.lossy.allowed:
+                engine.roll_forward.applied(step, gathered)
+                engine.roll_forward.pending = PendingStep(step, None, Undo(state, engine.device.device))
+            raise
+
+    def gather_committed(self) -> None:
+        """Gather the shards that apply() has left. Raises Fenced or PeerLost.
+
+        A job that may have no snapshot gathers them after the commit, so that an interruption leaves a valid state.
+        """
+        if (shards := self.engine.state.shards) is not None and shards.behind:
+            self._gather_shards(shards, self.engine.step)
+
+    def _gather_shards(self, shards: Shards, step: int) -> None:
+        self._lease.renew(Phase.WAITING)
+        shards.gather(self.engine.group, lambda: self.engine.injector.at("gather", step))
+        self._lease.renew(Phase.OPTIMIZER)
+
     def apply_pending(self, gathered: BarrierResult, born: int) -> None:
         """Commit the pending step with the barrier result that other ranks got, exactly as if uninterrupted."""
         engine = self.engine
@@ -318,7 +369,9 @@ class StepRunner:
         assert pending is not None, "the coordinator only rolls forward ranks with a pending step"
         pending.after.restore()
         engine.adjustments.begin(pending.step)
-        self.apply(gathered, pending.gradients)
+        engine.step = pending.step - 1
+        # Hooks that another rank has added in this very step cannot be served here.
+        self.apply(replace(gathered, hooked=count_hooked(engine.state)), pending.gradients)
         engine.born = born
 
 

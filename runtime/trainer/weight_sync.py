@@ -29,6 +29,7 @@ from ..pipeline.shadow_layers import Link, cross
 from ..recovery.memory import Memory
 from ..recovery.peer import fan_out
 from ..state.placeholders import is_absent
+from ..state.registered import tensors_of
 from .engine import Engine
 
 log = logging.getLogger(__name__)
@@ -44,23 +45,23 @@ def elsewhere(engine: Engine) -> dict[int, nn.Module]:
     }
 
 
-def sync_initial_weights(engine: Engine, group: Group) -> None:
+def sync_initial_weights(engine: Engine, group: Group, *, fresh: bool) -> None:
     """Copy rank 0's weights and buffers to the ranks whose values differ. Collective. Raises Fenced or PeerLost.
 
     A rank that has already started is never treated as rank 0 here. If it was restored at step 0, its hosted layers
-    have the job's initial values, but its other modules may not.
+    have the job's initial values, but its other modules may not. In a `fresh` generation no rank counts as started.
     """
     modules = {**elsewhere(engine), **engine.state.modules}
     tied = {place for tie in engine.ties for place in tie.places[1:]}
     given = {
-        index: {name: tensor for name, tensor in tensors_of(modules[index]).items() if (index, name) not in tied}
+        index: {name: tensor for name, tensor in _synchronised(modules[index]).items() if (index, name) not in tied}
         for index, layer in enumerate(engine.layers)
         if isinstance(layer, nn.Module)
     }
     own = {
         str(index): (kind_of(modules[index]), digest_of_tensors(tensors.values())) for index, tensors in given.items()
     }
-    rows = allgather_json(group, [engine.begun, own])
+    rows = allgather_json(group, [engine.begun and not fresh, own])
     first = next((rank for rank, (begun, _) in rows.items() if not begun), None)
     if first is None:
         return
@@ -71,7 +72,8 @@ def sync_initial_weights(engine: Engine, group: Group) -> None:
         source = first if found[first][0] == found[worker][0] else worker
         kind, digest = found[source]
         takers = [rank for rank, other in found.items() if other[0] == kind and other[1] != digest]
-        _transfer(group, source, takers if kind else [], given.get(index, {}))
+        local_tensors = given.get(index, {})
+        _transfer(group, source, takers if kind else [], local_tensors)
     for tie in engine.ties:
         index, name = tie.places[0]
         for other, there in tie.places[1:] if index in given else ():
@@ -86,8 +88,9 @@ def refresh_weights(engine: Engine, group: Group) -> None:
     """
     shards, zero = engine.state.shards, engine.config.zero
     if zero and (zero < 3 or (engine.model is None and not engine.step)):
-        lacks = shards is not None and (shards.stale or any(map(is_absent, shards.weights.values())))
+        lacks = shards is not None and (shards.stale or shards.behind or any(map(is_absent, shards.weights.values())))
         if any(allgather_json(group, lacks).values()) and shards is not None:
+            shards.behind = engine.lossy.allowed  # an interruption must leave the weights of survivors usable
             shards.refresh(group)
 
 
@@ -122,12 +125,18 @@ def spread(engine: Engine, group: Group) -> None:
         source = plan.workers(index)[0]
         kind = kinds[source].get(str(index))
         takers = [to for to in group.ranks if to not in plan.holders(index) and kinds[to].get(str(index)) == kind]
-        _transfer(group, source, takers if kind else [], tensors_of(modules[index]) if index in modules else {})
+        local_tensors = _synchronised(modules[index]) if index in modules else {}
+        _transfer(group, source, takers if kind else [], local_tensors)
 
 
-def tensors_of(module: nn.Module) -> dict[str, torch.Tensor]:
-    """Return the weights and persistent buffers by name."""
-    return {name: value for name, value in module.state_dict(keep_vars=True).items() if isinstance(value, torch.Tensor)}
+def _synchronised(module: nn.Module) -> dict[str, torch.Tensor]:
+    """Return the weights and persistent buffers, and any other tensors in state_dict(), such as extra state."""
+    found = tensors_of(module)
+    known = set(map(id, found.values()))
+    for key, value in module.state_dict(keep_vars=True).items():
+        if isinstance(value, torch.Tensor) and id(value) not in known:
+            found.setdefault(key, value)
+    return found
 
 
 def recall(engine: Engine, memory: Memory) -> None:

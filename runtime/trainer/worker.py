@@ -30,6 +30,7 @@ from ..device.determinism import is_repeatable
 from ..drill.rehearsal import DrilledLoop, Rehearsal
 from ..model.split import Collected
 from ..rank.session import Session
+from ..rank.step_timing import PaceWindow
 from ..recovery.disk import Checkpoints
 from ..recovery.memory import Memory
 from ..snapshot.writer import Snapshots
@@ -38,6 +39,7 @@ from ..state.skipped_updates import NEVER_UPDATED, collapse, skip_warning
 from ..trace.unprotected import Protection
 from ..trace.writer import Tracer
 from .config import TrainerConfig
+from .early_end import EarlyEnd
 from .engine import Engine
 from .gather_shards import ShardGatherer
 from .gather_weights import WeightGatherer
@@ -47,14 +49,16 @@ from .guard.state_check import NOT_FINITE, StateCheck
 from .initial_weights import fill_divided, share_initial_weights
 from .layer_builder import setup_of
 from .recovery.candidates import Candidates
-from .recovery.final_weights import keep_final_weights, restore_final_weights
+from .recovery.final_weights import fetch_other_parts, keep_final_weights, restore_final_weights
 from .recovery.migration import Live, Migration
 from .recovery.repeated_losses import RepeatedLosses
-from .recovery.restore import choose_weights, restore_state
+from .recovery.restore import choose_weights, is_inexact, restore_state, roll_forward
+from .recovery.survey import Survivor
 from .recovery.trial import check_swap
 from .retention import BarrierRetention
+from .saved_slices import with_saved_slices
+from .shard_room import fewest_ranks
 from .step import StepRunner
-from .step_timing import PaceWindow
 from .weight_sync import recall, refresh_weights, spread, sync_initial_weights
 
 log = logging.getLogger(__name__)
@@ -73,6 +77,8 @@ class Worker:
         self.session = session
         self.until = 0
         """The last step that the script requested."""
+        self.early_end = EarlyEnd(session)
+        config = with_saved_slices(config, identity, session.trainer)
         self.engine = engine = Engine(config, identity, session.lease, session.injector)
         self.runner = StepRunner(engine, session.lease, self._report_redone)
         session.use_device(engine.device.device)
@@ -115,6 +121,11 @@ class Worker:
         """The last step applied to the state, or NO_STEP if the state is invalid."""
         return self.engine.step
 
+    @property
+    def last_step(self) -> int:
+        """The step after which the loop ends, as far as is known."""
+        return self.early_end.last_step or self.until
+
     # ---- a step -------------------------------------------------------------------------------------
 
     def advance(self, number: int) -> None:
@@ -146,6 +157,7 @@ class Worker:
         self._losses.computed(self.step + 1, gathered.loss)
         lease.set_snapshot_pending(True)
         self.runner.apply(gathered, gradients)
+        self.runner.gather_committed()
         step, first, before = engine.step, self._first, snapshots.durability
         self._retention.record(gathered.holdings)
         durability, self._first = snapshots.durability, False
@@ -290,6 +302,7 @@ class Worker:
             held=held.pop(under, {}),
             disk=frozenset(self.checkpoints.steps()),
             ready_step=engine.roll_forward.ready_step,
+            partial_step=engine.roll_forward.partial_step,
             reported_step=engine.roll_forward.reported_step,
             layers=engine.kinds() if lossy.allowed else {},
             plan=engine.signature() + self.session.transport_note,
@@ -304,7 +317,9 @@ class Worker:
             held_under=under,
             before=tuple(HeldBefore(partition, slots) for partition, slots in held.items()),
             stages=engine.stages() if engine.rank == 0 else (),
-            costs=self.runner.costs() if lossy.mode == "exact" else {},
+            costs=self.runner.costs() if engine.may_move else {},
+            all_layers=engine.all_kinds,
+            sharded=engine.state.shards is not None,
             replicates=engine.replicates(),
             by_hand=engine.adjustments.parting(),
             has_initial=lossy.allowed and self._candidates.has_initial,
@@ -313,7 +328,17 @@ class Worker:
             one_stage=engine.config.in_rounds,
             holds_steps=snapshots.schedule.auto,
             loop_step=self._loop_step if snapshots.exact and snapshots.schedule.auto else 0,
+            left_step=self.early_end.left_step,
+            passed_step=self.early_end.passed_step,
+            can_start=self._can_start(),
+            fewest_ranks=fewest_ranks(engine),
         )
+
+    def _can_start(self) -> bool:
+        """Whether this rank still has the script's initial weights. A later Trainer's layers may lack their own."""
+        shards = self.engine.state.shards
+        is_initial = self.step == 0 and not self.checkpoints.resumes and not (shards is not None and shards.stale)
+        return is_initial and (self.engine.model is not None or self.session.trainer == 1)
 
     @property
     def live_step(self) -> int:
@@ -324,34 +349,35 @@ class Worker:
         """
         lost = self.session.identity.incarnation > 0 and not self.engine.deterministic_start
         if (shards := self.engine.state.shards) is not None and shards.stage < 3:
+            if shards.stale and self.engine.lossy.allowed:
+                return NO_STEP  # A lost rank would be rebuilt from the ungathered weights.
             lost |= shards.stale  # A repartition at step 0 would take the ungathered weights for the initial ones.
         return NO_STEP if self.step == 0 and (lost or self.checkpoints.resumes) else self.step
 
     def enter(self, formed: Form, group: Group | None) -> Restored:
         """Restore the generation's resume state and attach to `group`, which is None if this rank is alone."""
         engine, session, snapshots = self.engine, self.session, self.snapshots
+        self.early_end.enter(formed.last_step, group)
         self.rehearsal.entering(formed)
         self._retention.formed(formed)
         self._divisions = tuple(dict.fromkeys((formed.kept, formed.partition)))
-        moved = self._follow(formed, group)
-        candidates = self._candidates
-        restored = restore_state(
-            self.runner, self.memory, self.checkpoints, candidates, group, formed, session.lease, moved
-        )
+        restored = self._restore(formed, group)
         session.lease.joined(formed.generation, formed.resume_step)
         session.lease.describe(self.until, engine.plan.worked(engine.rank))
         session.lease.page.give_numerics(session.trainer, engine.compute_identity)
         self._record_values()  # this rank may not have committed the restored step itself
         if group is None:
             restore_final_weights(engine, session, self.memory, self.checkpoints, formed)
+            if self.gatherer is not None and self.gatherer.asks:
+                fetch_other_parts(engine, self.memory, formed)
             return replace(restored, inexact_since=engine.lossy.since)
         ahead, holdings = self.runner.attach(group, snapshots.holdings(), formed.by_hand)
         if self._migration is not None:
             self._migration.start()
-        restored, inexact = choose_weights(engine, candidates, formed, restored)
+        restored, inexact = choose_weights(engine, self._candidates, formed, restored)
         if from_disk := any(source.kind == "disk" for source in formed.sources.values()):
             self.checkpoints.log_report(group)
-        self._prepare_weights(group)
+        self._prepare_weights(group, fresh=formed.fresh)
         if engine.step == 0 or from_disk:
             self._state_check.starts(group, from_disk=formed.sources[engine.rank].kind == "disk")
         if self.gatherer is not None:
@@ -374,15 +400,41 @@ class Worker:
         )
         return replace(restored, note=note, inexact_since=engine.lossy.since, compares=compares)
 
-    def _prepare_weights(self, group: Group) -> None:
+    def _restore(self, formed: Form, group: Group | None) -> Restored:
+        engine = self.engine
+        source = formed.sources[engine.rank].kind
+        is_partial = source == "neighbours" and engine.roll_forward.partial_step == formed.resume_step
+        self._candidates.unfinished |= is_partial
+        gathered = roll_forward(self.runner, group, formed, self.session.lease)
+        survivor = None
+        if is_inexact(formed) and self.live_step == formed.resume_step:
+            survivor = Survivor.of(engine, moves=source not in ("live", "ready"), is_partial=is_partial)
+        restored = restore_state(
+            engine,
+            memory=self.memory,
+            checkpoints=self.checkpoints,
+            candidates=self._candidates,
+            group=group,
+            formed=formed,
+            lease=self.session.lease,
+            moved=self._follow(formed, group),
+            survivor=survivor,
+        )
+        if gathered is not None:  # any survivor of another failure can share it again
+            engine.roll_forward.applied(formed.resume_step, gathered)
+        return restored
+
+    def _prepare_weights(self, group: Group, *, fresh: bool) -> None:
         """Gather restored shards, and before the first step give all ranks the job's initial weights. Collective."""
         engine, session = self.engine, self.session
         session.lease.renew(Phase.WAITING)
+        if fresh and not engine.step and engine.state.shards is not None:
+            engine.state.shards.restore_initial()
         refresh_weights(engine, group)
         session.lease.renew(Phase.RECOVERING)
         if engine.step == 0:
             if engine.model is None:
-                sync_initial_weights(engine, group)
+                sync_initial_weights(engine, group, fresh=fresh)
             elif engine.model.weights.divided:
                 fill_divided(engine.model, engine.state, group)
             else:
@@ -417,6 +469,17 @@ class Worker:
 
     # ---- the end of training ------------------------------------------------------------------------
 
+    def snapshot_now(self) -> None:
+        """Complete this rank's snapshot of its step, because the script has left the loop and may change the model."""
+        self.snapshots.wait_before_update()
+        if self.snapshots.enabled and not (self.is_moving or self._has_snapshot()):
+            self._retention.begin(self.step, must=True)
+            self.snapshots.wait_for_copy()
+            self.early_end.snapshot_step = self.step
+
+    def _has_snapshot(self) -> bool:
+        return self.step in self.snapshots.arenas.steps()
+
     def finish(self) -> list[str]:
         """Wait until every rank has snapshotted the last step, so that no reported result can be lost; then leave."""
         engine, session, gatherer = self.engine, self.session, self.gatherer
@@ -424,11 +487,13 @@ class Worker:
 
         def attempt() -> None:
             nonlocal collected
-            self.advance(self.until)  # a failure here may have rolled all ranks back a step
+            self.advance(self.last_step)  # a failure here may have rolled all ranks back a step
+            session.lease.renew(Phase.WAITING)
+            self.early_end.meet()
             self.rehearsal.ending()
             self.settle()
             session.lease.renew(Phase.SNAPSHOT)
-            self._state_check.check(scan=True)
+            self._state_check.check(scan=not (self.early_end.left_step and self._has_snapshot()))
             session.lease.renew(Phase.WAITING)
             if engine.config.zero and not session.solo:
                 keep_final_weights(engine, session)
@@ -442,8 +507,9 @@ class Worker:
                 self._retention.finish(engine.group, self.step)
 
         recovered = self.survive(attempt)
-        # `holdfast check` runs only the first steps, in which a loss scale may still be falling.
-        if engine.report is not None and engine.report.skipped_in_a_row == self.step and self.tracer is None:
+        # `holdfast check` or a `break` may leave only the first steps, in which a loss scale may still be falling.
+        is_complete = self.tracer is None and not self.early_end.left_step
+        if engine.report is not None and engine.report.skipped_in_a_row == self.step and is_complete:
             session.fail(NEVER_UPDATED)
         session.goodbye(self.step, engine.report.ledger if engine.report is not None else 0)
         self.runner.abort()

@@ -8,7 +8,7 @@ replaced. Never regenerate them; add a folder instead.
 
 import csv
 import json
-import subprocess
+import sys
 import uuid
 from pathlib import Path
 
@@ -16,7 +16,8 @@ import pytest
 
 from holdfast.ckpt.tensors import load
 
-from compatibility.surface import COMMAND, call, clean_environment
+from compatibility.surface import call, clean_environment
+from support import warm
 from support.object_store import copy_folder, s3  # noqa: F401
 
 STORED = Path(__file__).parent / "stored"
@@ -33,9 +34,13 @@ def expected(release):
 
 
 def resume(checkpoint, folder, *arguments, ranks=2):
-    options = ["--nproc-per-node", str(ranks), "--standbys", "0", "--job-id", f"stored-{uuid.uuid4().hex}"]
-    argv = [*COMMAND, "run", *options, "--resume", checkpoint, *arguments]
-    subprocess.run(argv, cwd=folder, env=clean_environment(), check=True, timeout=300)
+    options = ["--nproc-per-node", str(ranks), "--job-id", f"stored-{uuid.uuid4().hex}"]
+    argv = [sys.executable, "-m", "holdfast.launcher.cli", "run", *options, "--resume", checkpoint, *arguments]
+    with warm.Popen(argv, cwd=folder, env=clean_environment()) as job:
+        try:
+            assert job.wait(300) == 0
+        finally:
+            job.kill()
 
 
 def assert_intact(checkpoint, release):

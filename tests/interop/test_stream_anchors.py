@@ -11,12 +11,17 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from holdfast.ckpt.memory import metadata as blob
+from holdfast.proto import env
+from holdfast.proto.repeat.choices import Choices
+from holdfast.proto.repeat.stream_seeds import StreamSeeds
 from holdfast.runtime.data.anchors import reader
+from holdfast.runtime.data.rereading import FEW_FILES, RereadCost
 from holdfast.runtime.data.source import make_source
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import Batches
@@ -183,6 +188,64 @@ def test_workers_resume_in_their_turns(name: str, stateful: bool, options: Any, 
     assert AGAIN not in capfd.readouterr().err
 
 
+class NoisyPacker(Packer):
+    def __init__(self, data: Any) -> None:
+        super().__init__(data)
+        self.generator = torch.Generator()
+
+    def __iter__(self) -> Iterator[Any]:
+        for row in super().__iter__():
+            yield {"x": row["x"] + torch.rand((), generator=self.generator).item()}
+
+    def state_dict(self) -> dict[str, Any]:
+        return super().state_dict() | {"tokens": np.array(self.tokens), "generator": self.generator.get_state()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        super().load_state_dict(state | {"tokens": state["tokens"].tolist()})
+        self.generator.set_state(state["generator"])
+
+
+def test_a_datasets_state_may_have_tensors_and_arrays(capfd: Any) -> None:
+    check_resumes(lambda: DataLoader(NoisyPacker(shuffled(generated())), 3, collate_fn=masking), every=11)
+    assert AGAIN not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(("files", "workers", "announced"), [(1, 0, True), (2, 0, True), (4, 0, False), (4, 2, True)])
+def test_a_stream_that_can_skip_no_file_is_announced(files: int, workers: int, announced: bool, capfd: Any) -> None:
+    batches = Batches(DataLoader(shuffled(generated(files)), num_workers=workers))
+    for _ in range(10):
+        next(batches)
+    batches.close()
+    assert (FEW_FILES in capfd.readouterr().err) == announced
+
+
+def test_the_projected_cost_is_corrected_if_the_work_comes_in_blocks(capfd: Any) -> None:
+    cost = RereadCost(iter(()))
+    for number in range(10_000):
+        cost.add(0.0001 if number % 128 else 1.0, "it is a test")
+    first, second = capfd.readouterr().err.splitlines()
+    assert "about 10 s" in first
+    assert "about 13 min" in second
+
+
+def test_a_repeated_setup_shuffles_and_mixes_as_before_without_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+    def orders(job: str, rank: str) -> list[Any]:
+        environment = {env.SEED: job, "RANK": rank}
+        with monkeypatch.context() as patch:
+            patch.setattr(datasets.IterableDataset, "shuffle", datasets.IterableDataset.shuffle)
+            patch.setattr(datasets, "interleave_datasets", wraps(mix)(lambda *given, **named: mix(*given, **named)))
+            StreamSeeds(Choices(environment), environment).hooks()["datasets"](datasets)
+            assert list(generated(1).shuffle(0)) == seeded
+            mixture = datasets.interleave_datasets([generated(1), generated(2)], [0.5, 0.5])
+            return [list(data) for data in (generated(1).shuffle(), generated(1).shuffle(None), mixture)]
+
+    mix = datasets.interleave_datasets
+    seeded = list(generated(1).shuffle(0))
+    first = orders("job", "0")
+    assert first == orders("job", "0")
+    assert first[0] not in (first[1], orders("job", "1")[0], orders("other", "0")[0])
+
+
 def without_duplicates(data: Any) -> Any:
     seen = set()
     return data.filter(lambda row: row["x"] % 50 not in seen and not seen.add(row["x"] % 50))
@@ -196,6 +259,45 @@ def test_a_stream_that_depends_on_its_history_is_announced_and_read_again(stages
     check_resumes(lambda: DataLoader(stages(shuffled(tables())), 2, collate_fn=masking, num_workers=1), every=12)
     assert reason in (printed := capfd.readouterr().err)
     assert "after 100,000 batches" in printed
+
+
+@pytest.mark.parametrize("stages", [without_duplicates, lambda data: packed(augmented(data))])
+def test_the_functions_of_an_unshuffled_generator_are_watched_too(stages: Any) -> None:
+    check_resumes(lambda: DataLoader(stages(generated()), 2, collate_fn=masking), every=9)
+
+
+def test_a_position_keeps_its_kind_whether_or_not_the_restarted_script_loads_a_state() -> None:
+    def make(loads: bool) -> Any:
+        data = packed(generated())
+        if loads:
+            data.load_state_dict(data.state_dict())
+        return Batches(data)
+
+    for loads in (False, True):
+        first = make(loads)
+        for _ in range(9):
+            next(first)
+        second = make(not loads)
+        second.load_state_dict(stored(first.state_dict()))
+        assert [next(second) for _ in range(9)] == list(packed(generated()))[9:18]
+
+
+class Reshuffler(Packer):
+    def __iter__(self) -> Iterator[Any]:
+        while True:
+            yield from self.data
+            self.data.set_epoch(self.data.epoch + 1)
+
+
+def test_a_class_that_reshuffles_its_stream_resumes_in_the_same_pass(capfd: Any) -> None:
+    plain, first, second = (DataLoader(Reshuffler(shuffled(generated(1))), None) for _ in range(3))
+    batches = Batches(first)
+    for _ in range(20):
+        next(batches)
+    resumed = Batches(second)
+    resumed.load_state_dict(stored(batches.state_dict()))
+    assert [next(resumed) for _ in range(30)] == list(islice(plain, 20, 50))
+    assert AGAIN not in capfd.readouterr().err
 
 
 class OwnIterator(IterableDataset):

@@ -1,11 +1,12 @@
 """An old job must be as safe and as fast as a young one. It compares timings, so run it on an idle machine.
 
-    PYTHONPATH=tests python -m long.age [--steps 100000] [--apis transformers,trainer] [--folder DIR]
+    PYTHONPATH=tests python -m long.age [--steps 100000] [--entries N] [--apis transformers,trainer] [--folder DIR]
 
 A tiny job (support/scripts/aging.py) runs on three hosts with a shuffled stream, a log entry in every step and
 `--snapshot-every auto`. It loses a rank and then a host near its start, and again near its end. A spare replaces each
 host. The job must end with the weights and the log of an unbroken run. Its late steps and recoveries may take 1.2
-times as long as its early ones, and its memory may grow only with the script's log.
+times as long as the early ones of a second job, with which it takes turns. Its memory may grow only with the script's
+log. A shorter run reaches the log of a long one with --entries.
 """
 
 from __future__ import annotations
@@ -19,7 +20,6 @@ import tempfile
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import pairwise
 from pathlib import Path
 
 import psutil
@@ -28,6 +28,10 @@ from support.loopback import LoopbackJob
 
 SCRIPT = Path(__file__).resolve().parents[1] / "support" / "scripts" / "aging.py"
 HOSTS = 3
+BLOCKS = 10
+"""Two jobs take this many turns of BLOCK_STEPS steps."""
+BLOCK_STEPS = 20
+LOSSES = ("rank", "host", "rank", "rank")
 KEPT_HOSTS = 2
 """The hosts of the first ranks are never lost, so their memory and descriptors show the job's age."""
 SLOWDOWN_MAX = 1.2
@@ -45,7 +49,6 @@ NOISE_DESCRIPTORS = 8
 class Measured:
     """A job at one age."""
 
-    seconds: dict[str, float]
     memory_bytes: int
     descriptors: int
 
@@ -53,13 +56,17 @@ class Measured:
 class AgingJob(LoopbackJob):
     """The job that loses ranks and hosts."""
 
-    def __init__(self, folder: Path, api: str, steps: int) -> None:
+    def __init__(self, folder: Path, script: list[str], pauses: list[int]) -> None:
         super().__init__(folder, HOSTS)
-        self._command = [*(["--protect"] if api == "transformers" else []), str(SCRIPT), api, str(steps), str(folder)]
+        self._command = [*(["--protect"] if "transformers" in script else []), *script, str(folder)]
+        self._pauses = list(pauses)
+        folder.mkdir(parents=True)
+        for step in pauses:
+            (folder / f"pause-{step}").touch()
 
     def add_host(self) -> None:
         meeting = ["--nnodes", str(HOSTS), "--rdzv-file", str(self.folder / "meet"), "--local-addr", "127.0.0.1"]
-        options = ["--snapshot-every", "auto", "--max-restarts", "8", "--host-lease", "10"]
+        options = ["--snapshot-every", "auto", "--max-restarts", "20", "--host-lease", "10"]
         self.start(len(self.agents), *meeting, *options, *self._command, meet=False)
 
     def live_hosts(self) -> list[int]:
@@ -81,9 +88,12 @@ class AgingJob(LoopbackJob):
             assert silent_s < SILENCE_S, self.output()[-6000:]
             time.sleep(0.25)
 
-    def settle_at(self, step: int) -> None:
+    def await_pause(self) -> None:
+        self.until(lambda: all(self.progress(rank)[-1][0] == self._pauses[0] for rank in range(HOSTS)))
+
+    def settle(self) -> None:
         """Wait for a pause, and for standbys and spares to finish starting, which would slow what is measured next."""
-        self.until(lambda: all(self.progress(rank)[-1][0] == step for rank in range(HOSTS)))
+        self.await_pause()
 
         def is_idle() -> bool:
             processes = [process for host in self.live_hosts() for process in self.processes(host, "host")]
@@ -103,45 +113,65 @@ class AgingJob(LoopbackJob):
         found = next(found for host in self.live_hosts() if own in (found := self.processes(host, "host")))
         return [process for process in found if process.status() != psutil.STATUS_ZOMBIE]
 
-    def release(self, step: int) -> None:
+    def release(self) -> int:
+        """Let the job run to its next pause. Returns the step of the present one."""
+        step = self._pauses.pop(0)
         (self.folder / f"pause-{step}").unlink()
+        return step
 
-    def lose(self, what: str, step: int) -> float:
-        """Kill the last rank or its host at `step`, and return the seconds until the next step is committed."""
-        self.settle_at(step)
+    def time_steps(self) -> float:
+        """Run to the next pause, and return the seconds of a step."""
+        began = time.monotonic()
+        first = self.release()
+        self.await_pause()
+        last, ended, _ = self.progress(0)[-1]
+        return (ended - began) / (last - first)
+
+    def lose(self, what: str) -> float:
+        """Kill the last rank or its host, and return the seconds until the next step is committed."""
         victims = [psutil.Process(self.progress(HOSTS - 1)[-1][2])]
         if what == "host":
             victims = self.host_of(HOSTS - 1)
         count = len(self.events("recovery"))
         killed = time.time()
         self.send(victims, signal.SIGKILL)
-        self.release(step)
+        step = self.release()
         self.until(lambda: len(self.events("recovery")) > count)
         recovery = self.events("recovery")[count]
         seconds = recovery["time"] - recovery.get("verify_ms", 0) / 1e3 - killed
         spans = {name: round(value) for name, value in recovery.items() if name.endswith("_ms")}
         print(f"  lost a {what} at step {step}, resumed from {recovery['resume_step']}: {seconds:.2f} s {spans}")
         assert recovery["exact"], recovery
+        self.settle()
         return float(seconds)
 
-    def measure(self, pauses: list[int]) -> Measured:
-        """Time the steps between the first two pauses, and lose a rank at the second and a host at the third."""
-        first, second, third, fourth = pauses
-        self.settle_at(first)
-        self.release(first)
-        self.settle_at(second)
-        times = [when for step, when, _ in self.progress(0, 1 << 16) if first < step <= second]
-        step_s = statistics.median(after - before for before, after in pairwise(times)) / 10
-        seconds = {"step": step_s, "rank loss": self.lose("rank", second), "host loss": self.lose("host", third)}
-        # The first recoveries create a few things that later ones reuse, such as buffers for the shares of replicas.
-        self.settle_at(fourth)
+    def measure(self) -> Measured:
         processes = [process for rank in range(KEPT_HOSTS) for process in self.host_of(rank)]
-        memory_bytes = sum(map(own_bytes, processes))
-        counts = [(" ".join(process.cmdline())[:44].strip(), process.num_fds()) for process in processes]
-        print(f"  descriptors at step {fourth}: {counts}")
-        descriptors = sum(count for _, count in counts)
-        self.release(fourth)
-        return Measured(seconds, memory_bytes, descriptors)
+        return Measured(sum(map(own_bytes, processes)), sum(process.num_fds() for process in processes))
+
+    def begin(self) -> None:
+        for _ in range(HOSTS + 1):
+            self.add_host()
+        self.settle()
+
+
+def pauses_from(step: int, turns: int) -> list[int]:
+    return [step + BLOCK_STEPS * turn for turn in range(turns + 1)]
+
+
+def compare_speed(young: AgingJob, old: AgingJob) -> dict[str, bool]:
+    """Time both jobs' steps and recoveries in turns."""
+    times = {"step": [(young.time_steps(), old.time_steps()) for _ in range(BLOCKS)]}
+    for what in LOSSES:
+        times.setdefault(f"{what} loss", []).append((young.lose(what), old.lose(what)))
+    claims = {}
+    for name, pairs in times.items():
+        ratios = sorted(late / early for early, late in pairs)
+        ratio = statistics.median(ratios)
+        early_ms = 1e3 * statistics.median(early for early, _ in pairs)
+        spread = f"{ratios[0]:.2f}-{ratios[-1]:.2f}"
+        claims[f"{name}: {early_ms:,.1f} ms, later {ratio:.2f} ({spread}) of that"] = ratio <= SLOWDOWN_MAX
+    return claims
 
 
 def own_bytes(process: psutil.Process) -> int:
@@ -149,45 +179,49 @@ def own_bytes(process: psutil.Process) -> int:
     return sum(region.pss if "memfd:" in region.path else region.anonymous for region in process.memory_maps())
 
 
-def digests(folder: Path) -> set[str]:
-    return {path.read_text() for path in folder.glob("digest-*")}
+def results(folder: Path) -> set[str]:
+    return {path.read_text() for path in folder.glob("result-*")}
 
 
-def unbroken(folder: Path, api: str, steps: int) -> set[str]:
-    """The digests of a run without failures. A Trainer has the same bits on one rank, which is faster."""
+def unbroken(folder: Path, script: list[str], steps: int) -> set[str]:
+    """The results of a run without failures: under torchrun, or for a Trainer on one rank, which has the same bits."""
     folder.mkdir(parents=True)
-    ranks = ["--nproc-per-node", "1"] if api == "trainer" else ["--nproc-per-node", str(HOSTS), "--protect"]
-    command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--standalone", "--snapshot-every", "auto", *ranks]
-    command += [str(SCRIPT), api, str(steps), str(folder)]
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(HOSTS)]
+    if "trainer" in script:
+        command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--standalone", "--snapshot-every", "auto"]
+    command += [*script, str(folder)]
     ended = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=SILENCE_S + steps / 5)
     assert ended.returncode == 0, ended.stderr[-6000:]
-    assert len(digests(folder)) == 2
-    return digests(folder)
+    assert len(results(folder)) == 2
+    return results(folder)
 
 
-def check(folder: Path, api: str, steps: int) -> bool:
+def check(folder: Path, api: str, steps: int, entries: int) -> bool:
     """Run one API, print each claim with its figures, and return whether all hold."""
-    unit = min(100, steps // 300 * 10)
-    early = [2 * unit, 10 * unit, 12 * unit, 14 * unit]
-    late = [steps // 10 * 10 - count * unit for count in (15, 7, 5, 3)]
-    folder.mkdir(parents=True)
-    for step in (*early, *late):
-        (folder / f"pause-{step}").touch()
+    script = [str(SCRIPT), api, str(steps), str(entries)]
+    margin = min(1000, steps // 50 * 10)
+    turns = BLOCKS + len(LOSSES)
+    early = pauses_from(margin, 2)
+    late = pauses_from(steps // 10 * 10 - margin, turns)
     print(f"{api}: {steps:,} steps")
-    with AgingJob(folder, api, steps) as job:
-        for _ in range(HOSTS + 1):
-            job.add_host()
-        young = job.measure(early)
+    with AgingJob(folder, script, early + late) as job:
+        job.begin()
+        job.lose("rank")
+        job.lose("host")
+        young = job.measure()  # The first recoveries create a few things that later ones reuse.
         job.add_host()
-        old = job.measure(late)
+        job.release()
+        job.settle()
+        with AgingJob(folder / "young", script, pauses_from(200, turns)) as second:
+            second.begin()
+            claims = compare_speed(second, job)
+        old = job.measure()
         hosts = job.live_hosts()
+        job.release()
         job.until(lambda: not job.live_hosts())
         assert job.wait(hosts, SILENCE_S) == [0] * HOSTS, job.output()[-6000:]
-        claims = {"four recoveries": len(job.events("recovery")) == 4}
-    for name, early_s in young.seconds.items():
-        late_s = old.seconds[name]
-        claims[f"{name}: {early_s * 1e3:,.1f} ms, then {late_s * 1e3:,.1f} ms"] = late_s <= SLOWDOWN_MAX * early_s
-    log_bytes = KEPT_HOSTS * (late[1] - early[1]) * int((folder / "entry-bytes").read_text())
+        claims["one recovery for each loss"] = len(job.events("recovery")) == 2 + len(LOSSES)
+    log_bytes = KEPT_HOSTS * (late[-1] - early[-1] + entries) * int((folder / "entry-bytes").read_text())
     grown_bytes = old.memory_bytes - young.memory_bytes
     memory = f"memory: {grown_bytes / 1e6:+.0f} MB, with {log_bytes / 1e6:.0f} MB more in the script's logs"
     claims[memory] = grown_bytes <= LOG_COPIES * log_bytes + KEPT_HOSTS * NOISE_BYTES
@@ -195,23 +229,24 @@ def check(folder: Path, api: str, steps: int) -> bool:
     claims[f"descriptors: {young.descriptors}, then {old.descriptors}"] = opened <= KEPT_HOSTS * NOISE_DESCRIPTORS
     for claim, holds in claims.items():
         print(f"  {'ok' if holds else 'FAILED':6} {claim}")
-    is_same = digests(folder) == unbroken(folder / "unbroken", api, steps)
+    is_same = results(folder) == unbroken(folder / "unbroken", script, steps)
     print(f"  {'ok' if is_same else 'FAILED':6} the weights and the log of an unbroken run")
     return is_same and all(claims.values())
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", type=int, default=100_000, help="at least 300")
+    parser.add_argument("--steps", type=int, default=100_000, help="at least 2000")
+    parser.add_argument("--entries", type=int, default=0, help="further log entries, added in the middle of the run")
     parser.add_argument("--apis", default="transformers,trainer")
     parser.add_argument("--folder", type=Path, help="keep the jobs' files in this new folder")
     arguments = parser.parse_args()
-    if arguments.steps < 300 or not set(arguments.apis.split(",")) <= {"transformers", "trainer"}:
-        parser.error("--steps must be at least 300, and the APIs are transformers and trainer")
+    if arguments.steps < 2000 or not set(arguments.apis.split(",")) <= {"transformers", "trainer"}:
+        parser.error("--steps must be at least 2000, and the APIs are transformers and trainer")
     sys.stdout.reconfigure(line_buffering=True)
     with tempfile.TemporaryDirectory() as scratch:
         folder = (arguments.folder or Path(scratch)).absolute()
-        results = [check(folder / api, api, arguments.steps) for api in arguments.apis.split(",")]
+        results = [check(folder / api, api, arguments.steps, arguments.entries) for api in arguments.apis.split(",")]
     return int(not all(results))
 
 

@@ -15,9 +15,21 @@ import time
 from collections import Counter
 
 from support.simhosts.play import simulate
-from support.simhosts.random_scenarios import anything, dwindling, growing_and_dwindling, promised, troubled
+from support.simhosts.random_scenarios import (
+    anything,
+    dwindling,
+    growing_and_dwindling,
+    halved,
+    promised,
+    rough_start,
+    troubled,
+    unreplaced,
+)
 
-SCENARIOS = {one.__name__: one for one in (anything, promised, dwindling, growing_and_dwindling, troubled)}
+SCENARIOS = {
+    one.__name__: one
+    for one in (anything, promised, dwindling, growing_and_dwindling, troubled, rough_start, halved, unreplaced)
+}
 
 
 def verdict(seed: int, scenario: str) -> tuple[str, str]:

@@ -127,6 +127,8 @@ def test_a_job_without_a_replacement_for_a_lost_host_exits_with_75_and_resumes(j
     assert sorted(job.codes()) == [-signal.SIGKILL, 75], job.output
     assert "no host became available" in job.output
     saved = max(committed_steps(job.folder / "ck"))
+    assert f"--resume latest continues from step {saved} in " in job.output
+    assert [event["interrupted"] for event in job.events("stop")] == [True]
     job.start(2, f"trainer --steps {saved + 3}")
     assert job.codes() == [0, 0], job.output
     assert max(committed_steps(job.folder / "ck")) == saved + 3

@@ -14,6 +14,7 @@ from holdfast.launcher.coordinator_client import ControlClient
 from support import jobs, warm
 from support.large_jobs import LAYOUTS, MODULES, SCRIPT, SLICES, assert_same, kills, lost, run
 from support.loopback import LoopbackJob
+from support.scripts import largejob
 from support.waiting import wait_for
 
 TOKEN = "5ec2e7" * 6
@@ -129,3 +130,41 @@ def test_a_pretrained_model_with_tied_weights(ranks, layout, alone, tmp_path):
     ended = run(tmp_path, ranks, config | layout, "--model", name, "--steps", "3", faults=["rank=1,step=3,at=backward"])
     assert_same(ended, alone(name, "--steps", "3", **config))
     assert "lm_head.weight" not in load_file(tmp_path / "out" / "model" / "model.safetensors")
+
+
+def assert_close_to_plain_pytorch(ended, name, muon, steps):
+    torch.manual_seed(0)
+    model = largejob.make_model(name, dropout=0.0).train()
+    initial = {key: weight.detach().clone() for key, weight in model.named_parameters()}
+    optimizers = largejob.make_optimizer(model, muon)
+    for batch in largejob.make_rows().split(4)[:steps]:
+        model(input_ids=batch, labels=batch).loss.backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        for optimizer in optimizers:
+            optimizer.step()
+        model.zero_grad()
+    saved = load_file(ended.folder / "out" / "model" / "model.safetensors")
+    for key, weight in model.named_parameters():  # Muon rounds its update to bfloat16.
+        assert (saved[key] - weight).norm() < 0.01 * (weight - initial[key]).norm(), key
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("name", "muon", "layouts"),
+    [
+        ("llama", "_proj", [{"tensor_parallel": 2}, {"zero": 3}, {"stages": 2}]),
+        ("HuggingFaceTB/SmolLM2-135M-Instruct", r"[kv]_proj|layers\.(0|29)\..*_proj", [{"zero": 3}, {"stages": 2}]),
+    ],
+    ids=["llama", "SmolLM2"],
+)
+def test_wrapped_blocks_with_muon_and_adamw_through_a_kill(name, muon, layouts, alone, tmp_path_factory):
+    arguments = ("--steps", "3", "--muon", muon, "--wrap-blocks", "--dropout", "0")
+    config = {"tensor_slices": 2 if name == "llama" else 1, "microbatches": 2, "shuffle": False}
+    reference = alone(name, *arguments, **config)
+    assert_close_to_plain_pytorch(reference, name, muon, steps=3)
+    for layout in layouts:
+        folder = tmp_path_factory.mktemp("muon")
+        how = {"faults": ["rank=1,step=3,at=optimizer"], "options": ("--transport", "gloo") * ("zero" in layout)}
+        ended = run(folder, 2, config | layout, "--model", name, *arguments, **how)
+        assert lost(ended) == [1]
+        assert_same(ended, reference)

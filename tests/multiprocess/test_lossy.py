@@ -13,6 +13,9 @@ from typing import Any
 import pytest
 import torch
 
+from holdfast.ckpt.saver.step_selection import committed_steps
+from holdfast.runtime.testing.final_state import differences
+
 from long.host_losses import is_protected, steps_of
 from support.hosts import Hosts, start_job, wait_for
 from support.jobs import DEADLINE_S, Ended, job, reference
@@ -162,6 +165,42 @@ def test_hosts_of_adjacent_stages_lost_together_find_both_copies_on_surviving_ho
         assert {(rank, one["rung"]) for _, rank, one in lost} == {("1", "stale"), ("2", "stale")}
         surgery = [{"step": at, "stage": one["stage"], "how": "older", "from": one["step"]} for at, _, one in lost]
         assert_as_if_by_hand(ended, tmp_path, surgery, *arguments)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(Hosts.available() is not None, reason=f"no namespaces: {Hosts.available()}")
+@pytest.mark.slow("three hosts, and the run that they are compared with")
+def test_an_elastic_job_rebuilds_the_stage_of_a_host_without_parity_on_the_other_hosts(tmp_path: Path) -> None:
+    arguments = ["--steps", "12", "--split", "1,1,1"]
+    with Hosts(3) as hosts:
+        options = ["--recovery", "auto", "--redundancy", "none", "--min-ranks", "2", "--host-lease", "15"]
+        hurry = hosts.folder / "hurry"
+        job = start_job(hosts, SCRIPT, [*arguments, "--step-seconds", "0.3", "--hurry", str(hurry)], options=options)
+        wait_for(lambda: steps_of(job) > 3, DEADLINE_S, "training")
+        host_of = {int((job.folder / f"host{i}" / "run.out").read_text().split()[2]): i for i in range(3)}
+        hosts[host_of[1]].kill()
+        hurry.touch()
+        ended = job.wait(DEADLINE_S, only={host_of[0], host_of[2]})
+        (found,) = (event for event in recoveries(ended) if not event["exact"])
+        assert "2 of 3 ranks continue" in ended.err
+        surgery = [{"step": found["resume_step"], "stage": 1, "how": "average"}]
+        plain = reference(tmp_path, SCRIPT, "--plain", json.dumps(surgery), *arguments)
+        assert differences(ended.state(), plain.state()) == []
+
+
+@pytest.mark.long
+@pytest.mark.slow("four ranks and three failures")
+def test_zero1_survives_without_snapshots_and_its_checkpoints_stay_complete(tmp_path: Path) -> None:
+    options = ("--recovery", "neighbours", "--zero", "1", "--transport", "gloo", "--checkpoint-every", "9")
+    ended = job(
+        tmp_path, 4, SCRIPT, "--steps", "9", "--split", "2,2", "--replicas", "2", "--out", str(tmp_path / "out"),
+        faults=[kill(0, 3, "gather"), kill(1, 6, "backward"), kill(3, 5, "join")],
+        options=(*options, "--checkpoint-dir", str(tmp_path / "saved")),
+    )  # fmt: skip
+    chosen = [{rank: facts["chosen"] for rank, facts in event["inexact"].items()} for event in recoveries(ended)]
+    assert chosen == [{"0": "replica"}, {"1": "average", "3": "average"}]
+    assert {int(value) for name, value in ended.state().items() if name.endswith("@step")} == {6, 4}
+    assert 9 in committed_steps(tmp_path / "saved")
 
 
 def test_the_embedding_without_another_holder_ends_the_job_with_a_line_that_names_it(tmp_path: Path) -> None:

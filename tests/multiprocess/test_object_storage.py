@@ -51,7 +51,7 @@ def test_three_hosts_are_killed_and_a_job_with_another_layout_resumes_from_their
     saving = ("--checkpoint-dir", str(folder), "--checkpoint-compression", compression, "--resume", "latest")
     with LoopbackJob(tmp_path, 3) as job:
         for host in range(3):
-            options = ("--checkpoint-every", "4", "--standbys", "0", "--redundancy", "none")
+            options = ("--checkpoint-every", "4", "--redundancy", "none")
             job.start(host, *saving, *options, str(SCRIPT), *ENDLESS, "--stages", "3")
         wait_for(lambda: job.events("checkpoint_written") or job.agents[0].poll() is not None, DEADLINE_S)
         job.send([process for host in range(3) for process in job.processes(host, "host")], signal.SIGKILL)
@@ -65,7 +65,7 @@ def test_three_hosts_are_killed_and_a_job_with_another_layout_resumes_from_their
     step = max(committed_steps(folder))
     script = (SCRIPT, "--steps", str(step + 3))
     out = ("--replicas", "2", "--stages", "1", "--out", str(tmp_path / "again/out"))
-    resumed = jobs.job(tmp_path / "again", 2, *script, *out, options=(*saving, "--standbys", "0"))
+    resumed = jobs.job(tmp_path / "again", 2, *script, *out, options=saving)
     assert resumed.code == 0, resumed.err
     assert f"step {step}\n" not in resumed.out, "it did not start from the beginning"
     assert compare(resumed, jobs.reference(tmp_path / "unbroken", *script)) == []

@@ -14,6 +14,7 @@ import signal
 import socket
 import struct
 import threading
+import tracemalloc
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
@@ -21,9 +22,12 @@ import pytest
 
 from holdfast.ckpt.ipc.handshake import MAGIC, NONCE_BYTES, PROOF_BYTES, Key, connect
 from holdfast.ckpt.memory.arena import ArenaEntry
+from holdfast.ckpt.memory.digest import digest_of
+from holdfast.ckpt.parity import reader
 from holdfast.ckpt.parity.client import NO_DUTY, PARITY_SLOT, ParityServiceClient
 from holdfast.ckpt.parity.options import BLOCK_BYTES
 from holdfast.ckpt.parity.placement.place import decodable
+from holdfast.ckpt.saver.decoded_share import DecodedShare
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, SnapshotError, SnapshotIncomplete
 from holdfast.runtime.testing import parity_cluster
 
@@ -116,6 +120,33 @@ def test_one_loss_too_many_gives_an_error_that_names_what_is_missing(k: int, m: 
             assert "silent=[" in said
         with survivor.client() as client, pytest.raises(SnapshotIncomplete, match="there is no parity of that step"):
             client.rebuild(0, 99, deadline_s=DEADLINE_S)
+
+
+@pytest.mark.parametrize("k", [1, 2])
+def test_a_saver_reads_a_lost_snapshot_without_room_for_it(k: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader, "WINDOWS", 1)
+    monkeypatch.setattr(reader, "WINDOW_BLOCKS", 2)
+    nbytes = 24_000_001
+    with cluster({**sizes(k + 1), 0: nbytes}, k + 1) as made:
+        made.tell(made.place((k, 1)))
+        made.write(3)
+        made.wait_protected(3)
+        made.hosts[0].kill()
+        with contextlib.closing(reader.ParityReader(made.hosts[1].control, job=JOB, token=TOKEN)) as parity:
+            survivors = parity.survey(made.hosts[1].writer)
+            assert survivors.coverage.lost == {0: {3}}
+            share = DecodedShare(survivors.open(0, 3), lambda: None)
+            for entry, data in zip(share.entries, made.content(0, 3), strict=True):
+                assert share.digest(entry) == digest_of(data)
+                assert bytes(share.view(entry, 7, len(data) - 5)) == data[7:-5]
+            tracemalloc.start()
+            try:
+                DecodedShare(survivors.open(0, 3), lambda: None)
+                assert tracemalloc.get_traced_memory()[1] < nbytes / 2
+            finally:
+                tracemalloc.stop()
+            with pytest.raises(SnapshotIncomplete, match="does not cover"):
+                survivors.open(0, 2)
 
 
 def test_an_empty_replacement_rebuilds_from_what_the_other_hosts_report() -> None:

@@ -331,11 +331,11 @@ def smallest_of_the_newest(rows: Any, placement: int, before: Durability | None 
     return Durability(newest_common([row[:2] for row in rows]), protected, placement)
 
 
-def silence_is_death(voters: Any, heard: Any, dead: Any) -> bool:
+def silence_is_death(voters: Any, heard: Any, dead: Any, casting: Any) -> bool:
     return has_quorum(voters, heard, set(voters.values()) - set(heard))
 
 
-def the_fenced_speak_for_the_dead(voters: Any, here: Any, former: Any, dead: Any) -> bool:
+def the_fenced_speak_for_the_dead(voters: Any, here: Any, former: Any, dead: Any, casting: Any) -> bool:
     return has_quorum(voters, {*here, *former}, dead)
 
 
@@ -351,7 +351,7 @@ def now_only(book: Any) -> Any:
     return {index: host.parity_service for index, host in book.live().items()}
 
 
-def anybody(voters: Any, heard: Any, dead: Any) -> bool:
+def anybody(voters: Any, heard: Any, dead: Any, casting: Any) -> bool:
     return bool(heard)
 
 

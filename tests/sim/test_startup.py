@@ -5,18 +5,22 @@ A failing seed is replayed with SIM_SEED=N.
 
 from __future__ import annotations
 
+import json
 import os
 import random
+import re
 from collections import Counter
 
 import pytest
 
 from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
 from holdfast.launcher.coordinator.events import host_events
+from holdfast.launcher.coordinator.recovery.waits import WaitReporter
 
 from support.simhosts import world as world_module
 from support.simhosts.network import MS, S
 from support.simhosts.play import simulate
+from support.simhosts.random_scenarios import rough_start
 from support.simhosts.scenario import Fault, Scenario
 from support.variants import long_except, sample_size
 
@@ -69,10 +73,42 @@ def test_ranks_may_reach_a_restarted_coordinator_before_their_agents(seed: int) 
     assert outcome(seed) == "done"
 
 
+def test_a_restarted_coordinator_repeats_a_lost_order_before_any_rank_has_connected_to_it() -> None:
+    assert simulate(1159, rough_start).done
+
+
 def test_a_slow_start_without_a_fault_completes() -> None:
     for seed in range(10):
         world = simulate(seed, lambda _: Scenario(hosts=3, start_ns=25 * S))
         assert (world.done, world.exits) == (True, []), f"{world}"
+
+
+def test_several_faults_during_the_start_up_never_leave_a_job_waiting_without_a_reason_or_an_end() -> None:
+    worlds = [simulate(seed, rough_start) for seed in SEEDS[: sample_size(12, 500)]]
+    assert len(SEEDS) == 1 or any(world.done for world in worlds)
+
+
+def test_a_wait_for_a_host_is_reported_on_every_host_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    loss = Fault("power", 0, on="commit", nth=9, lasts_ns=50 * S, safe=True, hosts=(2,))
+    scenario = Scenario(spread=False, wait_ns=60 * S, faults=(loss,))
+    world = simulate(0, lambda _: scenario)
+    waits = [event for event in map(json.loads, world.log) if event["event"].startswith("wait")]
+    assert world.done
+    assert waits[0]["diagnosis"].startswith("waiting for a host for rank 2 (host m2 was lost: silent for")
+    assert waits[0]["diagnosis"].endswith("unless one joins, the job stops in 60 s (--host-wait)")
+    assert waits[-1] == {"event": "wait_ended", "seconds": pytest.approx(50, abs=1)}
+    monkeypatch.setattr(WaitReporter, "on_tick", lambda *_: [])
+    with pytest.raises(AssertionError, match="stands still without a reason"):
+        simulate(0, lambda _: scenario)
+
+
+def test_a_wait_names_the_newest_loss_after_a_second_takeover() -> None:
+    losses = tuple(Fault("kill", 0, on="commit", nth=nth, lasts_ns=20 * S, safe=True, leader=True) for nth in (3, 12))
+    world = simulate(0, lambda _: Scenario(spread=False, wait_ns=60 * S, faults=losses))
+    events = list(map(json.loads, world.log))
+    lost = [event["reason"].split()[1] for event in events if event["event"] == "host_lost"]
+    assert len(set(lost)) == 2
+    assert re.findall(r"host (\w+) was lost", "".join(world.log)) == lost
 
 
 MUTANTS = {

@@ -44,7 +44,8 @@ class HostOf:
         root.mkdir(parents=True, exist_ok=True)
         SaverPage.create(root / name)
         self.page = SaverPage(root / name)
-        options = Options(folder=folder, world_size=world, every=10, keep=3, keep_best=0, start=-1, job="j", **more)
+        more.setdefault("every", 10)
+        options = Options(folder=folder, world_size=world, keep=3, keep_best=0, start=-1, job="j", **more)
         connect: Any = self.fake_manager.connect
         self.saver = MultiHostSaver(connect, self.page, options, self.news.append, disk, run=RUN, host=name)
         self.thread = threading.Thread(target=self.saver.run)

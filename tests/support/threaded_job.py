@@ -14,7 +14,7 @@ import copy
 import functools
 import mmap
 import threading
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
@@ -79,10 +79,13 @@ class FakeGroup:
         self._post, self.rank, self.ranks, self.generation = post, rank, post.ranks, generation
         self._gathered = 0
         self.sent = 0
+        self.sent_to: Counter[tuple[int, int]] = Counter()
+        """Bytes by receiver and tag."""
         self.tensors = SocketPlane(self)
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Callable[[], None]:
         self.sent += tensor.numel() * tensor.element_size()
+        self.sent_to[dst, tag] += tensor.nbytes
         with self._post.changed:
             self._post.boxes[self.rank, dst, tag].append(tensor.detach().clone())
             self._post.changed.notify_all()
@@ -198,18 +201,21 @@ class ThreadedJob:
         manager_socket: str = "",
         resume: int = 0,
         checkpoint: object = "",
+        elastic: bool = False,
+        hosts: Sequence[int] = (),
         **arguments: Any,
     ) -> None:
         """`smp`: socket of a snapshot manager (else `keep_every` says what is kept), which holds the state after
         `resume` unless `checkpoint` does."""
         self.arguments, self.mode, self.generation = arguments, mode, 0
         self.keep_every = keep_every
+        self.hosts = dict(enumerate(hosts))
         self.kept: dict[int, dict[int, Any]] = {rank: {} for rank in range(ranks)}
         """Rank -> step -> its state then."""
         self.identity = Identity(
             0, 0, ranks, 0, JOB, TOKEN, "", manager_socket, "", "", snapshots=bool(manager_socket), recovery=mode
         )
-        self.identity = replace(self.identity, resume=f"{resume}:{checkpoint}" if checkpoint else "")
+        self.identity = replace(self.identity, resume=f"{resume}:{checkpoint}" if checkpoint else "", elastic=elastic)
         self.workers = [self._worker(rank, 0) for rank in range(ranks)]
         self.dead: set[int] = set()
         self.present = tuple(range(ranks))
@@ -228,7 +234,7 @@ class ThreadedJob:
         return [self.workers[rank].engine for rank in self.present]
 
     def _worker(self, rank: int, incarnation: int) -> Worker:
-        identity = replace(self.identity, rank=rank, incarnation=incarnation)
+        identity = replace(self.identity, rank=rank, incarnation=incarnation, host=self.hosts.get(rank, 0))
         own = {
             name: copy.deepcopy(self.arguments[name])
             for name in ("layers", "model", "data", "state", "loss")

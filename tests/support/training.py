@@ -26,6 +26,7 @@ class Training:
 
     def __init__(self, folder: Path, unbroken: Ended) -> None:
         self.folder, self.run, self._unbroken = folder, folder / "run", unbroken
+        self.while_waiting: Callable[[], None] = lambda: None
         self.program = [
             str(SCRIPT), "--steps", str(STEPS), "--step-seconds", "1", "--hurry", str(folder / "hurry"),
             "--out", str(folder / "out"),
@@ -66,7 +67,7 @@ class Training:
 
     def wait(self, predicate: Callable[[], Any], what: str) -> Any:
         try:
-            return wait_for(predicate, DEADLINE_S, what)
+            return wait_for(lambda: self.while_waiting() or predicate(), DEADLINE_S, what, pause_s=0.25)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.log()}") from None
 

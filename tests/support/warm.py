@@ -11,19 +11,23 @@ standby becomes a rank. Other programs, and `python -c`, are started as by subpr
 itself use subprocess.Popen. /proc/PID/environ of a fork shows the environment of its image.
 
 Its agents assume that the script sets no variable for torch, so they also fork the first ranks.
-The image exits with the test process.
+The workers of a test run share their images, which exit with that run.
 """
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
+import fcntl
 import gc
+import hashlib
 import inspect
 import json
 import os
 import runpy
+import secrets
 import select
+import shutil
 import signal
 import socket
 import subprocess
@@ -57,7 +61,9 @@ RANKS: Final = "WARM_RANKS"
 PIPES: Final = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
 EXECUTE: Final = subprocess.Popen._execute_child
 REQUEST_BYTES_MOST: Final = 1 << 20
-_IMAGES: Final[dict[frozenset[tuple[str, str]], socket.socket]] = {}
+SHARED_RUN: Final = os.environ.get("PYTEST_XDIST_TESTRUNUID", "")[:16]
+OWNER: Final = os.getppid() if SHARED_RUN else os.getpid()
+SOCKETS: Final = Path("/tmp", f"images-{OWNER}-{SHARED_RUN or secrets.token_hex(8)}")
 
 
 class Popen(subprocess.Popen):
@@ -79,9 +85,9 @@ class Popen(subprocess.Popen):
         argv, is_module, enter = program
         request = [environment, argv, is_module, str(call["cwd"] or os.getcwd()), call["start_new_session"], enter]
         ours, theirs = socket.socketpair()
-        with theirs:
+        with theirs, _image(environment) as image:
             body = json.dumps(request).encode()
-            socket.send_fds(_image(environment), [body], [*streams, theirs.fileno()])
+            socket.send_fds(image, [body], [*streams, theirs.fileno()])
         self._status = ours
         self.pid = int(ours.recv(64))
         self._child_created = True
@@ -128,31 +134,36 @@ def _python_program(command: Sequence[str]) -> tuple[list[str], bool, list[str]]
 
 def _image(environment: dict[str, str]) -> socket.socket:
     """The socket to an image that has imported everything with this environment. Starts one if necessary."""
-    read = frozenset(item for item in environment.items() if item[0].startswith(READ_AT_IMPORT))
-    if read not in _IMAGES:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, REQUEST_BYTES_MOST)
-        others = {name: value for name, value in os.environ.items() if not name.startswith(READ_AT_IMPORT)}
-        room = "." * 1000  # a fork's title in `ps` cannot be longer than these arguments
-        with theirs:
+    read = sorted(item for item in environment.items() if item[0].startswith(READ_AT_IMPORT))
+    SOCKETS.mkdir(0o700, exist_ok=True)
+    path = str(SOCKETS / hashlib.sha256(repr(read).encode()).hexdigest()[:12])
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as theirs, (SOCKETS / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not os.path.exists(path):
+            theirs.bind(path)
+            others = {name: value for name, value in os.environ.items() if not name.startswith(READ_AT_IMPORT)}
+            room = "." * 1000  # a fork's title in `ps` cannot be longer than these arguments
             subprocess.Popen(
-                [sys.executable, "-u", str(Path(__file__).resolve()), str(theirs.fileno()), room],
+                [sys.executable, "-u", str(Path(__file__).resolve()), str(theirs.fileno()), str(OWNER), room],
                 pass_fds=[theirs.fileno()],
                 env={**others, **dict(read), "SPT_NOENV": "1", "GRPC_ENABLE_FORK_SUPPORT": "0"},
                 start_new_session=True,
             )
-        _IMAGES[read] = ours
-    return _IMAGES[read]
+    ours = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, REQUEST_BYTES_MOST)
+    ours.connect(path)
+    return ours
 
 
 # ---- the image -----------------------------------------------------------------------------------------------
 
 
-def serve(control: socket.socket) -> None:
-    """Fork on request and report exit statuses, until the test process is gone."""
+def serve(control: socket.socket, owner: ProcessHandle) -> None:
+    """Fork on request and report exit statuses, until the test run has ended."""
     forks: dict[int, tuple[ProcessHandle, socket.socket]] = {}  # by descriptor; the socket waits for the exit status
     watched = select.poll()
     watched.register(control, select.POLLIN)
+    watched.register(owner, select.POLLIN)
     while True:
         ready = {descriptor for descriptor, _ in watched.poll()}
         for ended in ready & forks.keys():
@@ -160,10 +171,11 @@ def serve(control: socket.socket) -> None:
             watched.unregister(ended)
             with fork, waits, contextlib.suppress(OSError):  # the client may be gone
                 waits.send(str(os.waitpid(fork.pid, 0)[1]).encode())
+        if owner.fileno() in ready:
+            shutil.rmtree(Path(control.getsockname()).parent, ignore_errors=True)
+            return
         if control.fileno() in ready:
             request, descriptors, _, _ = socket.recv_fds(control, REQUEST_BYTES_MOST, 4)
-            if not request:
-                return
             pid = os.fork()
             if not pid:
                 _be(json.loads(request), descriptors)
@@ -171,7 +183,8 @@ def serve(control: socket.socket) -> None:
             fork = ProcessHandle(pid)
             forks[fork.fileno()] = fork, waits
             watched.register(fork, select.POLLIN)
-            waits.send(str(pid).encode())
+            with contextlib.suppress(OSError):
+                waits.send(str(pid).encode())
             for descriptor in descriptors:
                 os.close(descriptor)
 
@@ -329,4 +342,4 @@ if __name__ == "__main__":
     rendezvous: Any = sys.modules["torch.distributed.elastic.rendezvous.dynamic_rendezvous"]
     rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name
     fork_server.settle()
-    serve(socket.socket(fileno=int(sys.argv[1])))
+    serve(socket.socket(fileno=int(sys.argv[1])), ProcessHandle(int(sys.argv[2])))

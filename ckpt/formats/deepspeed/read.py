@@ -24,7 +24,7 @@ from ...universal.accounting import UNREAD, UNREAD_OPTIMIZER, UNREAD_VALUES, som
 from ...universal.errors import CorruptError, MappingError
 from ...universal.model import Checkpoint, Kept
 from ..builder import Builder
-from ..pickles.inert import Instance
+from ..pickles.inert import Global, Instance
 from ..torch_files.read import plain, read_torch
 from .experts import Experts
 from .files import DeepSpeedFiles, check_grid, classify, folder_of, listed
@@ -231,6 +231,8 @@ def layers_of(opened: Opened) -> dict[str, str]:
 
 def stage_of(inner: Mapping[str, Any]) -> int:
     value = inner.get("zero_stage", 1)
+    if isinstance(value, Global):  # Early releases of Python 3.11 pickle an enum's member by name.
+        return {"disabled": 0, "gradients": 2, "weights": 3}.get(value.name.rpartition(".")[2], 1)
     if isinstance(value, Instance):
         value = value.args[0] if value.args else 1
     return value if isinstance(value, int) and 0 <= value <= 3 else 1

@@ -20,6 +20,7 @@ from ...snapshot_metadata import is_from_trainer
 from ...universal.accounting import notes_of
 from ...universal.errors import MappingError, UsageError
 from ...universal.model import Checkpoint, ParamGroup, Region, Span, TensorState
+from ...universal.model_names import unwrapped
 from ...universal.read import Reader
 from ...universal.view import View
 from .job_state import Additions, is_scheduler, ranks_of
@@ -82,7 +83,8 @@ def for_target(reader: Reader, kind: str, order: Sequence[str] = ()) -> Reader:
     first = ranks[0]
     if is_from_trainer(first["origin"]):
         if "model" in first and (order or "parameter_order" not in first):
-            groups = _ordered(reader.checkpoint, kind, order, found)
+            own = {unwrapped(name): name for name, _ in reader.checkpoint.states}
+            groups = _ordered(reader.checkpoint, kind, [own.get(name, name) for name in map(unwrapped, order)], found)
         if "parameter_order" not in first and "scheduler" in reader.checkpoint.metadata:
             _respell_scheduler(reader.checkpoint, ranks, found)
     elif kind == "trainer" and is_trainer_job(first):
@@ -102,10 +104,16 @@ def for_target(reader: Reader, kind: str, order: Sequence[str] = ()) -> Reader:
 def _respell_scheduler(checkpoint: Checkpoint, ranks: Sequence[Any], found: Additions) -> None:
     """Earlier releases wrote the topic for people to read: integer keys became text, and only rank 0's groups count."""
     stored = {
-        name.partition(".")[2]: name for meta in ranks for group in meta.get("groups", ()) for name in group["names"]
+        unwrapped(name.partition(".")[2]): name
+        for meta in ranks
+        for group in meta.get("groups", ())
+        for name in group["names"]
     }
     known = set(stored.values())
-    names = [[name if name in known else stored.get(name, "") for name in group.params] for group in checkpoint.groups]
+    names = [
+        [name if name in known else stored.get(unwrapped(name), "") for name in group.params]
+        for group in checkpoint.groups
+    ]
     found.topics["scheduler"] = found.spelled(scheduler_for([list(filter(None, one)) for one in names], ranks))
 
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import re
 import struct
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -29,6 +30,7 @@ from ..pickles.inert import Data, Global, Instance, Make
 from ..pickles.unpickle import BYTES_MAX, loads
 from .zipfiles import Archive
 
+_CLASS_MEMBER: Final = re.compile(r"_?[A-Z]\w*\.[A-Za-z]\w*")
 STORAGES: Final[Mapping[str, str]] = {
     "DoubleStorage": "F64",
     "FloatStorage": "F32",
@@ -227,7 +229,7 @@ class _Reader:
             ("torch._utils", "_rebuild_parameter"): self._first,
             ("torch._utils", "_rebuild_parameter_with_state"): self._first,
             ("torch._tensor", "_rebuild_from_type_v2"): self._from_type,
-            ("__builtin__", "getattr"): self._nested_class,
+            ("__builtin__", "getattr"): self._class_member,
         }
 
     def value(self, names: frozenset[tuple[str, str]]) -> Any:
@@ -319,11 +321,11 @@ class _Reader:
                 return inner if (inner.dtype, inner.shape) == (FROM_TORCH.get(dtype), shape) else found
         return found
 
-    def _nested_class(self, args: tuple[Any, ...]) -> Global:
-        """A pickle names the class inside ShardedTensor with getattr(), which is otherwise code."""
+    def _class_member(self, args: tuple[Any, ...]) -> Global:
+        """getattr() names a nested class, and in early Python 3.11 an enum's member. Other uses are code."""
         match args:
-            case (Global(module=module, name="ShardedTensor"), "ProcessGroupState"):
-                return Global(module, "ShardedTensor.ProcessGroupState")
+            case (Global(module=module, name=name), str(member)) if _CLASS_MEMBER.fullmatch(f"{name}.{member}"):
+                return Global(module, f"{name}.{member}")
         raise UnsafeError("a pickle names something that is not data", name="__builtin__.getattr", file=self.file)
 
 

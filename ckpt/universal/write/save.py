@@ -45,7 +45,7 @@ class Part:
     data: Buffer | Callable[[], Buffer]
     role: Role = "param"
     selection: Selection | None = None
-    """See Piece. Either all parts of a tensor have a selection, or none."""
+    """See Piece. Either all non-empty parts of a tensor have a selection, or none."""
 
     @property
     def tensor(self) -> TensorState:
@@ -83,7 +83,7 @@ def choose_parts(parts: Sequence[Part]) -> dict[TensorState, Chosen]:
 
 
 def by_tensor(parts: Sequence[Part]) -> dict[TensorState, list[Part]]:
-    """Group the parts by their tensor. Raises CorruptError if they describe it differently."""
+    """Group the parts by their tensor, the empty ones last. Raises CorruptError if they describe it differently."""
     plans: dict[tuple[str, str], TensorState] = {}
     held: dict[tuple[str, str], list[Part]] = {}
     for part in parts:
@@ -93,7 +93,7 @@ def by_tensor(parts: Sequence[Part]) -> dict[TensorState, list[Part]]:
                 "two parts of one tensor disagree on its dtype, shape or role", name=part.name, state=part.state
             )
         held.setdefault(key, []).append(part)
-    return {plans[key]: members for key, members in held.items()}
+    return {plans[key]: sorted(members, key=lambda part: part.start == part.stop) for key, members in held.items()}
 
 
 def distinct_shards(plan: TensorState, parts: Sequence[Part]) -> list[Part]:
@@ -106,7 +106,7 @@ def distinct_shards(plan: TensorState, parts: Sequence[Part]) -> list[Part]:
         first.setdefault(part.selection, part)
     if missing := plan.elements - sum(part.stop for part in first.values()):
         raise IncompleteError("elements are missing", name=plan.name, state=plan.state, missing=missing)
-    return list(first.values())
+    return [part for part in first.values() if part.selection is not None]
 
 
 def _in_rows(plan: TensorState, parts: Sequence[Part]) -> list[Part]:

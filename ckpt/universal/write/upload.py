@@ -4,13 +4,15 @@
 
 The name of every file contains the checkpoint's id, so two attempts at one checkpoint never write the same object.
 object_commit.py makes the files a checkpoint. Each thread holds a few upload parts, and with compression at most one
-file of COMPRESSED_FILE_BYTES_MAX.
+file of COMPRESSED_FILE_BYTES_MAX. The streams of a large checkpoint pass through upload_workers.py.
 """
 
 from __future__ import annotations
 
+import contextlib
+import os
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -27,6 +29,7 @@ from ..model import Checkpoint, FileFacts, Slab, TensorState
 from .archive import packed_chunks, packed_header, packed_slab
 from .journal import Packed
 from .save import Chosen, Part, bytes_of, choose_parts
+from .upload_workers import UploadWorkers, worker_count
 
 JOBS: Final = 8
 """The fewest streams."""
@@ -37,6 +40,7 @@ COMPRESSED_FILE_BYTES_MAX: Final = 32 << 20
 
 _Source = Callable[[int], Iterator[Buffer]]
 """Yields the bytes of a tensor in chunks of a given size."""
+_Upload = Callable[[Iterable[Buffer], int], None]
 _Written = tuple[list[Slab], FileFacts]
 
 
@@ -85,7 +89,8 @@ def upload_payload(
         try:
             with explained(target / path, "uploading a checkpoint"):
                 send = _send_compressed if archive else _send_raw
-                slabs, written = send(target / path, file, slabs, [partial(chunks, one) for one in tensors])
+                sources: list[_Source] = [partial(chunks, tensor) for tensor in tensors]
+                slabs, written = send(partial(workers.upload, target / path), file, slabs, sources)
         except BaseException as error:
             errors.append(error)
             raise
@@ -93,8 +98,11 @@ def upload_payload(
             facts[path] = written
             states.update({one.key: replace(one, slabs=(slab,)) for one, slab in zip(tensors, slabs, strict=True)})
 
-    streams = stream_count(sum(plan.nbytes for plan in chosen), room().available_bytes)
-    with ThreadPoolExecutor(streams, thread_name_prefix="checkpoint-upload") as pool:
+    nbytes = sum(plan.nbytes for plan in chosen)
+    available = room().available_bytes
+    streams = stream_count(nbytes, available)
+    workers = UploadWorkers(min(streams, worker_count(nbytes, available, len(os.sched_getaffinity(0)))))
+    with contextlib.closing(workers), ThreadPoolExecutor(streams, thread_name_prefix="checkpoint-upload") as pool:
         list(pool.map(upload, sorted(layout.files, key=lambda file: -file.nbytes)))
     return Checkpoint(target, "holdfast", dict(sorted(states.items())), id=checkpoint_id, files=facts)
 
@@ -113,7 +121,7 @@ def _chunks(ranges: Chosen, size: int) -> Iterator[Buffer]:
         yield carried
 
 
-def _send_raw(place: Location, file: PlannedFile, slabs: list[Slab], sources: list[_Source]) -> _Written:
+def _send_raw(upload: _Upload, file: PlannedFile, slabs: list[Slab], sources: list[_Source]) -> _Written:
     digests: list[list[str]] = [[] for _ in slabs]
 
     def blocks() -> Iterator[Buffer]:
@@ -123,12 +131,12 @@ def _send_raw(place: Location, file: PlannedFile, slabs: list[Slab], sources: li
                 found.append(digest(chunk))
                 yield chunk
 
-    place.upload(blocks(), file.nbytes)
+    upload(blocks(), file.nbytes)
     written = [replace(slab, digests=tuple(found)) for slab, found in zip(slabs, digests, strict=True)]
     return written, FileFacts(file.nbytes, digest(file.header))
 
 
-def _send_compressed(place: Location, file: PlannedFile, slabs: list[Slab], sources: list[_Source]) -> _Written:
+def _send_compressed(upload: _Upload, file: PlannedFile, slabs: list[Slab], sources: list[_Source]) -> _Written:
     codec = Codec()
 
     def stored(index: int) -> Iterator[Buffer]:
@@ -142,5 +150,5 @@ def _send_compressed(place: Location, file: PlannedFile, slabs: list[Slab], sour
     packed: Packed = []
     blocks = packed_chunks(slabs, kept or map(stored, range(len(slabs))), len(header), packed)
     nbytes = len(header) + sum(sizes)
-    place.upload(chain([header], blocks), nbytes)
+    upload(chain([header], blocks), nbytes)
     return [packed_slab(slab, *one) for slab, one in zip(slabs, packed, strict=True)], FileFacts(nbytes, digest(header))

@@ -28,9 +28,10 @@ from holdfast.proto.net.address import split
 from holdfast.proto.net.channel import Outbox
 from holdfast.proto.net.codec import body_of, envelope
 from holdfast.proto.net.tls.channels import call_metadata, open_channel, replies
+from holdfast.proto.recovery.save_duty import SaveDuty
 
 from ...messages import BEAT_NS, LEASE_NS, LONE_BEAT_NS, AgentMessage, AgentOrder, ClusterState, Host
-from .protocol import RETRY_NS, AgentProtocol, Deed, Dial, HangUp, Knock, Led, Pause, Ping, PingAll
+from .protocol import RETRY_NS, AgentProtocol, Deed, Dial, HangUp, Knock, Led, OwnWait, Pause, Ping, PingAll
 from .startup_deadlines import StartupDeadlines
 
 CONNECT_S: Final = 0.4
@@ -122,9 +123,19 @@ class CoordinatorSession:
         with self._changed:
             return address == self.address and self._protocol.hears_leader(time.monotonic_ns())
 
+    def save_duty(self) -> SaveDuty:
+        """Whether this host's saver should save now, because hosts are missing."""
+        with self._changed:
+            return self._protocol.save_duty(time.monotonic_ns())
+
     def is_lost(self, index: int) -> bool:
         """Whether the host with this number was declared lost."""
         return any(host.index == index and host.lost for host in self._protocol.cluster.hosts)
+
+    def own_wait(self) -> OwnWait | None:
+        """See `AgentProtocol.wait`."""
+        with self._changed:
+            return self._protocol.wait(time.monotonic_ns())
 
     def overdue(self, deadlines: StartupDeadlines) -> str:
         """Why the job can no longer start, or an empty string while it can."""

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass, replace
-from itertools import takewhile
+from itertools import accumulate, takewhile
 from typing import Final
 
 from holdfast.proto.messages.agent import (
@@ -35,6 +35,7 @@ from holdfast.proto.messages.agent import (
     Retire,
 )
 from holdfast.proto.messages.rank import HeldBefore
+from holdfast.proto.recovery.save_duty import SaveDuty
 
 from ...messages import (
     BEAT_NS,
@@ -42,6 +43,7 @@ from ...messages import (
     FOLLOWER,
     LEASE_NS,
     LONE_BEAT_NS,
+    NOTABLE_NS,
     SILENT_NS,
     AgentHello,
     AgentMessage,
@@ -61,10 +63,22 @@ LEADER_RETRY_NS: Final = 2_000_000_000
 """A live agent restarts its coordinator in less time. After this, the other coordinators are tried."""
 STANDBY_NS: Final = 4_000_000_000
 """A follower accepts or rejects an agent in less time."""
+CUT_OFF_LEASES: Final = 2
+"""After this long, another side with a quorum has normally elected a leader and declared this host lost."""
 FIRST_PINGS: Final = 8
 """How many coordinators an agent pings at once when it has lost the leader."""
+NO_LEADER_S: Final = 120.0
+"""A host that has no leader for this long exits."""
 MORE_PINGS: Final = 64
 """How many more it pings at once if none of those answers, or none is elected."""
+
+
+@dataclass(frozen=True, slots=True)
+class OwnWait:
+    """What a host is waiting for and what happens next, if no leader says so."""
+
+    waited_ns: int
+    text: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,9 +167,11 @@ class AgentProtocol:
         self._sent_beat = Beat()
         self._world_size = world_size
         self._chance = chance
+        self._lease_ns = lease_ns
         self._warm = WarmRanks()
         self._live: dict[int, RankStarted] = {}
         self._finished: dict[int, RankExited] = {}
+        self._began_ns = 0
         self._asked = ""
         self._welcomed = False
         self._order: list[str] = []  # the coordinators of the current search, with the preferred ones first
@@ -167,6 +183,28 @@ class AgentProtocol:
     def silence_ns(self, now_ns: int) -> int:
         """Time since a leader with a quorum was last heard. Always 0 in a single-host job."""
         return now_ns - self._leased_ns if self._several() else 0
+
+    def wait(self, now_ns: int) -> OwnWait | None:
+        """The wait for a leader, or for a host without which no rank can reach the training loop."""
+        silence_ns = self.silence_ns(now_ns)
+        waited_ns = silence_ns + self._outage_ns
+        if silence_ns > self._lease_ns or (silence_ns > SILENT_NS and waited_ns > NOTABLE_NS):
+            then = f"after {NO_LEADER_S:g} s" if self.cluster.members else "when the start-up's deadline passes"
+            text = f"waiting for a coordinator that reaches a majority of the ranks; this host exits {then}"
+            return OwnWait(waited_ns, text)
+        waited_ns = now_ns - self._began_ns
+        if self.cluster.members or not self._heard_ns or waited_ns < NOTABLE_NS:
+            return None
+        hosts = sorted(self.cluster.hosts, key=lambda host: host.index)
+        live = {host.liveness_port for host in hosts if not host.lost}
+        if sum(host.capacity for host in hosts) < self._world_size:
+            return OwnWait(waited_ns, "waiting for all hosts to connect; this host exits after --host-wait")
+        firsts = accumulate((host.capacity for host in hosts), initial=0)
+        founders = [host for host, first in zip(hosts, firsts, strict=False) if first < self._world_size]
+        if not self.last_beat.managed and (lost := [host.name for host in founders if host.liveness_port not in live]):
+            text = f"waiting for ranks that may need the lost host {lost[0]}; idle ones are stopped after --host-wait"
+            return OwnWait(waited_ns, text)
+        return None
 
     def overdue(self, now_ns: int, deadlines: StartupDeadlines) -> str:
         """Why the job can no longer start, or an empty string while it can."""
@@ -182,6 +220,17 @@ class AgentProtocol:
         own = answers.get(self.me.index, "refused")
         return "refused" if own != "released" and "refused" in answers.values() else own
 
+    def save_duty(self, now_ns: int) -> SaveDuty:
+        """Whether this host's saver should save now. In a job that waits, that falls to the first surviving member."""
+        if self.silence_ns(now_ns) > CUT_OFF_LEASES * self._lease_ns:
+            return SaveDuty.CUT_OFF
+        if not self.last_beat.lacks_hosts:
+            return SaveDuty.NONE
+        numbers = set(self.cluster.members.values())
+        members = {host.liveness_port for host in self.cluster.hosts if host.index in numbers}
+        survivors = [host.index for host in self.cluster.hosts if not host.lost and host.liveness_port in members]
+        return SaveDuty.WAITING if self.me.index == min(survivors, default=None) else SaveDuty.NONE
+
     def _several(self) -> bool:
         return len(self.cluster.hosts) > 1
 
@@ -189,6 +238,7 @@ class AgentProtocol:
 
     def walk(self, now_ns: int) -> Walk:
         """Yield the steps that find and follow the leader, forever."""
+        self._began_ns = now_ns
         self._heard_ns = now_ns
         self._leased_ns = now_ns
         while True:
@@ -344,6 +394,8 @@ class AgentProtocol:
                 return [replace(order, me=self.me.index)]
             case Beat(alone):
                 self.last_beat = order
+                if order.step != self.cluster.step:
+                    self.cluster = replace(self.cluster, step=order.step)
                 if not alone and not stale:
                     self._leased_ns = now_ns
                     self._outage_ns = order.outage_ns

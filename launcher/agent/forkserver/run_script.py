@@ -202,7 +202,7 @@ def run_to_exit(program: Callable[[], object], *, is_fork: bool = True) -> NoRet
     code, interrupted = 0, False
     after_import({"torch.nn.parallel.distributed": _order_ddp_destruction})
     try:
-        program()
+        _run_to_end(program)
         if os.environ.get(env.PROTECT):
             importlib.import_module("torch")  # The runtime then reports if nothing was protected.
     except SystemExit as error:
@@ -222,6 +222,16 @@ def run_to_exit(program: Callable[[], object], *, is_fork: bool = True) -> NoRet
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGINT)
     os._exit(code)
+
+
+def _run_to_end(program: Callable[[], object]) -> None:
+    try:
+        program()
+    except SystemExit as error:
+        if error.code in (None, 0):
+            setup.succeeded()
+        raise
+    setup.succeeded()
 
 
 def _order_ddp_destruction(module: types.ModuleType) -> None:

@@ -34,6 +34,7 @@ from holdfast.proto.net.channel import VIA
 from ...messages import AgentOrder, Topology
 from ...options import JobOptions
 from ..control.client import CoordinatorSession
+from ..control.protocol import NO_LEADER_S
 from ..event_loop import Loop
 from ..exit_code import JobInterrupted
 from .devices import HostDevices
@@ -47,8 +48,6 @@ from .watcher import TICK_S, Slot, SlotState, Watcher
 
 HOUSEKEEPING_S: Final = 1.0
 RESCUE_POLL_S: Final = 0.002
-NO_LEADER_S: Final = 120.0
-"""How long a host without ranks waits for a leader before it exits."""
 REFUSAL_S: Final = 30.0
 """How long a host that refuses the job waits for the coordinator to stop all hosts."""
 JOINED_TWICE: Final = (
@@ -86,7 +85,7 @@ class Supervisor:
         self.on_topology: Callable[[Topology], None] = lambda topology: None
         self.on_process: Callable[[Slot, Program], None] = lambda slot, program: None  # a process has taken a slot
         self.on_trainer: Callable[[int], None] = lambda trainer: None  # the script has reached its next Trainer
-        self.on_checkpoints: Callable[[str, int | None, str], None] = lambda *request: None  # requested by the script
+        self.on_checkpoints: Callable[[str, str, str], None] = lambda *request: None  # requested by the script
         self.held: Callable[[], tuple[HeldBefore, ...]] = tuple  # the snapshots in this host's snapshot manager
         self.watcher = Watcher(options.limits)
         self.spawner = Spawner()
@@ -181,6 +180,11 @@ class Supervisor:
     def stopped_ranks(self) -> list[int]:
         """The ranks whose processes the kernel reports as stopped."""
         return [slot.rank for slot in list(self.watcher.slots.values()) if slot.is_stopped()]
+
+    def awaits_rescue(self, waited_s: float) -> bool:
+        """Whether a local rank may still snapshot its last step, `waited_s` after a failure."""
+        with self.lock:
+            return any(awaits_rescue(slot.page.lease, waited_s) for slot in self.watcher.running())
 
     def on_order(self, order: AgentOrder) -> None:
         """Queue an order of the coordinator for the loop thread."""
@@ -279,7 +283,7 @@ class Supervisor:
         """Carry out the orders that end or start a script's processes, once no local rank has a step to save."""
         with self.lock:
             waited_s = time.monotonic() - since_s
-            if not self._frozen and any(awaits_rescue(slot.page.lease, waited_s) for slot in self.watcher.running()):
+            if not self._frozen and self.awaits_rescue(waited_s):
                 self._loop.later(RESCUE_POLL_S, lambda: self._restart_after_rescue(since_s))
                 return
             for slot in () if self._frozen else self.watcher.running():

@@ -42,6 +42,8 @@ from .file_format import RendezvousFile, Round
 
 POLL_S: Final = 0.1
 BEAT_S: Final = 2.0
+UNREACHABLE_S: Final = 60.0
+"""A host gives up on an address that a live job has kept in the file for this long."""
 STALE_LEASES: Final = 5
 """If another coordinator can take over, it does so long before this many leases have passed."""
 
@@ -70,6 +72,7 @@ class FileRendezvous:
         self._admission = admission
         self._host = host
         self._foreign: Round | None = None  # the last state of a round to which this host is not admitted
+        self._unreachable = ("", 0.0)  # an address in the file, and since when it has not answered
         self._deadline = time.monotonic() + options.host_wait_s
         self._seen: tuple[Round | None, float] = (None, 0.0)
         self._round: Round | None = None  # the round that this host is part of
@@ -106,6 +109,11 @@ class FileRendezvous:
         except OSError as error:
             raise ConfigError(f"--rdzv-file {self._file.path} cannot be used: {error.strerror or error}") from None
 
+    def tie_folder(self) -> Path:
+        """The folder of the tie-break log of the round that this host has met."""
+        assert self._round is not None
+        return self._file.tie_folder(self._round)
+
     def close(self, exit_code: int | None, *, finished: bool = False) -> None:
         """Leave. Pass `exit_code` if the entire job ends, and `finished` if all its ranks exited with 0."""
         self._closed.set()
@@ -114,6 +122,7 @@ class FileRendezvous:
         # Only the leader's host can be sure that the job has failed. Another host may merely be cut off.
         if self._round is not None and exit_code is not None and (self._is_writer or finished):
             self._write(Round(name=self._round.name, run_id=self._round.run_id, exit_code=exit_code))
+            self._file.remove_ties(self._round)
 
     # ---- joining--------------------------------------------------------------------------------------
 
@@ -137,6 +146,15 @@ class FileRendezvous:
         if time.monotonic() > self._deadline:
             raise TryAgain(f"--rdzv-file {self._file.path}: {what} after {self._options.host_wait_s:g} s (--host-wait)")
 
+    def _check_reachable(self, address: str, error: Exception) -> None:
+        if self._unreachable[0] != address:
+            self._unreachable = address, time.monotonic()
+        if self._seen[1] - self._unreachable[1] > UNREACHABLE_S:
+            raise TryAgain(
+                f"this host cannot join: the job keeps {self._file.path} up to date, but has not answered at {address} "
+                f"for {UNREACHABLE_S:g} s ({error}); check the network between the hosts, and --local-addr"
+            )
+
     def _enter(self, found: Round, *, spare: bool) -> NodeRank | Bootstrap | None:
         """Join or queue for a round that is not stale. Returns None if this host should read the file again."""
         try:
@@ -153,16 +171,24 @@ class FileRendezvous:
         return None if spare else self._queue(found)
 
     def _join(self, bootstrap: Bootstrap) -> Bootstrap | None:
-        with contextlib.suppress(PeerLost), ControlClient(bootstrap.coordinator, bootstrap.token) as client:
-            if not client.status(CONNECT_S).get("standby"):
-                return bootstrap
+        try:
+            with ControlClient(bootstrap.coordinator, bootstrap.token) as client:
+                if not client.status(CONNECT_S).get("standby"):
+                    return bootstrap
+        except PeerLost as error:
+            self._check_reachable(bootstrap.coordinator, error)
         return None  # another coordinator is about to take over, or the round is about to become stale
 
     def _queue(self, found: Round) -> NodeRank | None:
         """Wait in the round's lobby. Returns None if it closes without a place for this host."""
         if not found.lobby:
             return None
-        with contextlib.suppress(OSError, ValueError), socket.create_connection(split(found.lobby), CONNECT_S) as line:
+        try:
+            line = socket.create_connection(split(found.lobby), CONNECT_S)
+        except (OSError, ValueError) as error:
+            self._check_reachable(found.lobby, error)
+            return None
+        with contextlib.suppress(OSError, ValueError), line:
             line.sendall(found.name.encode())
             while not readable(line, BEAT_S):
                 self._check_time("too few hosts")
@@ -190,6 +216,7 @@ class FileRendezvous:
                 0, min(most, 1 + len(lobby.waiting)), join(address, self._store.port), self._run_id or "none"
             )
             self._round, self._is_writer = replace(new, lobby="", doors=[seat.endpoint]), True
+            self._file.tie_folder(new).mkdir(0o700)
             self._file.write(self._round)
             lobby.seat(seat)
         return seat

@@ -3,6 +3,7 @@
     gathering ──▶ running ──▶ ended         one round; a job that restarts from disk has a new one
     PATH                                    the current round, replaced atomically by the host that writes for the job
     .PATH.after-ROUND                       created exclusively by the host that starts the round after ROUND
+    .PATH.ties-ROUND/                       decides between two halves of the job (coordinator/rpc/tie_log.py)
 
 Invariants:
 
@@ -16,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import tempfile
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
@@ -23,7 +25,7 @@ from pathlib import Path
 
 from holdfast.proto.errors import ConfigError
 
-from .exclusive import await_content, create_from
+from ...exclusive import await_content, create_from
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +69,8 @@ class RendezvousFile:
             if not create_from(aside, self.path if after is None else self._after(after)):
                 return False
         self.write(new)
+        if after is not None:
+            self.remove_ties(after)
         return True
 
     def write(self, current: Round) -> None:
@@ -78,6 +82,16 @@ class RendezvousFile:
     def is_replaced(self, current: Round) -> bool:
         """Whether a later round has begun."""
         return os.path.exists(self._after(current))
+
+    def tie_folder(self, current: Round) -> Path:
+        """The folder of a round's tie-break log."""
+        return self.path.with_name(f".{self.path.name}.ties-{current.name}")
+
+    def remove_ties(self, ended: Round) -> None:
+        """Remove that folder. It is renamed first, because a partial log would grant a claim that it should refuse."""
+        folder = self.tie_folder(ended)
+        with contextlib.suppress(OSError):
+            shutil.rmtree(folder.rename(f"{folder}-ended"))
 
     def _after(self, earlier: Round) -> Path:
         return self.path.with_name(f".{self.path.name}.after-{earlier.name}")

@@ -25,7 +25,7 @@ from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.values import parse_path
 
-from .exclusive import await_content, create_from
+from ...exclusive import await_content, create_from
 
 MAX_BYTES: Final = 4096
 _RANDOM_KEY: Final = re.compile(rb"[0-9a-f]{32,}")

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.ckpt.remote.location import Location, Place, locate
+from holdfast.ckpt.saver.interval import NEVER, Interval
 from holdfast.ckpt.saver.step_selection import EVERY, KEEP, committed_steps, trainer_folders
 from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.disk import explained
@@ -33,9 +34,10 @@ LATEST: Final = "latest"
 NONE: Final = "none"
 OWN: Final = "memory"
 """Subfolder for checkpoints that scripts wrote to HOLDFAST_MEMORY themselves."""
-NEVER: Final = 1 << 40
 END_S: Final = 600.0
 """How long a finished job waits for its final checkpoint. A stopped job has only the scheduler's grace period."""
+EXIT_S: Final = 10.0
+"""The least time allowed for noticing a time limit and ending the ranks, before the final write can start."""
 PROOFS: Final = ".savers"
 SEEN_S: Final = 5.0
 """How long a network file system may take to show a file that another host created."""
@@ -47,7 +49,7 @@ class Saving:
     """The validated checkpoint options. If `folder` is None, no checkpoints are written while the job runs."""
 
     folder: Place | None = None
-    every: int = EVERY
+    every: Interval = EVERY
     keep: int = KEEP
     keep_best: int = 0
     compression: str = "none"
@@ -66,6 +68,12 @@ class Saving:
     def by_option(self) -> bool:
         """Whether --checkpoint-dir was given. A joining host learns a script's folder only from its ranks."""
         return self.folder is not None and not self.by_script
+
+    def stop_s(self, write_s: float) -> float:
+        """How long a stop may take: the ranks exit, a periodic write ends, and the final one follows."""
+        if not write_s:
+            return self.grace_s
+        return max(self.grace_s, max(EXIT_S, self.grace_s / 2) + 2 * write_s)
 
     def encoded_resume(self) -> str:
         """Encode the first host's decision for the other hosts: "step:path", or empty to start from step 0."""

@@ -24,13 +24,15 @@ from holdfast.ckpt.memory.budget import NO_ROOM_ADVICE
 from holdfast.ckpt.memory.client import BufferInfo, ManagerClient
 from holdfast.ckpt.parity.client import PARITY_SLOT, ParityServiceClient
 from holdfast.ckpt.parity.placement.redundancy import Placement
+from holdfast.ckpt.saver.interval import NEVER, interval_text
 from holdfast.ckpt.saver.shared_page import SaverPage, published_checkpoints
 from holdfast.ckpt.saver.step_selection import folder_of
 from holdfast.ckpt.saver.store import store_at
-from holdfast.proto.errors import HoldfastError, PeerLost, SnapshotError
+from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.rank import HeldBefore
+from holdfast.proto.recovery.save_duty import SaveDuty
 
 from ...coordinator_client import ControlClient
 from ...event_log import EventLog
@@ -38,7 +40,7 @@ from ...messages import Topology, placement_of
 from ...processes import as_typed
 from ..exit_code import OnDisk
 from ..ranks.failure_detector import describe_exit
-from .checkpoint_options import END_S, LATEST, NEVER, Saving
+from .checkpoint_options import END_S, LATEST, Saving
 from .process import GOODBYE_S, LocalJob, Service
 
 MANAGER_TTL_S: Final = 3
@@ -315,6 +317,7 @@ class SaverProcess(Service):
         world_size: int,
         events: Path,
         host: str = "",
+        parity_socket: str = "",
     ) -> None:
         """`host` is this host's name in a multi-host job, whose savers write each checkpoint together."""
         super().__init__(here)
@@ -326,11 +329,12 @@ class SaverProcess(Service):
             manager_socket=manager_socket,
             page=self.page,
             folder=str(saving.folder),
-            every=saving.every,
+            every=interval_text(saving.every),
             keep=saving.keep,
             keep_best=saving.keep_best,
             world_size=world_size,
             host=host,
+            parity_socket=parity_socket,
         )
         self._events = EventLog(events)
         self._trainer = self._running = 1
@@ -342,12 +346,13 @@ class SaverProcess(Service):
         self._last_failed = self._write_failed = self._saved = False
         self._unsaved_trainer = 0
         self._warned_of_grace = False
+        self._duty = SaveDuty.NONE
 
     def arguments(self) -> Sequence[str]:
         """See ckpt/saver/__main__.py. The job's starting checkpoint applies only to the script's first trainer."""
         start = self._saving.start if self._running == 1 else NO_STEP
         own = ["--trainer", str(self._running), "--start", str(start), "--compression", self._saving.compression]
-        return [*self._fixed, *own]
+        return [*self._fixed, "--grace", str(self._saving.grace_s), *own]
 
     def on_start(self, pid: int) -> None:
         """Log the start. The event names the job, because other hosts identify the log by its first line."""
@@ -365,7 +370,7 @@ class SaverProcess(Service):
             job_log.warning(f"step {news['step']} is saved, but the cleanup after it failed: {news['reason']}")
         elif news["event"] != "checkpoint_written":
             if first:
-                then = "" if self._closing_s else "; training continues"
+                then = "" if self._closing_s or self._duty else "; training continues"
                 job_log.warning(f"could not save step {news['step']}: {news['reason']}{then}")
             elif self._closing_s and not self._lost:  # the reason was already reported, possibly hours ago
                 self._lost = True
@@ -376,6 +381,8 @@ class SaverProcess(Service):
             how = "the same command" if self._saving.by_script else f"--resume {again}"
             advice = "" if self._finished else f"; resume with {how}"
             job_log.info(f"step {news['step']} saved in {took_s:.1f} s: {news['path']}{advice}")
+        elif self._duty is not SaveDuty.NONE:
+            job_log.info(f"step {news['step']} saved by the surviving hosts: {news['path']}")
         elif news["seconds"] > self._saving.grace_s and not self._warned_of_grace:
             self._warned_of_grace = True
             job_log.warning(
@@ -410,6 +417,13 @@ class SaverProcess(Service):
         page = SaverPage(self.page)
         page.trainer = trainer
         page.close()
+
+    def set_duty(self, duty: SaveDuty) -> None:
+        """Pass on whether hosts are missing. If a cleaner has removed the page, a later call finds it restored."""
+        if duty is not self._duty:
+            with contextlib.suppress(ConfigError), contextlib.closing(SaverPage(self.page)) as page:
+                page.duty = duty
+                self._duty = duty
 
     def finish(self, patience_s: float = END_S, *, finished: bool = False) -> bool:
         """Write the final checkpoint and stop the saver. Returns whether it reached the disk within `patience_s`.

@@ -1,6 +1,6 @@
 """--metrics [HOST:]PORT: the liveness and Prometheus metrics of one agent, over HTTP.
 
-    /healthz   200 with "ok" or "stalled", or 503 when the agent has stopped monitoring its ranks
+    /healthz   200 with "ok", or "stalled" and any wait; 503 when the agent has stopped monitoring its ranks
     /metrics   text format 0.0.4 (prometheus.io/docs/instrumenting/exposition_formats)
 
 A job that is stalled, recovering or waiting for hosts counts as alive, because restarting its pod would destroy
@@ -31,7 +31,7 @@ METRICS: Final[Mapping[str, tuple[str, Callable[[Status], float]]]] = {
         lambda s: s["state"] == "running" and not s.get("stall"),
     ),
     "stall_seconds": (
-        "How long a stalled job has made no progress, 0 otherwise",
+        "How long a stalled or waiting job has made no progress, 0 otherwise",
         lambda s: (s.get("stall") or {}).get("seconds", 0),
     ),
     "step": ("Last committed step, -1 before the first", lambda s: s["step"]),
@@ -60,11 +60,13 @@ METRICS: Final[Mapping[str, tuple[str, Callable[[Status], float]]]] = {
 }
 
 
-def exposition(status: Status | None) -> str:
-    """The text of /metrics. `status` is None unless this host's coordinator leads."""
+def exposition(status: Status | None, waited_s: float = 0.0) -> str:
+    """The text of /metrics. `status` is None unless this host leads, and `waited_s` is the host's own wait."""
     rows: list[tuple[str, str, float]] = [("leader", "1 on the host whose coordinator leads", status is not None)]
-    if status is not None:
-        rows += [(name, about, value(status)) for name, (about, value) in METRICS.items()]
+    values = {} if status is None else {name: value(status) for name, (_, value) in METRICS.items()}
+    if waited_s:
+        values["stall_seconds"] = max(waited_s, values.get("stall_seconds", 0))
+    rows += [(name, METRICS[name][0], value) for name, value in values.items()]
     text = "".join(
         f"# HELP holdfast_{name} {about}\n"
         f"# TYPE holdfast_{name} {'counter' if name.endswith('_total') else 'gauge'}\n"
@@ -82,7 +84,11 @@ def exposition(status: Status | None) -> str:
 
 @contextlib.contextmanager
 def serving(
-    bind: str, alive: Callable[[], bool], status: Callable[[], Status | None], stalled: Callable[[], bool] = bool
+    bind: str,
+    alive: Callable[[], bool],
+    status: Callable[[], Status | None],
+    why_stalled: Callable[[], str | None] = lambda: None,
+    waited_s: Callable[[], float] = float,
 ) -> Iterator[int]:
     """Serve on `bind`, which is PORT (all addresses) or HOST:PORT, and yield the port. Raises ConfigError."""
 
@@ -92,9 +98,11 @@ def serving(
         def do_GET(self) -> None:
             match self.path.partition("?")[0]:
                 case "/metrics":
-                    code, text = HTTPStatus.OK, exposition(status())
+                    code = HTTPStatus.OK
+                    text = exposition(status(), waited_s())
                 case "/healthz" if alive():
-                    code, text = HTTPStatus.OK, "stalled\n" if stalled() else "ok\n"
+                    code = HTTPStatus.OK
+                    text = "ok\n" if (why := why_stalled()) is None else f"stalled\n{why}".strip() + "\n"
                 case "/healthz":
                     code, text = HTTPStatus.SERVICE_UNAVAILABLE, "stuck\n"
                 case _:

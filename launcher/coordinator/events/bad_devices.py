@@ -68,7 +68,7 @@ def on_failed(job: Job, now_ns: int, index: int, failed: AgentFailed) -> list[Ac
         host.bad_devices += (bad,)
     if job.ranks[bad.rank].host != index:
         return [*([] if known else _announce(host, bad)), job.publisher.publish()]
-    retired = assignment.retire(now_ns, [bad.rank])
+    retired = [*assignment.retire(now_ns, [bad.rank]), *_keep_together(job, now_ns, host)]
     stranded = not assignment.can_continue_without(assignment.waiting) and not assignment.has_room()
     if stranded and bad.suspected:  # the place that the agent saw has been taken meanwhile
         return [*clear(host, lambda one: one.suspected), job.publisher.publish(), StopJob(1, failed.reason)]
@@ -81,6 +81,21 @@ def on_failed(job: Job, now_ns: int, index: int, failed: AgentFailed) -> list[Ac
     if any(rank == bad.rank for rank, _ in assignment.deadlines()):
         actions.append(Announce(f"rank {bad.rank} is waiting for a host with a healthy device"))
     return actions
+
+
+def _keep_together(job: Job, now_ns: int, host: Host) -> list[Action]:
+    """Send a host's other ranks after the one that has left, if a spare takes all. A split host slows collectives."""
+    assignment = job.assignment
+    others = assignment.ranks_of(host.index)
+    if not others or host.places > len(others) or job.membership.is_done():
+        return []
+    if not assignment.has_spare_for(len(others) + 1):
+        return []
+    line = Announce(f"all ranks of host {host.name} move to a spare, so that they stay together")
+    if job.membership.policy.coordinated:
+        return [line, *assignment.retire(now_ns, others)]
+    assignment.leaving |= others  # They have live state.
+    return [line]
 
 
 def on_progress(job: Job, step: int) -> list[Action]:

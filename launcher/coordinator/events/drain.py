@@ -48,7 +48,7 @@ def on_drain(job: Job, now_ns: int, target: str, *, undo: bool) -> tuple[list[Ac
         return [], f"{target!r} is not an active rank or host; see holdfast status", ""
     if not job.assignment.can_continue_without(without):
         least = f"it needs --min-ranks {fewest}" if fewest else "it was started without --min-ranks"
-        return [], f"the job cannot continue with {left} ranks: {least}", ""
+        return [], f"the job cannot continue with {left} ranks: {job.assignment.memory_limit() or least}", ""
     for host in named:
         own = {rank for rank in ranks if records[rank].host == host.index}
         host.drained += len(own)

@@ -33,6 +33,9 @@ def on_connected(
     actions = _assign_founders(job, now_ns)
     if job.quorum.newest or has_all:
         actions += _start_missing(job, now_ns, host, running, published)
+    elif job.managed and not job.publisher.awaits_founders():  # until then, every rank is recorded on host 0
+        unstarted = {rank: 0 for rank, record in job.ranks.items() if not record.incarnation and not record.pid}
+        actions += _start_missing(job, now_ns, host, {**unstarted, **running}, published)  # torchrun starts those
     job.restart.greet(host.index)
     actions += [*_evict_gone(job, now_ns), *start.place_waiting(job, now_ns), job.publisher.publish()]
     return [*actions, *forming.form_if_waiting(job, now_ns), *assignment.done_if_over()]
@@ -183,6 +186,7 @@ def _evict(job: Job, now_ns: int, host: Host, reason: str) -> list[Action]:
     if not _has_quorum(job, now_ns):
         return [StepDown(f"host {host.name} is lost ({reason}) and too few other hosts are reachable for a quorum")]
     host.lost, host.connected = reason, False
+    job.book.last_lost = host
     if job.assignment.is_over():
         return []  # hosts leave when the job is done
     actions: list[Action] = []

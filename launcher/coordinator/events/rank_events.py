@@ -162,6 +162,7 @@ def on_join(job: Job, now_ns: int, rank: int, generation: int, joined: Join) -> 
         overtaken = membership.trained > joined.trainer
         last = job.recoveries.held_steps.get(joined.trainer)
         return catch_up(generation, rank, record.host, joined, kept, overtaken=overtaken, last_step=last)
+    assignment.fitting_ranks = max(joined.fewest_ranks, assignment.fitting_ranks if membership.joins else 0)
     membership.joins[rank] = joined
     return forming.form_if_complete(job, now_ns)
 
@@ -237,6 +238,10 @@ def redo_if_due(job: Job, now_ns: int) -> list[Action]:
 
 def on_step_redone(job: Job, redone: StepRedone) -> list[Action]:
     """A rank reports a suspicious step that was computed again. Every rank may report one that stops the job."""
+    if redone.action == "skipped":
+        if (job.membership.trainer, redone.step) <= job.skipped:
+            return []  # A recovery has repeated the step.
+        job.skipped = job.membership.trainer, redone.step
     if redone.action != "stopped":
         return [Record(redone.event()), Announce(redone.line())]
     stopped, job.stopped = job.stopped, True

@@ -23,7 +23,7 @@ from ..placement.repartition import Division
 from ..recovery.record import formed_event
 from ..state.actions import Action, Record
 from ..state.fanout import host_spans, links
-from ..state.join_checks import lacks_first_snapshot, mismatch, why_not
+from ..state.join_checks import can_start_again, lacks_first_snapshot, left_alone, mismatch, why_not
 from ..state.membership import State
 from ..state.ranks import unfinished
 from . import start
@@ -48,7 +48,7 @@ def form_if_complete(job: Job, now_ns: int) -> list[Action]:
     joins = job.membership.joins
     if not job.membership.policy.owns_step:
         return _decide_and_form(job, now_ns)
-    if job.partitioner.home == ():
+    if job.partitioner.home == () and assignment.leaving and not assignment.can_move_leaving():
         assignment.leaving.clear()  # the drain was accepted before it was known that the layers cannot move
     if not _all_joined(job):
         return left_behind(job.ranks, job.membership.trainer)
@@ -129,8 +129,9 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:
     finished = membership.finished()
     if len(joins) + len(finished) < job.assignment.present_count():
         return left_behind(membership.ranks, membership.trainer)
-    if any(one.live_step > 0 for one in joins.values()) and (why := unfinished(membership.ranks, needed=True)):
-        return [StopJob(1, why)]  # a surviving rank joins only because it has more to train
+    has_more_to_train = any(joined.live_step > 0 and not joined.left_step for joined in joins.values())
+    if why := (has_more_to_train and unfinished(membership.ranks, needed=True)) or left_alone(joins):
+        return [StopJob(1, why)]
     if different := mismatch(joins):
         return [StopJob(2, different)]
     reachable = partial(job.parity.reachable, joins)
@@ -140,6 +141,10 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:
         division = job.partitioner.resize(joins, membership.generation, reachable)
     else:
         division = job.partitioner.decide(joins, membership.generation, reachable, solo=solo, better=better)
+    if not solo and can_start_again(division.decision, joins, membership.step):
+        initial = {rank: replace(joined, live_step=0) for rank, joined in joins.items()}
+        division = job.partitioner.decide(initial, membership.generation, reachable)
+        return _form(job, now_ns, replace(division, decision=Resume(0, fresh=True)), solo=False)
     division = job.parity.limit_rebuilds(division)
     if membership.policy.coordinated and not job.book.failed_names() and lacks_first_snapshot(division.decision, joins):
         division = replace(division, decision=Resume(0, fresh=True))
@@ -148,11 +153,21 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:
         return []
     if isinstance(decision, Impossible):
         return _cannot_resume(job, now_ns, job.parity.why_lost(decision))
-    if refused := why_not(decision, joins, finished, membership.step, policy=membership.policy):
+    if refused := why_not(
+        decision, joins, finished, membership.step, policy=membership.policy, last_step=_last_step(job)
+    ):
         return _cannot_resume(job, now_ns, refused)
     if not membership.policy.owns_step:
         division = replace(division, decision=job.recoveries.prepare_verification(division, reachable))
     return _form(job, now_ns, division, solo=solo)
+
+
+def _last_step(job: Job) -> int:
+    """The step after which some rank has ended a Trainer's loop, or 0."""
+    membership = job.membership
+    finished = [job.ranks[rank] for rank in membership.finished()] if membership.policy.owns_step else []
+    left = [joined.left_step for joined in membership.joins.values()]
+    return max([0, *left, *(record.step for record in finished if not record.in_loop)])
 
 
 def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Action]:
@@ -167,11 +182,12 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         for rank, incarnation in membership.members.items()
     )
     present = job.assignment.present_count()
-    formation = job.recoveries.on_formed(now_ns, decision, joins, _size_note(job, len(members), present))
+    hosting = job.partitioner.with_layers(joins, division.partition)
+    formation = job.recoveries.on_formed(now_ns, decision, hosting, _size_note(job, len(members), present))
     record = formed_event(membership.generation, membership.members, division, formation, solo=solo)
     if not membership.policy.owns_step and decision.step and not job.recoveries.in_progress:
         record["outcome"] = "restored"  # from another job's checkpoint, so there is nothing to compare with
-    actions = [Record(record), *job.parity.on_formed(joins, division.partition, present)]
+    actions = [Record(record), *job.parity.on_formed(hosting, division.partition, present)]
     job.parity.choose_fallback(joins, division.partition.number, decision.step)
     left = job.parity.reachable(joins, division.partition.number) if job.restart.kept.wanted else {}
     later = [step for steps in left.values() for step in steps if step > decision.step]
@@ -196,6 +212,7 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         store=job.restart.kept.store,
         drill_pass=0 if solo else job.drill.on_formed(decision.step),
         host_spans=host_spans(members) if any(joined.holds_steps for joined in joins.values()) else {},
+        last_step=max(joined.left_step for joined in joins.values()),
         replays=any(joined.loop_step > decision.step + LAG_STEPS for joined in joins.values()),
     )
     return [*actions, *job.publisher.propose(form)]

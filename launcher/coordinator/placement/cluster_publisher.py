@@ -49,6 +49,7 @@ class ClusterPublisher:
     def take_over(self, term: Term, cluster: ClusterState) -> None:
         """Continue from the previous coordinator's cluster state."""
         self.term, self.number = term, max(cluster.number, term.number << TERM_BITS)
+        self.quorum.tie_epoch = cluster.tie_epoch
         if len(self.quorum.committed) > 1:  # it is unknown whether ranks already act on the newest membership
             self.quorum.propose(self.quorum.committed[-1], self.number + 1)
         self._committed = self.parity.current
@@ -76,6 +77,7 @@ class ClusterPublisher:
             placements=tuple(map(self._message, self.parity.recent)),
             before=self.quorum.before,
             term=self.term,
+            tie_epoch=self.quorum.tie_epoch,
             policy=membership.policy,
             partitions=tuple(self.partitioner.known.values()),
         )

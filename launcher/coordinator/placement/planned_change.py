@@ -63,6 +63,10 @@ class PlannedChange:
         self._flushes, self._flushing = self._flushes + 1, {*self._partitioner.members(self._partitioner.now)}
         return {*self._flushing}
 
+    def skip_flush(self) -> None:
+        """Let the next change proceed even if it goes back to an older step."""
+        self._flushes = FLUSHES
+
     def completes_flush(self, rank: int) -> bool:
         """Record that a rank has restored its state, and return whether it was the last one of a flush.
 

@@ -46,6 +46,8 @@ class RankAssignment:
         self._membership, self._ranks, self._book, self._partitioner = membership, membership.ranks, book, partitioner
         self._spread, self._wait_ns = spread, wait_ns
         self.min_ranks = min_ranks
+        self.fitting_ranks = 0
+        """The fewest ranks whose memory holds the ZeRO shards, according to the latest Joins."""
         self.extra = range(partitioner.world_size, membership.world_size)
         self.leaving: set[int] = set()
         """Ranks that will be retired once their state is snapshotted."""
@@ -96,7 +98,12 @@ class RankAssignment:
         left = self._membership.world_size - len(ranks)
         left -= left % self._partitioner.group_size
         resizable = not self._membership.policy.owns_step or self._partitioner.home != ()
-        return bool(self.min_ranks) and resizable and left >= self.min_ranks
+        return bool(self.min_ranks) and resizable and left >= max(self.min_ranks, self.fitting_ranks)
+
+    def memory_limit(self) -> str:
+        """Why the job cannot shrink to --min-ranks; empty if it can."""
+        is_limited = self.fitting_ranks > self.min_ranks > 0
+        return f"its ZeRO shards need the memory of {self.fitting_ranks} ranks" if is_limited else ""
 
     def holders(self) -> dict[int, int]:
         """Rank -> host, for the ranks that have a host."""
@@ -127,6 +134,21 @@ class RankAssignment:
         places = sum(host.places for host in self._book.live().values())
         return places > self._membership.world_size - len(self.waiting)
 
+    def ranks_of(self, index: int) -> set[int]:
+        """The ranks that have not finished on that host."""
+        return {rank for rank, host in self.holders().items() if host == index and not self._ranks[rank].finished}
+
+    def can_move_leaving(self) -> bool:
+        """Whether other hosts have room for all leaving ranks."""
+        homes = {self._ranks[rank].host for rank in self.leaving}
+        others = {index: host for index, host in self._book.live().items() if index not in homes}
+        return len(assign(self.leaving, self.holders(), others, spread=False)) == len(self.leaving)
+
+    def has_spare_for(self, count: int) -> bool:
+        """Whether a connected host without ranks can take this many."""
+        used = {*self.holders().values()}
+        return any(host.answers and host.places >= count for i, host in self._book.live().items() if i not in used)
+
     def is_over(self) -> bool:
         """Whether every rank that is not absent has exited successfully."""
         absent = self.absent()
@@ -156,6 +178,8 @@ class RankAssignment:
             holders, needless = self.holders(), needless | stranded
         spread = self._spread and not self.min_ranks
         placed = assign(self.waiting.keys() - needless, holders, able, spread=spread, device=self._book.device())
+        if not self.min_ranks and len(placed) < len(self.waiting.keys() - needless):  # A complete host may yet come.
+            placed = {rank: index for rank, index in placed.items() if not able[index].bad_devices}
         for rank, index in placed.items():
             del self.waiting[rank]
             self.coming |= {rank} & absent

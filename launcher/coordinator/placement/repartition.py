@@ -8,14 +8,14 @@ Each snapshot records the partition under which it was made. The job resumes fro
 one partition. A rank then loads its layers from all ranks that snapshotted any of them, or keeps its live state if its
 layers are unchanged. Invariants:
 
-* A live state is used only by a rank whose layers do not change.
+* A live state is used only by a rank whose layers do not change, or as the source of an inexact recovery.
 * Snapshots made under different partitions are never combined.
 * A Trainer whose layers cannot be repartitioned always has the script's own partition.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby
@@ -26,6 +26,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import Join, LayerCost, Source
 from holdfast.proto.planning.elastic_planner import EQUAL, Costs, repartition, reroute, step_seconds
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage, grouped, ungrouped
+from holdfast.proto.recovery.fallback import decide_inexact
 from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume, held_everywhere
 
 from ..state.join_checks import choose
@@ -206,7 +207,50 @@ class Partitioner:
             why = f"{len(joins)} ranks cannot hold the layers of the job, with any partition"
             return Division(self.now, self.now, Impossible(NO_STEP, (), why))
         reports = self._under(wanted, joins) if self.stages(wanted) else dict(joins)
+        if not solo and any(
+            joined.all_layers and max(joined.live_step, joined.partial_step) > 0 for joined in joins.values()
+        ):
+            return self._resume_or_rebuild(joins, self.with_layers(reports, wanted), wanted, reachable)
+        if wanted.number:  # only a rank that has trained knows enough about the layers to rebuild them elsewhere
+            reports = {
+                rank: replace(joined, recovery="exact") if joined.layers else joined for rank, joined in reports.items()
+            }
         return self._resume(reports, wanted, reachable, solo=solo)
+
+    def with_layers(self, joins: Mapping[int, Join], partition: Partition) -> Mapping[int, Join]:
+        """The reports with the layers that the ranks host under `partition`, if the job may rebuild layers."""
+        kinds = next((joined.all_layers for joined in joins.values() if joined.all_layers), None)
+        if kinds is None or not (hosted := _layers(self.stages(partition))):
+            return joins
+        return {
+            rank: replace(joined, layers={layer: kinds[layer] for layer in hosted.get(rank, ())})
+            for rank, joined in joins.items()
+        }
+
+    def _resume_or_rebuild(
+        self,
+        joins: Mapping[int, Join],
+        reports: Mapping[int, Join],
+        wanted: Partition,
+        reachable: Callable[[int], Reachable],
+    ) -> Division:
+        """Decide for `--recovery auto`. An inexact recovery moves the layers itself, and reads no other partition."""
+        tried: list[Division] = []
+
+        def exactly(usable: Sequence[Join]) -> Resume | Impossible:
+            exact = {
+                joined.rank: replace(reports[joined.rank], recovery="exact", disk=joined.disk) for joined in usable
+            }
+            tried.append(self._resume(exact, wanted, reachable, solo=False))
+            return tried[-1].decision
+
+        held = [replace(joined, held=joined.under(wanted.number)) for _, joined in sorted(reports.items())]
+        decision = decide_inexact("auto", held, reachable(wanted.number), exactly, [*joins.values()])
+        if decision is tried[-1].decision:
+            return tried[-1]
+        if isinstance(decision, Resume):
+            self._make_current(wanted)
+        return Division(wanted, wanted, decision)
 
     def as_kept(self, joined: Join) -> tuple[Join, Partition]:
         """For a finished trainer, return the report adapted to the partition of its snapshots, and that partition."""

@@ -99,6 +99,10 @@ class HangDetector:
         self._due_ns = now_ns + CHECK_NS
         return [*self._check_newcomers(now_ns), *self._check_job(now_ns, begin)]
 
+    def forget(self) -> None:
+        """Do not count the hangs so far, because their likely cause has been removed."""
+        self._places = {}
+
     def _check_newcomers(self, now_ns: int) -> list[Action]:
         """Judge the setups of ranks that the job trains without. They can only wait for each other."""
         membership = self._membership

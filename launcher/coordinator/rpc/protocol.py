@@ -63,11 +63,12 @@ from ...messages import (
     ping_timeout_ns,
 )
 from .. import dispatch
-from ..events import drain, host_events, rank_events
+from ..events import drain, host_events, rank_events, ties
 from ..job import Job
 from ..state.actions import Action, Probe, Publish, Record, StepDown
 from ..state.hosts import PROBE_NS
 from ..state.quorum import Ask, Elected, Election, Try
+from ..state.tie_break import Claim, Claimant, Verdict
 
 ELECT_NS: Final = 3_000_000_000
 """How long a caller waits for this coordinator to become the leader."""
@@ -95,7 +96,7 @@ class End:
     refusal: str = ""
 
 
-Output = Send | End | Probe | Record
+Output = Send | End | Probe | Record | Claim
 
 
 @dataclass(slots=True, eq=False)
@@ -143,11 +144,13 @@ class CoordinatorProtocol:
         self._callers: dict[Any, RankCaller | AgentCaller] = {}
         self._asking: list[RankCaller | AgentCaller] = []  # callers that wait for an election
         self._election = Election()
+        self._claimant = Claimant()
         self._probed: dict[int, float] = {}  # host -> time of the next probe; inf while one is running
         self._beat_ns = self._inform_ns = 0
         self._ran_ns = 0  # time of the last event; a leader of several hosts has one at least every BEAT_NS
         self._topology = Topology(-1, {})
         self._unsent: Publish | None = None
+        self._last_stop: StopJob | None = None
         self._out: list[Output] = []
 
     # ---- events -------------------------------------------------------------------------------------
@@ -193,6 +196,14 @@ class CoordinatorProtocol:
             self._elect(now_ns)
         return self._take_outputs()
 
+    def on_verdict(self, now_ns: int, verdict: Verdict) -> list[Output]:
+        """The tie-break log has answered the last claim."""
+        self._notice_freeze(now_ns)
+        self._claimant.on_verdict(now_ns, verdict)
+        self._break_tie(now_ns)
+        self._elect(now_ns)
+        return self._take_outputs()
+
     def on_ping(self, now_ns: int) -> tuple[list[Output], int]:
         """An agent is looking for the leader. Returns the outputs, and the number of this leader's term or FOLLOWER."""
         self._notice_freeze(now_ns)
@@ -222,6 +233,7 @@ class CoordinatorProtocol:
         self._probed = {host: again_ns for host, again_ns in self._probed.items() if again_ns > now_ns}
         self._elect(now_ns)
         if self._beat_ns <= now_ns:
+            self._break_tie(now_ns)
             is_lone = self.job is not None and self.job.trains_on_one_host()
             self._beat_ns = now_ns + (LONE_BEAT_NS if is_lone else BEAT_NS)
             if self._inform_ns <= now_ns:
@@ -241,7 +253,8 @@ class CoordinatorProtocol:
     def _beat(self, now_ns: int) -> None:
         if (job := self.job) is not None:
             beat = Beat(job.is_alone(now_ns), job.managed, job.membership.policy, stalled=bool(job.hangs.stall))
-            self._send_to_hosts(self.agents, replace(beat, outage_ns=_outage_ns(job, now_ns)))
+            beat = replace(beat, lacks_hosts=bool(job.assignment.deadlines()), step=job.membership.step)
+            self._send_to_hosts(self.agents, replace(beat, wait=job.waits.text, outage_ns=_outage_ns(job, now_ns)))
 
     def _take_outputs(self) -> list[Output]:
         out, self._out = self._out, []
@@ -364,6 +377,22 @@ class CoordinatorProtocol:
             for index in job.book.live():
                 job.book.beat(now_ns, index)
 
+    def _break_tie(self, now_ns: int) -> None:
+        """As the leader, claim the casting vote, act on the verdict, or give the vote up."""
+        job = self.job
+        if job is None:
+            return
+        claim = ties.needed_claim(job, now_ns)
+        if claim is None:
+            self._do(ties.release_if_needless(job, now_ns))
+        elif self._claimant.verdict(claim) is Verdict.GRANTED:
+            self._do(ties.on_granted(job, claim))
+        elif self._claimant.verdict(claim) is Verdict.REFUSED:
+            self._resign({"event": "coordinator_resigned", "reason": "the other half of the job has won the tie"})
+        else:
+            job.quorum.has_claimed = True
+            self._out += self._claimant.request(now_ns, claim)
+
     def _elect(self, now_ns: int) -> None:
         """Advance the election, and take over if enough agents have called and promised."""
         while self._asking and self._asking[0].until_ns <= now_ns:
@@ -372,20 +401,22 @@ class CoordinatorProtocol:
         if self.job is not None or not agents:
             return
         self._election.leader = self.address
-        match self._election.next(agents):
-            case Elected(term, cluster):
-                self._take_over(now_ns, term, cluster)
+        match self._election.next(agents, self._claimant):
+            case Elected(term, cluster, claim):
+                self._take_over(now_ns, term, cluster, claim)
             case Ask(term, indices):
                 for index in indices:
                     agents[index].asked = term
                 self._send(Promise(term), [agents[index] for index in indices])
-            case Try(hosts):
+            case Try(hosts, claim):
+                if claim is not None:
+                    self._out += self._claimant.request(now_ns, claim)
                 for host in hosts:
                     if host.index not in self._probed:
                         self._probed[host.index] = inf
                         self._out.append(Probe(host.index, host.liveness_port))
 
-    def _take_over(self, now_ns: int, term: Term, cluster: ClusterState) -> None:
+    def _take_over(self, now_ns: int, term: Term, cluster: ClusterState, claim: Claim | None) -> None:
         self.job = Job.from_cluster(self._world_size, cluster, now_ns, term=term, **self._options)
         callers, self._asking = self._asking, []
         agents = [caller for caller in callers if isinstance(caller, AgentCaller)]
@@ -395,6 +426,9 @@ class CoordinatorProtocol:
             known.missed_ns = missed_ns
         event = {"event": "coordinator_took_over", "generation": cluster.generation, "term": term.number}
         self._out.append(Record({**event, "hosts": [caller.host.index for caller in agents]}))
+        self.job.quorum.has_claimed = bool(cluster.tie_epoch)  # a claim may have been overtaken by a majority
+        if claim is not None:
+            self._do(ties.on_granted(self.job, claim))
         for caller in agents:
             self._admit(now_ns, caller)
         for host in sorted(self._election.dead):
@@ -419,15 +453,22 @@ class CoordinatorProtocol:
 
     # ---- orders -------------------------------------------------------------------------------------
 
+    def _stop(self, order: StopJob) -> None:
+        """An expired deadline repeats its order, which reaches hosts that reconnect. It is recorded once."""
+        if order != self._last_stop:
+            fields = {"exit_code": order.exit_code, "reason": order.reason, "interrupted": order.interrupted}
+            self._out.append(Record({"event": "stop", **fields}))
+        self._last_stop = order
+        self._send_to_hosts(self.agents.keys() - {order.but}, order)
+
     def _do(self, actions: Iterable[Action]) -> None:
         for action in actions:
             match action:
                 case Fence() | Form() | Addresses() | Keep() | DrillOrder() | PlannedEnd():
                     there = [rank for rank in action.ranks if rank in self._ranks]
                     self._out.append(Send(action, tuple(self._ranks[rank].stream for rank in there), tuple(there)))
-                case StopJob(exit_code, reason, but):
-                    self._out.append(Record({"event": "stop", "exit_code": exit_code, "reason": reason}))
-                    self._send_to_hosts(self.agents.keys() - {but}, action)
+                case StopJob():
+                    self._stop(action)
                 case Announce() | JobDone():
                     self._send_to_hosts(self.agents, action)
                 case Adopt(host) | Retire(host) | KillRank(host) | CheckDevice(host):

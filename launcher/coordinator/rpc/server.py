@@ -8,11 +8,14 @@ the loop's clock          ═══════════════▶ on_ti
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
+import threading
 import time
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from math import inf
+from pathlib import Path
 from typing import Any, Final
 
 import grpc
@@ -21,6 +24,7 @@ import grpc.aio
 from holdfast.proto import env
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.gen import control_pb2_grpc
+from holdfast.proto.log import terminal
 from holdfast.proto.messages.agent import Beat
 from holdfast.proto.messages.rank import Form, RankMessage, RankOrder
 from holdfast.proto.net.address import split
@@ -33,6 +37,8 @@ from ...messages import AgentMessage
 from .. import dispatch
 from ..state.actions import Probe, Record
 from ..state.fanout import rank_messages
+from ..state.tie_break import Claim, Verdict
+from . import tie_log
 from .protocol import CoordinatorProtocol, End, Output, Send
 from .relay import Lines, Relay, read_stream
 
@@ -44,12 +50,16 @@ TICK_S: Final = 0.02
 class Control(control_pb2_grpc.ControlServicer):
     """The gRPC servicer. All methods run on one event loop."""
 
-    def __init__(self, name: str, protocol: CoordinatorProtocol, log: EventLog, token: str = "") -> None:
+    def __init__(
+        self, name: str, protocol: CoordinatorProtocol, log: EventLog, token: str = "", tie_folder: str = ""
+    ) -> None:
         """`token` is the job's token, which a follower needs to relay streams to the leader."""
         self._name, self._token = name, token
         self._relays: dict[str, Relay] = {}
         self.protocol = protocol
         self._log = log
+        self._tie_folder = tie_folder
+        self._tie_log_works = True
         self._queues: set[asyncio.Queue[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._retimes = False
@@ -163,6 +173,9 @@ class Control(control_pb2_grpc.ControlServicer):
                     queue.put_nowait(output)
                 case Record(event):
                     self._log.write(event)
+                case Claim():
+                    arguments = (asyncio.get_running_loop(), output)
+                    threading.Thread(target=self._claim, args=arguments, name="tie-break", daemon=True).start()
                 case Probe(host, liveness_port):
                     task = asyncio.create_task(self._probe(host, liveness_port))
                     self._probes.add(task)
@@ -184,6 +197,19 @@ class Control(control_pb2_grpc.ControlServicer):
         self._retimes = True  # the timer is set here, without another wake-up
         self._carry(self.protocol.on_tick(time.monotonic_ns()))
         self._set_timer(least_s=TICK_S)
+
+    def _claim(self, loop: asyncio.AbstractEventLoop, claim: Claim) -> None:
+        """Append to the tie-break log, in a thread of its own because a network file system may hang."""
+        verdict = Verdict.UNAVAILABLE
+        try:
+            if self._tie_folder:  # a host that came with --join has none
+                verdict = tie_log.append(Path(self._tie_folder), claim)
+        except (OSError, ValueError) as error:
+            if self._tie_log_works:
+                terminal.warning(f"half of the job is silent, and --rdzv-file cannot break the tie: {error}")
+        self._tie_log_works = verdict is not Verdict.UNAVAILABLE
+        with contextlib.suppress(RuntimeError):  # the loop has ended
+            loop.call_soon_threadsafe(lambda: self._carry(self.protocol.on_verdict(time.monotonic_ns(), verdict)))
 
     async def _probe(self, host: int, liveness_port: str) -> None:
         """Connect to a host's liveness port, and report whether the connection was refused."""

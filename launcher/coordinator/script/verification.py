@@ -17,6 +17,7 @@ from typing import Final
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.fingerprint import (
     COMPARED_STEPS,
+    DIVERGED,
     OPTIMIZER_STATE,
     REPLICATED,
     WEIGHTS,
@@ -113,9 +114,13 @@ class Verifier:
         if new.step >= self._invalid > 0:
             return None
         recorded = self._record.setdefault(new.step, {})
-        old, recorded[rank] = recorded.get(rank), new
         if len(self._record) > RECORDED_STEPS:
             del self._record[min(step for step in self._record if not self._follows_snapshot(step))]
+        if DIVERGED in new.parts:
+            self._note_mixed(new.step)
+            return None
+        old = recorded.get(rank)
+        recorded[rank] = new
         self._compare_replicas(new, recorded)
         if old is None or old.generation == new.generation or self.difference is not None:
             return None
@@ -165,5 +170,8 @@ class Verifier:
             if other is None or other.generation != new.generation:
                 continue
             if _different_parts(other, new) & {WEIGHTS, OPTIMIZER_STATE, REPLICATED}:
-                self.replicas_differ = True
-                self._mixed = {new.step, *(step for step in self._mixed if step in self._record)}
+                self._note_mixed(new.step)
+
+    def _note_mixed(self, step: int) -> None:
+        self.replicas_differ = True
+        self._mixed = {step, *(self._mixed & self._record.keys())}

@@ -25,20 +25,30 @@ from ...messages import SILENT_NS, Host
 PROBE_NS = 250_000_000
 RETURN_LEASES = 3
 """A job that cannot resume without a silent host waits until that host has been silent for this many leases."""
+Casting = frozenset[int] | None
+"""The hosts that were granted the casting vote (tie_break.py), or None in a job that has no rendezvous file."""
+NO_VOTE = frozenset[int]()
 
 
-def has_quorum(voters: Mapping[int, int], reachable: Collection[int], dead: Collection[int]) -> bool:
-    """Whether the hosts in `heard` may decide for the job.
+def has_quorum(
+    voters: Mapping[int, int], reachable: Collection[int], dead: Collection[int], casting: Casting = None
+) -> bool:
+    """Whether the `reachable` hosts may decide for the job.
 
     `voters` maps each member rank of the last generation to its host. Ranks on hosts that are proven dead do not count,
     because they cannot decide anything elsewhere. More than half of the others must be heard; exactly half is enough
-    for the side with the lowest rank.
+    for the side with the `casting` vote, or in a job without one, for the side with the lowest rank.
     """
     counted = {rank: host for rank, host in voters.items() if host not in dead}
     reachable_ranks = {rank for rank, host in counted.items() if host in reachable}
-    if 2 * len(reachable_ranks) == len(counted):
-        return not counted or min(counted) in reachable_ranks
-    return 2 * len(reachable_ranks) > len(counted)
+    if not counted:
+        return True
+    if 2 * len(reachable_ranks) != len(counted):
+        return 2 * len(reachable_ranks) > len(counted)
+    if casting is None:
+        return min(counted) in reachable_ranks
+    holders = casting.difference(dead)
+    return bool(holders) and holders.issubset(reachable)
 
 
 def _may_overload(host: Host, load: int, device: str) -> bool:
@@ -69,7 +79,7 @@ def assign(
         free = [index for index in sorted(hosts) if room[index] > 0]
         fitting = [index for index in free if room[index] >= left]
         if fitting:
-            chosen = min(fitting, key=lambda index: (room[index], index))
+            chosen = min(fitting, key=lambda i: (hosts[i].places < hosts[i].capacity and not load[i], room[i], i))
         elif free:
             chosen = max(free, key=lambda index: (room[index], -index))
         elif spread and (able := [index for index in hosts if _may_overload(hosts[index], load[index], device)]):
@@ -89,6 +99,8 @@ class HostBook:
         self.reserved = 0
         """Numbers below this are reserved for the hosts that the job starts with, because a spare may connect first."""
         self.all: dict[int, Host] = {}
+        self.last_lost: Host | None = None
+        """The newest loss that this coordinator has declared."""
 
     def live(self) -> dict[int, Host]:
         """The hosts that have not been declared lost."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from operator import attrgetter
 
+from holdfast.proto.exit_codes import left_early
 from holdfast.proto.messages.rank import Join, RestartPolicy
 from holdfast.proto.recovery.fallback import INEXACT, decide
 from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume
@@ -42,6 +43,20 @@ def lacks_first_snapshot(decision: Resume | Impossible, joins: Mapping[int, Join
     return isinstance(decision, Impossible) and 0 < decision.newest <= _unprotected_steps(joins)
 
 
+def can_start_again(decision: Resume | Impossible, joins: Mapping[int, Join], reached: int) -> bool:
+    """Whether a Trainer has lost a rank before its first snapshot, and can exchange its initial weights again."""
+    is_untrained = isinstance(decision, Impossible) and decision.newest == 0 and reached <= 0
+    return is_untrained and all(joined.can_start for joined in joins.values())
+
+
+def left_alone(joins: Mapping[int, Join]) -> str:
+    """Why the job cannot continue after a rank has left its loop; empty if the others can end theirs there too."""
+    step, rank = min(((joined.left_step, rank) for rank, joined in joins.items() if joined.left_step), default=(0, 0))
+    if step and any(joined.passed_step >= step for joined in joins.values()):
+        return f"{left_early(rank, step)}, while other ranks went on training: the job is unfinished"
+    return ""
+
+
 def _unprotected_steps(joins: Mapping[int, Join]) -> int:
     """How far a script's ranks can get while one still copies its first snapshot, which overlaps the next step."""
     every = max(joined.snapshot_every for joined in joins.values())
@@ -55,16 +70,18 @@ def why_not(
     reached: int,
     *,
     policy: RestartPolicy = RestartPolicy.REPLACE_ONE,
+    last_step: int = 0,
 ) -> str:
     """Why a generation must not resume although it has a source for every rank; empty if it may.
 
     `finished` lists the ranks that have left, and `reached` is the job's newest step. `together` means that all ranks
-    have restarted, so a job that had not passed its first snapshot may start from step 0.
+    have restarted, so a job that had not passed its first snapshot may start from step 0. `last_step` is where a
+    Trainer's loop has ended, if that is known.
     """
     replaced = not policy.coordinated and any(joined.incarnation for joined in joins.values())
     if decision.fresh and (reached > _unprotected_steps(joins) or replaced):
         return f"nothing to resume from: the job had reached step {max(reached, 0)}, but no rank has any state left"
-    until = max(joined.until for joined in joins.values())
+    until = last_step or max(joined.until for joined in joins.values())
     if finished and decision.step != until:
         gone = ", ".join(map(str, sorted(finished)))
         return f"ranks {gone} left before step {until}; the remaining state is from step {decision.step}"

@@ -28,23 +28,26 @@ from typing import Protocol
 from holdfast.proto.messages.agent import Term
 
 from ...messages import ClusterState, Host, newest
-from .hosts import has_quorum
+from .hosts import NO_VOTE, Casting, has_quorum
+from .tie_break import Claim, Claimant, Verdict, side_of
 
 Voters = Mapping[int, int]
 """Rank -> number of its host."""
 
 
-def may_elect(voters: Voters, here: Collection[int], former: Collection[int], dead: Collection[int]) -> bool:
+def may_elect(
+    voters: Voters, here: Collection[int], former: Collection[int], dead: Collection[int], casting: Casting = None
+) -> bool:
     """Whether the calling agents are enough to elect a leader.
 
     `here` holds their current host numbers, and `former` the numbers that they gave up together with their ranks.
     """
     reachable = {*here, *former}
-    if not has_quorum(voters, reachable, dead):
+    if not has_quorum(voters, reachable, dead, casting):
         return False
     # The others may have evicted the hosts that terminated their ranks, continued, and then died. Only a majority of
     # all hosts, including dead ones, is then sure to have seen that.
-    return not set(voters.values()).isdisjoint(here) or has_quorum(voters, reachable, ())
+    return not set(voters.values()).isdisjoint(here) or has_quorum(voters, reachable, (), casting)
 
 
 def configurations(cluster: ClusterState) -> tuple[Voters, ...]:
@@ -61,6 +64,22 @@ class JointQuorum:
     since: int = 0  # number of the cluster state that proposed it
     acknowledged: dict[int, int] = field(default_factory=dict)  # host -> newest cluster state that it acknowledged
     _unseen: list[int] = field(default_factory=list)  # hosts of the proposal that waits() has not yet seen acknowledge
+    tie_epoch: int = 0  # see ClusterState
+    has_claimed: bool = False  # whether the log may hold a claim of this epoch
+    granted: frozenset[int] = NO_VOTE
+
+    @property
+    def casting(self) -> Casting:
+        """The hosts that win a tie."""
+        return self.granted if self.tie_epoch else None
+
+    def memberships(self) -> tuple[Voters, ...]:
+        """The committed memberships and the proposed one."""
+        return self.committed if self.proposed is None else (*self.committed, self.proposed)
+
+    def voters(self) -> set[int]:
+        """The hosts of these memberships."""
+        return {host for voters in self.memberships() for host in voters.values()}
 
     @property
     def newest(self) -> Voters:
@@ -86,20 +105,19 @@ class JointQuorum:
 
     def decides(self, reachable: Collection[int], dead: Collection[int]) -> bool:
         """Whether the hosts in `heard` have a quorum in every membership."""
-        return all(has_quorum(voters, reachable, dead) for voters in self.committed)
+        return all(has_quorum(voters, reachable, dead, self.casting) for voters in self.committed)
 
     def may_evict(self, here: set[int], reachable: set[int], dead: Collection[int]) -> bool:
         """Whether hosts may be declared lost. `here` is the part of `heard` that is the agents' current numbers.
 
         This takes the quorum of an election, because a leader that was cut off may have been replaced.
         """
-        return all(may_elect(voters, here, reachable - here, dead) for voters in self.committed)
+        return all(may_elect(voters, here, reachable - here, dead, self.casting) for voters in self.committed)
 
     def missing(self, live: Collection[int]) -> set[int]:
         """The live hosts whose agents have not acknowledged the proposal yet."""
         assert self.proposed is not None
-        concerned = {host for voters in (*self.committed, self.proposed) for host in voters.values()}
-        return {host for host in concerned.intersection(live) if self.acknowledged.get(host, -1) < self.since}
+        return {host for host in self.voters().intersection(live) if self.acknowledged.get(host, -1) < self.since}
 
     def waits(self, hosts: Mapping[int, Host]) -> bool:
         """True if some host is known to be `missing`. Called for every acknowledgement, so it avoids a full scan."""
@@ -113,8 +131,9 @@ class JointQuorum:
     def is_acknowledged(self, live: Collection[int], know: Collection[int], dead: Collection[int]) -> bool:
         """Whether the proposal can be committed. `know` holds all numbers of the agents that acknowledged it."""
         assert self.proposed is not None
-        sides = (*self.committed, self.proposed)
-        return not self.missing(live) and all(has_quorum(voters, know, dead) for voters in sides)
+        return not self.missing(live) and all(
+            has_quorum(voters, know, dead, self.casting) for voters in self.memberships()
+        )
 
     def knowing(self) -> set[int]:
         """The hosts whose agents have acknowledged the proposal."""
@@ -140,6 +159,7 @@ class Try:
     """There is no quorum yet. Probe these hosts: a refused connection removes a host from the count."""
 
     hosts: tuple[Host, ...] = ()
+    claim: Claim | None = None  # would make a quorum of the half that has promised
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +176,7 @@ class Elected:
 
     term: Term
     cluster: ClusterState
+    claim: Claim | None = None  # has made a quorum of exactly half
 
 
 class Election:
@@ -166,25 +187,40 @@ class Election:
         self.term: Term | None = None  # the term that agents are asked to promise
         self.dead: set[int] = set()  # hosts whose liveness port refused a connection
 
-    def next(self, asking: Sequence[Asking]) -> Try | Ask | Elected:
+    def next(self, asking: Sequence[Asking], claimant: Claimant | None = None) -> Try | Ask | Elected:
         """The next move, given the agents that are calling now."""
         cluster = newest(one.cluster for one in asking)
         if not cluster.members:
             return Try()  # before the first generation only the first coordinator may decide
-        if not self._may(cluster, asking):
-            known = self._dead(cluster).union(*_numbers(cluster, asking))
-            return Try(tuple(host for host in cluster.hosts if host.index not in known))
+        if not self._may(cluster, asking, wins_tie=True):
+            return Try(self._silent(cluster, asking))
         highest = max(cluster.term, *(one.promised for one in asking))
         if self.term is None or highest > self.term:
             self.term = Term(highest.number + 1, self.leader)
-        if self._may(cluster, [one for one in asking if one.promised == self.term]):
+        promised = [caller for caller in asking if caller.promised == self.term]
+        if self._may(cluster, promised, wins_tie=False):
             return Elected(self.term, cluster)
-        return Ask(self.term, tuple(i for i, one in enumerate(asking) if one.asked < self.term))
+        unasked = tuple(index for index, caller in enumerate(asking) if caller.asked < self.term)
+        if unasked or not cluster.tie_epoch or not self._may(cluster, promised, wins_tie=True):
+            return Ask(self.term, unasked)
+        voters = {host for members in configurations(cluster) for host in members.values()}
+        here, former = _numbers(cluster, promised)
+        side = side_of(cluster.hosts, voters & (here | former))
+        claim = Claim(side, (self.term, cluster.tie_epoch), (cluster.term, cluster.tie_epoch))
+        if claimant is not None and claimant.verdict(claim) is Verdict.GRANTED:
+            return Elected(self.term, cluster, claim)
+        return Try(self._silent(cluster, asking), claim)
 
-    def _may(self, cluster: ClusterState, asking: Sequence[Asking]) -> bool:
+    def _silent(self, cluster: ClusterState, asking: Sequence[Asking]) -> tuple[Host, ...]:
+        known = self._dead(cluster).union(*_numbers(cluster, asking))
+        return tuple(host for host in cluster.hosts if host.index not in known)
+
+    def _may(self, cluster: ClusterState, asking: Sequence[Asking], *, wins_tie: bool) -> bool:
         here, former = _numbers(cluster, asking)
         dead = self._dead(cluster) - here - former
-        return all(may_elect(voters, here, former, dead) for voters in configurations(cluster))
+        granted = frozenset(here | former) if wins_tie else NO_VOTE
+        casting = granted if cluster.tie_epoch else None
+        return all(may_elect(voters, here, former, dead, casting) for voters in configurations(cluster))
 
     def _dead(self, cluster: ClusterState) -> set[int]:
         ports = {host.liveness_port for host in cluster.hosts if host.proven or host.index in self.dead} - {""}

@@ -17,7 +17,7 @@ from holdfast.proto.compat.framework_tables import DATASETS
 from ..hugging_face import forget_loaded_state, streams_in
 from ..loaders import has_state, name_of
 from .functions import state_of
-from .stages import Input, Watch, stages_in, why_no_position
+from .stages import Input, Watch, stages_in, stays_in_first_files, why_no_position
 
 
 class _Stream:
@@ -27,6 +27,7 @@ class _Stream:
         self.dataset = dataset
         self.start: Any = None
         """The position at which the next pass begins."""
+        self.rereads_files = False
         self._watch = watch
         self._last: Input | None = None
 
@@ -34,6 +35,7 @@ class _Stream:
         return _LastStage(type(self.dataset)._prepare_ex_iterable_for_iteration(self.dataset, *given, **named), self)
 
     def items(self, stage: Any, *, arrow: bool) -> Iterator[Any]:
+        self.rereads_files = stays_in_first_files(stage)
         last = self._last = Input(stage, self.start, self._watch)
         self.start = None
         try:
@@ -92,6 +94,13 @@ def why_no_cursor(dataset: Any) -> str:
     return ""
 
 
+def calls_functions(dataset: Any) -> bool:
+    """Whether it is a stream that a Cursor can follow, with functions that may draw or keep state."""
+    if not any(stream is dataset for stream in streams_in(dataset)) or why_no_cursor(dataset):
+        return False
+    return any(hasattr(stage, "function") for stage in stages_in(dataset._ex_iterable))
+
+
 class Cursor:
     """One epoch of a dataset for which why_no_cursor() is empty."""
 
@@ -101,6 +110,11 @@ class Cursor:
         self._streams = [_Stream(stream, watch) for stream in streams_in(self._inner)]
         self.is_users = all(stream.dataset is not self._inner for stream in self._streams)
         """Whether the user's own state_dict() is part of the position."""
+
+    @property
+    def rereads_files(self) -> bool:
+        """Whether going to a position reads all that a source has yielded in this epoch. Known after a read."""
+        return any(stream.rereads_files for stream in self._streams)
 
     def function_state(self, collate: Any) -> list[Any]:
         """A summary of the state in the collator and in the functions of the Hugging Face streams."""
@@ -125,7 +139,9 @@ class Cursor:
     def position(self) -> Any:
         """The position between two batches."""
         own = copy.deepcopy(self._inner.state_dict()) if self.is_users else None
-        return own, [stream.position() for stream in self._streams]
+        # The user's class may call set_epoch() for each of its passes, and load_state_dict() does not restore that.
+        epochs = [stream.dataset.epoch for stream in self._streams] if self.is_users else []
+        return own, [stream.position() for stream in self._streams], *epochs
 
     def samples(self, position: Any, *, is_start: bool) -> Iterator[Any]:
         """Iterate from a position. `is_start` is true for that before the epoch's first batch."""
@@ -141,9 +157,11 @@ class Cursor:
         return islice(shard, size // shard.num_processes, None)
 
     def _load(self, position: Any) -> None:
-        own, starts = position
+        own, starts, *epochs = position
         if self.is_users:
             self._inner.load_state_dict(copy.deepcopy(own))
         forget_loaded_state(self._inner)
+        for stream, epoch in zip(self._streams, epochs, strict=False):
+            stream.dataset.set_epoch(epoch)
         for stream, start in zip(self._streams, starts, strict=True):
             stream.start = start

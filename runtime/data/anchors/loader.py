@@ -17,7 +17,7 @@ from ... import torch_compat
 from ..generators import States
 from ..hugging_face import streams_in
 from ..loaders import END, is_plain_loader, is_torchdatas
-from ..rereading import RereadCost
+from ..rereading import FEW_FILES, RereadCost
 from ..workers import WorkerInit, unchanged
 from .reader import Batching, MarkingReader, Note
 
@@ -43,7 +43,6 @@ class Tally:
         self.repeats = False
         """Whether the next batch is already counted."""
         self._cost = RereadCost(loader)
-        self._has_one_shard = any(stream.n_shards == 1 for stream in streams_in(loader))
 
     def next_batch(self, next_item: Callable[[], Any]) -> Any:
         """Receive items until one has a batch."""
@@ -68,8 +67,8 @@ class Tally:
         self.latest = {"shape": self.shape, "counts": counts, "marks": marks, "last": note.worker}
         if note.reason:
             self._cost.add(note.read_s / readers, note.reason)
-        elif self._has_one_shard:
-            self._cost.add(note.read_s / readers, "its source is a single file or generator", bound="at most")
+        elif note.rereads_files:
+            self._cost.add(note.read_s / readers, FEW_FILES, bound="at most")
         return True
 
 

@@ -9,7 +9,6 @@ The reader therefore stops marking when a function keeps state, or when work tha
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
@@ -19,7 +18,6 @@ from typing import Any, Final
 import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
-from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.log import terminal
 
@@ -27,6 +25,7 @@ from ...state.digest import digest
 from ..generators import Generators, States, changed, of_process
 from ..hugging_face import forget_loaded_state
 from ..loaders import END, has_state
+from . import encoding
 from .cursor import Cursor, why_no_cursor
 
 MARK_EVERY: Final = 16
@@ -54,6 +53,7 @@ class Note:
     reason: str = ""
     """Why the reader makes no more marks in this epoch."""
     read_s: float = 0.0
+    rereads_files: bool = False
     final_states: States = field(default_factory=dict)
     """After the last batch: the generators that this process has advanced."""
 
@@ -138,7 +138,9 @@ class _Epoch:
         batch = self._batching.collate(samples)
         mark = self._mark(position, before, batch) if is_due and not self._reason else None
         self._count += 1
-        return batch, Note(self.worker, mark=mark, reason=self._reason, read_s=time.perf_counter() - began)
+        read_s = time.perf_counter() - began
+        rereads_files = self._cursor is not None and self._cursor.rereads_files
+        return batch, Note(self.worker, mark=mark, reason=self._reason, read_s=read_s, rereads_files=rereads_files)
 
     def _mark(self, position: Any, before: States, batch: Any) -> bytes | None:
         assert self._cursor is not None
@@ -150,9 +152,9 @@ class _Epoch:
             return None
         states = changed(self._initial if self._in_worker else self._generators.get(), before)
         try:
-            return json.dumps(blob.encode((self._count, position, states, digest(batch)))[0]).encode()
+            return encoding.encode((self._count, position, states, digest(batch)))
         except ConfigError:
-            self._reason = "its state has values other than numbers, strings, lists and dictionaries"
+            self._reason = "its state has values other than numbers, strings, lists, dictionaries and small arrays"
             return None
 
     def catch_up(self, count: int, mark: bytes | None) -> tuple[Any, Note] | None:
@@ -168,7 +170,7 @@ class _Epoch:
 
     def _go_to(self, cursor: Cursor, mark: bytes) -> tuple[Any, Note] | None:
         found = self._generators.get()
-        self._count, position, states, expected = blob.decode(json.loads(mark))
+        self._count, position, states, expected = encoding.decode(mark)
         try:
             with cursor.following():
                 self._samples = cursor.samples(position, is_start=not self._count)

@@ -76,6 +76,17 @@ def why_no_position(last: Any) -> str:
     return "it reads one source twice" if len(set(map(id, stages))) < len(stages) else ""
 
 
+def stays_in_first_files(stage: Any) -> bool:
+    """Whether a source of this sharded stage never moves on to another file, so that a resume can skip none."""
+    match name_of(stage):
+        case "InterleavedShardsExamplesIterable":
+            return stays_in_first_files(stage._interleaved)
+        case "VerticallyConcatenatedMultiSourcesExamplesIterable" if stage.num_shards > 1:
+            return False
+    sources = inputs_of(stage)
+    return any(map(stays_in_first_files, sources)) if sources else bool(stage.num_shards == 1)
+
+
 class Input:
     """Takes the place of a stage for the code that reads it, and follows the latest pass over it."""
 

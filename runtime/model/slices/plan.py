@@ -15,6 +15,7 @@ from typing import Any, Final
 import torch
 from torch import nn
 
+from holdfast.ckpt.universal.model_names import WRAPPED, unwrapped
 from holdfast.proto.errors import ConfigError
 
 from ..traced_layout import ModelParts, join
@@ -93,14 +94,21 @@ def find_regions(parts: ModelParts, plan: Mapping[str, Any] | None, slices: int)
     return list(regions.values())
 
 
+def has_own_plan(model: nn.Module) -> bool:
+    """Whether the model brings a plan that names some of its modules."""
+    return any(_own_styles(ModelParts(model, {})))
+
+
 def _ancestors(path: str) -> Iterator[str]:
     while path := path.rpartition(".")[0]:
         yield path
 
 
 def _matches(parts: ModelParts, root: str, entry: str) -> list[str]:
-    pattern = re.compile(re.escape(join(root, entry)).replace(r"\*", "[^.]*"))
-    return [path for path in (*parts.modules, *parts.parameters) if pattern.fullmatch(path)]
+    """A plan names modules with or without torch's wrappers."""
+    pattern = re.compile(re.escape(unwrapped(join(root, entry))).replace(r"\*", "[^.]*"))
+    outermost = (path for path in (*parts.modules, *parts.parameters) if path.rpartition(".")[2] not in WRAPPED)
+    return [path for path in outermost if pattern.fullmatch(unwrapped(path))]
 
 
 def _planned_root(parts: ModelParts) -> str:

@@ -22,6 +22,7 @@ from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import ConfigError
 
 from ... import torch_compat
+from ...data.anchors.cursor import calls_functions
 from ...data.generators import Generators, States, of_process
 from ...data.hugging_face import forget_loaded_state
 from ...data.loaders import is_map_style, items_of, layers, length_of, name_of, nested, of_torch
@@ -119,8 +120,15 @@ class Streamed:
         self._seeds: dict[str, int] = {}  # The base seeds of all DataLoaders that reads have started, by signature.
         self._started: list[str] = []  # The signatures of those started in this epoch.
         self._iterator: Callable[[], Any] = lambda: None
-        self._anchored = anchored(loader, self._log) if self._stream.keeper is None else None
+        self._keeper = self._stream.keeper
+        self._anchors = anchored(loader, self._log)
+        self._choose_position(by_anchor=calls_functions(self._keeper))
         self._cost = RereadCost(loader)
+
+    def _choose_position(self, *, by_anchor: bool) -> None:
+        """Choose between anchors and the loader's own state, if it has both."""
+        self._anchored = self._anchors if by_anchor or self._keeper is None else None
+        self._stream.keeper = self._keeper if self._anchored is None else None
 
     @property
     def doubt(self) -> DataDoubt:
@@ -253,6 +261,7 @@ class Streamed:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See BatchSource."""
+        self._choose_position(by_anchor="anchor" in state)
         if self._stream.opened and self._stream.keeper is not None and state["own"] is None:
             raise ConfigError(f"a {name_of(self._stream.keeper)} that has been read cannot go back to its start")
         self._log.load_state_dict(state["reads"])

@@ -142,6 +142,8 @@ class OtherLoaders:
         """The base seeds of the persistent workers that are running, by their loader's signature."""
         if self._never_draw:
             return None
+        if not (self._restored or self._running):
+            return {}
         waiting = {name: seed for name, seed in self._restored.items() if name not in self._claimed}
         return dict(sorted((waiting | dict(self._running.values())).items()))
 

@@ -29,7 +29,7 @@ from ..state.objects import labelled
 from ..state.values import Packer, Unpacker, is_empty, is_storable
 from .attributes import ProgramAttributes
 from .plain_values import SCALARS
-from .program_objects import Owners, ProgramObjects, is_stateful
+from .program_objects import Owners, ProgramObjects, is_stateful, is_stateful_type
 
 log = logging.getLogger(__name__)
 
@@ -159,11 +159,14 @@ def _packed(name: str, thing: Any, histories: Histories) -> Any:
 
 def _attributes(label: str, owner: Any) -> Iterator[tuple[str, Any]]:
     for name, value in vars(owner).items():
-        if type(value) in SCALARS:
+        kind: type = type(value)
+        if kind in SCALARS:
             continue
-        if type(value) in CONTAINERS:
-            yield from ((f"{label} {name}[{key}]", item) for key, item in few_items(value) if is_stateful(item))
-        elif is_stateful(value):
+        if kind in CONTAINERS:
+            for key, item in few_items(value) if value else ():
+                if is_stateful(item):
+                    yield f"{label} {name}[{key}]", item
+        elif is_stateful_type(kind):
             yield f"{label} {name}", value
 
 

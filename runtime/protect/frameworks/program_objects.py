@@ -40,16 +40,23 @@ class Holder:
 def is_stateful(thing: Any) -> bool:
     """Iterables are excluded, because the loop snapshots the position in datasets and loaders."""
     kind: type = type(thing)
-    return _is_stateful_type(kind)
+    return is_stateful_type(kind)
 
 
 @lru_cache(1024)
-def _is_stateful_type(kind: type) -> bool:
+def is_stateful_type(kind: type) -> bool:
+    """See is_stateful()."""
     return issubclass(kind, (nn.Module, *GENERATORS)) or (defines_state(kind) and not issubclass(kind, Iterable))
 
 
+@lru_cache(1024)
+def _bases_named(kind: type, *names: str) -> list[type]:
+    return [base for base in kind.__mro__ if base.__name__ in names]
+
+
 def _is_callback(thing: Any) -> bool:
-    return any(kind.__name__ in ("Callback", "TrainerCallback") for kind in type(thing).__mro__)
+    kind: type = type(thing)
+    return bool(_bases_named(kind, "Callback", "TrainerCallback"))
 
 
 def _is_model_card(thing: Any) -> bool:
@@ -58,7 +65,8 @@ def _is_model_card(thing: Any) -> bool:
 
 
 def _is_arguments(thing: Any) -> bool:
-    return any(kind.__name__ == "TrainingArguments" and of_framework(kind) for kind in type(thing).__mro__)
+    kind: type = type(thing)
+    return any(map(of_framework, _bases_named(kind, "TrainingArguments")))
 
 
 def _packages_of_program(owners: Collection[Any]) -> set[str]:

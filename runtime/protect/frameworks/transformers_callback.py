@@ -79,8 +79,11 @@ def _plain(value: Any) -> Any:
     return value.tolist() if hasattr(value, "tolist") else str(value)
 
 
+_JSON: Final = json.JSONEncoder(default=_plain)
+
+
 def _as_saved(value: Any) -> Any:
-    return json.loads(json.dumps(value, default=_plain))
+    return json.loads(_JSON.encode(value))
 
 
 def _record_of(trainer: Trainer, callbacks: list[Any]) -> FrameworkRecord:
@@ -280,14 +283,14 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
         log = self._histories.of(state.log_history) or _as_saved(list(state.log_history))
         self._histories.sweep()
         return {
-            "state": json.dumps({name: getattr(state, name) for name in (*_STATE, *_BEST)}, default=_plain),
+            "state": _JSON.encode({name: getattr(state, name) for name in (*_STATE, *_BEST)}),
             "log": log,
             "counts": json.dumps({name: getattr(trainer, name) for name in _COUNTS if name in vars(trainer)}),
             "loss": trainer._tr_loss,
             "unlogged": json.dumps(unlogged_sums(trainer)),
             "callbacks": json.dumps([callback.state()["attributes"] for callback in self._callbacks()]),
             "stops": trainer.control.should_training_stop,
-            "metrics": json.dumps(self._metrics, default=_plain),
+            "metrics": _JSON.encode(self._metrics),
         }
 
     def state_after(self, progress: SavedProgress) -> dict[str, Any]:

@@ -148,6 +148,7 @@ class Guard:
         Returns whether an optimizer has applied an update. Does not return in a bad state.
         """
         self._halt_if_found()
+        self._corruptions.warn_if_missed()
         step = self._state.step + 1
         stepped = updated and (self._position is not None or not self._state.optimizers)
         epoch, batch = self._position or _position(self._loop.batches, used=True)
@@ -164,7 +165,8 @@ class Guard:
         computed = loss is not math.nan and not math.isfinite(loss)  # The default stands for an unknown loss.
         computed |= step <= self._redo.until and not self._redo.were_finite()
         self._updates += 1
-        self._last = replace(self._last, epoch=epoch, batch=batch, computed=computed)
+        if (self._last.epoch, self._last.batch, self._last.computed) != (epoch, batch, computed):
+            self._last = replace(self._last, epoch=epoch, batch=batch, computed=computed)
         if step <= self._redo.until:
             self._check(step, self._entries())
             self._halt_if_found()

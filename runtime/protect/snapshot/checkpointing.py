@@ -21,6 +21,7 @@ from holdfast.ckpt.ipc.launch import SAVER, module_command, saver_arguments, sta
 from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.remote.location import locate
+from holdfast.ckpt.saver.interval import Interval, interval_text, parse_interval
 from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage
 from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, committed_steps
 from holdfast.ckpt.saver.store import store_at
@@ -40,7 +41,7 @@ class CheckpointRequest:
     """The checkpoint arguments of protect()."""
 
     folder: str | os.PathLike[str] | None = None
-    every: int | None = None
+    every: Interval | str | None = None
     compression: str = "none"
 
     @staticmethod
@@ -49,10 +50,25 @@ class CheckpointRequest:
         folder, every = named.pop("checkpoint_dir", None), named.pop("checkpoint_every", None)
         return CheckpointRequest(folder, every, named.pop("checkpoint_compression", "none"))
 
+    @property
+    def interval(self) -> str:
+        """`every` as --checkpoint-every takes it, or empty if it is not given."""
+        return "" if self.every is None else interval_text(self.every)
+
+    def _check_interval(self) -> None:
+        try:
+            every = parse_interval(self.interval)
+        except ConfigError as error:
+            raise ConfigError(f"checkpoint_every={self.every!r}: {error}") from None
+        if isinstance(every, int) and every < 1:
+            raise ConfigError(f"checkpoint_every={self.every!r} must be at least 1")
+        if self.folder is None:
+            raise ConfigError(f"checkpoint_every={self.every!r} needs checkpoint_dir")
+
     def applied_to(self, identity: Identity) -> Identity:
         """Return an identity that saves to the folder and resumes from its newest checkpoint. Raises ConfigError."""
-        if self.every is not None and (self.every < 1 or self.folder is None):
-            raise ConfigError(f"checkpoint_every={self.every} must be at least 1, and needs checkpoint_dir")
+        if self.every is not None:
+            self._check_interval()
         if self.compression not in COMPRESSIONS or (self.compression != "none" and self.folder is None):
             raise ConfigError(
                 f"checkpoint_compression={self.compression!r} must be 'none' or 'zstd', and needs checkpoint_dir"
@@ -100,7 +116,7 @@ class SharedSaver:
             manager_socket=identity.manager_socket,
             page=f"/proc/self/fd/{page}",
             folder=identity.checkpoints,
-            every=request.every or EVERY,
+            every=request.interval or str(EVERY),
             keep=KEEP,
             world_size=identity.world_size,
             host=f"rank{identity.rank}" if run else "",

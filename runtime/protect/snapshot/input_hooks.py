@@ -24,18 +24,23 @@ Observer = Callable[[nn.Module, Any], None]
 def watch_inputs(models: Iterable[nn.Module], observe: Observer) -> list[RemovableHandle]:
     """Pass each wrapper and the arguments of its calls with gradients to `observe`, except inside compiled code."""
     wrappers = {id(model): model for model in models if _is_wrapper(model)}.values()
-    return [model.register_forward_pre_hook(_Hook(observe), prepend=True, with_kwargs=True) for model in wrappers]
+    return [
+        model.register_forward_pre_hook(TrainingHook(observe), prepend=True, with_kwargs=True) for model in wrappers
+    ]
 
 
 def _is_wrapper(model: nn.Module) -> bool:
     return isinstance(model, DistributedDataParallel) or "_orig_mod" in model._modules
 
 
-class _Hook:
+class TrainingHook:
+    """A forward hook, or a pre-hook with keyword arguments, that observes only eager calls with gradients."""
+
     def __init__(self, observe: Observer) -> None:
         self._observe = observe
 
-    def __call__(self, model: nn.Module, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
+    def __call__(self, model: nn.Module, arguments: tuple[Any, ...], named: Any) -> None:
+        """`named` has the keyword arguments, or the output."""
         if torch.compiler.is_compiling() or not torch.is_grad_enabled():
             return
         if not (is_capturing() or torch.jit.is_tracing()):  # type: ignore[attr-defined, no-untyped-call]

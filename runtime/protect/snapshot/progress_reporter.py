@@ -43,11 +43,11 @@ class Reporter:
         self._state, self._session, self._send = state, session, send
         mode = verification_mode()
         self._passive = passive or mode == "passive"
-        self._enabled = mode != "off" and session.managed and session.identity.snapshots
+        self.verifies = mode != "off" and session.managed and session.identity.snapshots
         self._fingerprinter = Fingerprinter(device)
-        self.comparison = StepComparison(state, session, device, enabled=self._enabled, passive=self._passive)
+        self.comparison = StepComparison(state, session, device, enabled=self.verifies, passive=self._passive)
         self._updates = 0  # Since the last snapshot.
-        waits = self._enabled and device.mark() is not None
+        waits = self.verifies and device.mark() is not None
         self._thread = ThreadPoolExecutor(1, "holdfast-reporter") if waits else None
         self._latest: Future[None] | None = None
 
@@ -57,7 +57,7 @@ class Reporter:
 
     def note_batch(self, batch: Any) -> None:
         """Include `batch` in the next fingerprint."""
-        if self._enabled:
+        if self.verifies:
             self._fingerprinter.note_batch(batch)
             self.comparison.note_batch(batch)
 
@@ -73,7 +73,7 @@ class Reporter:
     def snapshotted(self, holds: Holds, entries: Iterable[Entry]) -> None:
         """Report the step that has just been committed, whose snapshot has these entries."""
         self._updates = 0
-        if not self._enabled:
+        if not self.verifies:
             self.holds(holds)
             return
         fingerprint = self._take(holds.step + 1, entries)
@@ -86,10 +86,10 @@ class Reporter:
         reported for the comparison of replicas.
         """
         self._updates += 1
-        if self._enabled and self._updates <= COMPARED_STEPS:
+        if self.verifies and self._updates <= COMPARED_STEPS:
             self._state.entries()
             taken = self._take(step, ())
-        elif self._enabled and sample is not None:
+        elif self.verifies and sample is not None:
             taken = self._take(step, (), lambda: {REPLICATED: sample.digest()})
         else:
             self._fingerprinter.skip()

@@ -8,10 +8,14 @@ relies on that, since one rank may need a buffer for its last step while the oth
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import fields
+from operator import attrgetter
+from typing import Final
 
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import Holds, Keep
+
+_content: Final = attrgetter(*(field.name for field in fields(Holds) if field.name != "step"))
 
 
 def needs_decision(holds: Holds, before: Holds | None, keep: Keep, submitted: int) -> bool:
@@ -19,7 +23,7 @@ def needs_decision(holds: Holds, before: Holds | None, keep: Keep, submitted: in
 
     No decision is needed while the last one retains just that snapshot, so that the other buffer is free for the next.
     """
-    if before is None or holds != replace(before, step=holds.step) or keep.is_pending or not keep.every:
+    if before is None or _content(holds) != _content(before) or keep.is_pending or not keep.every:
         return True
     is_safe = submitted == keep.sealed and (not keep.placement or keep.protected == submitted)
     is_free = keep.steps == {submitted} and max(holds.steps, default=NO_STEP) == submitted

@@ -121,11 +121,14 @@ class ScriptRetention:
             return
         # The replies to the holds carry the interval and the due checkpoint, and free a buffer for a rescue.
         holds = self._holds(step - 1) if snapshots.schedule.auto else None
+        # The coordinator must notice replicas that differ before they save shares of their states.
+        sample = held.sample if held is not None and len(held.peers) > 1 else None
+        if sample is not None and self.reporter.verifies and snapshots.just_in_time.watches_replicas():
+            sample = None
         with self._decisions:  # A withheld report must not overtake the fingerprint.
             if holds is not None and self._session.managed:
                 holds = self._quiet.filter(holds, self._keep, snapshots.submitted)
-            # The coordinator must notice replicas that differ before they save shares of their states.
-            self.reporter.updated(step, holds, held.sample if held is not None and len(held.peers) > 1 else None)
+            self.reporter.updated(step, holds, sample)
 
     def _hold(self, step: int, next_step: int, *, due: bool) -> HeldState | None:
         snapshots = self.snapshots

@@ -145,7 +145,8 @@ class WaitingGradients:
 
     def _versions(self, parameters: list[torch.Tensor]) -> list[tuple[int, ...]]:
         """Values that change with any backward pass. id() would not work, because a new gradient may reuse an id."""
-        found = [one for one in map(_gradient_of, parameters) if one is not None]
+        found = [_gradient_of(parameter) for parameter in parameters if parameter.grad is not None]
+        found = [gradient for gradient in found if gradient is not None]
         serials = [vars(one).setdefault("_holdfast_serial", next(self._serials)) for one in found]
         return [(serial, one._version, local_of(one)._version) for serial, one in zip(serials, found, strict=True)]
 
@@ -157,9 +158,8 @@ class WaitingGradients:
     @staticmethod
     def are_as(present: str, parameters: list[torch.Tensor], some: slice) -> bool:
         """Whether some parameters have gradients as in a result of present()."""
-        return "".join(["01"[_has_dense_gradient(p)] for p in parameters[some]]).rstrip("0") == present[some].rstrip(
-            "0"
-        )
+        now = "".join(["01"[p.grad is not None and _has_dense_gradient(p)] for p in parameters[some]])
+        return now.rstrip("0") == present[some].rstrip("0")
 
     def next_step(self) -> None:
         """Reset the record of used gradients after a commit."""

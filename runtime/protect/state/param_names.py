@@ -18,8 +18,10 @@ import torch
 from torch import nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
+from holdfast.ckpt.universal.model_names import WRAPPED
+
 from ... import torch_compat
-from ...state.model_configs import WRAPPED, configs_of
+from ...state.model_configs import configs_of
 
 
 @dataclass(frozen=True, slots=True)

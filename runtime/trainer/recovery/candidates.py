@@ -19,7 +19,7 @@ from dataclasses import astuple, dataclass
 import torch
 from torch import nn
 
-from holdfast.proto.errors import PeerLost
+from holdfast.proto.errors import PeerLost, SnapshotIncomplete
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.rank import Form
@@ -32,6 +32,7 @@ from ...rank.heartbeat import Lease
 from ...recovery.disk import Checkpoints
 from ...recovery.peer import receive_parcel, send_parcel
 from ...state.owner import MODEL_STATES, Entry
+from ...state.slicing import slicing_of
 from ..engine import Engine
 from .trial import trial_loss
 
@@ -47,6 +48,13 @@ class _Offer:
     checkpoint_step: int
     unmatched: list[int]
     """The layers that have an estimated tensor without an average."""
+    copy: str
+    """If live ranks have all its weights: "live", or "replica" if optimizer state is lost. Otherwise empty."""
+
+    def chosen(self, *, takes_older: bool) -> str:
+        if self.copy:
+            return self.copy
+        return self.older if self.has_older and (takes_older or not self.has_average) else "average"
 
     @property
     def older(self) -> str:
@@ -81,7 +89,9 @@ class Candidates:
 
     # ---- collecting -----------------------------------------------------------------------------------
 
-    def offer(self, step: int, made: Tensors, exact: Collection[int], copied: Collection[str]) -> Tensors:
+    def offer(
+        self, step: int, made: Tensors, exact: Collection[int], copied: Collection[str], *, restarts: bool
+    ) -> Tensors:
         """Record this rank's candidates, and return the tensors of the first one.
 
         Args:
@@ -89,27 +99,31 @@ class Candidates:
             made: The tensors that the neighbours' recipes have produced.
             exact: The layers that were copied exactly.
             copied: The tensors that share() will replace with a copy that is not rebuilt.
+            restarts: Whether a layer that was copied has lost optimizer state.
         """
         engine = self._engine
-        own = {(e.name, e.state): e for e in engine.entries() if e.state in MODEL_STATES}
+        own = {(e.name, e.state): e for e in engine.state.entries(gathered=True) if e.state in MODEL_STATES}
         lost = {key: e for key, e in own.items() if layer_of(e.name) not in exact and e.name not in copied}
         fixed = {key for key, entry in lost.items() if _is_fixed(entry, engine.state.modules)}
         estimated = {key for key, entry in lost.items() if key not in fixed and not entry.shared}
         current = {key: entry.tensor for key, entry in own.items()}
         saved, older = self._older_weights(step, fixed if self._rebuild == "average" else lost.keys())
+        if engine.partition and any(lost[key].frozen for key in fixed - older.keys()):
+            raise SnapshotIncomplete("the frozen weights of a lost layer are in no readable checkpoint", step=step)
         known = {key: older.get(key, current[key]) for key in fixed if key in older or engine.begun}
         self._average = {key: made[key] for key in estimated & made.keys()}
         self._older = {key: older[key] for key in estimated} if estimated <= older.keys() else {}
         unmatched = sorted({layer_of(name) for name, _ in estimated - made.keys()})
-        self._offer = _Offer(bool(self._average), estimated <= older.keys(), saved, unmatched)
+        copy = "replica" if restarts else "live"
+        self._offer = _Offer(bool(self._average), estimated <= older.keys(), saved, unmatched, "" if lost else copy)
         return current | older | made | known
 
     def _older_weights(self, step: int, keys: Collection[tuple[str, str]]) -> tuple[int, Tensors]:
         """Return the step of the newest readable checkpoint and these tensors in it, or else their initial values."""
         for saved in reversed(self._checkpoints.steps()) if keys else ():
             if saved <= step and (found := self._checkpoints.weights(saved, keys)) is not None:
-                return saved, found
-        if keys and not self._initial and self._can_build:
+                return saved, _own_slices(self._engine, found)
+        if not self._initial.keys() >= {*keys} and self._can_build:
             self._lease.renew(Phase.USER)  # initialisers are user code
             self._initial = _initial_weights(self._engine)
             self._lease.renew(Phase.RECOVERING)
@@ -141,8 +155,8 @@ class Candidates:
         limit = loss_limit(recent) if recent and losses and any(one.unmatched for one in offers.values()) else None
         choices = {
             rank: RebuildChoice(
-                one.older if one.has_older and (takes_older or not one.has_average) else "average",
-                {one.older if older else "average": loss for older, loss in losses.items()},
+                one.chosen(takes_older=takes_older),
+                {one.older if older else "average": loss for older, loss in losses.items() if not one.copy},
                 one.checkpoint_step,
                 tuple(one.unmatched),
                 limit,
@@ -176,7 +190,7 @@ class Candidates:
 
     def _install(self, tensors: Tensors) -> None:
         """Switch the rebuilt ranks to another candidate. None of its tensors has optimizer state yet. Collective."""
-        for entry in self._engine.entries() if self.unfinished else ():
+        for entry in self._engine.state.entries(gathered=True) if self.unfinished else ():
             if (entry.name, entry.state) in tensors:
                 entry.tensor.copy_(tensors[entry.name, entry.state])
         self._lease.renew(Phase.WAITING)
@@ -191,7 +205,11 @@ def copy_known(engine: Engine, group: Group, routes: Routes) -> None:
             continue
         scalars, theirs = state.metadata().get("scalars", {}), {*names.values()}
         if engine.rank == giver:
-            sent = [(entry.name, entry.state, entry.tensor) for entry in state.entries() if entry.name in theirs]
+            sent = [
+                (entry.name, entry.state, entry.tensor)
+                for entry in state.entries(gathered=True)
+                if entry.name in theirs
+            ]
             send_parcel(group, taker, {name: scalars.get(name, {}) for name in theirs}, sent)
             continue
         parcel = receive_parcel(group, giver)
@@ -199,7 +217,7 @@ def copy_known(engine: Engine, group: Group, routes: Routes) -> None:
         for (name, kind), tensor in parcel.tensors.items():
             received.setdefault(name, {})[kind] = tensor
         tensors = {(name, kind): tensor for name in names for kind, tensor in received[names[name]].items()}
-        for entry in state.entries():
+        for entry in state.entries(gathered=True):
             if entry.name not in names:
                 tensors[entry.name, entry.state] = entry.tensor
             elif entry.state in MODEL_STATES:
@@ -216,17 +234,28 @@ def _is_fixed(entry: Entry, modules: Mapping[int, nn.Module]) -> bool:
 def _initial_weights(engine: Engine) -> Tensors:
     """Copy the hosted weights and buffers as the script builds them. A replacement has skipped their initialisation."""
     modules, absent = dict(engine.state.modules), set[str]()
+    complete: dict[str, torch.Tensor] = {}
     if engine.model is not None:
         weights = engine.model.weights
         weights.host(weights.hosted, filled=True)
         engine.state.share_tied_memory()
+        if weights.divided:
+            complete = weights.complete_values(weights.hosted)
         absent = weights.hosted - weights.filled  # an earlier Trainer has left them on another rank
     for layer in (layer for layer in modules if not isinstance(engine.layers[layer], nn.Module)):
         modules[layer] = build_layer(engine.layers[layer], layer, engine.config.seed, engine.device.device)
     found: Tensors = {}
     for entry in engine.entries():
         module, path = modules[layer_of(entry.name)], entry.name.partition(".")[2]
-        if entry.state in MODEL_STATES and path not in absent:
+        if entry.state == "weight" and path in complete:
+            found[entry.name, entry.state] = complete[path].to("cpu", entry.tensor.dtype)
+        elif entry.state in MODEL_STATES and path not in absent:
             tensor = module.get_parameter(path) if entry.state == "weight" else module.get_buffer(path)
             found[entry.name, entry.state] = tensor.detach().to("cpu", copy=True)
-    return found
+    return _own_slices(engine, found)
+
+
+def _own_slices(engine: Engine, complete: Tensors) -> Tensors:
+    """Return this rank's part of each tensor under tensor parallelism."""
+    slicings = {(f"{layer}.{path}", "weight"): slicing_of(p) for (layer, path), p in engine.state.weights.items()}
+    return {key: cut.take(tensor).clone() if (cut := slicings.get(key)) else tensor for key, tensor in complete.items()}

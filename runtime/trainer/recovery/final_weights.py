@@ -63,6 +63,20 @@ def keep_final_weights(engine: Engine, session: Session) -> None:
         log.warning("a rank that is replaced from now on may need a checkpoint for its complete weights: %s", error)
 
 
+def fetch_other_parts(engine: Engine, memory: Memory, formed: Form) -> None:
+    """Bring the other hosts' snapshots of the last step to this one, if this rank needs them to save the model."""
+    assert engine.model is not None
+    is_complete = not engine.model.weights.divided and len(engine.state.modules) == len(engine.layers)
+    if is_complete or formed.overtaken or not engine.identity.parity_service:
+        return
+    ranks = {rank for stage in formed.kept.stages for rank in stage.ranks} or range(engine.identity.world_size)
+    try:
+        with ExitStack() as opened:
+            memory.open(formed, ranks, opened)
+    except (PeerLost, SnapshotError) as error:
+        log.warning("cannot fetch the final weights from other hosts: %s", error)
+
+
 def restore_final_weights(
     engine: Engine, session: Session, memory: Memory, checkpoints: Checkpoints, formed: Form
 ) -> None:

@@ -8,12 +8,13 @@ The learning rate of a rebuilt layer is multiplied only for the duration of opti
 
 This works with every scheduler, including those that compute the next rate from the previous one, and the reported
 learning rate remains the script's. A boost is recorded per layer, not per rank, so it moves with the layer and all
-replicas agree. Gradient norms need no extra messages, because they are computed for the barrier anyway. restore.py
+replicas agree. Gradient norms need no extra messages, because they are computed for the barrier anyway. rebuild.py
 rebuilds the layers.
 """
 
 from __future__ import annotations
 
+import copy
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
@@ -24,7 +25,12 @@ from torch import nn
 
 from holdfast.proto.recovery.choice import RECENT_STEPS
 from holdfast.proto.recovery.fallback import Mode
-from holdfast.proto.recovery.neighbours import NeighbourOptions
+from holdfast.proto.recovery.neighbours import FROZEN, SLICED, NeighbourOptions
+
+from ...layers.optimizers import members_of
+from ...layers.state import Key, ModelState, kind_of
+from ...state.slicing import slicing_of
+from .progress import initial_settings
 
 
 class Boosts:
@@ -44,9 +50,11 @@ class Boosts:
         self._options = options
         self._committed = committed
         self._original_groups: list[dict[str, Any]] | None = None
-        if optimizer is not None:
-            optimizer.register_step_pre_hook(self._before)
-            optimizer.register_step_post_hook(self._after)
+        self._rates: list[tuple[dict[str, Any], list[nn.Parameter], Any, float]] = []
+        """During a step, each boosted group with its own parameters, its own rate and the factor."""
+        for member in members_of(optimizer):
+            member.register_step_pre_hook(self._before)
+            member.register_step_post_hook(self._after)
 
     def exempt(self, tied: Iterable[nn.Parameter]) -> None:
         """Never boost these parameters, because all copies of a tied weight must receive the same update."""
@@ -63,22 +71,54 @@ class Boosts:
         if not factors:
             return
         self._original_groups = optimizer.param_groups
+        self._rates = []
         optimizer.param_groups = [part for group in self._original_groups for part in self._parts(group, factors)]
 
     def _parts(self, group: dict[str, Any], factors: Mapping[int, float]) -> list[dict[str, Any]]:
-        """Split a group into one group per factor. Changes that the optimizer makes to their settings are discarded."""
+        """Split a group into one group per factor. The first is the group itself, so that its counters advance."""
         by_factor: dict[float, list[nn.Parameter]] = {}
         for parameter in group["params"]:
             factor = factors.get(self._layer_of.get(id(parameter), -1), 1.0)
             by_factor.setdefault(factor, []).append(parameter)
-        return [
-            {**group, "params": listed, "lr": group["lr"] * factor if factor != 1.0 else group["lr"]}
-            for factor, listed in by_factor.items()
-        ]
+        if by_factor.keys() <= {1.0} or group.get("lr") is None:
+            return [group]
+        # What an optimizer derives from the rate must stay equal for all copies of a tied weight, which has no boost.
+        first, *others = sorted(by_factor, key=lambda factor: factor != 1.0)
+        parts = [{**_copied(group), "params": by_factor[factor], "lr": group["lr"] * factor} for factor in others]
+        self._rates.append((group, group["params"], group["lr"], first))
+        group.update(params=by_factor[first], lr=group["lr"] * first)
+        return [group, *parts]
 
     def _after(self, optimizer: torch.optim.Optimizer, args: object, kwargs: object) -> None:
-        if self._original_groups is not None:
-            optimizer.param_groups, self._original_groups = self._original_groups, None
+        if self._original_groups is None:
+            return
+        for group, parameters, rate, factor in self._rates:
+            group["params"] = parameters
+            group["lr"] = rate if group["lr"] == rate * factor else group["lr"] / factor  # the optimizer may adapt it
+        optimizer.param_groups = self._original_groups
+        self._original_groups = None
+
+
+def _copied(group: Mapping[str, Any]) -> dict[str, Any]:
+    """Copy a group's settings, so that a counter that is changed in place advances only once in a step."""
+    settings = {key: value for key, value in group.items() if key != "params"}
+    return {k: copy.deepcopy(v) if isinstance(v, (torch.Tensor, list, dict)) else v for k, v in settings.items()}
+
+
+def marked_kind(module: nn.Module) -> str:
+    """Return a layer's kind, with the marks that the planning of a rebuild needs."""
+    is_sliced = any(map(slicing_of, module.parameters()))
+    has_frozen = not all(parameter.requires_grad for parameter in module.parameters())
+    return kind_of(module) + SLICED * is_sliced + FROZEN * has_frozen
+
+
+def parts_of(state: ModelState, key: Key) -> int:
+    """Return over how many ranks a parameter's final gradient is divided."""
+    slicing = slicing_of(state.parameters[key])
+    parts = slicing.slices // slicing.count if slicing else 1
+    if state.shards is not None and key in state.shards.apart:
+        parts *= len(state.shards.cuts[key].holders)
+    return parts
 
 
 class Lossy:
@@ -96,6 +136,17 @@ class Lossy:
         """First step that was not exact, or 0 if all steps were exact."""
         self._clipped = clipped
         self._raw: dict[int, float] = {}
+        self.initial: dict[str, Any] = {}
+        """The groups and the scheduler as the script has created them."""
+
+    @staticmethod
+    def of(state: ModelState, mode: Mode, options: NeighbourOptions, committed: Callable[[], int]) -> Lossy:
+        """Start the record of a state that has just been built. For `committed`, see Boosts."""
+        trained = {layer: [state.trained[key] for key in state.keys([layer])] for layer in state.modules}
+        lossy = Lossy(mode, Boosts(state.optimizer, trained, options, committed), clipped=options.clip == "after")
+        if lossy.allowed:
+            lossy.initial = initial_settings(state.groups(), state.scheduler)
+        return lossy
 
     @property
     def allowed(self) -> bool:

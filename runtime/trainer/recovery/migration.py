@@ -87,7 +87,7 @@ class Live(Keeper):
             for entry in engine.entries()
         ]
         entries += [Entry(path, "extra", as_cpu(tensor)) for path, tensor in extra]
-        pieces = [_piece(astuple(arena_entry(entry))) for entry in entries]
+        pieces = [piece_from(astuple(arena_entry(entry))) for entry in entries]
         super().__init__(engine.rank, pieces, encoded)
         self.alike = engine.replicates()
         self._tensors = {piece: entry.tensor for piece, entry in zip(pieces, entries, strict=True)}
@@ -124,7 +124,7 @@ class _Remote(Keeper):
     """Another rank's live state, with receive buffers for the parts requested from it."""
 
     def __init__(self, slot: int, listing: Sequence[Any]) -> None:
-        super().__init__(slot, [_piece(row) for row in listing[0]], listing[1])
+        super().__init__(slot, [piece_from(row) for row in listing[0]], listing[1])
         self.asked: dict[Piece, tuple[Piece, torch.Tensor]] = {}
         """The sender's piece -> the requested part, and its receive buffer."""
 
@@ -271,7 +271,7 @@ class Migration:
         """Receive each receiver's request, and queue the requested tensors."""
         for taker in takers:
             rows = receive_json(self._group, taker, MOVES[_REQUEST])
-            asked = [(_piece(piece), _piece(part)) for piece, part in rows]
+            asked = [(piece_from(piece), piece_from(part)) for piece, part in rows]
             for shipment, late in ((weights, False), (self._moments, True)):
                 shipment.outgoing[taker] = [own.elements(*one) for one in asked if _is_late(one[0].state) is late]
 
@@ -367,7 +367,8 @@ def _fetched(parts: Iterable[tuple[Keeper, Piece, Piece]], source_kinds: Mapping
     return [Fetched(kind, sum(n for of, n in sizes if of == kind), count) for kind, count in counts.items()]
 
 
-def _piece(row: Sequence[Any]) -> Piece:
+def piece_from(row: Sequence[Any]) -> Piece:
+    """Decode a piece that was sent as a tuple."""
     return Piece(row[0], row[1], row[2], tuple(row[3]), row[4], row[5], selection=from_json([row[6]] if row[6] else []))
 
 

@@ -26,7 +26,8 @@ class PendingStep:
     """A step that is fully computed but not yet committed."""
 
     step: int
-    gradients: Gradients
+    gradients: Gradients | None
+    """None if the update needs other ranks. An inexact recovery may commit the step without the rest of that update."""
     after: Undo
     """The state after the forward passes."""
 
@@ -42,7 +43,12 @@ class RollForward:
     @property
     def ready_step(self) -> int:
         """The number of the pending step, or NO_STEP."""
-        return self.pending.step if self.pending is not None else NO_STEP
+        return self.pending.step if self.pending is not None and self.pending.gradients is not None else NO_STEP
+
+    @property
+    def partial_step(self) -> int:
+        """The number of the pending step if its update cannot be completed, or NO_STEP."""
+        return self.pending.step if self.pending is not None and self.pending.gradients is None else NO_STEP
 
     def applied(self, step: int, gathered: BarrierResult) -> None:
         """Record that `step` was committed with the barrier result `gathered`."""

@@ -1,11 +1,11 @@
 """A tiny job with a shuffled stream and a log entry in every step, for tests/long/age.py.
 
-    aging.py transformers|trainer STEPS FOLDER
+    aging.py transformers|trainer STEPS ENTRIES FOLDER
 
-Each rank writes a digest of its weights and log to FOLDER. A rank waits at step N while FOLDER has a file `pause-N`.
+Each rank writes its weights and log to FOLDER. A rank waits at step N while FOLDER has a file `pause-N`.
+The middle third of the steps log about ENTRIES further entries.
 """
 
-import hashlib
 import json
 import os
 import sys
@@ -20,13 +20,16 @@ import holdfast
 
 API = sys.argv[1]
 STEPS = int(sys.argv[2])
-FOLDER = Path(sys.argv[3])
+ENTRIES = int(sys.argv[3])
+FOLDER = Path(sys.argv[4])
 RANKS = 3
+SHARD_SAMPLES = 200
+"""A resume reads the open shards again. As in a real dataset, a longer job has more of them, not longer ones."""
 
 
 def samples(shards):
     for shard in shards:
-        for index in range(shard, 2 * RANKS * STEPS, RANKS):
+        for index in range(shard * SHARD_SAMPLES, (shard + 1) * SHARD_SAMPLES):
             yield {"index": index}
 
 
@@ -38,7 +41,8 @@ def features(sample):
 class Model(nn.Module):
     def __init__(self):
         super().__init__()
-        self.blocks = nn.Sequential(nn.Linear(2, 2, bias=False), nn.Linear(2, 1, bias=False))
+        # With a second parameter, DDP would reorder its bucket under torchrun, and three ranks would round differently.
+        self.blocks = nn.Sequential(nn.Linear(2, 1, bias=False), nn.Tanh())
 
     def forward(self, inputs, labels):
         return {"loss": nn.functional.mse_loss(self.blocks(inputs), labels)}
@@ -53,11 +57,16 @@ def after_step(rank, step):
         time.sleep(0.01)
 
 
+def further_entries(step, log):
+    count = 3 * ENTRIES // STEPS if 3 * step // STEPS == 1 else 0
+    return [{**log[-1], "step": 0, "loss": step / (index + 3)} for index in range(count)]
+
+
 def finish(rank, weights, log):
-    assert [entry["step"] for entry in log] == list(range(1, STEPS + 1))
+    assert [entry["step"] for entry in log if entry["step"]] == list(range(1, STEPS + 1))
     for name, values in {"weights": [weight.tolist() for weight in weights], "log": log}.items():
         if values:  # A Trainer gives its weights only to rank 0.
-            (FOLDER / f"digest-{rank}-{name}").write_text(hashlib.sha256(json.dumps(values).encode()).hexdigest())
+            (FOLDER / f"result-{rank}-{name}").write_text(json.dumps(values))
     (FOLDER / "entry-bytes").write_text(str(8 + sum(map(sys.getsizeof, [log[-1], *log[-1].values()]))))
 
 
@@ -67,6 +76,7 @@ def with_transformers(model, stream):
     class Progress(transformers.TrainerCallback):
         def on_step_begin(self, args, state, control, **_):
             after_step(args.process_index, state.global_step)
+            state.log_history += further_entries(state.global_step, state.log_history)
 
     settings = transformers.TrainingArguments(
         "run",
@@ -101,11 +111,13 @@ def with_trainer(model, stream):
     for step in trainer.steps(until=STEPS):
         result = step.run()
         log.append({"step": result.step, "loss": result.loss})
+        log += further_entries(result.step, log)
         after_step(trainer.rank, result.step)
     finish(trainer.rank, (trainer.state_dict() or {}).values(), log)
 
 
 torch.manual_seed(0)
-source = datasets.IterableDataset.from_generator(samples, gen_kwargs={"shards": list(range(RANKS))})
+shards = list(range(2 * RANKS * (1 + STEPS // SHARD_SAMPLES)))
+source = datasets.IterableDataset.from_generator(samples, gen_kwargs={"shards": shards})
 train = with_transformers if API == "transformers" else with_trainer
 train(Model(), source.shuffle(seed=0, buffer_size=64).map(features, remove_columns="index"))

@@ -3,12 +3,14 @@
 import argparse
 import json
 import os
+import re
 import time
 from pathlib import Path
 
 import torch
 import transformers
 from safetensors.torch import save_file
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 import holdfast
 
@@ -18,11 +20,16 @@ from support.scripts.elastic import obey
 WORDS = 1024
 
 
-def make_model(name):
+def make_model(name, dropout=0.1):
     if "/" in name:
-        return transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32, attention_dropout=0.1)
+        return transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32, attention_dropout=dropout)
     sizes = {"vocab_size": WORDS, "hidden_size": 64, "num_hidden_layers": 2, "intermediate_size": 1024, "head_dim": 16}
-    sizes |= {"num_attention_heads": 4, "num_key_value_heads": 4, "attention_dropout": 0.1, "tie_word_embeddings": True}
+    sizes |= {
+        "num_attention_heads": 4,
+        "num_key_value_heads": 4,
+        "attention_dropout": dropout,
+        "tie_word_embeddings": True,
+    }
     if name == "qwen3_moe":
         sizes |= {
             "num_experts": 8,
@@ -31,6 +38,21 @@ def make_model(name):
             "output_router_logits": True,
         }
     return transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.for_model(name, **sizes))
+
+
+def make_rows():
+    return torch.randint(WORDS, (64, 8), generator=torch.Generator().manual_seed(0))
+
+
+def make_optimizer(parameters, muon=""):
+    """Muon takes the parameters whose names match the pattern, with one iteration because bfloat16 is slow on CPUs."""
+    if not muon:
+        return torch.optim.AdamW(parameters, lr=1e-3)
+    named = list(parameters.named_parameters())
+    return (
+        torch.optim.Muon([p for name, p in named if re.search(muon, name)], lr=1e-2, ns_steps=1),
+        torch.optim.AdamW([p for name, p in named if not re.search(muon, name)], lr=1e-3, eps=1e-5),
+    )
 
 
 def once(marker):
@@ -45,6 +67,9 @@ def main():
     parser.add_argument("--steps", type=int, default=8)
     parser.add_argument("--config", type=json.loads, default={})
     parser.add_argument("--lora", action="store_true")
+    parser.add_argument("--muon", default="", metavar="PATTERN")
+    parser.add_argument("--wrap-blocks", action="store_true")
+    parser.add_argument("--dropout", type=float, default=0.1)
     parser.add_argument("--meta", action="store_true")
     parser.add_argument("--orders", type=json.loads, default={}, help="by step, as in elastic.py")
     parser.add_argument("--slow-until", type=Path, metavar="FILE")
@@ -55,17 +80,18 @@ def main():
     report_no_timings()
     torch.manual_seed(int(os.environ.get("RANK", "0")))
     with torch.device("meta" if arguments.meta else "cpu"):
-        model = make_model(arguments.model)
+        model = make_model(arguments.model, arguments.dropout)
+    if arguments.wrap_blocks:
+        model.model.layers = torch.nn.ModuleList(map(checkpoint_wrapper, model.model.layers))
     if arguments.lora:
         import peft
 
         model = peft.get_peft_model(model, peft.LoraConfig(r=4, lora_dropout=0.1, target_modules="all-linear"))
-    rows = torch.randint(WORDS, (64, 8), generator=torch.Generator().manual_seed(0))
-    data = [{"input_ids": row, "labels": row} for row in rows]
+    data = [{"input_ids": row, "labels": row} for row in make_rows()]
     config = {name: getattr(torch, one) if "float" in str(one) else one for name, one in arguments.config.items()}
     trainer = holdfast.Trainer(
         model=model,
-        optimizer=lambda parameters: torch.optim.AdamW(parameters, lr=1e-3),
+        optimizer=lambda parameters: make_optimizer(parameters, arguments.muon),
         data=data,
         validation=data,
         metrics=lambda output, target: {"largest": output.logits.max()},

@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING
 
 from holdfast.ckpt.parity.placement.place import survivable
 from holdfast.launcher.coordinator.rpc.protocol import AgentCaller
-from holdfast.launcher.coordinator.state.hosts import has_quorum
-from holdfast.launcher.coordinator.state.quorum import Election, Try, may_elect
+from holdfast.launcher.coordinator.state.hosts import NO_VOTE, has_quorum
+from holdfast.launcher.coordinator.state.quorum import Ask, Election, Try, may_elect
+from holdfast.launcher.coordinator.state.tie_break import Claim, excludes
 from holdfast.launcher.messages import BEAT_NS, SILENT_NS, ClusterChange, ClusterState, newest
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.agent import JobDone
@@ -79,6 +80,7 @@ class Oracle:
         self.voters: dict[int, Agent] = {}  # the newest membership that ranks acted on
         self.sent: dict[int, Agent] = {}  # the newest membership that was formed
         self.left: set[int] = set()
+        self.reached: dict[int, int] = {}  # The newest step that each Form committed before another replaced it.
         self.applied: dict[tuple[int, int], Process] = {}
         self.stopped: str | None = None  # the reason
         self.takeovers = self.stepped_down = 0
@@ -94,6 +96,11 @@ class Oracle:
         self.keeping: dict[Machine, tuple[int, int]] = {}
         self.quiet_ns = 0  # the time of the last commit, fault or repair
         self.longest_ns = 0
+        self.newest_cluster = ClusterState()  # of all that agents have received
+        self.claims: list[Claim] = []  # the tie-break log
+
+    def would_grant(self, claim: Claim) -> bool:
+        return not any(excludes(earlier, claim) for earlier in self.claims)
 
     def note_fault(self, what: str) -> None:
         """Record a fault or a repair."""
@@ -208,7 +215,10 @@ class Oracle:
         here = {p.agent for p in members.values() if p is not None}
         here |= {caller.stream.parties[0] for caller in coordinator.protocol.agents.values()}
         heard = {numbers[agent] for agent in here if agent in numbers}
-        assert has_quorum(voters, heard - dead, dead), f"{self}: a minority {heard} of {voters} formed {form}"
+        side = self.claims[-1].side if self.claims else ()
+        granted = frozenset(number for agent, number in numbers.items() if agent.protocol.me.liveness_port in side)
+        casting = granted if self.scenario.tie_log_ms else None
+        assert has_quorum(voters, heard - dead, dead, casting), f"{self}: a minority {heard} of {voters} formed {form}"
 
     def check_sources(self, form: Form, members: dict[int, Process], unnoticed: bool) -> None:
         """With `unnoticed`, a cut is too recent to be detected, so state on its other side counts."""
@@ -280,7 +290,12 @@ class Oracle:
 
     def committed(self, process: Process, form: Form) -> None:
         place = self.orders[id(form)]
-        assert place >= self.newest_commit, f"{self}: {form} continues although {self.forms[self.newest_commit][0]} did"
+        if place < self.newest_commit:
+            # A rank that was frozen just after a barrier wakes in a step that its peers had committed by then.
+            newer = self.forms[self.newest_commit][0]
+            assert process.live == self.reached.get(place), f"{self}: {form} continues although {newer} did"
+            return
+        self.reached[place] = max(process.live, self.reached.get(place, 0))
         assert self.acted.setdefault(form.generation, form) is form, f"{self}: two memberships in {form.generation}"
         assert self.applied.setdefault((place, process.rank), process) is process, (
             f"{self}: rank {process.rank} ran twice"
@@ -355,7 +370,11 @@ class Oracle:
         ]
         ports = {h.index: h.liveness_port for caller in asking for h in caller.cluster.hosts}
         election.dead = {index for index, liveness_port in ports.items() if self.refuses(machine, liveness_port)}
-        return not isinstance(election.next(asking), Try)
+        if isinstance(move := election.next(asking), Ask):
+            for caller in asking:
+                caller.asked = caller.promised = move.term
+            move = election.next(asking)
+        return not isinstance(move, Try) or (move.claim is not None and self.would_grant(move.claim))
 
     def refuses(self, machine: Machine, liveness_port: str) -> bool:
         """Whether that machine can prove the agent's death by a refused connection."""
@@ -383,6 +402,6 @@ class Oracle:
             }
             here = {number for agent, number in heard.items() if agent.protocol.me.index == agent.voted}
             dead = {n for agent, n in numbers.items() if not agent.alive and self.reach(agent.machine, machine)}
-            if may_elect(voters, here, set(heard.values()) - here, dead):
+            if may_elect(voters, here, set(heard.values()) - here, dead, NO_VOTE if self.scenario.tie_log_ms else None):
                 return True
         return False

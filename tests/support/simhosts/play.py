@@ -37,4 +37,9 @@ def simulate(seed: int, make_scenario: Callable[[int], Scenario], *, spares: boo
         status = dispatch.status(leader.job) if leader is not None and leader.job is not None else "there is no leader"
         may_decide = (world.scenario.hosts == 1 and not world.exits) or world.quorum_is_left()
         assert not may_decide, f"{world}: hangs; {status}"
+        agents = [machine.agent.protocol for machine in world.machines if machine.agent is not None]
+        is_led = world.scenario.start_ns and any(not agent.wait(world.now_ns) for agent in agents)
+        assert not is_led, f"{world}: never starts; {status}"
+    if not world.done:
+        world.savers.check_exit()
     return world

@@ -83,6 +83,38 @@ def freezing(seed: int) -> Scenario:
     return replace(scenario, faults=(freeze, *scenario.faults[1:]))
 
 
+def unreplaced(seed: int) -> Scenario:
+    """Like `anything`, but the job waits for hosts that never come. Some jobs have a rendezvous file."""
+    scenario = anything(seed)
+    faults = tuple(fault if fault.kind == "cut" else replace(fault, lasts_ns=0) for fault in scenario.faults)
+    return replace(scenario, spares=0, spread=False, tie_log_ms=0.0 if seed % 3 else 50.0, faults=faults)
+
+
+def halved(seed: int) -> Scenario:
+    """A job with a rendezvous file loses contact with half of its hosts, again and again, among other faults."""
+    chance = random.Random(29 * seed + 17)
+    hosts, code = chance.choice(((2, "mirror"), (2, "mirror"), (3, "rs:1+2"), (4, "rs:2+2"), (4, "rs:2+2")))
+    faults = []
+    for _ in range(chance.choice((1, 2, 3, 5))):
+        kind = chance.choice(("cut", "cut", "cut", "power", "power", "freeze", "kill", "coordinator"))
+        ns, on, nth = when(chance, PHASES)
+        if faults and chance.random() < 0.6:
+            ns = chance.randrange(chance.choice((20 * MS, 3 * S, 10 * S)))
+            on = "claim"
+            nth = chance.choice((1, 1, 2, 3))
+        lasts_ns = chance.choice((0, chance.randrange(5 * S), chance.randrange(5 * S), chance.randrange(20 * S)))
+        faults.append(Fault(kind, ns, on, nth, chance.choice((1, hosts // 2, hosts // 2)), lasts_ns))
+    return Scenario(
+        hosts=hosts,
+        per_host=chance.choice((1, 1, 2)),
+        spares=chance.choice((0, 0, 1)),
+        redundancy=code,
+        spread=chance.random() < 0.6,
+        tie_log_ms=chance.choice((3.0, 100.0, 1500.0)),
+        faults=tuple(faults),
+    )
+
+
 def deadlocking(seed: int) -> Scenario:
     """All ranks wait for each other. Something else may fail before, while or after that is detected."""
     chance = random.Random(23 * seed + 13)
@@ -209,3 +241,27 @@ def growing(seed: int) -> Scenario:
 
 def growing_and_dwindling(seed: int) -> Scenario:
     return replace(growing(seed), faults=(dwindling if seed % 4 else troubled)(seed).faults)
+
+
+def rough_start(seed: int) -> Scenario:
+    """Up to three faults in close succession during the start-up, under either API. A lost host may be awaited."""
+    chance = random.Random(13 * seed + 5)
+    hosts = chance.choice((2, 2, 3, 4))
+    start_ns = chance.choice((300 * MS, 2 * S, 8 * S))
+    on = chance.choice(("", "hello", "hello", "join", "propose", "commit"))
+    faults = []
+    for _ in range(chance.randint(1, 3)):
+        kind = chance.choice(("cut", "cut", "cut", "rank", "rank", "rank", "kill", "power", "coordinator"))
+        lasts_ns = chance.randrange(S, chance.choice((4, 4, 12)) * S) if kind == "cut" else chance.choice((0, 35 * S))
+        faults.append(Fault(kind, chance.randrange(min(3 * S, 2 * start_ns)), on, lasts_ns=lasts_ns))
+    scenario = Scenario(
+        hosts=hosts,
+        per_host=chance.choice((1, 2)),
+        spread=chance.random() < 0.5,
+        alike=chance.random() < 0.7,
+        start_ns=start_ns,
+        wait_ns=45 * S,
+        until_ns=110 * S,
+        faults=tuple(faults),
+    )
+    return as_script(scenario, seed) if chance.random() < 0.6 else scenario

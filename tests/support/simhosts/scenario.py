@@ -57,6 +57,7 @@ class Scenario:
     uneven: bool = False  # each host encodes more slowly than the one before, so they skip different steps
     encode_steps: int = 0  # if set, encoding takes this many of the longest steps
     until_ns: int = 200_000_000_000  # a job that has not ended by then counts as hung
+    wait_ns: int = 0  # if set, the coordinator's --host-wait
     blame: str = ""  # how agents report a lost device: "excluded", "suspected", or by default as an unusable place
     protect: bool = False  # the script uses protect() instead of a Trainer; the next four fields need that
     keep_ranks: bool = False
@@ -64,6 +65,7 @@ class Scenario:
     skip_nonfinite: bool = False
     bad_steps: tuple[BadStep, ...] = ()
     faults: tuple[Fault, ...] = ()
+    tie_log_ms: float = 0.0  # if set, the job has a rendezvous file, and each access takes up to this long
 
     @property
     def size(self) -> int:

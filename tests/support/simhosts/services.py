@@ -25,6 +25,7 @@ from holdfast.launcher.agent.control.startup_deadlines import StartupDeadlines
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.rpc.protocol import CoordinatorProtocol, End, Output, Send
 from holdfast.launcher.coordinator.state.actions import Probe, Record
+from holdfast.launcher.coordinator.state.tie_break import Claim, Verdict
 from holdfast.launcher.messages import BEAT_NS, AgentMessage, Host, Topology
 from holdfast.proto.messages.agent import (
     Acknowledged,
@@ -165,6 +166,7 @@ class Agent(Client):
             self.do(self.protocol.on_beat(self.world.now_ns))
             self.after(BEAT_NS, self.beat)
             self.report_stalls()
+            self.world.savers.poll(self)
 
     def report_stalls(self) -> None:
         """Only a deadlocked generation is reported, so that the hang detector cannot hide a bug of the protocols."""
@@ -187,6 +189,8 @@ class Agent(Client):
 
     def on_order(self, order: Any) -> None:
         self.do(self.protocol.on_order(self.world.now_ns, order))
+        if self.protocol.cluster.number > self.world.newest_cluster.number:
+            self.world.newest_cluster = self.protocol.cluster
         if self.protocol.leaving and self.protocol.notice() == "released":
             self.world.released += 1
             self.world.lose(self.machine, power=True)
@@ -362,6 +366,8 @@ class Coordinator(Party):
                     pipe.close(SERVER)
                 case Probe(host, liveness_port):
                     self.knock(host, liveness_port)
+                case Claim():
+                    self.soon(lambda claim=output: self.claim(claim), self.world.scenario.tie_log_ms)
                 case Record(event):
                     self.world.recorded(self, event)
         if not self.world.timer_lag_ns:
@@ -369,6 +375,23 @@ class Coordinator(Party):
         elif not self.retimes:
             self.retimes = True
             self.after(self.world.timer_lag_ns, self.set_timer)
+
+    def claim(self, claim: Claim) -> None:
+        """Append to the tie-break log. Sometimes the file system reports an error, even after a successful write."""
+        if not self.alive:
+            return
+        verdict = Verdict.GRANTED if self.world.would_grant(claim) else Verdict.REFUSED
+        if verdict is Verdict.GRANTED:
+            self.world.claims.append(claim)
+            self.world.happens("claim", self.machine)
+        if self.world.chance.random() < 0.1:
+            verdict = Verdict.UNAVAILABLE
+
+        def answered() -> None:
+            if self.alive:
+                self.carry(self.protocol.on_verdict(self.world.now_ns, verdict))
+
+        self.soon(answered, self.world.scenario.tie_log_ms)
 
     def set_timer(self) -> None:
         self.retimes = False

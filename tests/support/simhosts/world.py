@@ -21,9 +21,11 @@ from .machine import Machine
 from .network import MS, Actor, Call, Pipe, S
 from .oracle import Oracle
 from .process import Process
+from .savers import Savers
 from .scenario import Fault, Scenario
 from .script_agent import ScriptAgent
 from .services import LEASE_NS, WAIT_NS, Agent, Coordinator
+from .standstill import Standstill
 from .stores import Stores
 
 
@@ -63,7 +65,7 @@ class World(Oracle):
             "lease_ns": LEASE_NS,
             "redundancy": scenario.redundancy,
             "spread": scenario.spread,
-            "wait_ns": WAIT_NS,
+            "wait_ns": scenario.wait_ns or WAIT_NS,
             "min_ranks": scenario.min_ranks,
             "max_ranks": scenario.max_ranks,
         }
@@ -71,7 +73,9 @@ class World(Oracle):
         self.machines = [Machine(self, number) for number in range(scenario.hosts + scenario.spares)]
         self.agent_class = ScriptAgent if scenario.protect else Agent
         self.deadlocked: Form | None = None
+        self.standstill = Standstill(self)
         self.stores = Stores(self)
+        self.savers = Savers(self)
         self.spoiled: dict[int, int] = {}  # bad step -> the generation that first computed it
         self._start()
 
@@ -125,6 +129,7 @@ class World(Oracle):
             if self.now_ns > self.scenario.until_ns:
                 break
             call()
+            self.standstill.check()
             assert self.ticks < 50_000, f"{self}: the coordinator's timer never rests"
         return self
 
@@ -432,6 +437,7 @@ class World(Oracle):
         generation, members = last_generation(self.log)
         job = Job(self.size, generation=generation, members=members, **self.options)  # type: ignore[arg-type]
         job.book.reserved = self.scenario.hosts
+        job.quorum.tie_epoch = 1 if self.scenario.tie_log_ms else 0
         return job
 
     def kill_rank(self, machine: Machine, *, gone: bool) -> None:

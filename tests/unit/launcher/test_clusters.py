@@ -204,6 +204,9 @@ def test_liveness_follows_the_agent_and_only_the_leader_has_the_jobs_metrics() -
         for bind, why in ((f"127.0.0.1:{port}", "cannot listen"), ("http", "must be PORT or HOST:PORT")):
             with pytest.raises(ConfigError, match=why), serving(bind, alive.pop, lambda: None):
                 pass
+    with serving("127.0.0.1:0", lambda: True, lambda: None, lambda: "waiting for a host", lambda: 31.0) as port:
+        assert get("/healthz") == (200, "stalled\nwaiting for a host\n")
+        assert get("/metrics")[1].endswith("\nholdfast_stall_seconds 31.0\n")
     assert "\nholdfast_step -1.0\n" in exposition(dispatch.status(Job(2)))
 
 
@@ -214,5 +217,5 @@ def test_only_a_script_with_state_to_save_is_stopped_before_the_time_limit(
     done: list[object] = []
     loop: Any = SimpleNamespace(later=lambda seconds, act: done.append("looks again"))
     monkeypatch.setattr("os.kill", lambda pid, number: done.append(number))
-    TimeLimit(time.time() + left_s, 20.0, has_state=lambda: has_state, is_ending=lambda: False)._poll(loop)
+    TimeLimit(time.time() + left_s, lambda: 20.0, has_state=lambda: has_state, is_ending=lambda: False)._poll(loop)
     assert done == [signal.SIGTERM if stops else "looks again"]

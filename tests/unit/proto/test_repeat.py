@@ -283,4 +283,5 @@ def test_a_search_in_advance_hides_no_name_of_a_replaced_function(monkeypatch: p
     with running_setup(alone=True):
         LOG.unlink()
         assert original is not os.unlink is early.unlink is script.unlink is late.unlink
-        assert {name for name, one in before.items() if vars(os)[name] is not one} | {"save"} == patches.NAMES
+        replaced = {name for name, function in before.items() if vars(os)[name] is not function}
+        assert replaced | {"save", "interleave_datasets"} == patches.NAMES

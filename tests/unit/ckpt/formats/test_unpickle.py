@@ -8,6 +8,7 @@ import os
 import pickle
 import struct
 import tracemalloc
+import zipfile
 from collections import OrderedDict
 from pathlib import Path
 from typing import Any
@@ -16,10 +17,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from holdfast.ckpt.formats.deepspeed.read import stage_of
 from holdfast.ckpt.formats.pickles.inert import Global, Instance
 from holdfast.ckpt.formats.pickles.pickling import Construct, Ordered, dumps
 from holdfast.ckpt.formats.pickles.unpickle import COPIES_BYTES, loads
-from holdfast.ckpt.formats.torch_files.read import Stored
+from holdfast.ckpt.formats.torch_files.read import Stored, read_torch
 from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, UnsafeError
 
 NONE: frozenset[tuple[str, str]] = frozenset()
@@ -256,3 +258,17 @@ def test_python_reads_a_written_pickle_as_the_same_value(value: Any) -> None:
 def test_many_items_are_batched_and_names_are_memoised() -> None:
     value = Ordered({f"k{i}": list(range(i % 7)) for i in range(3000)})
     assert pickle.Unpickler(io.BytesIO(dumps(value))).load() == OrderedDict(value)
+
+
+def test_an_enum_that_is_pickled_by_name_is_data_and_a_private_attribute_is_not(tmp_path: Path) -> None:
+    def read(member: str) -> Any:
+        stage = Global("deepspeed.runtime.zero.config", "ZeroStageEnum")
+        with zipfile.ZipFile(tmp_path / "state.pt", "w") as file:
+            file.writestr(
+                "data.pkl", dumps({"zero_stage": Construct(Global("__builtin__", "getattr"), (stage, member))})
+            )
+        return read_torch(tmp_path, "state.pt")
+
+    assert [stage_of(read(member)) for member in ("optimizer_states", "gradients", "weights")] == [1, 2, 3]
+    with pytest.raises(UnsafeError):
+        read("__subclasses__")

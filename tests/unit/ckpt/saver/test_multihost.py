@@ -211,7 +211,7 @@ def test_a_leader_lost_midway_blocks_no_host_and_the_next_leader_reuses_none_of_
     with Attempt(runs / attempt_name(10, RUN, "host9.gone"), "host9.gone", Disk()) as lost:
         await_(lambda: len(lost.held(lost.names())) == 2)
         shares = [[slot, host] for host, held in lost.held(lost.names()).items() for slot in held]
-        lost.publish("choice", {"step": 10, "hosts": [[0, "host9.gone"], *shares], "last": False})
+        lost.publish("choice", {"step": 10, "hosts": [[0, "host9.gone"], *shares], "last": False, "decoded": []})
         lost.gather("shares", [host for _, host in shares])
     hosts[1].fill(0, 0, 10, "0.w")  # the leader stays silent, and rank 0 has moved here
     hosts[1].page.reserved = 10
@@ -330,6 +330,21 @@ def test_a_host_stopped_alone_makes_all_hosts_save_its_newest_step_even_if_one_i
     hosts[1].end()
     assert list(committed_steps(runs)) == [6]
     check(runs / "step-00000006", 6, ["0.w", "1.w"])
+
+
+def test_old_copies_of_the_other_hosts_ranks_do_not_make_a_stopped_host_save_their_step(
+    team: Any, runs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A host has such copies after it has saved those ranks just in time."""
+    monkeypatch.setattr("holdfast.ckpt.saver.multihost.NEWEST_S", 30.0)
+    hosts = team(None, None)
+    for slot, host in enumerate(hosts):
+        hosts[1].fill(slot, 0, 5, f"{slot}.w")
+        host.fill(slot, 1, 8, f"{slot}.w")
+    await_(lambda: hosts[0].page.due == 10)
+    hosts[1].end()
+    assert list(committed_steps(runs)) == [8]
+    check(runs / "step-00000008", 8, ["0.w", "1.w"])
 
 
 # ---- decisions ----------------------------------------------------------------------------------------------

@@ -1,14 +1,16 @@
-"""A file or a command as a stop notice."""
+"""A file, a command or a time limit as a stop notice."""
 
 from __future__ import annotations
 
 import signal
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from holdfast.launcher.agent import preemption
-from holdfast.launcher.agent.preemption import Preemption
+from holdfast.launcher.agent.preemption import Preemption, TimeLimit
+from holdfast.launcher.agent.services.checkpoint_options import Saving
 
 
 def answer(watch: Preemption) -> str:
@@ -47,3 +49,22 @@ def test_a_command_that_hangs_is_killed_and_is_no_notice(monkeypatch: pytest.Mon
     assert watch.notice() == ""
     assert watch._process is None
     assert command.returncode == -signal.SIGKILL
+
+
+@pytest.mark.parametrize(("write_s", "ahead_s"), [(0, 20), (1, 20), (170, 350), (900, 500)])
+def test_a_job_stops_in_time_for_its_measured_write(write_s, ahead_s, monkeypatch) -> None:
+    pending = []
+    stops = []
+    now = 0
+    monkeypatch.setattr(preemption, "time", SimpleNamespace(time=lambda: now))
+    monkeypatch.setattr(preemption, "os", SimpleNamespace(getpid=int, kill=lambda *_: stops.append(now)))
+    limit = TimeLimit(1000, lambda: Saving().stop_s(write_s if now else 0), has_state=lambda: True, is_ending=bool)
+    limit.start(SimpleNamespace(later=lambda _, call: pending.append(call)))
+    while pending:
+        now += 1
+        pending.pop()()
+    assert stops == [1000 - ahead_s]
+
+
+def test_a_short_grace_period_still_leaves_time_to_end_the_ranks() -> None:
+    assert Saving(grace_s=1).stop_s(2) == 14

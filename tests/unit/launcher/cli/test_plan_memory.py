@@ -9,6 +9,7 @@ import torch
 from holdfast.launcher.cli import main
 from holdfast.launcher.cli.model_shape import read_shape, shape_of
 from holdfast.proto.planning.memory import Layout, ModelShape, Part, Training, footprints
+from holdfast.proto.planning.overhead import overhead
 from holdfast.runtime.parallel.grad_buckets import Bucket
 
 from support.threaded_job import ThreadedJob
@@ -69,6 +70,8 @@ def test_llama_7b_fits_on_four_devices_unless_it_is_replicated(tmp_path, capsys)
     fits = {(row["stages"], row["tensor_parallel"], row["zero"]): row["fits"] for row in found["layouts"]}
     assert (fits[1, 1, 0], fits[1, 1, 3], fits[2, 2, 0]) == (False, True, True)
     assert {zero for stages, _, zero in fits if stages > 1} == {0, 1}
+    slowdowns = [row["slowdown"] if row["fits"] else float("inf") for row in found["layouts"]]
+    assert slowdowns == sorted(slowdowns)
     assert main(command) == 0
     assert "rough estimate" in capsys.readouterr().out
 
@@ -88,6 +91,19 @@ def test_bad_input_gets_one_error(arguments, message, tmp_path, monkeypatch, cap
     (tmp_path / "config.json").write_text("{}")
     assert main(["plan", *arguments.split()]) == 2
     assert message in capsys.readouterr().err
+
+
+def test_deep_pipelines_and_slices_across_hosts_are_slow():
+    model = ModelShape([[Part(0)], *[[Part(1 << 29, width=64)]] * 64], 0, 8192, 1)
+
+    def cost(*layout):
+        return overhead(model, Training(4096, 2, 2), Layout(*layout), 8)
+
+    assert cost(64, 1, 1, 0).bubble == pytest.approx(63 / (63 + 8))
+    assert cost(1, 8, 8, 1).slowdown < cost(1, 16, 4, 1).slowdown < cost(64, 1, 1, 0).slowdown
+    assert cost(1, 1, 8, 3).network_bytes == 0
+    # In each round, half of the model leaves a host once as gradients and twice as weights.
+    assert 8 * cost(1, 1, 16, 3).network_bytes == 8 * 3 * (64 << 29)
 
 
 def test_a_key_that_the_model_ignores_is_named(tmp_path, capsys):

@@ -33,7 +33,8 @@ def test_a_rank_that_has_left_is_named_when_another_one_needs_it() -> None:
     cluster = Cluster(2)
     leave(cluster, 1, 7)
     cluster.job.membership.on_suspect(cluster.now_ns, 0, cluster.job.membership.generation, "connection closed")
-    assert of(StopJob, cluster.pass_time(0.5, 0, 1))[0].reason.startswith("rank 1 exited with code 0 after step 7")
+    cluster.pass_time(0.5, 0, 1)
+    assert of(StopJob, cluster.join({0: 7}))[0].reason.startswith("rank 1 exited with code 0 after step 7")
 
 
 def test_restarts_that_no_agent_counts_are_limited_until_a_new_step_is_committed() -> None:

@@ -18,7 +18,7 @@ from holdfast.proto.recovery.neighbours import (
     describe,
     plan_rebuild,
 )
-from holdfast.runtime.trainer.recovery.restore import combine
+from holdfast.runtime.trainer.recovery.rebuild import combine
 
 FLOOR = 1e-4
 

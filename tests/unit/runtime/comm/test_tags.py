@@ -11,7 +11,7 @@ from holdfast.runtime.comm import tags
 
 def test_tag_ranges_do_not_overlap_and_fit_in_a_header() -> None:
     kinds = sorted((one for one in vars(tags).values() if isinstance(one, tags.Tags)), key=lambda one: one.first)
-    assert len(kinds) == 12
+    assert len(kinds) == 13
     assert all(one[one.count - 1] < other[0] for one, other in pairwise(kinds))
     assert kinds[-1][kinds[-1].count - 1] < 1 << 31
 

@@ -73,9 +73,8 @@ def test_blocks_that_are_compiled_give_the_same_bits_in_every_layout():
 
 
 def test_blocks_inside_a_compiled_wrapper_are_refused_with_the_remedy():
-    model = Net(chain)
-    model.blocks[1] = torch.compile(model.blocks[1], backend="eager")
-    with pytest.raises(ConfigError, match=r"inside blocks\.1, .* call block\.compile\(\)"):
+    model = nn.ModuleDict({"body": nn.ModuleDict({"_orig_mod": Net(chain)})})
+    with pytest.raises(ConfigError, match=r"inside body, .* compile each block"):
         find_blocks(model)
 
 

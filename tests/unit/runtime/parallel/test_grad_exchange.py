@@ -70,7 +70,12 @@ def deal(owners: Sequence[int]) -> Plan:
 
 
 def exchanged(
-    plan: Plan, *, exact: bool = True, accumulate: int = 1, apart: dict[int, set[int]] | None = None
+    plan: Plan,
+    *,
+    exact: bool = True,
+    accumulate: int = 1,
+    apart: dict[int, set[int]] | None = None,
+    hosts: Sequence[int] = (),
 ) -> tuple[list[dict[int, Values]], list[int]]:
     """Totals of every rank, and the bytes that each sent."""
     post = FakeNetwork(plan.world_size)
@@ -79,7 +84,9 @@ def exchanged(
 
     def work(rank: int) -> None:
         own = {layer: parameters() for layer in plan.worked(rank)}
-        reducer = GradientReducer(plan, rank, own, exact=exact, accumulate=accumulate, apart=apart)
+        reducer = GradientReducer(
+            plan, rank, own, exact=exact, accumulate=accumulate, apart=apart, hosts=dict(enumerate(hosts))
+        )
         for _ in range(2):  # the second step starts with the first step's values in its buffers
             groups[rank].sent, totals[rank] = 0, None
             reducer.begin(SocketShares(groups[rank], eager_bytes=0))  # type: ignore[arg-type]
@@ -125,6 +132,17 @@ def test_every_assignment_of_microbatches_gives_each_rank_the_bits_of_one_proces
     monkeypatch.setattr(reducing, "BUCKET_BYTES", bucket_bytes)
     found, _ = exchanged(deal(owners))
     assert [bits(total) == bits(alone[0]) for total in found] == [True] * len(found)
+
+
+@pytest.mark.parametrize(
+    ("owners", "hosts"),
+    [([0, 0, 0, 1, 1, 1, 2, 2, 2, 3, 3, 3], [0, 0, 1, 1]), ([2, 0, 1, 0, 3, 3, 1, 2, 4], [0, 0, 0, 1, 2])],
+)
+def test_sums_within_hosts_change_no_bit(owners: list[int], hosts: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(exchange, "ONE_HOP_BYTES", 0)
+    alone, _ = exchanged(deal([0] * len(owners)))
+    found, _ = exchanged(deal(owners), hosts=hosts)
+    assert all(bits(total) == bits(alone[0]) for total in found)
 
 
 def test_layers_with_different_holders_are_reduced_separately() -> None:

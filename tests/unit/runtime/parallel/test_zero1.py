@@ -28,7 +28,7 @@ from holdfast.proto.recovery.resume_step import Resume, decide_resume
 from holdfast.runtime.comm.data_plane import SocketPlane
 from holdfast.runtime.comm.mailbox import complete
 from holdfast.runtime.layers.state import ModelState, build_layer
-from holdfast.runtime.parallel.zero1_check import HOLDERS, SHAPES, prove
+from holdfast.runtime.parallel.zero1_check import HOLDERS, SHAPES, Verdict, prove
 from holdfast.runtime.parallel.zero1_ranges import GRAIN, grain_of, shard_layer
 from holdfast.runtime.rank.session import Session
 from holdfast.runtime.state.tensor_views import arena_entry
@@ -336,25 +336,34 @@ def test_an_optimizer_is_tried_in_the_mode_that_its_groups_are_in() -> None:
 
     optimizer = ScheduleFree(parameters(), momentum=0.9)
     optimizer.param_groups[0]["train_mode"] = True
-    assert prove(optimizer, again=True) == {"momentum_buffer"}
+    assert prove(optimizer, again=True).elementwise == {"momentum_buffer"}
 
 
 def parameters() -> list[nn.Parameter]:
     return [nn.Parameter(torch.randn(8, 8)), nn.Parameter(torch.randn(8))]
 
 
+@pytest.mark.parametrize("again", [False, True])
 @pytest.mark.parametrize(
-    ("make", "says"),
-    [
-        (lambda p: Lamb(p, 0.1), "gives different results on a shard"),
-        (lambda p: torch.optim.Adafactor(p), "cannot be tested on parameter shards"),
-        (lambda p: torch.optim.Muon(p[:1]), "cannot be tested on parameter shards"),
-        (lambda p: Own(p, 0.1), "gives different results on a shard"),
-        (lambda p: torch.optim.LBFGS(p), "cannot be tested on parameter shards"),
-    ],
-    ids=["LAMB", "Adafactor", "Muon", "own list", "LBFGS"],
+    "make",
+    [lambda p: Lamb(p, 0.1), torch.optim.Adafactor, lambda p: torch.optim.Muon(p[:1]), lambda p: Own(p, 0.1)],
+    ids=["LAMB", "Adafactor", "Muon", "own list"],
 )
-def test_an_optimizer_that_is_not_elementwise_is_rejected_in_one_line(make: Make, says: str) -> None:
+def test_an_optimizer_that_is_not_elementwise_needs_complete_parameters(make: Make, again: bool) -> None:
+    optimizer = make(parameters())
+    assert prove(optimizer, again=again) == Verdict(frozenset(), frozenset(optimizer.param_groups[0]["params"]))
+
+
+class Clipping(torch.optim.SGD):
+    def step(self, closure: Any = None) -> None:
+        nn.utils.clip_grad_norm_(self.param_groups[0]["params"], 1.0)
+        super().step()
+
+
+@pytest.mark.parametrize(
+    ("make", "says"), [(Clipping, "differently without the other parameters"), (torch.optim.LBFGS, "cannot be tested")]
+)
+def test_an_optimizer_that_couples_parameters_is_rejected_in_one_line(make: Make, says: str) -> None:
     optimizer = make(parameters())
     drawn = torch.get_rng_state()
     with pytest.raises(ConfigError, match=says) as error:
@@ -365,24 +374,20 @@ def test_an_optimizer_that_is_not_elementwise_is_rejected_in_one_line(make: Make
 
 
 def test_the_trial_finds_the_sharded_states_even_if_the_learning_rate_starts_at_zero() -> None:
-    assert prove(torch.optim.AdamW(parameters())) == {"exp_avg", "exp_avg_sq"}
-    assert prove(torch.optim.AdamW(parameters(), amsgrad=True), again=True) == {
+    assert prove(torch.optim.AdamW(parameters())).elementwise == {"exp_avg", "exp_avg_sq"}
+    assert prove(torch.optim.AdamW(parameters(), amsgrad=True), again=True).elementwise == {
         "exp_avg",
         "exp_avg_sq",
         "max_exp_avg_sq",
     }
-    assert prove(torch.optim.SGD(parameters(), lr=0.1)) == frozenset()
-    assert prove(torch.optim.SGD(parameters(), lr=0.1, momentum=0.9), again=True) == {"momentum_buffer"}
-    assert prove(torch.optim.Adagrad(parameters())) == {"sum"}
-    assert prove(Needy(parameters(), object())) == frozenset()
+    assert prove(torch.optim.SGD(parameters(), lr=0.1)).elementwise == frozenset()
+    assert prove(torch.optim.SGD(parameters(), lr=0.1, momentum=0.9), again=True).elementwise == {"momentum_buffer"}
+    assert prove(torch.optim.Adagrad(parameters())).elementwise == {"sum"}
+    assert prove(Needy(parameters(), object())).elementwise == frozenset()
     for optimizer in (Lamb(parameters(), 0.1), torch.optim.SGD(parameters(), lr=0.1)):
         torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: float(step))
         assert optimizer.param_groups[0]["lr"] == 0
-        if isinstance(optimizer, Lamb):
-            with pytest.raises(ConfigError):
-                prove(optimizer)
-        else:
-            prove(optimizer)
+        assert bool(prove(optimizer).indivisible) == isinstance(optimizer, Lamb)
 
 
 @pytest.mark.parametrize(("script", "option", "chosen"), [(None, "", 0), (1, "", 1), (None, "1", 1), (0, "0", 0)])
@@ -396,10 +401,10 @@ def test_a_script_and_a_command_that_disagree_are_refused() -> None:
             config(zero=script).with_zero(option, "exact")
 
 
-@pytest.mark.parametrize("mode", ["neighbours", "neighbours+", "stale", "auto"])
-def test_zero1_is_rejected_with_inexact_recovery_modes(mode: str) -> None:
-    with pytest.raises(ConfigError, match=re.escape(f"--recovery {mode} is incompatible with ZeRO-1")):
-        config(zero=1).with_zero("", mode)
+@pytest.mark.parametrize(("zero", "mode"), [(1, "stale"), (2, "neighbours"), (3, "auto")])
+def test_zero_is_rejected_with_recovery_modes_that_cannot_restore_its_shards(zero: int, mode: str) -> None:
+    with pytest.raises(ConfigError, match=re.escape(f"--recovery {mode} is incompatible with ZeRO-{zero}")):
+        config(zero=zero).with_zero("", mode)
     assert config().with_zero("", mode).zero == 0
     with pytest.raises(ConfigError, match="zero must be 0, 1, 2 or 3"):
         config(zero=4)

@@ -1,6 +1,7 @@
 """A survivor writes a dead replica's snapshot from its own state and that replica's record, unless there is doubt."""
 
 import atexit
+import queue
 import threading
 
 import pytest
@@ -8,6 +9,7 @@ import torch
 from torch import nn
 
 from holdfast.launcher.agent.ranks.failure_detector import FENCE_S, Standing, awaits_rescue
+from holdfast.launcher.coordinator.script.verification import Verifier
 from holdfast.proto import linux
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import RESCUE_S, Phase
@@ -207,3 +209,25 @@ def test_a_stop_waits_for_the_snapshot_of_the_held_step(host):
     rank.snapshots.wait_for_copy()
     assert not Standing.of(lease.page).owes
     assert held(rank) == {0: [PERIODIC, LAST]}
+
+
+def test_the_coordinator_hears_of_replicas_only_when_their_records_differ(host):
+    first, second = trained(host, buffers=False, until=1)
+    reports = queue.SimpleQueue()
+    second.session.send = reports.put
+    second.session.generation = 0
+    assert not second.snapshots.just_in_time.watches_replicas(), "no record of a replica has been seen yet"
+    for step in range(2, LAST + 1):
+        first.train(step)
+        second.moment += step == LAST
+        second.train(step)
+        second.snapshots.just_in_time.watches_replicas()
+    report = reports.get(timeout=60)
+    assert report.step == LAST
+    assert second.snapshots.just_in_time.watches_replicas()
+    second.snapshots.just_in_time.reset()
+    verifier = Verifier()
+    verifier.record(1, report)
+    verifier.formed((0, 1), LAST, LAST)
+    assert verifier.replicas_differ
+    assert verifier.difference.step == LAST

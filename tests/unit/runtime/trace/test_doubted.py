@@ -4,6 +4,7 @@ import random
 
 import torch
 
+from holdfast.runtime.trace.coverage import Coverage
 from holdfast.runtime.trace.unprotected import Protection, UnprotectedState
 
 
@@ -16,6 +17,14 @@ class Sampler:
         self.chance = random.Random(0)
 
     def state_dict(self): ...
+
+
+def test_the_iterator_in_a_protected_zip_is_not_in_doubt():
+    batches, other = (iter(range(8)) for _ in range(2))
+    steps = zip(batches, batches, strict=False)
+    coverage = Coverage(objects=[steps])
+    assert coverage.has(batches)
+    assert not coverage.has(other)
 
 
 def test_small_state_is_followed_and_large_or_opaque_state_is_not():

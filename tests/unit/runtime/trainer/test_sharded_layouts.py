@@ -1,15 +1,18 @@
 """Every ZeRO stage gives the bits of one rank, and stores each weight once. The ranks are threads."""
 
 import weakref
+from dataclasses import replace
 
 import pytest
 import torch
 from torch import nn
 
+from holdfast.ckpt.memory.memfd import Room
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.runtime.parallel.zero1 import Shards
 from holdfast.runtime.testing.final_state import differences, put_together
+from holdfast.runtime.trainer import shard_room
 from holdfast.runtime.trainer.api import _label
 
 from support.threaded_job import ThreadedJob
@@ -107,6 +110,34 @@ def test_no_weight_is_snapshotted_twice(zero):
     assert stored == sum(weight.numel() for weight in Model().parameters())
 
 
+@pytest.mark.parametrize("listed", [False, True])
+@pytest.mark.parametrize("layout", [{"zero": 3}, {"zero": 1}, {"stages": 2}], ids=str)
+def test_a_rank_that_is_lost_before_the_first_snapshot_gets_the_initial_weights_again(layout, listed):
+    reference = job_of(1, listed=listed, blocks=2, microbatches=2)
+    job = job_of(2, listed=listed, blocks=2, microbatches=2, **layout)
+    job.train(1, ["rank=1,step=1,at=backward"])
+    for weight in nn.ModuleList(job.arguments.get("layers") or [job.arguments["model"]]).parameters():
+        weight.data.add_(1)
+    job.workers[1] = job._worker(1, 1)
+    assert all(worker.report().can_start for worker in job.workers)
+    job.enter(Form(2, tuple(Participant(rank, rank, 0, Source("live")) for rank in range(2)), 0, fresh=True))
+    reference.train(1)
+    job.train(1)
+    assert_same(job, reference)
+
+
+def test_a_rank_reports_the_smallest_job_in_which_its_shards_fit(monkeypatch):
+    job = job_of(4, zero=3, microbatches=4)
+    job.train(1)
+    engine = job.engines[0]
+    engine.identity = replace(engine.identity, elastic=True)
+    # A weight, its gradient and AdamW's two states, and two snapshots without the gradient.
+    shard_bytes = sum(weight.nbytes * (10 if weight.requires_grad else 3) for weight in Model().parameters()) // 4
+    for share, fewest in ((0.1, 4), (0.6, 3), (2, 2), (5, 0)):
+        monkeypatch.setattr(shard_room, "room", lambda share=share: Room(int(share * shard_bytes), "host"))
+        assert job.workers[0].report().fewest_ranks == fewest
+
+
 class Averaging(Block):
     def __init__(self):
         super().__init__()
@@ -193,7 +224,7 @@ def test_a_transient_nan_is_redone_and_traced_to_its_rank():
         ({"zero": 3, "stages": 2}, "ZeRO-3 needs a single stage"),
         ({"zero": 2, "schedule": "gpipe"}, "ZeRO-2 needs a single stage"),
         ({"zero": 4}, "zero must be 0, 1, 2 or 3"),
-        ({"zero": 3, "optimizer": torch.optim.Adafactor}, "updates each element independently"),
+        ({"zero": 3, "optimizer": torch.optim.LBFGS}, "updates each parameter independently"),
         ({"gradient_dtype": torch.float16}, "gradient_dtype must be"),
         ({"tensor_parallel": 2, "tensor_slices": 3}, "not a multiple"),
         ({"tensor_parallel": 2, "listed": True}, "need model="),

@@ -11,8 +11,9 @@ import torch
 from torch import nn
 
 from holdfast.proto.recovery.neighbours import NeighbourOptions
+from holdfast.runtime.layers.state import ModelState
 from holdfast.runtime.trainer.recovery.inexact import Boosts, Lossy
-from holdfast.runtime.trainer.recovery.progress import match_groups, merge_progress
+from holdfast.runtime.trainer.recovery.progress import initial_settings, match_group, merge_progress, progress_of
 
 SCHEDULERS: list[Callable[[torch.optim.Optimizer], Any]] = [
     lambda o: torch.optim.lr_scheduler.LambdaLR(o, lambda step: 1 / (step + 1)),
@@ -112,50 +113,78 @@ def test_only_an_inexact_run_adds_metadata_and_loading_restores_it() -> None:
     assert (other.since, other.boosts.since) == (0, {})
 
 
-def test_groups_are_matched_by_their_unscheduled_settings() -> None:
-    decay, plain = {"weight_decay": 0.1, "names": ["a"]}, {"weight_decay": 0.0, "names": ["b"]}
-    theirs = [{**decay, "lr": 0.02, "names": ["x"]}, {**plain, "lr": 0.04, "names": ["y"]}]
-    assert match_groups([{**plain, "lr": 0.4}], theirs) == [1]
-    assert match_groups([{**decay, "lr": 0.2}, {**plain, "lr": 0.4}], theirs) == [0, 1]
-    assert match_groups([{"weight_decay": 0.7, "names": []}] * 3, theirs) == [0, 1, 1], "no match: the same place"
+def test_a_group_follows_one_with_its_parameters_or_else_the_most_similar() -> None:
+    theirs = [[{"weight_decay": 0.1, "lr": 0.02, "names": ["x"]}, {"weight_decay": 0.0, "lr": 0.04, "names": ["y"]}]]
+    plain = {"weight_decay": 0.0, "lr": 0.4, "names": ["b"]}
+    assert match_group(plain, 0, theirs) == (0, 1)
+    assert match_group(plain, 1, theirs, ties=[("b", "x")]) == (0, 0)
+    assert match_group(plain, 0, [*theirs, [plain]]) == (1, 0)
+    unlike = {"weight_decay": 0.7, "names": []}
+    assert [match_group(unlike, index, theirs)[1] for index in range(3)] == [0, 1, 1], "no match: the same place"
 
 
 def test_progress_comes_from_the_live_rank_and_local_state_is_preserved() -> None:
     own = {
         "user": {"mine": 1}, "rng": "mine", "report": None, "scaler": {"scale": 9.0}, "data": 0,
-        "origin": {"generation": 1, "hosted": [2]}, "groups": [{"lr": 1.0, "weight_decay": 0, "names": ["2.w"]}],
-        "scheduler": {"last_epoch": 0, "base_lrs": [1.0]},
+        "origin": {"generation": 1, "hosted": [2]},
     }  # fmt: skip
-    present = {
-        "report": {"step": 5}, "scaler": {"scale": 2.0}, "data": 5, "born": 3,
-        "groups": [{"lr": 7.0, "weight_decay": 1, "names": ["1.b"]}, {"lr": 0.5, "weight_decay": 0, "names": ["1.w"]}],
-        "scheduler": {"last_epoch": 5, "base_lrs": [7.0, 1.0]},
-    }  # fmt: skip
-    assert merge_progress(own, own["groups"], present) == {
+    present = {"report": {"step": 5}, "scaler": {"scale": 2.0}, "data": 5, "born": 3}
+    assert merge_progress(own, {"groups": []}, [present]) == {
         "user": {"mine": 1}, "rng": "mine", "report": {"step": 5}, "scaler": {"scale": 2.0}, "data": 5,
-        "origin": {"generation": 3, "hosted": [2]}, "groups": [{"lr": 0.5, "weight_decay": 0, "names": ["2.w"]}],
-        "scheduler": {"last_epoch": 5, "base_lrs": [1.0]},
+        "origin": {"generation": 3, "hosted": [2]},
     }  # fmt: skip
 
 
-def test_a_rebuilt_layer_keeps_its_weight_decay_and_takes_the_optimizers_group_counters() -> None:
-    own = {"origin": {}, "groups": [{"weight_decay": 0.0, "eps": 1e-6, "k": 0, "names": ["embedding"]}]}
-    theirs = [{"weight_decay": 0.1, "eps": 1e-8, "k": 7, "names": ["block"]}]
-    present = {"report": {}, "scaler": {}, "data": 7, "born": 3, "groups": theirs}
-    assert merge_progress(own, own["groups"], present)["groups"] == [{**own["groups"][0], "k": 7}]
+class Counting(torch.optim.Optimizer):
+    """Keeps counters of several kinds in its groups, and a buffer for all parameters of each."""
+
+    def __init__(self, parameters: Any, **settings: Any) -> None:
+        super().__init__(parameters, {"k": 0, **settings})
+
+    def step(self) -> None:
+        for group in self.param_groups:
+            group["k"] += 1
+            group.setdefault("step", torch.zeros(())).add_(1)
+            group.setdefault("flat", torch.zeros(5 * len(group["params"])))
+            group["lr"] *= group.get("decay", 1)
 
 
-def test_a_rebuilt_layer_keeps_its_own_rate_scaled_to_the_jobs_position_in_the_schedule() -> None:
-    def made(rate: float) -> dict[str, Any]:
-        group = {"lr": rate, "initial_lr": rate, "names": [f"{rate}"]}
-        return {"origin": {"generation": 1}, "groups": [group], "scheduler": {"last_epoch": 0, "base_lrs": [rate]}}
+@pytest.mark.parametrize("rebuilt", [{0: 0}, {0: 0, 1: 0}])
+def test_what_an_optimizer_keeps_in_a_boosted_group_advances_once_in_each_step(rebuilt: dict[int, int]) -> None:
+    model = parameters(2)
+    optimizer = Counting([*model[0], *model[1]], lr=1.0, decay=0.5)
+    Boosts(optimizer, model, NeighbourOptions(), lambda: 1).since = rebuilt
+    for _ in range(3):
+        optimizer.step()
+    (group,) = optimizer.param_groups
+    assert (group["k"], group["step"], group["lr"], len(group["params"])) == (3, 3, pytest.approx(0.125), 4)
 
-    own, other = made(0.1), made(0.4)
-    other["groups"][0]["lr"] = 0.2
-    other["scheduler"]["last_epoch"] = 7
-    present = {"report": {}, "scaler": {}, "data": 7, "born": 3, **other}
-    found = merge_progress(own, own["groups"], present)
-    assert found["groups"] == [{"lr": pytest.approx(0.05), "initial_lr": 0.1, "names": ["0.1"]}]
-    assert found["scheduler"] == {"last_epoch": 7, "base_lrs": [0.1]}
-    del own["scheduler"], present["scheduler"]
-    assert merge_progress(own, own["groups"], present)["groups"][0]["lr"] == 0.1
+
+def warm_up_then_decay(optimizer: torch.optim.Optimizer) -> Any:
+    warm_up = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: step / 5)
+    return torch.optim.lr_scheduler.SequentialLR(optimizer, [warm_up, SCHEDULERS[0](optimizer)], [5])
+
+
+@pytest.mark.parametrize("make", [*SCHEDULERS[:3], warm_up_then_decay, None])
+def test_a_rebuilt_stage_has_the_settings_and_counters_of_one_that_was_never_lost(make: Any) -> None:
+    def stage(layer: int, **settings: Any) -> tuple[ModelState, dict[str, Any]]:
+        state = ModelState({layer: nn.Linear(2, 2)}, lambda listed: Counting(listed, **settings), make, {})
+        return state, initial_settings(state.groups(), state.scheduler)
+
+    def run(*states: ModelState) -> None:
+        for state in states * 3:
+            state.apply_gradients({})
+            state.optimizer.param_groups[0]["weight_decay"] *= 0.5
+
+    own = {"lr": 0.1, "weight_decay": 0.01, "eps": 1e-6, "betas": (0.8, 0.9)}
+    (unbroken, _), (rebuilt, initial) = (stage(0, **own) for _ in range(2))
+    live, created = stage(1, lr=0.4, weight_decay=0.1, eps=1e-8, betas=(0.9, 0.99))
+    run(unbroken, live)
+    origin = {"origin": {"generation": 1}}
+    merged = merge_progress(rebuilt.metadata() | origin, initial, [progress_of(live.metadata() | origin, created)])
+    assert "flat" not in merged["groups"][0]
+    rebuilt.load({(entry.name, entry.state): entry.tensor for entry in rebuilt.entries()}, merged)
+    for _ in range(2):
+        for key in (*own, "k", "step"):
+            assert rebuilt.groups()[0][key] == pytest.approx(unbroken.groups()[0][key]), key
+        run(unbroken, rebuilt)

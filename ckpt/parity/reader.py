@@ -1,0 +1,144 @@
+"""Reads lost snapshots from parity without storing them, for a process beside the parity service.
+
+The reader asks its host's service only for the addresses of all services, and then calls them as a peer does.
+Invariants: every block is verified against its seal record, and a snapshot keeps at most WINDOWS windows in memory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from typing import Final
+
+from holdfast.proto.errors import PeerLost, SnapshotIncomplete
+from holdfast.proto.recovery.save_duty import HostList, by_seniority
+
+from ..ipc.handshake import Key
+from ..memory.client import ManagerClient
+from .change_signal import ChangeCounter
+from .client import ParityServiceClient
+from .local_snapshots import Local
+from .options import BLOCK_BYTES, ParityOptions
+from .peers import Inventory, Peers
+from .placement.coverage import Coverage, coverage
+from .placement.redundancy import Chunk, Stripe
+from .rebuild import decoded_part, table_of
+from .seal_record import blocks_of
+from .stripe_reader import Sources
+from .survey import Survey, SurveyedStripes, ask_hosts
+
+WINDOW_BLOCKS: Final = 4
+WINDOWS: Final = 8
+"""Blocks are decoded a window at a time, and the most recent windows serve neighbouring small tensors."""
+_NO_HOST: Final = -1
+
+
+class LostSnapshot:
+    """A snapshot that exists only as parity. Its methods are thread-safe, and raise SnapshotError."""
+
+    def __init__(self, layout: SurveyedStripes, slot: int) -> None:
+        self._sealed = layout.mirrored(slot)
+        self.record: Final = self._sealed.record
+        self.table: Final = table_of(self._sealed)
+        self._chunks = layout.chunks_of(slot)
+        self._window = lru_cache(WINDOWS)(partial(_decode_window, layout))
+
+    def read(self, start: int, stop: int) -> Iterator[memoryview]:
+        """Yield bytes [start, stop) of the snapshot's data, in order."""
+        image_bytes = self.record.image_bytes
+        for chunk, stripe in self._chunks:
+            while chunk.start <= start < min(stop, chunk.stop, image_bytes):
+                window, offset = divmod(start - chunk.start, WINDOW_BLOCKS * BLOCK_BYTES)
+                piece = self._window(chunk, stripe, window)[offset : offset + stop - start]
+                yield piece
+                start += len(piece)
+        if start < min(stop, image_bytes):
+            raise SnapshotIncomplete("the snapshot is larger than its stripes", slot=self.record.slot)
+        if start < stop:
+            yield memoryview(self._sealed.tail)[start - image_bytes : stop - image_bytes]
+
+
+def _decode_window(layout: SurveyedStripes, chunk: Chunk, stripe: Stripe, window: int) -> memoryview:
+    blocks = layout.mirrored(chunk.slot).record.chunk(chunk.start)
+    first = window * WINDOW_BLOCKS
+    until = min(first + WINDOW_BLOCKS, blocks_of(blocks.stop - blocks.start))
+    decoded = memoryview(bytearray(blocks.span(until - 1)[1] - blocks.span(first)[0]))
+    part = decoded_part(layout, chunk, stripe, until)
+    with part.reader:
+        part.reader.ask(first)
+        for block in range(first, until):
+            part.take(block, decoded[(block - first) * BLOCK_BYTES :][:BLOCK_BYTES])
+    return decoded
+
+
+@dataclass(frozen=True, slots=True)
+class Survivors:
+    """The hosts that have answered one survey."""
+
+    addresses: tuple[str, ...] = ()
+    """The parity services of those that hold snapshots, by seniority."""
+    coverage: Coverage = field(default_factory=Coverage)
+    layouts: tuple[SurveyedStripes, ...] = ()
+    """The stripes of each step that has parity, with the newest placement first."""
+    inventories: Mapping[int, Inventory] = field(default_factory=dict)
+
+    def open(self, slot: int, step: int) -> LostSnapshot:
+        """Raises SnapshotIncomplete unless these hosts can decode that snapshot."""
+        snapshots = [key for inventory in self.inventories.values() for key in inventory.slots if key[0] != slot]
+        parity = {host: inventory.parity for host, inventory in self.inventories.items()}
+        for layout in self.layouts:
+            if layout.found.step == step and step in coverage(snapshots, parity, [layout.placement]).lost.get(slot, ()):
+                return LostSnapshot(layout, slot)
+        raise SnapshotIncomplete("parity does not cover that snapshot", slot=slot, step=step)
+
+
+class ParityReader:
+    """Reaches the parity services of a job. `control_name` is the socket of the one on this host."""
+
+    def __init__(self, control_name: str, *, job: str, token: str) -> None:
+        self.address = ""
+        """That of this host's service, once it has a topology."""
+        self.known = HostList()
+        self._hosts: Mapping[int, str] = {}
+        self._job = job
+        self._connect = partial(ParityServiceClient, control_name, job=job, token=token, role="saver", timeout_s=2.0)
+        self._client: ParityServiceClient | None = None
+        self._peers = Peers(Key(job, token), ChangeCounter(), ParityOptions())
+
+    def refresh(self) -> None:
+        """Update `address` and `known`. They stay as they are while the service restarts."""
+        try:
+            self._client = self._client or self._connect()
+            number, me, hosts = self._client.hosts()
+        except PeerLost:
+            self._client = None
+            return
+        if me in hosts:
+            self.address = hosts[me]
+            self.known = HostList(number, tuple(by_seniority(hosts)))
+            self._hosts = hosts
+
+    def survey(self, manager: ManagerClient) -> Survivors:
+        """Ask all hosts what they hold. A silent host delays this by a few seconds."""
+        self.refresh()
+        self._peers.set_hosts(self._hosts)
+        nothing_local = Local(manager, self._job, ChangeCounter())
+        sources = Sources(nothing_local, self._peers, ParityOptions(), lambda: _NO_HOST, lambda held: None)
+        found = ask_hosts(sources, Survey(0, _NO_HOST))
+        parity = {host: inventory.parity for host, inventory in found.items()}
+        layouts = []
+        for number, step in sorted({key for kept in parity.values() for key in kept}, reverse=True):
+            with contextlib.suppress(SnapshotIncomplete):  # its hosts were lost since they answered
+                layouts.append(SurveyedStripes.of(sources, None, Survey(step, _NO_HOST).add(found), number))
+        snapshots = [key for inventory in found.values() for key in inventory.slots]
+        covered = coverage(snapshots, parity, [layout.placement for layout in layouts])
+        addresses = by_seniority({host: self._hosts[host] for host, inventory in found.items() if inventory.slots})
+        return Survivors(tuple(addresses), covered, tuple(layouts), found)
+
+    def close(self) -> None:
+        """Close all connections."""
+        self._peers.set_hosts({})
+        if self._client is not None:
+            self._client.close()

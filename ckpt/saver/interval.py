@@ -1,0 +1,67 @@
+"""The interval between checkpoints, in steps or in time. No I/O: callers pass the time.
+
+Only the leading saver's clock counts. When the time is up, that saver makes a step due, so ranks and hosts agree on it
+as they do on a multiple of steps.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import timedelta
+from typing import Final
+
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.inputs.limits import InputError
+from holdfast.proto.inputs.values import parse_duration
+
+from .step_selection import next_due
+
+Interval = int | timedelta
+NEVER: Final = 1 << 40
+"""A step that no job reaches."""
+
+
+def parse_interval(text: str) -> Interval:
+    """Parse a number of steps, whose range the caller checks, or a time with a unit. Raises InputError."""
+    try:
+        return int(text)
+    except ValueError:
+        if not re.search(r"[a-zA-Z]\s*\Z|:", text):
+            raise InputError("expected a whole number of steps, or a time with a unit, such as 30m") from None
+    return max(timedelta(seconds=parse_duration(text)), timedelta.resolution)
+
+
+def interval_text(every: Interval | str) -> str:
+    """Return the text that parse_interval() reads as `every`."""
+    return f"{every.total_seconds():f}s" if isinstance(every, timedelta) else str(every)
+
+
+class DueStep:
+    """The first step at which the next checkpoint is due, given that `saved` is the newest one."""
+
+    def __init__(self, every: Interval, saved: int) -> None:
+        self._every = every
+        self._saved = max(saved, 0)
+        self._first: tuple[int, float] | None = None  # the step and the time from which the clock runs
+        self.step = next_due(saved, every) if isinstance(every, int) else NEVER
+
+    def after(self, saved: int) -> DueStep:
+        """Start a new interval if `saved`, which another host may have committed, is a newer checkpoint."""
+        return DueStep(self._every, saved) if saved > self._saved else self
+
+    def observe(self, newest: int, now_s: float) -> None:
+        """Note the step of the host's newest snapshot. Once the time is up, the step after it is due."""
+        if isinstance(self._every, int) or newest == NO_STEP:
+            return
+        self._first = self._first or (newest, now_s)
+        first, since_s = self._first
+        unsaved_s = now_s - since_s
+        if newest > first > self._saved:
+            # Steps from before this saver's time count too, or frequent replacements would prevent every checkpoint.
+            unsaved_s *= (newest - self._saved) / (newest - first)
+        if unsaved_s >= self._every.total_seconds():
+            self.bring_forward(newest)
+
+    def bring_forward(self, newest: int) -> None:
+        """Make the step after `newest` due, unless an earlier one is."""
+        self.step = min(self.step, max(newest, self._saved) + 1)

@@ -1,0 +1,84 @@
+"""Estimates the time that a layout loses to its pipeline bubble and to communication. No I/O.
+
+All figures are for one step, and relative to the computation of a perfectly divided model. No transfer is taken to
+overlap with computation, so they rank layouts but do not predict a step's duration.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from .memory import LOOKUP_COST, MICROBATCHES, Layout, ModelShape, Training
+from .planner import partition
+
+FLOPS: Final = 400e12
+LINK_BYTES_PER_S: Final = 300e9
+NETWORK_BYTES_PER_S: Final = 50e9
+"""The assumed speeds of one device, of its links within a host, and of its network card."""
+_FLOAT32_BYTES: Final = 4
+
+
+@dataclass(frozen=True, slots=True)
+class Overhead:
+    """The cost of a layout, with the bytes that a rank of its slowest stage sends in a step."""
+
+    bubble: float
+    """The fraction of a step in which a rank waits for other stages."""
+    host_bytes: int
+    network_bytes: int
+    slowdown: float
+    """The time per token, as a multiple of that without any overhead."""
+
+
+def overhead(model: ModelShape, training: Training, layout: Layout, host_ranks: int) -> Overhead:
+    """Estimate the cost on hosts of `host_ranks` consecutive ranks."""
+    degree = layout.tensor_parallel
+    microbatches = training.microbatches or MICROBATCHES * layout.replicas
+    rounds = math.ceil(microbatches / layout.replicas)
+    complete = [float(sum(part.parameters for part in layer)) for layer in model.layers]
+    work = [sum(part.parameters / part.slices(degree) for part in layer) for layer in model.layers]
+    complete[0] *= LOOKUP_COST
+    work[0] *= LOOKUP_COST
+    stages = [slice(start, stop) for start, stop in partition(complete, layout.stages)]
+    slowest = max(stages, key=lambda stage: sum(work[stage.start : stage.stop]))
+    elapsed = sum(work) + (rounds - 1) * sum(work[slowest])
+    host_bytes, network_bytes = _traffic(model, training, layout, host_ranks, stage=slowest, rounds=rounds)
+    parameter_s = (8 if training.checkpoint_activations else 6) * training.tokens / FLOPS
+    step_s = elapsed * parameter_s + host_bytes / LINK_BYTES_PER_S + network_bytes / NETWORK_BYTES_PER_S
+    ideal_s = microbatches * sum(complete) * parameter_s / (layout.stages * degree * layout.replicas)
+    bubble = max(0.0, 1 - rounds * sum(work) / layout.stages / elapsed)
+    return Overhead(bubble, round(host_bytes), round(network_bytes), step_s / ideal_s)
+
+
+def _traffic(
+    model: ModelShape, training: Training, layout: Layout, host_ranks: int, *, stage: slice, rounds: int
+) -> tuple[float, float]:
+    """Return the bytes that a rank sends within its host, and to other hosts."""
+    degree = layout.tensor_parallel
+    replicas = layout.replicas
+    parts = [part for layer in model.layers[stage] for part in layer]
+    activation = rounds * training.tokens * model.hidden
+
+    passes = 3 if training.checkpoint_activations else 2
+    sums = 2 * sum(any(part.slices(degree) > 1 for part in layer) for layer in model.layers[stage])  # attention, MLP
+    to_member = sums * passes * 2 * activation * _FLOAT32_BYTES / degree
+    members = min(degree, host_ranks)
+    within = to_member * (members - 1)
+    between = to_member * (degree - members)
+
+    to_stages = min(2, layout.stages - 1) * activation * training.weight_bytes
+    if layout.stages * degree > host_ranks:
+        between += to_stages
+    else:
+        within += to_stages
+
+    shard = sum(part.parameters / part.slices(degree) for part in parts) / replicas
+    near = min(replicas, max(1, host_ranks // (layout.stages * degree)))  # the replicas on one host
+    summed = near & -near if layout.zero < 2 or not near % training.accumulate else 1
+    scattered = shard * training.gradient_bytes * (rounds if layout.zero > 1 else 1)
+    gathered = shard * (training.weight_bytes if layout.zero else training.gradient_bytes)
+    gathered *= 2 * rounds if layout.zero == 3 else 1
+    crossing = (replicas - near) * (scattered / summed + gathered / near)
+    return within + (replicas - 1) * (scattered + gathered) - crossing, between + crossing

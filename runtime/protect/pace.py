@@ -1,0 +1,130 @@
+"""Times a part of a script's forward pass that waits for no other rank, so that the coordinator can name a slow rank.
+
+That part is the model inside DDP, or one of FSDP2's innermost units between its all-gather and its end. Only calls with
+gradients count, so evaluation and saving do not. Times are compared among parts and inputs of about the same size.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import zlib
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any, Final
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
+
+from holdfast.proto.messages.rank import Pace
+
+from ..rank.layer_timer import Instant, LayerTimer
+from ..rank.session import Session
+from ..rank.step_timing import SECONDS, STEPS, PaceWindow
+from .snapshot.input_hooks import Observer, TrainingHook
+
+SIZE_STEP: Final = 1.1
+"""Inputs whose sizes differ by less than about this factor are compared."""
+PASSES: Final = 3
+"""A forward and a backward pass take about as long as this many forward passes."""
+
+
+def timed_part(models: Iterable[nn.Module]) -> tuple[nn.Module, int] | None:
+    """The module to time, and how many like it a model has."""
+    fsdp = sys.modules.get("torch.distributed.fsdp")
+    unit = fsdp.FSDPModule if fsdp is not None else ()
+    for model in models:
+        if any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
+            continue  # The ranks that wait there would look slow.
+        if isinstance(model, DistributedDataParallel):
+            return model, 1
+        units = [module for module in model.modules() if isinstance(module, unit)]
+        if innermost := [found for found in units if sum(isinstance(part, unit) for part in found.modules()) == 1]:
+            kind, count = Counter(type(found).__name__ for found in innermost).most_common(1)[0]
+            return [found for found in innermost if type(found).__name__ == kind][-1], count
+    return None
+
+
+def _hook(observe: Observer) -> TrainingHook:
+    """The compiler may skip a hook's own frame, and would then trace the functions that it calls."""
+    return TrainingHook(torch.compiler.disable(observe))  # type: ignore[no-untyped-call, unused-ignore]
+
+
+def _elements(inputs: Any, depth: int = 4) -> int:
+    if isinstance(inputs, torch.Tensor):
+        return inputs.numel()
+    if not depth or not isinstance(inputs, (dict, list, tuple)):
+        return 0
+    return sum(_elements(value, depth - 1) for value in (inputs.values() if isinstance(inputs, dict) else inputs))
+
+
+class ScriptPace:
+    """Times one call in a few steps of each second. Nothing inside compiled code is timed."""
+
+    def __init__(self, session: Session, models: Iterable[nn.Module], device: torch.device) -> None:
+        self._session = session
+        self._device = device
+        self._window = PaceWindow()
+        self._handles: list[RemovableHandle] = []
+        self._inner: RemovableHandle | None = None
+        self._timer: LayerTimer | None = None
+        self._began: Instant | None = None
+        self._key = 0
+        self._calls = 0  # since the last sample
+        self._elapsed_s = 0.0
+        self._is_due = False
+        if session.managed and session.identity.world_size > 1 and (found := timed_part(models)):
+            self._attach(*found)
+
+    def _attach(self, part: nn.Module, count: int) -> None:
+        self._count = count
+        self._name = f"{type(part).__name__} {sum(parameter.numel() for parameter in part.parameters())}"
+        self._broadcasts = isinstance(part, DistributedDataParallel) and next(part.buffers(), None) is not None
+        self._handles = [
+            part.register_forward_pre_hook(_hook(self._before), with_kwargs=True),
+            part.register_forward_hook(_hook(self._after), prepend=True, always_call=True),
+        ]
+
+    def detach(self) -> None:
+        """Remove the hooks."""
+        for handle in self._handles:
+            handle.remove()
+
+    def _before(self, part: Any, inputs: Any) -> None:
+        self._calls += 1
+        if not self._is_due:
+            return
+        self._is_due = False
+        if not self._broadcasts:
+            self._start(part, inputs)
+        elif not (isinstance(part.module, torch.jit.ScriptModule) or part.module._compiled_call_impl):
+            # DDP first waits for rank 0's buffers. The user's own module has this hook for one call only.
+            self._inner = part.module.register_forward_pre_hook(_hook(self._start), with_kwargs=True)
+
+    def _start(self, _: nn.Module, inputs: Any) -> None:
+        if elements := _elements(inputs):
+            self._key = zlib.crc32(f"{self._name} {math.log(elements, SIZE_STEP):.0f}".encode()) >> 1
+            self._timer = LayerTimer(self._device)
+            self._began = self._timer.now()
+
+    def _after(self, *_: Any) -> None:
+        if self._inner is not None:
+            self._inner.remove()
+            self._inner = None
+        if self._timer is not None and self._began is not None:
+            self._timer.forward({self._key: 1.0}, self._began)
+            self._began = None
+
+    def committed(self, step_s: float) -> None:
+        """Count a step, and report the best time of a window that it ends."""
+        self._elapsed_s += step_s
+        if self._timer is not None and (seconds := self._timer.seconds()) is not None:
+            busy = min(1.0, PASSES * self._count * self._calls * sum(seconds.values()) / self._elapsed_s)
+            if busy and (report := self._window.add(Pace(self._session.generation, seconds, busy), self._elapsed_s)):
+                self._session.send(report)
+            self._timer = None
+            self._calls = 0
+            self._elapsed_s = 0.0
+        self._is_due = self._timer is None and self._elapsed_s + step_s >= SECONDS / STEPS

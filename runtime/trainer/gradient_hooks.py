@@ -1,0 +1,42 @@
+"""The script's hooks on the gradients of parameters. They run for each microbatch, before gradients are averaged."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from torch import nn
+
+from ..layers.state import ModelState
+from ..state.slicing import slicing_of
+
+log = logging.getLogger(__name__)
+_OF_MICROBATCH: Final = "the gradient of each microbatch, before averaging. That suits a mask"
+_OF_SLICE: Final = "only this rank's tensor-parallel slice. Indices and norms differ from those of the complete weight"
+_INSTEAD: Final = "for the step's complete mean gradient, use .grad in the optimizer's register_step_pre_hook()"
+
+
+def _has_hooks(parameter: nn.Parameter) -> bool:
+    return bool(parameter._backward_hooks or parameter._post_accumulate_grad_hooks) and parameter.requires_grad
+
+
+class GradientHooks:
+    """Checks one rank's hooks before each step, because the script may add one at any time."""
+
+    def __init__(self) -> None:
+        self._warned: set[str] = set()
+
+    def check(self, state: ModelState) -> None:
+        """Warn once, and give each copy of a tied weight its hooks."""
+        for key, parameter in state.parameters.items():
+            first = state.parameters[state.first(key)]
+            if not _has_hooks(first):
+                continue
+            # Post-accumulate hooks are not shared, because the reducer adds its own for each copy to that table.
+            if first._backward_hooks and not parameter._backward_hooks:
+                parameter._backward_hooks = first._backward_hooks
+            is_slice = (slicing := slicing_of(parameter)) is not None and slicing.count < slicing.slices
+            seen = _OF_SLICE if is_slice else _OF_MICROBATCH
+            if seen not in self._warned:
+                self._warned.add(seen)
+                log.warning("%s has a gradient hook, which sees %s; %s", key[1], seen, _INSTEAD)

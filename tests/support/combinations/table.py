@@ -1,0 +1,112 @@
+"""The dimensions in which jobs differ. A job is a dictionary with one value for each, and its API."""
+
+import functools
+import random
+
+import covertable
+
+STEPS = 8
+HALFWAY = 4
+"""A job that will be resumed ends here."""
+
+LAYOUTS = {
+    "trainer": {
+        "one rank": {},
+        "replicas": {"replicas": 2},
+        "stages": {"stages": 2},
+        "interleaved": {"stages": 2, "interleave": 2},
+        "zero1": {"replicas": 2, "zero": 1},
+        "zero2": {"replicas": 2, "zero": 2},
+        "zero3": {"replicas": 2, "zero": 3},
+        "tensor": {"tensor_parallel": 2},
+        "stages, zero1": {"stages": 2, "replicas": 2, "zero": 1},
+        "stages, tensor": {"stages": 2, "tensor_parallel": 2},
+        "tensor, zero3": {"replicas": 2, "zero": 3, "tensor_parallel": 2},
+    },
+    "protect": {
+        "one rank": {},
+        "replicas": {"replicas": 2},
+        "zero1": {"replicas": 2, "zero": 1},
+        "zero2": {"replicas": 2, "zero": 2},
+        "zero3": {"replicas": 2, "zero": 3},
+        "tensor": {"tensor_parallel": 2},
+        "hybrid": {"replicas": 4, "zero": 3},
+    },
+}
+DIMENSIONS = {
+    "wrapper": ["none", "checkpoint", "compile", "renaming hook", "weight norm"],
+    "tied": ["none", "head", "across blocks"],
+    "frozen": ["none", "embedding", "block"],
+    "buffers": ["none", "constant", "batch norm"],
+    "lora": [False, True],
+    "precision": ["float32", "autocast", "bfloat16", "masters", "loss scale"],
+    "optimizer": ["SGD", "AdamW", "groups by fan-in", "Adafactor", "Muon and AdamW"],
+    "hook": ["none", "forward", "before update", "after update", "clipping"],
+    "snapshots": ["1", "3", "auto"],
+    "fault": ["none", "first step", "forward", "backward", "applied", "saving"],
+    "end": ["complete", "break", "stop"],
+    "resume": ["none", "same layout", "other layout"],
+}
+"""The first value of each is the plainest."""
+RULES = {
+    ("end", "resume"): lambda job: job["end"] != "stop" or job["resume"] != "none",
+    # A script has master weights only from FSDP2.
+    ("api", "layout", "precision"): lambda job: (
+        job["api"] == "trainer" or job["precision"] != "masters" or layout_of(job).get("zero", 0) > 1
+    ),
+    # torch's GradScaler fails on a mixture of tensors and DTensors, and its Adafactor on any DTensor.
+    ("api", "precision", "layout"): lambda job: (
+        job["api"] == "trainer" or (job["precision"], job["layout"]) != ("loss scale", "tensor")
+    ),
+    ("api", "layout", "optimizer"): lambda job: (
+        job["api"] == "trainer" or job["optimizer"] != "Adafactor" or job["layout"] in ("one rank", "replicas", "zero1")
+    ),
+    # A script's global batch depends on its number of replicas.
+    ("api", "layout", "resume"): lambda job: (
+        job["api"] == "trainer" or job["resume"] != "other layout" or layout_of(job)["replicas"] == 2
+    ),
+}
+"""Which jobs exist, by the dimensions that decide it."""
+
+
+def layout_of(job):
+    return {"stages": 1, "replicas": 1, "tensor_parallel": 1} | LAYOUTS[job["api"]][job["layout"]]
+
+
+def ranks_of(job):
+    layout = layout_of(job)
+    return layout["stages"] * layout["replicas"] * layout["tensor_parallel"]
+
+
+def exists(job):
+    return all(rule(job) for rule in RULES.values())
+
+
+def resumed(job):
+    """The job as it continues from its checkpoint."""
+    if job["resume"] != "other layout":
+        return job
+    others = [job | {"layout": name} for name in LAYOUTS[job["api"]] if name != job["layout"]]
+    return random.Random(str(sorted(job.items()))).choice(list(filter(exists, others)))
+
+
+def _dimensions(api):
+    return {"api": [api], "layout": list(LAYOUTS[api]), **DIMENSIONS}
+
+
+def plainest(api, **values):
+    return {name: choices[0] for name, choices in _dimensions(api).items()} | values
+
+
+@functools.cache
+def all_pairs(api, seed):
+    """Jobs among which every two values meet."""
+    rules = [{"operator": "fn", "requires": list(names), "evaluate": rule} for names, rule in RULES.items()]
+    return [plainest(**job) for job in covertable.make(_dimensions(api), salt=str(seed), constraints=rules)]
+
+
+def at_random(api, seed):
+    chance = random.Random(f"{api} {seed}")
+    while not exists(job := {name: chance.choice(values) for name, values in _dimensions(api).items()}):
+        pass
+    return job
