@@ -354,7 +354,7 @@ class _CompleteStates(MutableMapping[Any, Any]):
         else:
             del self._local[parameter]
 
-    def pop(self, parameter: Any, *default: Any) -> Any:  # type: ignore[override]
+    def pop(self, parameter: Any, *default: Any) -> Any:
         """The result is a copy, because a gathered state is emptied in place."""
         found = {parameter: dict(self[parameter])} if parameter in self else {}
         if found:
