@@ -170,7 +170,7 @@ interop:
 	DS_BUILD_OPS=0 $(VENV)/interop/bin/pip install -q --no-build-isolation 'deepspeed==0.19.8'
 	$(VENV)/interop/bin/pip install -q 'transformers==5.27.1' 'accelerate==1.16.0' 'lightning==2.6.6' 'peft==0.22.0' \
 		'trl==1.20.0' datasets 'sentence-transformers==6.3.0' 'torchdata==0.11.0' 'diffusers==0.43.0' tyro tomli einops \
-		'wandb==0.32.0' 'mlflow-skinny==3.19.0'
+		'wandb==0.32.0' 'mlflow-skinny==3.19.0' 'torchao==0.18.0'
 	$(VENV)/interop/bin/pip install -q --no-deps 'torchtitan==0.2.2'  # later releases need a newer torch
 	$(VENV)/interop/bin/pip install -q --no-deps 'megatron-core==0.16.1'
 

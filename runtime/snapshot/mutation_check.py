@@ -17,7 +17,7 @@ from typing import Any, Final
 import torch
 
 from ..state.digest import checksum, hash_of
-from ..state.dtensor import local_of
+from ..state.subclasses import parts_of
 
 FIRST_STEPS: Final = 16
 PERIOD_STEPS: Final = 251
@@ -44,7 +44,8 @@ class Watch:
         self._seen: set[str] = set()
         is_due = step <= FIRST_STEPS or step % PERIOD_STEPS == 0
         summed = self._named if sums or (sums is None and is_due) else []
-        weights = [(name, local_of(one).detach()) for name, one in summed if isinstance(one, torch.nn.Parameter)]
+        parameters = [(name, tensor) for name, tensor in summed if isinstance(tensor, torch.nn.Parameter)]
+        weights = [(name, part.detach()) for name, parameter in parameters for part in parts_of(parameter).values()]
         self._sums = [(name, weight, checksum(weight)) for name, weight in weights]
 
     def versions_now(self, some: slice) -> list[int]:

@@ -5,7 +5,8 @@
     optimizer.param_groups        settings and parameter names       groups()  ──▶  ┘    before the first step
 
 A parameter may have several names (tied weights), and may be a shard: a DTensor, or the range that ZeRO-1 gives the
-optimizer. The owner of the state determines which elements an entry covers.
+optimizer. The owner of the state determines which elements an entry covers. A tensor subclass has an entry for each
+inner tensor, such as "exp_avg.codes", and its outline among the other values (subclasses.py).
 """
 
 from __future__ import annotations
@@ -20,6 +21,9 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import nn
 
+from holdfast.proto.errors import ConfigError
+
+from . import subclasses
 from .dtensor import is_sharded, like, local_of
 from .owner import MODEL_STATES, Entry, Tensors
 from .reserved_memory import empty_like, reserve_like
@@ -43,16 +47,34 @@ class OptimizerState:
         self._local = local_optimizer(optimizer)
         self._make_entry = make_entry
         self._seen: list[Any] = []
+        self._has_wrappers = False
         self._names: dict[int, list[str]] = {}
         for name, parameter in trained.items():
             self._names.setdefault(id(parameter), []).append(name)
 
     def entries(self, name: str) -> list[Entry]:
         """Return a parameter's state tensors. There are none before the first step."""
-        kept = self._local.state.get(self.trained[name], {})
-        return [
-            self._make_entry(name, str(key), value) for key, value in kept.items() if isinstance(value, torch.Tensor)
-        ]
+        found = []
+        for key, value in self._local.state.get(self.trained[name], {}).items():
+            if _wraps(value):
+                found += self._inner_entries(name, str(key), value)
+            elif isinstance(value, torch.Tensor):
+                found.append(self._make_entry(name, str(key), value))
+        return found
+
+    def _inner_entries(self, name: str, key: str, value: torch.Tensor) -> list[Entry]:
+        """Return the entries of a tensor subclass. Raises ConfigError if the owner would divide it into ranges."""
+        self._has_wrappers = True
+        wrapper = local_of(value)
+        shard = subclasses.shard_suffix(value)
+        if not shard and self._make_entry(name, key, subclasses.plain_like(wrapper)).whole is not None:
+            raise ConfigError(
+                f"cannot snapshot {key} of {name}: a {type(wrapper).__name__} cannot be divided among ranks. "
+                "Use another optimizer, or train without ZeRO and tensor parallelism"
+            )
+        make_entry: MakeEntry = Entry if shard else self._make_entry
+        paths = subclasses.paths_of(wrapper)
+        return [make_entry(name, f"{key}.{path}{shard}", subclasses.inner_at(wrapper, path)) for path in paths]
 
     def elsewhere(self) -> set[str]:
         """Return the names of the parameters whose state a ZeroRedundancyOptimizer keeps on other ranks."""
@@ -68,6 +90,9 @@ class OptimizerState:
     def unchanged(self, *, update: bool = True) -> bool:
         """Whether entries() has the same tensors as at the previous call with `update`."""
         before, now = self._seen, list(chain.from_iterable(kept.values() for _, kept in self._of_parameters()))
+        if self._has_wrappers:  # An update may replace an inner tensor.
+            wrappers = [local_of(value) for value in now if _wraps(value)]
+            now += [subclasses.inner_at(wrapper, path) for wrapper in wrappers for path in subclasses.paths_of(wrapper)]
         self._seen = now if update else before
         return _same(now, before) or _same(
             *([v for v in seen if isinstance(v, torch.Tensor)] for seen in (now, before))
@@ -87,8 +112,8 @@ class OptimizerState:
         for name, parameter in self.trained.items():
             if is_frozen(parameter) or name in elsewhere:
                 continue
-            part = local_of(parameter)
-            examples = _examples(self._local, part) if ours else dict.fromkeys(("first", "second"), part.detach())
+            part = subclasses.plain_like(local_of(parameter))
+            examples = _examples(self._local, part) if ours else dict.fromkeys(("first", "second"), part)
             found += [self._make_entry(name, state, tensor) for state, tensor in examples.items()]
         return found
 
@@ -118,9 +143,11 @@ class OptimizerState:
         found: dict[str, dict[str, Any]] = {}
         for parameter, kept in self._of_parameters():
             for key, value in kept.items():
-                if not isinstance(value, torch.Tensor):
-                    for name in self._names.get(id(parameter), ()):
-                        found.setdefault(name, {})[key] = value
+                if type(value) is torch.Tensor or (isinstance(value, torch.Tensor) and not _wraps(value)):
+                    continue
+                for name in self._names.get(id(parameter), ()):
+                    stored = subclasses.outline_of(local_of(value), f"{key} of {name}") if _wraps(value) else value
+                    found.setdefault(name, {})[key] = stored
         return found
 
     def load(
@@ -152,7 +179,14 @@ class OptimizerState:
                 name = self._names[id(parameter)][0]
                 old = self._local.state.get(parameter, {})
                 kept: dict[str, Any] = dict(scalars.get(name, {}))
-                for key in keys.get(name, ()):
+                outlined = [key for key, value in kept.items() if subclasses.is_outline(value)]
+                for key in outlined:
+                    outline = kept.pop(key)
+                    inner = (tensors[name, state] for state in keys.get(name, ()) if state.startswith(f"{key}."))
+                    # A rank that does not own the parameter gets no elements of its state.
+                    if is_sharded(parameter) or any(tensor.numel() for tensor in inner):
+                        kept[key] = _wrapper_of(outline, tensors, name, key, parameter)
+                for key in [key for key in keys.get(name, ()) if key.partition(".")[0] not in outlined]:
                     tensor = tensors[name, key]  # just before the copy: the lookup may pull it into the cache
                     # torch's optimizers keep `step` on the CPU, unless a kernel reads it.
                     device = torch.device("cpu") if key == "step" and step_apart else parameter.device
@@ -192,10 +226,36 @@ def is_torchs(optimizer: torch.optim.Optimizer) -> bool:
 def reserve_state(optimizer: torch.optim.Optimizer) -> None:
     """Touch the host memory into which the per-element state of one of torch's own optimizers will be restored."""
     for group in optimizer.param_groups if is_torchs(optimizer) else ():
-        for part in [local_of(parameter).detach() for parameter in group["params"] if parameter.requires_grad]:
+        for parameter in [parameter for parameter in group["params"] if parameter.requires_grad]:
+            part = subclasses.plain_like(local_of(parameter))
             examples = _examples(optimizer, part) if part.device.type == "cpu" else {}
             for example in [one for one in examples.values() if one.shape == part.shape]:
                 reserve_like(part, example.dtype)
+
+
+def _wraps(value: Any) -> bool:
+    """Whether a value of the state is a tensor subclass with inner tensors, or a DTensor of those."""
+    if type(value) is torch.Tensor or not isinstance(value, torch.Tensor):
+        return False
+    return subclasses.is_wrapper(local_of(value))
+
+
+def _wrapper_of(
+    outline: Mapping[str, Any], tensors: Tensors, name: str, key: str, parameter: nn.Parameter
+) -> torch.Tensor:
+    """Build one state of a parameter from copies of its inner tensors. Raises ConfigError."""
+    shard = subclasses.shard_suffix(parameter)
+
+    def tensor_at(path: str) -> torch.Tensor:
+        tensor = tensors.get((name, f"{key}.{path}{shard}"))
+        if tensor is None or (shard and outline["shape"] != list(local_of(parameter).shape)):
+            raise ConfigError(
+                f"cannot restore {key} of {name}: a {outline[subclasses.CLASS][1]} cannot be divided in another way. "
+                "Resume with the same sharding, or from exported weights"
+            )
+        return tensor.to(parameter.device, copy=True)
+
+    return like(subclasses.rebuilt(outline, tensor_at), parameter)
 
 
 def _is_setting(key: str, value: Any) -> bool:
@@ -227,7 +287,7 @@ def _placed(tensor: torch.Tensor, current: Any, parameter: nn.Parameter, device:
         local_of(current).copy_(tensor)
         return current
     # Use the parameter's strides (channels_last), because fused kernels pair elements in memory order.
-    model = part if part.shape == tensor.shape else tensor
+    model = part if part.shape == tensor.shape and not subclasses.is_wrapper(part) else tensor
     made = empty_like(model, tensor.dtype, device)
     made.copy_(tensor)
     return like(made, parameter) if tensor.dim() else made

@@ -16,6 +16,7 @@ import torch
 
 from ...state.dtensor import like, local_of
 from ...state.optimizer import MASTER_MARK, OptimizerState
+from ...state.subclasses import plain_like
 from ...trace.objects import ZERO_COUNTERS
 from .adapters import parameters_of
 
@@ -192,5 +193,5 @@ class WaitingGradients:
             waits = name in kept and kept[name].shape == part.shape
             if waits or present[number : number + 1] == "1":
                 dtype = kept[name].dtype if waits else getattr(parameter, "grad_dtype", None)
-                made = torch.zeros_like(part, dtype=dtype)
+                made = torch.zeros_like(plain_like(part), dtype=dtype)
                 parameter.grad = like(made.copy_(kept[name]) if waits else made, parameter)

@@ -18,6 +18,7 @@ from holdfast.proto.errors import ConfigError
 
 from ...state.dtensor import is_sharded, local_of
 from ...state.optimizer import is_partitioned, is_torchs
+from ...state.subclasses import is_wrapper
 from ...state.tensor_views import DTYPES
 from .adapters import Implicit, OptimizerExtras, active_layers, adapted, bare
 from .unsupported import refuse_unsupported
@@ -134,5 +135,5 @@ def check_tensor(name: str, tensor: torch.Tensor) -> None:
     part = local_of(tensor)
     if is_lazy(tensor) or part.is_meta:
         raise ConfigError(f"{name} is a lazy or meta tensor: materialize the model before protect()")
-    if part.dtype not in DTYPES or part.layout != torch.strided or hasattr(part, "__tensor_flatten__"):
+    if part.dtype not in DTYPES or part.layout != torch.strided or is_wrapper(part):
         raise ConfigError(f"cannot snapshot {name}: it is a {type(part).__name__} of {part.dtype}, {part.layout}")

@@ -16,8 +16,9 @@ from holdfast.ckpt.model_parts import ModelPart
 from holdfast.proto.errors import ConfigError
 
 from ...state.dtensor import LocalShard, is_sharded, local_of, replicas_of, shard_of
-from ...state.optimizer import MASTER_MARK, OptimizerState
+from ...state.optimizer import MASTER_MARK, OptimizerState, is_frozen
 from ...state.owner import Entry
+from ...state.subclasses import inner_at, parts_of, stored_paths
 from .objects import ScriptObjects, check_tensor
 from .param_names import Named
 
@@ -34,6 +35,7 @@ class Parameters:
         self.by_name: dict[str, torch.Tensor] = {}
         self.shards: dict[str, LocalShard] = {}
         self._named = found
+        self._paths: dict[int, dict[str, str]] = {}  # The id() of each tensor subclass -> its stored_paths().
         self.groups: dict[str, list[int]] = {}
         """The ranks of the device mesh or DDP group of each tensor that has one."""
         wrapped = _ddp_groups(found)
@@ -42,7 +44,11 @@ class Parameters:
             tensor = place.get()
             if tensor is None:
                 continue
-            check_tensor(name, tensor)
+            if name in found.parameters and (paths := stored_paths(tensor)):
+                _check_wrapper(name, tensor)
+                self._paths[id(tensor)] = paths
+            else:
+                check_tensor(name, tensor)
             if shard := shard_of(tensor, name):
                 self.shards[name] = shard
             if ranks := meshes(tensor.device_mesh) if is_sharded(tensor) else wrapped.get(id(tensor)):
@@ -87,11 +93,28 @@ class Parameters:
         there = [place.held.get(place.key) for place in self._places]
         return all(map(is_, there, self.unsharded)) and self._group_sizes == self._objects.group_sizes()
 
+    def parts(self, parameter: torch.Tensor) -> dict[str, torch.Tensor]:
+        """The plain tensors with this rank's elements of a parameter, by the suffix of their names."""
+        local = local_of(parameter)
+        paths = self._paths.get(id(parameter))
+        return {suffix: inner_at(local, path) for suffix, path in paths.items()} if paths else {"": local}
+
+    def group_names(self) -> list[list[str]]:
+        """The parameters of each optimizer group. A frozen quantized one is omitted, as no tensor has its name."""
+        groups = [group["names"] for kept in self.optimizer_states for group in kept.groups()]
+        wrappers = {name: p for name, p in self.by_name.items() if id(p) in self._paths} if self._paths else {}
+        omitted = {name for name, p in wrappers.items() if is_frozen(p) and "" not in self._paths[id(p)]}
+        return [[name for name in names if name not in omitted] for names in groups] if omitted else groups
+
     def signature(self, some: slice = _ALL) -> tuple[list[int], list[bool]]:
         """The addresses and `requires_grad`. Some optimizers, and FSDP2 in its first forward, replace the storage."""
         parameters = self.ordered[some]
         local = [getattr(p, "_local_tensor", p) for p in parameters] if self.shards else parameters
-        return list(map(methodcaller("data_ptr"), local)), list(map(attrgetter("requires_grad"), parameters))
+        if self._paths:
+            addresses = [hash(tuple(part.data_ptr() for part in self.parts(p).values())) for p in parameters]
+        else:
+            addresses = list(map(methodcaller("data_ptr"), local))
+        return addresses, list(map(attrgetter("requires_grad"), parameters))
 
     def replicas(self, rank: int) -> tuple[int, ...]:
         """The ranks whose wrappers reduce the gradients of all trained weights with `rank`, including that one."""
@@ -121,6 +144,16 @@ class Parameters:
             is_complete=not self.shards.keys().isdisjoint(everywhere)
             or (bool(trained) and trained.issubset(everywhere)),
         )
+
+
+def _check_wrapper(name: str, parameter: torch.Tensor) -> None:
+    """Raise ConfigError if a tensor subclass cannot be snapshotted."""
+    parts = parts_of(parameter)
+    if is_sharded(parameter) and "" not in parts:
+        kind = type(local_of(parameter)).__name__
+        raise ConfigError(f"cannot snapshot {name}: the shards of a {kind} cannot be joined. Leave it unsharded")
+    for suffix, part in parts.items():
+        check_tensor(name + suffix, part)
 
 
 def _ddp_groups(found: Named) -> dict[int, list[int]]:

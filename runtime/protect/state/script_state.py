@@ -42,6 +42,7 @@ from ...state.dtensor import local_of, placement_of
 from ...state.optimizer import is_frozen, local_optimizer
 from ...state.owner import MODEL_STATES, Entry, Region, Tensors, needed
 from ...state.script import OPTIMIZER, InitialSettings, ScriptSetup
+from ...state.subclasses import drop_derived, is_of_other_shard
 from ...trace.unprotected import UnprotectedState
 from .adapters import FrameworkRecord, HookStates, Implicit, TrackedGenerators
 from .changes import ParameterChanges, SetupChanges
@@ -234,8 +235,9 @@ class ScriptState:
         self.listed: list[Entry] = []
         """The weights and optimizer state as of the last entries(): the same list while they are the same tensors."""
         for name, parameter in self._found.by_name.items():
-            weight = self._found.entry(name, "weight", parameter.detach(), early=name in self._changes.moving)
-            self.listed.append(replace(weight, frozen=is_frozen(parameter) and not weight.early))
+            for suffix, part in self._found.parts(parameter).items():
+                weight = self._found.entry(name + suffix, "weight", part.detach(), early=name in self._changes.moving)
+                self.listed.append(replace(weight, frozen=is_frozen(parameter) and not weight.early))
             if name in keeps:
                 self.listed += keeps[name].entries(name)
         self.listed = [replace(entry, early=True) if entry.name in self._early else entry for entry in self.listed]
@@ -250,7 +252,7 @@ class ScriptState:
 
     def watched(self, entry: Entry) -> torch.Tensor:
         """Return the tensor whose version counts the writes to an entry."""
-        return self._found.by_name[entry.name] if entry.state == "weight" else entry.tensor
+        return self._found.by_name.get(entry.name, entry.tensor) if entry.state == "weight" else entry.tensor
 
     def reshard(self) -> None:
         """Put FSDP1's shards back after a forward pass without a backward pass. All ranks must call this alike."""
@@ -299,16 +301,17 @@ class ScriptState:
         """Return the local elements, or None for the full tensor."""
         if name in self._found.elsewhere and state not in MODEL_STATES:
             return 0, 0
+        if name in self._found.by_name and is_of_other_shard(state, self._found.by_name[name]):
+            return 0, 0
         shard = self._found.shards.get(name)
         return shard.region if shard is not None and shard.whole == shape else None
 
     def metadata(self) -> SnapshotMetadata:
         """Return all state that is not an entry."""
-        names = [group["names"] for kept in self._found.optimizer_states for group in kept.groups()]
         metadata: dict[str, Any] = {
             "signature": self.plan_digest.hex(),
             "origin": self._origin(generation=self.born, resized=bool(self.partition)),
-            **self._varying(names, self._flags[1].capture()),
+            **self._varying(self._found.group_names(), self._flags[1].capture()),
             "scalars": {
                 name: values for kept in self._found.optimizer_states for name, values in kept.scalars().items()
             },
@@ -413,8 +416,9 @@ class ScriptState:
             self._register()
         with torch.no_grad():
             for name, parameter in self._found.by_name.items():
-                part = local_of(parameter)
-                part.copy_(needed(tensors, name, "weight").reshape(part.shape))
+                for suffix, part in self._found.parts(parameter).items():
+                    part.copy_(needed(tensors, name + suffix, "weight").reshape(part.shape))
+                drop_derived(parameter)
             for name, place in self._named.buffers.items():
                 self._load_buffer(name, place, tensors)
             groups = metadata["groups"]
