@@ -87,6 +87,7 @@ class Host:
     gpus: int = 0  # 0 if it has none, or they cannot be counted
     device: str = ""  # what its ranks train on: "cpu" or "gpu"; empty until one has chosen
     bad_devices: tuple[BadDevice, ...] = ()
+    excluded: int = 0  # how many of the drained places were drained because its links keep failing
 
     @property
     def all_places(self) -> int:

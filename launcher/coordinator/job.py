@@ -80,8 +80,6 @@ class Job:
         """The trainer and the step of the newest update that a rank has reported as skipped."""
         self.stuck_links: tuple[int, set[frozenset[int]]] = (0, set())
         """When data was last stuck in a hang, and between which hosts."""
-        self.excluded_hosts: set[int] = set()
-        """Those that were drained because of their links."""
         self.script_is_blamed = False
         """Whether an error has followed its rank to another device. Other ranks may still report it."""
         self.managed = False

@@ -823,7 +823,7 @@ class AgentHello(_message.Message):
     def __init__(self, host: _Optional[_Union[Host, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[RankStarted, _Mapping]]] = ..., world_size: _Optional[int] = ..., cluster: _Optional[_Union[ClusterState, _Mapping]] = ..., promised: _Optional[_Union[Term, _Mapping]] = ..., outage_ns: _Optional[int] = ...) -> None: ...
 
 class Host(_message.Message):
-    __slots__ = ("index", "name", "address", "liveness_port", "coordinator", "parity_service", "capacity", "domain", "lost", "proven", "drained", "held", "notice", "drained_ranks", "gpus", "device", "bad_devices")
+    __slots__ = ("index", "name", "address", "liveness_port", "coordinator", "parity_service", "capacity", "domain", "lost", "proven", "drained", "held", "notice", "drained_ranks", "gpus", "device", "excluded", "bad_devices")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -840,6 +840,7 @@ class Host(_message.Message):
     DRAINED_RANKS_FIELD_NUMBER: _ClassVar[int]
     GPUS_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
+    EXCLUDED_FIELD_NUMBER: _ClassVar[int]
     BAD_DEVICES_FIELD_NUMBER: _ClassVar[int]
     index: int
     name: str
@@ -857,8 +858,9 @@ class Host(_message.Message):
     drained_ranks: _containers.RepeatedScalarFieldContainer[int]
     gpus: int
     device: str
+    excluded: int
     bad_devices: _containers.RepeatedCompositeFieldContainer[BadDevice]
-    def __init__(self, index: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., liveness_port: _Optional[str] = ..., coordinator: _Optional[str] = ..., parity_service: _Optional[str] = ..., capacity: _Optional[int] = ..., domain: _Optional[str] = ..., lost: _Optional[str] = ..., proven: bool = ..., drained: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ..., notice: _Optional[str] = ..., drained_ranks: _Optional[_Iterable[int]] = ..., gpus: _Optional[int] = ..., device: _Optional[str] = ..., bad_devices: _Optional[_Iterable[_Union[BadDevice, _Mapping]]] = ...) -> None: ...
+    def __init__(self, index: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., liveness_port: _Optional[str] = ..., coordinator: _Optional[str] = ..., parity_service: _Optional[str] = ..., capacity: _Optional[int] = ..., domain: _Optional[str] = ..., lost: _Optional[str] = ..., proven: bool = ..., drained: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldBefore, _Mapping]]] = ..., notice: _Optional[str] = ..., drained_ranks: _Optional[_Iterable[int]] = ..., gpus: _Optional[int] = ..., device: _Optional[str] = ..., excluded: _Optional[int] = ..., bad_devices: _Optional[_Iterable[_Union[BadDevice, _Mapping]]] = ...) -> None: ...
 
 class BadDevice(_message.Message):
     __slots__ = ("device", "place", "rank", "reason", "error", "suspected", "step")

@@ -5,9 +5,13 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.launcher.coordinator.events.bad_links import culprit
+from holdfast.launcher.coordinator.events.bad_links import RECENT_NS, culprit
+from holdfast.launcher.coordinator.events.drain import on_drain
+from holdfast.launcher.coordinator.events.host_events import on_rank_failed
+from holdfast.launcher.coordinator.job import Job
+from holdfast.proto.messages.agent import Term
 
-from support.coordinator import Cluster, event, host
+from support.coordinator import LEASE_NS, Cluster, event, host
 from support.simhosts.play import seeds, simulate
 from support.simhosts.random_scenarios import as_script
 from support.simhosts.scenario import Fault, Scenario
@@ -74,3 +78,63 @@ def test_a_spare_that_keeps_losing_contact_is_excluded_until_it_is_needed():
     cluster.kill(2)
     cluster.pass_time(1, 0, 1, 6)
     assert cluster.job.ranks[2].host == 6
+
+
+def lose_contact(cluster, times):
+    for _ in range(times):
+        cluster.hello(host(-1, name="flaky"))
+        cluster.pass_time(7, 0, 1, 2)
+
+
+def with_excluded_spare():
+    cluster = Cluster(spread=False)
+    lose_contact(cluster, 3)
+    cluster.hello(host(-1, name="flaky"))
+    return cluster
+
+
+def change_leader(cluster):
+    state = cluster.job.publisher.publish().cluster
+    cluster.job = Job.from_cluster(3, state, cluster.now_ns, term=Term(1, "c1"), lease_ns=LEASE_NS, spread=False)
+    for known in state.hosts:
+        if not known.lost:
+            cluster.hello(host(known.index, name=known.name), [(known.index, 0, 100)] if known.index < 3 else [])
+
+
+def test_the_next_leader_uses_an_excluded_host_when_it_is_needed():
+    cluster = with_excluded_spare()
+    change_leader(cluster)
+    assert cluster.job.book.all[6].places == 0
+    cluster.kill(2)
+    cluster.pass_time(1, 0, 1, 6)
+    assert cluster.job.ranks[2].host == 6
+
+
+def test_a_new_leader_does_not_take_old_losses_for_recent_ones():
+    cluster = Cluster(spread=False)
+    lose_contact(cluster, 3)
+    cluster.now_ns += 2 * RECENT_NS
+    change_leader(cluster)
+    cluster.hello(host(-1, name="flaky"))
+    assert cluster.job.book.all[6].places == 1
+
+
+@pytest.mark.parametrize("is_undone", [False, True])
+def test_only_the_operator_ends_the_exclusion_of_a_host_that_loses_contact_again(is_undone):
+    cluster = with_excluded_spare()
+    cluster.now_ns += 2 * RECENT_NS
+    if is_undone:
+        on_drain(cluster.job, cluster.now_ns, "flaky", undo=True)
+    cluster.pass_time(7, 0, 1, 2)
+    cluster.hello(host(-1, name="flaky"))
+    assert cluster.job.book.all[7].places == is_undone
+
+
+def test_a_former_exclusion_does_not_return_a_place_that_has_failed_since():
+    cluster = with_excluded_spare()
+    on_drain(cluster.job, cluster.now_ns, "flaky", undo=True)
+    cluster.kill(2)
+    assert cluster.job.ranks[2].host == 6
+    on_rank_failed(cluster.job, cluster.now_ns, 6, 2, "it fails at once", ())
+    cluster.pass_time(1, 0, 1, 6)
+    assert cluster.job.book.all[6].places == 0

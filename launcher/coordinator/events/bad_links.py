@@ -50,33 +50,41 @@ def _vacate(job: Job, host: Host) -> list[Action]:
     assignment.leaving |= ranks - assignment.waiting.keys()
     job.planned.skip_flush()  # That would need the link.
     job.hangs.forget()
-    return _exclude(job, host, "data was stuck on its links in two hangs")
+    return _exclude(host, "data was stuck on its links in two hangs")
 
 
 def on_joined(job: Job, now_ns: int, host: Host) -> list[Action]:
     """Give no ranks to a host that returns after yet another loss of contact, unless the job is waiting for it."""
-    earlier = [job.book.all[index] for index in job.book.same([host.index]) - {host.index}]
-    losses = sum(now_ns - former.heard_ns <= RECENT_NS for former in earlier)
-    if losses < LOSSES or job.assignment.deadlines() or not all(former.lost for former in earlier):
+    book = job.book
+    earlier = sorted(book.same([host.index]) - {host.index})
+    if not earlier or job.assignment.deadlines():
         return []
-    return _exclude(job, host, f"it has lost contact {losses} times within an hour")
+    if book.all[earlier[-1]].excluded:
+        return _exclude(host, "it was excluded before it lost contact")
+    losses = sum(now_ns - book.lost_ns[index] <= RECENT_NS for index in earlier if index in book.lost_ns)
+    if losses < LOSSES or not all(book.all[index].lost for index in earlier):
+        return []
+    return _exclude(host, f"it has lost contact {losses} times within an hour")
 
 
 def readmit_if_needed(job: Job, now_ns: int) -> list[Action]:
-    """Use the hosts that this leader has excluded, rather than wait for another."""
-    if not job.excluded_hosts or not job.assignment.deadlines():
+    """Use the excluded hosts rather than wait for another."""
+    if not job.assignment.deadlines():
         return []
-    actions: list[Action] = []
-    for host in job.book.live().values():
-        if host.index in job.excluded_hosts and not host.notice:
-            host.drained = 0
-            actions.append(Announce(f"host {host.name} is no longer excluded, because the job needs a host"))
-    job.excluded_hosts.clear()
-    return [*actions, *start.place_waiting(job, now_ns), job.publisher.publish()]
+    hosts = job.book.live().values()
+    excluded = [host for host in hosts if host.excluded and not host.notice]
+    if not excluded or not all(host.connected for host in hosts):  # A spare may still be finding a new leader.
+        return []
+    for host in excluded:
+        host.drained -= host.excluded
+        host.excluded = 0
+    lines = [Announce(f"host {host.name} is no longer excluded, because the job needs a host") for host in excluded]
+    return [*lines, *start.place_waiting(job, now_ns), job.publisher.publish()]
 
 
-def _exclude(job: Job, host: Host, reason: str) -> list[Action]:
-    job.excluded_hosts.add(host.index)
-    host.drained = host.capacity
+def _exclude(host: Host, reason: str) -> list[Action]:
+    places = max(0, host.capacity - host.drained)
+    host.excluded += places
+    host.drained += places
     event = Record({"event": "host_excluded", "host": host.index, "name": host.name, "reason": reason})
     return [event, Announce(f"host {host.name} is excluded: {reason}; `holdfast drain {host.name} --undo` returns it")]

@@ -75,7 +75,9 @@ def _undo(job: Job, now_ns: int, target: str, named: list[Host]) -> tuple[list[A
         return [], f"{target!r} is not a rank or host of this job, nor a bad device; see holdfast status", ""
     back = [host for host in (named if target else hosts) if host.drained and not host.notice]
     for host in back:
-        host.drained, host.drained_ranks = 0, frozenset()
+        host.drained = 0
+        host.drained_ranks = frozenset()
+        host.excluded = 0
     leaving -= {rank for rank in leaving if records[rank].host in {host.index for host in back}}
     actions = [action for host, chosen in repaired for action in clear(host, chosen.__contains__)]
     actions += [job.publisher.publish()] if repaired else []  # an agent chooses a rank's place by this list

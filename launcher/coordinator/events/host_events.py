@@ -187,6 +187,7 @@ def _evict(job: Job, now_ns: int, host: Host, reason: str) -> list[Action]:
         return [StepDown(f"host {host.name} is lost ({reason}) and too few other hosts are reachable for a quorum")]
     host.lost, host.connected = reason, False
     job.book.last_lost = host
+    job.book.lost_ns[host.index] = now_ns
     if job.assignment.is_over():
         return []  # hosts leave when the job is done
     actions: list[Action] = []

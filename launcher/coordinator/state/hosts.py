@@ -101,6 +101,8 @@ class HostBook:
         self.all: dict[int, Host] = {}
         self.last_lost: Host | None = None
         """The newest loss that this coordinator has declared."""
+        self.lost_ns: dict[int, int] = {}
+        """When this coordinator declared each loss. The times of earlier leaders' declarations are unknown."""
 
     def live(self) -> dict[int, Host]:
         """The hosts that have not been declared lost."""
@@ -177,6 +179,7 @@ class HostBook:
         if known is not None:
             reported.drained, reported.held, reported.notice = known.drained, known.held, known.notice
             reported.drained_ranks, reported.bad_devices = known.drained_ranks, known.bad_devices
+            reported.excluded = known.excluded
         self.all[index] = reported
         return reported
 
