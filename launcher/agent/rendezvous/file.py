@@ -92,6 +92,7 @@ class FileRendezvous:
         """
         try:
             self._file.path.parent.mkdir(parents=True, exist_ok=True)
+            first = self._read()
             while True:
                 found = self._read()
                 if found is not None and found.exit_code is not None and found.run_id == self._run_id != "":
@@ -101,6 +102,10 @@ class FileRendezvous:
                     met = None if spare else self._begin(found, least, most, last_call_s)
                 elif met := self._enter(found, spare=spare):
                     self._round = found
+                elif self._read() == first:  # Its job may be dead, and --host-wait must not end before that is known.
+                    self._deadline = time.monotonic() + self._options.host_wait_s
+                    self._closed.wait(POLL_S)
+                    continue
                 if met is not None:
                     self._thread.start()
                     return met

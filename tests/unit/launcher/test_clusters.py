@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import itertools
 import json
 import signal
 import socket
@@ -131,11 +132,28 @@ def test_three_of_four_hosts_get_node_ranks_and_the_fourth_exits_with_the_jobs_c
 
 def test_a_round_with_an_open_port_is_replaced_only_after_writes_stop(comer: Any, tmp_path: Path) -> None:
     listener, liveness_port = listen("127.0.0.1")
+    file = RendezvousFile(tmp_path / "file")
+    notice = Admission(folder_secret(file.path), JobIdentity("a"), "file").notice()
+    old = Round(name="old", notice=notice, doors=[liveness_port])
+    with listener, ThreadPoolExecutor() as pool:
+        file.begin(old, None)
+        meeting = pool.submit(comer(host_wait_s=0.2).meet, 1, 2, 0.0, spare=False)
+        beats = itertools.count(1)
+        wait_for(lambda: file.write(replace(old, beat=next(beats))) or meeting.done(), 60.0)
+        with pytest.raises(TryAgain, match="no job that this host can join"):
+            meeting.result()
+        assert comer(host_lease_s=0.02).meet(1, 2, 0.0, spare=False).hosts == 1
+
+
+def test_the_time_until_a_dead_jobs_file_is_stale_does_not_count_as_waiting_for_hosts(
+    comer: Any, tmp_path: Path
+) -> None:
+    listener, liveness_port = listen("127.0.0.1")
     with listener:
         RendezvousFile(tmp_path / "file").begin(Round(name="old", doors=[liveness_port]), None)
         with pytest.raises(TryAgain, match="no job that this host can join"):
-            comer(host_wait_s=0.2).meet(1, 2, 0.0, spare=False)
-        assert comer(host_lease_s=0.02).meet(1, 2, 0.0, spare=False).hosts == 1
+            comer(host_lease_s=0.02, host_wait_s=0.0).meet(1, 2, 0.0, spare=True)
+        assert comer(host_lease_s=0.1, host_wait_s=0.01).meet(1, 2, 0.0, spare=False).hosts == 1
 
 
 def test_a_host_of_another_job_leaves_a_live_round_without_taking_a_place(comer: Any, tmp_path: Path) -> None:
