@@ -15,7 +15,7 @@ from typing import Final
 
 from holdfast.proto.errors import PeerLost
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.recovery.save_duty import SaveDuty
+from holdfast.proto.recovery.save_duty import SaveDuty, should_lead
 
 from ..memory.client import ManagerClient
 from ..parity.reader import ParityReader, Survivors
@@ -70,7 +70,7 @@ class LostHosts:
                 return self._reader.survey(self._manager())
         return Survivors()
 
-    def step_to_save(self, slots: Collection[int]) -> int:
+    def step_to_save(self, slots: Collection[int], saved: int) -> int:
         """The newest recoverable step, if the job stands still and this host should lead now. Otherwise NO_STEP."""
         duty = self._page.duty
         if duty is SaveDuty.NONE:
@@ -85,8 +85,11 @@ class LostHosts:
         except (PeerLost, CheckpointError):
             return NO_STEP
         survivors = self.survey()
-        leads = duty is SaveDuty.WAITING or survivors.addresses[:1] == (self.address,)
-        return survivors.coverage.newest(slots) if leads else NO_STEP
+        step = survivors.coverage.newest(slots)
+        is_senior = survivors.addresses[:1] == (self.address,)
+        must_decode = any(step in survivors.coverage.lost.get(slot, ()) for slot in slots)
+        leads = should_lead(duty, is_senior=is_senior, must_decode=must_decode, is_saved=step <= saved)
+        return step if leads else NO_STEP
 
     def offers(self, attempt: Attempt, hosts: Collection[str]) -> tuple[Holdings, list[str]]:
         """Return the snapshots that only parity has, and those `hosts` of the attempt that can decode them."""

@@ -144,7 +144,7 @@ class MultiHostSaver(Saver):
 
     def _save_standstill(self) -> bool:
         """Save the newest recoverable step of a job that lacks hosts. Returns whether that was attempted."""
-        step = self._lost.step_to_save(self._slots)
+        step = self._lost.step_to_save(self._slots, self._saved)
         if step <= 0 or self._agreed[1] == step <= self._newest_saved():
             return False
         self._is_unscheduled = True

@@ -382,6 +382,7 @@ class HostServices:
         saver = self._parts.daemons.saver
         if duty is SaveDuty.NONE:
             since_s = time.monotonic()
+            duty = SaveDuty.STOPPING if self.shutdown.awaits_ranks else duty
         is_early = duty is SaveDuty.WAITING and self.supervisor.awaits_rescue(time.monotonic() - since_s)
         if saver is not None and not is_early:
             saver.set_duty(duty)

@@ -66,6 +66,8 @@ class HostShutdown:
         self._site = site
         self._parts = parts
         self.closed = False
+        self.awaits_ranks = False
+        """Whether the ranks of a stopped host have had their time to snapshot, and are being terminated."""
         self._deadline: float | None = None  # end of the grace period, once the run has been stopped
         self._handed_over = False
         self._stopped_at = NO_STEP
@@ -104,6 +106,7 @@ class HostShutdown:
             session.send(PlannedEnd())
         supervisor.watcher.settle(grace_s * SETTLE_FRACTION, number, others=stopped and self._site.several)
         self._stopped_at = max((slot.live_step for slot in supervisor.watcher.running()), default=NO_STEP)
+        self.awaits_ranks = stopped and not self._handed_over
         return max(1, int(grace_s * SCRIPT_EXIT_FRACTION))
 
     def close(self) -> None:

@@ -15,6 +15,16 @@ class SaveDuty(IntEnum):
     """The job waits for a host, and this host leads a checkpoint of the newest recoverable step."""
     CUT_OFF = 2
     """This host has no quorum. Its side saves that step unless another side has continued."""
+    STOPPING = 3
+    """This host was stopped, but its ranks have not exited. They may be blocked by a host that is not yet declared
+    lost, and the rest of the grace period would be too short to decode its state."""
+
+
+def should_lead(duty: SaveDuty, *, is_senior: bool, must_decode: bool, is_saved: bool) -> bool:
+    """Whether a host leads a checkpoint of the newest recoverable step now. `is_senior` is among those that answer."""
+    if duty is SaveDuty.STOPPING:  # An intact job may still train, and its final checkpoint must not be delayed.
+        return is_senior and must_decode and not is_saved
+    return duty is SaveDuty.WAITING or (duty is SaveDuty.CUT_OFF and is_senior)
 
 
 def by_seniority(addresses: Mapping[int, str]) -> list[str]:

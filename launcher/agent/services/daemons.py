@@ -381,6 +381,8 @@ class SaverProcess(Service):
             how = "the same command" if self._saving.by_script else f"--resume {again}"
             advice = "" if self._finished else f"; resume with {how}"
             job_log.info(f"step {news['step']} saved in {took_s:.1f} s: {news['path']}{advice}")
+        elif self._duty is SaveDuty.STOPPING:
+            job_log.info(f"step {news['step']} saved: {news['path']}")
         elif self._duty is not SaveDuty.NONE:
             job_log.info(f"step {news['step']} saved by the surviving hosts: {news['path']}")
         elif news["seconds"] > self._saving.grace_s and not self._warned_of_grace:
