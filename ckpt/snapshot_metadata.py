@@ -129,6 +129,8 @@ class SnapshotMetadata(TypedDict):
     """With Trainer(model=...), the names of `model.named_parameters()`, one on each line."""
     nonfinite: NotRequired[dict[str, bool]]
     """The tensors that were not finite when training started, each with whether it had NaNs. Absent if none."""
+    counters: NotRequired[dict[str, dict[str, float]]]
+    """The numbers that optimizers have changed outside their groups and per-parameter state. Absent if none."""
 
     # Written only by protect().
     flags: NotRequired[list[str]]

@@ -13,6 +13,8 @@ from torch.optim import Optimizer
 from holdfast.ckpt.scheduler_state import OF_GROUPS, merge_scheduler
 from holdfast.proto.errors import ConfigError
 
+from ..state.optimizer_wrappers import state_holders, state_of
+
 SAME: Final = "holdfast_same"
 """An attribute that holds the same marker object on all copies of one tied Parameter (tied_weights.py)."""
 Names = Mapping[nn.Parameter, str]
@@ -39,13 +41,22 @@ def parameters_of(optimizer: Optimizer) -> list[nn.Parameter]:
 
 
 class Optimizers(Optimizer):
-    """A view of the groups and the state of several optimizers. Steps and hooks belong to the `members`."""
+    """A view of the groups and the state of several optimizers, or of a wrapper such as Lookahead.
 
-    def __init__(self, members: Sequence[Optimizer]) -> None:
+    Steps and hooks belong to the `members`.
+    """
+
+    def __init__(self, members: Sequence[Optimizer], *, is_listed: bool) -> None:
+        """`is_listed` means that the script's function has returned a list or a tuple."""
         self.members = list(members)
+        self.is_listed = is_listed
         self.defaults = {}
-        self.param_groups = [group for member in members for group in member.param_groups]
         self.state: Any = _States(self.members)
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
+        """The current groups: load_state_dict() replaces those of a member."""
+        return [group for member in self.members for group in member.param_groups]
 
 
 class _States(MutableMapping[Any, Any]):
@@ -54,14 +65,22 @@ class _States(MutableMapping[Any, Any]):
     def __init__(self, members: Sequence[Optimizer]) -> None:
         self._members = members
         self._homes: dict[Any, Optimizer] = {}
+        self._joined = {member: state_of(member) for member in members if len(state_holders(member)) > 1}
 
-    def _table_of(self, key: Any) -> dict[Any, Any]:
+    def _table(self, member: Optimizer) -> MutableMapping[Any, Any]:
+        return self._joined.get(member, member.state)
+
+    def _table_of(self, key: Any) -> MutableMapping[Any, Any]:
         if key not in self._homes:  # ZeRO replaces the parameters after the optimizers are created.
-            self._homes = {p: member for member in self._members for p in (*member.state, *parameters_of(member))}
-        return self._homes[key].state
+            self._homes = {p: one for one in self._members for p in (*self._table(one), *parameters_of(one))}
+        return self._table(self._homes[key])
 
     def __contains__(self, key: object) -> bool:
-        return any(key in member.state for member in self._members)
+        return any(key in self._table(member) for member in self._members)
+
+    def pop(self, key: Any, *default: Any) -> Any:
+        """Indexing never raises KeyError, on which the inherited method relies."""
+        return (self._table_of(key) if key in self else {}).pop(key, *default)
 
     def get(self, key: Any, default: Any = None) -> Any:
         """Unlike indexing, this does not create a state."""
@@ -77,10 +96,10 @@ class _States(MutableMapping[Any, Any]):
         del self._table_of(key)[key]
 
     def __iter__(self) -> Iterator[Any]:
-        return (key for member in self._members for key in member.state)
+        return (key for member in self._members for key in self._table(member))
 
     def __len__(self) -> int:
-        return sum(len(member.state) for member in self._members)
+        return sum(len(self._table(member)) for member in self._members)
 
 
 def members_of(optimizer: Optimizer | None) -> list[Optimizer]:
@@ -116,7 +135,8 @@ def make_optimizer(make: MakeOptimizer, names: Names, elsewhere: Callable[[], Na
     for first, second in itertools.combinations(members, 2):
         if both := {*parameters_of(first)} & {*parameters_of(second)}:
             raise ConfigError(f"{min(names[p] for p in both)} is in two optimizers: give each parameter to only one")
-    optimizer: Optimizer = Optimizers(members) if several else made
+    is_plain = not several and len(state_holders(made)) == 1
+    optimizer: Optimizer = made if is_plain else Optimizers(members, is_listed=several)
     _add_tied_copies(optimizer, names)
     if not parameters_of(optimizer):
         raise ConfigError("the optimizer has none of the parameters that its function was given")
@@ -126,7 +146,7 @@ def make_optimizer(make: MakeOptimizer, names: Names, elsewhere: Callable[[], Na
 def _restrict(optimizer: Optimizer, given: Collection[nn.Parameter]) -> None:
     """The function may have used `model.parameters()`. Remove those that are frozen or trained by other ranks."""
     for parameter in {*parameters_of(optimizer)}.difference(given):
-        optimizer.state.pop(parameter, None)
+        state_of(optimizer).pop(parameter, None)
     for group in optimizer.param_groups:
         ours = [parameter in given for parameter in group["params"]]
         for key in group.keys() & {"params", "param_names"}:
@@ -153,7 +173,8 @@ def make_scheduler(make: Callable[[Optimizer], Any] | None, optimizer: Optimizer
     made = {member: make(member) for member in members_of(optimizer)}
     if any(isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau) for scheduler in made.values()):
         raise ConfigError("ReduceLROnPlateau needs a metric in step(): use a scheduler that needs no metric")
-    return Schedulers(made) if isinstance(optimizer, Optimizers) else made[optimizer]
+    is_listed = isinstance(optimizer, Optimizers) and optimizer.is_listed
+    return Schedulers(made) if is_listed else next(iter(made.values()))
 
 
 class Schedulers:

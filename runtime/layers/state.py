@@ -7,9 +7,11 @@ same weights as in any other layout. Optimizer state is read and written per par
 from __future__ import annotations
 
 import hashlib
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from copy import deepcopy
 from dataclasses import replace
 from typing import Any
 
@@ -28,10 +30,11 @@ from ..parallel.collectives import InPass
 from ..parallel.grad_buckets import sum_dtype
 from ..parallel.owners import Division, Owners, divisions_of
 from ..parallel.zero1 import Shards, make_shards
-from ..parallel.zero1_check import prove
+from ..parallel.zero1_check import created_state, prove
 from ..state.optimizer import OptimizerState
 from ..state.optimizer_views import with_parameters
-from ..state.owner import Entry, Region, Tensors, is_selection, needed, view_of
+from ..state.optimizer_wrappers import Counters, state_of
+from ..state.owner import MODEL_STATES, Entry, Region, Tensors, is_selection, needed, view_of
 from ..state.placeholders import is_absent, stand_in, with_data
 from ..state.registered import missing_from, persistent_buffers
 from ..state.script import SCHEDULER, InitialSettings
@@ -156,6 +159,9 @@ class ModelState:
             self.optimizer = self._make_optimizer(optimizer, other_stages) if self.trained else None
             self.scheduler = make_scheduler(scheduler, self.optimizer)
         self._kept = self._optimizer_state()
+        self._created: dict[nn.Parameter, dict[str, Any]] = {}
+        """The parameters that have had optimizer state from the start, each with its values other than tensors."""
+        self._counters = Counters(members_of(self.optimizer))
         self.histories: defaultdict[str, Histories] = defaultdict(Histories)
         self.user = dict(user)
         for name, value in self.user.items():
@@ -169,6 +175,9 @@ class ModelState:
     def _start_undivided(self, model_weights: Iterable[nn.Parameter]) -> None:
         self.elementwise: frozenset[str] = frozenset()
         """The optimizer states that are divided like their parameters, unless those have an owner."""
+        self._divisible: dict[str, nn.Parameter] = {}
+        self._late: defaultdict[nn.Parameter, set[str]] = defaultdict(set)
+        """For each of the `_divisible` parts, its element-wise states that the optimizer's trial did not create."""
         self.divisions: dict[Key, Division] = {}
         self.owners = Owners(0, {}, {}, None)
         self._is_owner: dict[str, bool] = {}
@@ -256,7 +265,36 @@ class ModelState:
         if self.shards is not None:
             self.trained |= self.shards.take_over(self.optimizer, divisible, self.elementwise)
             self.originals = {self.trained[key]: parameter for key, parameter in divisible.items()}
+        updated = {*parameters_of(self.optimizer)}
+        parts = {key: self.trained[key] for key in divisible if self.first(key) in self.divisions}
+        self._divisible = {f"{layer}.{name}": part for (layer, name), part in parts.items() if part in updated}
         self._kept = self._optimizer_state()
+
+    def divided_states(self, name: str) -> frozenset[str]:
+        """Return the optimizer states that are divided like this parameter, unless it has an owner."""
+        late = self._late.get(self._divisible[name]) if name in self._divisible else None
+        return self.elementwise | late if late else self.elementwise
+
+    def note_state(self, name: str, state: str, shape: Sequence[int]) -> None:
+        """Divide a parameter's optimizer state from now on, if its complete `shape` is the parameter's."""
+        is_state = name in self._divisible and state not in MODEL_STATES
+        if is_state and tuple(shape) == self._shapes[name] and math.prod(shape) > 1:
+            self._late[self._divisible[name]].add(state)
+
+    @contextmanager
+    def _noting_new_states(self) -> Iterator[None]:
+        """An optimizer may create a state only after many steps, as Lookahead does with its slow weights."""
+        table: Mapping[Any, Any] = self.optimizer.state if self.optimizer is not None else {}
+        before = {name: {*table.get(part, ())} for name, part in self._divisible.items()}
+        yield
+        fitting: defaultdict[str, dict[str, bool]] = defaultdict(dict)
+        for name, part in self._divisible.items():
+            kept = table.get(part, {})
+            for state in kept.keys() - before[name] - self.elementwise:
+                fitting[state][name] = torch.is_tensor(kept[state]) and kept[state].shape == part.shape
+        for state, fits in fitting.items():
+            for name in fits if all(fits.values()) else ():
+                self.note_state(name, state, self._shapes[name])
 
     def _drop_others_state(self) -> None:
         assert self.optimizer is not None
@@ -317,10 +355,10 @@ class ModelState:
         """Return this rank's elements of a weight or of one of its optimizer states, or None if it has all."""
         if state != "weight" and name in self._is_owner:
             return None if self._is_owner[name] else (0, 0)
-        shard = self.shards.region(name, state) if self.shards is not None and sharded else None
-        if name in self._slicings and (state == "weight" or state in self.elementwise):
-            return self._slicings[name].region(shard)
-        return shard
+        if state != "weight" and state not in self.divided_states(name):
+            return None
+        shard = self.shards.region(name, "weight") if self.shards is not None and sharded else None
+        return self._slicings[name].region(shard) if name in self._slicings else shard
 
     def future_entries(self, *, at_most: bool = False) -> list[Entry]:
         """Return the entries that the optimizer will have after its first step (state/optimizer.py)."""
@@ -364,6 +402,8 @@ class ModelState:
         if self._kept is not None:
             meta["groups"] = self._kept.groups()
             meta["scalars"] = self._kept.scalars()
+        if counters := self._counters.changed():
+            meta["counters"] = counters
         if self.scheduler is not None:
             meta["scheduler"] = self.scheduler.state_dict()
         if self.by_design:
@@ -403,6 +443,7 @@ class ModelState:
         self.by_design = dict(metadata.get("nonfinite", {}))
         if self._kept is not None:
             self._kept.load_groups(metadata.get("groups", []))
+        self._counters.load(metadata.get("counters", {}))
         if moments:
             self.load_moments(tensors, metadata)
         if self.scheduler is not None and "scheduler" in metadata:
@@ -413,7 +454,8 @@ class ModelState:
     def load_moments(self, tensors: Tensors, metadata: Mapping[str, Any], *, keep: bool = False) -> None:
         """Load the per-parameter optimizer state. With `keep`, the optimizer may use these tensors without copying."""
         if self._kept is not None:
-            self._kept.load_moments(_Shaped(tensors, self), metadata.get("scalars", {}), keep=keep)
+            with self._noting_new_states():  # A replica sends its parts without their complete shapes.
+                self._kept.load_moments(_Shaped(tensors, self), metadata.get("scalars", {}), keep=keep)
             self._drop_others_state()
 
     def apply_gradients(
@@ -465,8 +507,25 @@ class ModelState:
 
     def step(self, optimizer: torch.optim.Optimizer, *args: Any, **kwargs: Any) -> None:
         """Step one of the script's optimizers, without the parameters that other ranks own."""
-        with with_parameters(optimizer, self._owned_elsewhere):
+        with self._noting_new_states(), with_parameters(optimizer, self._owned_elsewhere):
+            self._recreate_state(optimizer)
             optimizer.step(*args, **kwargs)
+
+    def note_created_state(self) -> None:
+        """Call before the first step, if a recovery may discard state. A step may rely on that of the constructor."""
+        for parameter, kept in self._states_of(self.trained.values()):
+            if kept.keys() - {MASTER}:
+                self._created[parameter] = deepcopy({name: v for name, v in kept.items() if not torch.is_tensor(v)})
+
+    def _states_of(self, parameters: Iterable[nn.Parameter]) -> list[tuple[nn.Parameter, Mapping[str, Any]]]:
+        return [(p, self.optimizer.state.get(p, {})) for p in parameters] if self.optimizer is not None else []
+
+    def _recreate_state(self, optimizer: torch.optim.Optimizer) -> None:
+        for group in optimizer.param_groups if self._created else ():
+            for parameter, kept in self._states_of(filter(self._created.__contains__, group["params"])):
+                if not kept:
+                    values = deepcopy(self._created[parameter])
+                    state_of(optimizer)[parameter] = created_state(optimizer, group, parameter) | values
 
     def share_tied_memory(self) -> None:
         """Point this rank's copies of each tied weight at the memory of the first one."""

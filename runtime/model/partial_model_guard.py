@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from torch import nn, overrides
+from torch.utils.module_tracker import ModuleTracker
 
 from holdfast.proto.errors import ConfigError
 
@@ -67,7 +68,8 @@ def _before_saving(module: nn.Module, prefix: str, keep_vars: bool) -> None:
 
 
 def _before_calling(module: nn.Module, args: object) -> None:
-    if not any(isinstance(mode, Recording) for mode in overrides._get_current_function_mode_stack()):
+    is_training = any(isinstance(mode, Recording) for mode in overrides._get_current_function_mode_stack())
+    if not is_training and not ModuleTracker().is_bw:  # An activation checkpoint calls the module again.
         _refuse_absent(module.named_parameters())
 
 

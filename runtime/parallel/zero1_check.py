@@ -17,6 +17,7 @@ import copy
 import inspect
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final
@@ -29,6 +30,7 @@ from holdfast.proto.errors import ConfigError
 from ..device import rng
 from ..state.optimizer import is_torchs
 from ..state.optimizer_views import with_parameters, without_script_hooks
+from ..state.optimizer_wrappers import layers_of, state_of
 from ..state.placeholders import ABSENT
 from ..state.slicing import SLICING
 from .zero1_ranges import Range, shard_layer
@@ -47,6 +49,7 @@ CHOICES_MAX: Final = 16
 """An attribute with more values than this, such as a name, does not get a trial for each."""
 _DIFFERS: Final = "gives different results on a shard than on the complete parameter"
 _COUPLED: Final = "updates a parameter differently without the other parameters"
+_PLAIN: Final = (int, float, str, Enum, type(None))
 _FAILURES: Final = (RuntimeError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError, AssertionError)
 
 
@@ -95,8 +98,9 @@ def _attributes(parameter: nn.Parameter) -> dict[str, Any]:
 def _traits(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]) -> list[tuple[object, ...]]:
     """For each parameter, what an optimizer may choose its algorithm by."""
     marks = []
+    states = state_of(optimizer)
     for parameter in parameters:
-        flags = {name: value for name, value in optimizer.state.get(parameter, {}).items() if isinstance(value, bool)}
+        flags = {name: value for name, value in states.get(parameter, {}).items() if isinstance(value, bool)}
         named = _attributes(parameter) | flags
         marks.append([(name, value if isinstance(value, (int, str, Enum)) else None) for name, value in named.items()])
     choices = Counter(name for name, _ in {mark for own in marks for mark in own})
@@ -125,9 +129,9 @@ class _Sample:
         for parameter in parameters:
             vars(parameter).update(_attributes(self.parameter))
         made = _like(self.optimizer, self.group, parameters)
-        for name, value in self.optimizer.state.get(self.parameter, {}).items():
+        for name, value in state_of(self.optimizer).get(self.parameter, {}).items():
             for parameter in parameters if isinstance(value, bool) else ():
-                made.state[parameter][name] = value
+                state_of(made)[parameter][name] = value
         return made, parameters
 
 
@@ -159,8 +163,8 @@ def _prove_separable(sample: _Sample) -> None:
             with with_parameters(made, dict.fromkeys(own[:index] + own[index + 1 :])):
                 _step(made, own[index : index + 1], gradients[index : index + 1])
     for index, (made, own) in enumerate(owners):
-        ours = [(p.detach(), made.state.get(p)) for p in own[index : index + 1]]
-        theirs = [(p.detach(), whole.state.get(p)) for p in wholes[index : index + 1]]
+        ours = [(p.detach(), dict(state_of(made).get(p, {}))) for p in own[index : index + 1]]
+        theirs = [(p.detach(), dict(state_of(whole).get(p, {}))) for p in wholes[index : index + 1]]
         if not _same(ours, theirs) or not _same_settings(whole, made):
             raise ConfigError(_line(sample.optimizer, _COUPLED))
 
@@ -178,9 +182,10 @@ def stand_in(
         for parameter in (p for p in group["params"] if id(p) in parts):
             vars(parts[id(parameter)][0]).update(_attributes(parameter))
         group["params"] = [parts[id(p)][0] if id(p) in parts else p for p in group["params"]]
-    for whole in [p for p in optimizer.state if id(p) in parts]:
+    states = state_of(optimizer)
+    for whole in [p for p in states if id(p) in parts]:
         part, (start, stop) = parts[id(whole)]
-        kept = optimizer.state.pop(whole)
+        kept = states.pop(whole)
         for name, value in kept.items():
             cut = (
                 value.shape == whole.shape
@@ -188,7 +193,7 @@ def stand_in(
                 else name in (elementwise or ())
             )
             kept[name] = value.reshape(-1)[start:stop].clone() if cut else value
-        optimizer.state[part] = kept
+        states[part] = kept
 
 
 def _prove(sample: _Sample, *, short: bool) -> frozenset[str]:
@@ -235,8 +240,8 @@ def _compare(
     for index, parameter in enumerate(whole[1]):
         if not _equal(parameter.detach(), [own[index].detach() for _, own in holders]):
             raise ConfigError(_line(optimizer, _DIFFERS))
-        kept = whole[0].state.get(parameter, {})
-        of_parts = [made.state.get(own[index], {}) for made, own in holders]
+        kept = state_of(whole[0]).get(parameter, {})
+        of_parts = [state_of(made).get(own[index], {}) for made, own in holders]
         if any(part.keys() != kept.keys() for part in of_parts):
             raise ConfigError(_line(optimizer, "has different state keys for a shard and a complete parameter"))
         for name, value in kept.items():
@@ -276,26 +281,45 @@ def _same(first: Any, other: Any) -> bool:
     return bool(first == other)
 
 
+def created_state(
+    optimizer: torch.optim.Optimizer, group: Mapping[str, Any], parameter: nn.Parameter
+) -> dict[str, Any]:
+    """Return the state that an optimizer of this class and with these settings creates at once for `parameter`."""
+    return dict(state_of(_like(optimizer, group, [parameter])).get(parameter, {}))
+
+
 def _like(
     optimizer: torch.optim.Optimizer, group: Mapping[str, Any], parameters: list[nn.Parameter]
 ) -> torch.optim.Optimizer:
-    """Create a new optimizer of the same class, with the settings of `group`."""
+    """Create a new optimizer of the same class, with the settings of `group` and those in the attributes."""
     kind: Any = type(optimizer)
     settings = {key: copy.deepcopy(value) for key, value in group.items() if key not in ("params", "param_names")}
     if "initial_lr" in settings:
         settings["lr"] = settings["initial_lr"]  # a schedule may start at 0, which would hide any difference
+    attributes = {name: value for name, value in vars(optimizer).items() if isinstance(value, _PLAIN)}
     taken = inspect.signature(kind).parameters
-    try:
-        made: torch.optim.Optimizer = kind(parameters, **{k: v for k, v in settings.items() if k in taken})
-        made.param_groups[0].update({k: v for k, v in settings.items() if k not in taken})  # such as a mode flag
-    except _FAILURES:
-        # The constructor needs arguments that are not in the group, so copy the original's attributes instead.
-        made = object.__new__(kind)
-        made.__dict__.update(
-            {k: v for k, v in optimizer.__dict__.items() if k not in ("step", "state", "param_groups")}
-        )
-        made.state = defaultdict(dict)
-        made.param_groups = [{**settings, "params": parameters}]
+    arguments = {name: value for name, value in (attributes | settings).items() if name in taken}
+    inner = next((_like(wrapped, group, parameters) for wrapped in layers_of(optimizer)[1:]), None)
+    for first in [parameters] if inner is None else [inner, parameters]:
+        with suppress(*_FAILURES):  # The constructor may need other arguments.
+            made: torch.optim.Optimizer = kind(first, **arguments)
+            made.param_groups[0].update({k: v for k, v in settings.items() if k not in taken})  # such as a mode flag
+            vars(made).update({name: value for name, value in attributes.items() if name not in arguments})
+            if [*map(type, layers_of(made))] == [*map(type, layers_of(optimizer))]:
+                return made
+    return _copied(optimizer, [{**settings, "params": parameters}], inner)
+
+
+def _copied(
+    optimizer: torch.optim.Optimizer, groups: list[dict[str, Any]], inner: torch.optim.Optimizer | None
+) -> torch.optim.Optimizer:
+    """Create an optimizer with the attributes of another but no state. It wraps `inner`, or else has these `groups`."""
+    replaced: dict[int, Any] = {id(optimizer.state): defaultdict(dict), id(optimizer.param_groups): groups}
+    if inner is not None:
+        wrapped = layers_of(optimizer)[1]
+        replaced |= {id(wrapped): inner, id(wrapped.state): inner.state, id(optimizer.param_groups): inner.param_groups}
+    made = object.__new__(type(optimizer))
+    vars(made).update({name: replaced.get(id(kept), kept) for name, kept in vars(optimizer).items() if name != "step"})
     return made
 
 

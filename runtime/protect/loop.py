@@ -36,6 +36,7 @@ from ..data.stream import END
 from ..device import rng
 from ..device.backend import device_of
 from ..drill.rehearsal import DrilledLoop, Rehearsal
+from ..state.optimizer_wrappers import layers_of
 from ..trace.between_epochs import BetweenEpochs
 from ..trace.unprotected import Protection
 from ..trace.writer import Tracer
@@ -55,7 +56,7 @@ from .snapshot.external_launcher import connect
 from .snapshot.left_step import LeftStep
 from .snapshot.retention import ScriptRetention
 from .snapshot.sequence import Turn
-from .state.adapters import layers_of, without_containers
+from .state.adapters import without_containers
 from .state.deepspeed_state import DeepSpeedState
 from .state.objects import tensors_in
 from .state.registration import OWN_NAME, Registration, register, register_in_advance

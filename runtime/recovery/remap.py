@@ -174,6 +174,9 @@ def compose(owner: StateOwner, old: Old, read: Callable[[str, str], torch.Tensor
         meta["devices"] = devices
     if (loop := own.get("loop")) is not None:  # loop memory belongs to the rank, whichever layers it has
         meta["loop"] = old.slots.get(loop["rank"], nearest).get("loop")
+    counters = [slot["counters"] for slot in (*old.slots.values(), nearest) if "counters" in slot]
+    if counters:  # The nearest rank may have had no parameters to train.
+        meta["counters"] = counters[-1]
     meta["by_hand"] = max(slot.get("by_hand", NO_STEP) for slot in old.slots.values())
     meta["lossy"] = _lossy(old, {entry.name.partition(".")[0] for entry in owner.entries()})
     if "groups" in own:

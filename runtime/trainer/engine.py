@@ -321,6 +321,7 @@ class Engine:
 
     def region(self, name: str, state: str, shape: tuple[int, ...]) -> Region:
         """Return the local elements, or None for the full tensor."""
+        self.state.note_state(name, state, shape)
         return self.state.region(name, state)
 
     def metadata(self) -> SnapshotMetadata:

@@ -58,7 +58,6 @@ class OptimizerOverrides:
 
     def watch(self, state: ModelState) -> None:
         """Start tracking the optimizer and parameters of `state`."""
-        self._groups: Sequence[dict[str, Any]] = state.optimizer.param_groups if state.optimizer is not None else ()
         weights = [weight for module in state.modules.values() for weight in module.parameters()]
         self._state = state
         self._gradient_hooks.check(state)
@@ -69,6 +68,11 @@ class OptimizerOverrides:
         self._records.append(_Record([group["names"] for group in state.groups()]))
         self._made = self._records[-1].made
         self._captured = self._settings()
+
+    @property
+    def _groups(self) -> Sequence[dict[str, Any]]:
+        """The optimizer's load_state_dict() replaces its groups."""
+        return self._state.optimizer.param_groups if self._state.optimizer is not None else ()
 
     def _settings(self) -> Settings:
         return [{key: value for key, value in group.items() if type(value) in _PLAIN} for group in self._groups]

@@ -38,6 +38,7 @@ from ..parallel.grad_buckets import storage_references
 from ..parallel.owners import Hop, complete_shape
 from ..recovery.peer import fan_out, receive_parcel, send_parcel
 from ..state.optimizer_views import script_hooks, with_parameters, without_script_hooks
+from ..state.optimizer_wrappers import layers_of
 from ..state.placeholders import is_absent, stand_in, with_data
 
 log = logging.getLogger(__name__)
@@ -114,12 +115,14 @@ class _CompleteParameters(TorchFunctionMode):
         for key, holder in self._holders.items():
             self._parts[key, _WEIGHT] = holder.data
             self._parts[key, _GRADIENT] = holder.grad
-            self._parts[key, _STATE] = state.optimizer.state.get(holder, {}) if state.optimizer is not None else {}
+            self._parts[key, _STATE] = {} if state.optimizer is None else dict(state.optimizer.state.get(holder, {}))
         self._gathered: dict[_Request, Any] = {}
         self._released: dict[Key, torch.Tensor | None] = {}  # this rank's part of each released gradient
         self._pinned = set(state.owners.roots)
+        self._in_graph: set[Key] = set()
         self._operations = 0  # a checksum of their names
         self._is_everywhere = True  # whether every rank runs a hook
+        self._with_hooks: set[int] = set()
         self._elsewhere = {weight for weight in state.elsewhere if is_absent(weight)}
         self._scratch = scratch
         prepare = _CompleteParameters._prepare  # A bound method would keep the gathered tensors alive in a cycle.
@@ -136,9 +139,11 @@ class _CompleteParameters(TorchFunctionMode):
             views: dict[Optimizer, Any] = {}
             for optimizer in members_of(state.optimizer) if state.divisions else ():
                 stack.enter_context(with_parameters(optimizer, state.originals))
-                stack.callback(setattr, optimizer, "state", optimizer.state)
-                views[optimizer] = _CompleteStates(optimizer, self._keys, self._state_of)
-                optimizer.state = views[optimizer]
+                stack.enter_context(_same_groups(optimizer))
+                holder = next(layer for layer in layers_of(optimizer) if "state" in vars(layer))
+                stack.callback(setattr, holder, "state", holder.state)
+                views[holder] = _CompleteStates(holder, self._keys, self._state_of)
+                holder.state = views[holder]
             with self:
                 yield
             for optimizer, view in views.items():
@@ -168,6 +173,9 @@ class _CompleteParameters(TorchFunctionMode):
             used = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, nn.Parameter)]
             kinds = (_WEIGHT, _GRADIENT) if name in ("grad", "_grad") else (_WEIGHT,)
             keys = [self._keys[weight] for weight in used if weight in self._keys]
+            if name == "backward":  # It adds to the gradients without looking them up.
+                keys = sorted(self._in_graph.union(keys))
+                kinds = (_WEIGHT, _GRADIENT)
             self._operations = zlib.crc32(name.encode(), self._operations)
             self._need([(key, kind) for key in keys for kind in kinds])
             # An address or a graph does not count as a reference to the storage.
@@ -175,6 +183,7 @@ class _CompleteParameters(TorchFunctionMode):
                 self._pinned.update(key for key, _ in self._gathered)
             elif torch.is_grad_enabled() and not is_attribute and name != "detach":
                 self._pinned.update(keys)
+                self._in_graph.update(keys)
             for weight in self._elsewhere.intersection(used):
                 self._make_writable(weight)
                 if _GRADIENT in kinds and weight.requires_grad:
@@ -214,7 +223,9 @@ class _CompleteParameters(TorchFunctionMode):
         assert running is not None
         own = {"requests": requests, "operations": self._operations, "unused": self._unused(requests)}
         with running.waiting():
-            rows = [row for row in allgather_json(running.group, own).values() if row["operations"] or row["requests"]]
+            reports = allgather_json(running.group, own)
+        self._with_hooks = {rank for rank, row in reports.items() if row["operations"] or row["requests"]}
+        rows = [reports[rank] for rank in sorted(self._with_hooks)]
         self._is_everywhere = len(rows) == len(running.group.ranks)
         if rows and all(row == rows[0] for row in rows):
             for layer, name in rows[0]["unused"]:
@@ -268,7 +279,7 @@ class _CompleteParameters(TorchFunctionMode):
             return self._from_owner(key, part, running)
         if kind != _STATE:
             return self._joined(key, part, running)
-        divided = sorted(self._state.elementwise & part.keys())
+        divided = sorted(self._state.divided_states(f"{key[0]}.{key[1]}") & part.keys())
         return part | {name: self._joined(key, part[name], running) for name in divided}
 
     def _joined(self, key: Key, value: torch.Tensor | None, running: InPass) -> torch.Tensor | None:
@@ -307,8 +318,24 @@ class _CompleteParameters(TorchFunctionMode):
         elif kind == _GRADIENT:
             holder.grad = self._own_part(key, value)
         elif state.optimizer is not None and (value or self._parts[key, kind]):
-            divided = state.elementwise & value.keys()
+            divided = self._divided(key, value)
             state.optimizer.state[holder] = value | {name: self._own_part(key, value[name]) for name in divided}
+
+    def _divided(self, key: Key, kept: Mapping[str, Any]) -> frozenset[str]:
+        """Return the element-wise states of a parameter, including those that the hooks have added."""
+        state = self._state
+        name = f"{key[0]}.{key[1]}"
+        before = state.divided_states(name)
+        for added in kept.keys() - before:
+            if torch.is_tensor(kept[added]):
+                state.note_state(name, added, kept[added].shape)
+        divided = state.divided_states(name)
+        if divided != before and not all(self._with_hooks >= {*axis.ranks} for axis in state.divisions[key].values()):
+            raise ConfigError(
+                f"a step hook adds {min(divided - before)!r} to the optimizer's state of {key[1]} on only some of the "
+                "ranks that divide it: run the hook on every rank, or keep the value in a variable"
+            )
+        return divided.intersection(kept)
 
     def _own_part(self, key: Key, value: Any) -> Any:
         if value is None or key in self._state.owners.roots:
@@ -317,6 +344,19 @@ class _CompleteParameters(TorchFunctionMode):
         for axis in reversed(self._state.divisions[key].values()):
             value = axis.parts(value)[self._running.group.rank]
         return value.detach().clone(memory_format=torch.contiguous_format)
+
+
+@contextmanager
+def _same_groups(optimizer: Optimizer) -> Iterator[None]:
+    """If a hook replaces the groups, as load_state_dict() does, move their contents into the original ones."""
+    groups = optimizer.param_groups
+    yield
+    if optimizer.param_groups is not groups:
+        for group, replacement in zip(groups, optimizer.param_groups, strict=True):
+            group.update(replacement)
+        for layer in layers_of(optimizer):
+            if "param_groups" in vars(layer):
+                layer.param_groups = groups
 
 
 def _is_referenced(weight: nn.Parameter) -> bool:

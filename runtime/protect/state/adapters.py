@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 from ... import torch_compat
 from ...state.dtensor import local_of
 from ...state.optimizer import local_optimizer
+from ...state.optimizer_wrappers import layers_of
 from .megatron import SchedulerState, parts_of_optimizer
 from .param_names import is_a
 from .values import GENERATORS, Packer, Unpacker
@@ -131,15 +132,6 @@ def without_containers(objects: Mapping[str, Any]) -> dict[str, Any]:
         for name, thing in objects.items()
         for number, member in enumerate(members_of(thing))
     }
-
-
-def layers_of(optimizer: Any) -> list[Any]:
-    """An optimizer and those that it wraps, outermost first: Accelerate's, Lookahead, PostLocalSGDOptimizer."""
-    inner = getattr(optimizer, "optimizer", None)
-    if not isinstance(inner, Optimizer):
-        held = (one for one in vars(optimizer).values() if isinstance(one, Optimizer) and one is not optimizer)
-        inner = next((one for one in held if one.param_groups is optimizer.param_groups), None)
-    return [optimizer] if inner is None else [optimizer, *layers_of(inner)]
 
 
 def active_layers(optimizer: Any) -> list[Any]:

@@ -29,6 +29,7 @@ from holdfast.proto.recovery.neighbours import FROZEN, SLICED, NeighbourOptions
 
 from ...layers.optimizers import members_of
 from ...layers.state import Key, ModelState, kind_of
+from ...state.optimizer_wrappers import layers_of
 from ...state.slicing import slicing_of
 from .progress import initial_settings
 
@@ -53,8 +54,9 @@ class Boosts:
         self._rates: list[tuple[dict[str, Any], list[nn.Parameter], Any, float]] = []
         """During a step, each boosted group with its own parameters, its own rate and the factor."""
         for member in members_of(optimizer):
-            member.register_step_pre_hook(self._before)
-            member.register_step_post_hook(self._after)
+            innermost = layers_of(member)[-1]  # A wrapper need not support hooks.
+            innermost.register_step_pre_hook(self._before)
+            innermost.register_step_post_hook(self._after)
 
     def exempt(self, tied: Iterable[nn.Parameter]) -> None:
         """Never boost these parameters, because all copies of a tied weight must receive the same update."""
@@ -146,6 +148,7 @@ class Lossy:
         lossy = Lossy(mode, Boosts(state.optimizer, trained, options, committed), clipped=options.clip == "after")
         if lossy.allowed:
             lossy.initial = initial_settings(state.groups(), state.scheduler)
+            state.note_created_state()
         return lossy
 
     @property

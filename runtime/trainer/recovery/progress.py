@@ -18,7 +18,7 @@ import torch
 from holdfast.ckpt.scheduler_state import merge_scheduler
 
 Settings = Mapping[str, Any]
-_COMMON: Final = ("report", "scaler", "data", "nonfinite")
+_COMMON: Final = ("report", "scaler", "data", "nonfinite", "counters")
 _PROPORTIONAL: Final = {"lr": "initial_lr", "weight_decay": "weight_decay"}
 """A setting that a schedule multiplies -> the key of its base value."""
 

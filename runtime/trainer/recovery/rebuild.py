@@ -170,7 +170,7 @@ def _load_combined(
         key = f"{layer}.{path}", "weight"
         tensors[key] = tensors[key].reshape(-1)[slice(*cut.of(engine.rank))]
     pieces = Pieces(sorted(received, key=lambda source: source.slot != engine.rank))
-    tensors |= {key: pieces.read(*key, state.region(*key)) for key in pieces.names()}
+    tensors |= {key: pieces.read(*key, engine.region(*key, pieces.shape(*key))) for key in pieces.names()}
     tensors |= {(aliases[name], kind): tensor for (name, kind), tensor in tensors.items() if name in aliases}
     meta = _current(engine, engine.metadata(), received, survey)
     scalars = united("scalars")
