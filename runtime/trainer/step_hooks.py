@@ -37,6 +37,7 @@ from ..parallel.collectives import InPass
 from ..parallel.grad_buckets import storage_references
 from ..parallel.owners import Hop, complete_shape
 from ..recovery.peer import fan_out, receive_parcel, send_parcel
+from ..state.digest import checksum
 from ..state.optimizer_views import script_hooks, with_parameters, without_script_hooks
 from ..state.optimizer_wrappers import layers_of
 from ..state.placeholders import is_absent, stand_in, with_data
@@ -119,6 +120,7 @@ class _CompleteParameters(TorchFunctionMode):
         self._gathered: dict[_Request, Any] = {}
         self._released: dict[Key, torch.Tensor | None] = {}  # this rank's part of each released gradient
         self._pinned = set(state.owners.roots)
+        self._checksums: dict[_Request, torch.Tensor | None] = {}  # as gathered, if some rank has no hook
         self._in_graph: set[Key] = set()
         self._operations = 0  # a checksum of their names
         self._is_everywhere = True  # whether every rank runs a hook
@@ -238,6 +240,8 @@ class _CompleteParameters(TorchFunctionMode):
                 self._state.weights[key].grad = None if value is None else value.data
             elif kind == _WEIGHT:
                 self._show(key, value)
+            if kind != _STATE and not self._is_everywhere:
+                self._checksums[key, kind] = None if value is None else checksum(value)
         return bool(wanted)
 
     def _show(self, key: Key, value: torch.Tensor) -> None:
@@ -256,9 +260,12 @@ class _CompleteParameters(TorchFunctionMode):
         return unused if self._is_everywhere else list(filter(self._is_unchanged, unused))
 
     def _is_unchanged(self, key: Key) -> bool:
-        """Compares this rank's part. A rank without the hook would not store its part of a change."""
-        kinds = [kind for kind in (_WEIGHT, _GRADIENT) if (key, kind) in self._gathered]
-        pairs = [(self._own_part(key, self._result(key, kind)), self._parts[key, kind]) for kind in kinds]
+        """A rank without the hook would not store its part of a change, which may lie outside this rank's part."""
+        pairs: list[tuple[Any, Any]] = []
+        for kind in (kind for kind in (_WEIGHT, _GRADIENT) if (key, kind) in self._gathered):
+            value = self._result(key, kind)
+            pairs.append((self._own_part(key, value), self._parts[key, kind]))
+            pairs.append((None if value is None else checksum(value), self._checksums.get((key, kind))))
         return all(new is old if new is None or old is None else new.equal(old) for new, old in pairs)
 
     def _release(self, key: Key) -> None:
