@@ -422,7 +422,9 @@ def config(**more: Any) -> TrainerConfig:
 class Broken:
     """A group in which a holder was lost before its shard arrived."""
 
-    stage, stale = 1, False
+    stage = 1
+    stale = False
+    apart = frozenset()
 
     def part(self, key: Any, gradient: Any) -> Any:
         return gradient
