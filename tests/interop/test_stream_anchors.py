@@ -6,21 +6,24 @@ import copy
 import json
 import random
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import cache, wraps
 from itertools import islice
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto import env
 from holdfast.proto.repeat.choices import Choices
 from holdfast.proto.repeat.stream_seeds import StreamSeeds
 from holdfast.runtime.data.anchors import reader
+from holdfast.runtime.data.loaders import END
 from holdfast.runtime.data.rereading import FEW_FILES, RereadCost
 from holdfast.runtime.data.source import make_source
 from holdfast.runtime.protect.data.epoch_loader import Epochs
@@ -30,6 +33,7 @@ from support.variants import long_except
 
 datasets = pytest.importorskip("datasets")
 AGAIN = "from the start of the epoch"
+OTHER_BATCHES = "also yields other batches"
 
 
 @pytest.fixture(autouse=True)
@@ -135,7 +139,7 @@ def stored(state: Any) -> Any:
 
 
 def trained(batch: Any) -> Any:
-    return batch.tolist(), torch.rand(()).item()
+    return (batch.unbind()[0] if batch.is_nested else batch).tolist(), torch.rand(()).item()
 
 
 def check_resumes(make: Callable[[], Any], every: int, edit: Callable[[Any], Any] = stored) -> None:
@@ -300,6 +304,120 @@ def test_a_class_that_reshuffles_its_stream_resumes_in_the_same_pass(capfd: Any)
     assert AGAIN not in capfd.readouterr().err
 
 
+class Counting(IterableDataset):
+    """Skips the rows that it has read by itself, and counts its passes."""
+
+    def __init__(self) -> None:
+        self.data = shuffled(generated(1))
+        self.state = {"rows": 0, "passes": 0}
+
+    def __iter__(self) -> Iterator[Any]:
+        worker = getattr(get_worker_info(), "id", 0)
+        for row in islice(self.rows(), self.state["rows"], None):
+            self.state["rows"] += 1
+            yield {"x": self.value_of(row) + 100 * self.state["passes"] + 1000 * worker}
+        self.state = {"rows": 0, "passes": self.state["passes"] + 1}
+
+    def rows(self) -> Any:
+        return self.data
+
+    def value_of(self, row: Any) -> float:
+        return row["x"]
+
+    def state_dict(self) -> dict[str, Any]:
+        return dict(self.state)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.state = dict(state)
+
+
+class Copying(Counting):
+    def rows(self) -> Any:
+        return copy.deepcopy(self.data)
+
+
+def test_a_class_may_copy_its_stream_while_it_is_read(capfd: Any) -> None:
+    check_resumes(lambda: DataLoader(Copying(), 3, collate_fn=masking), every=4)
+    assert AGAIN not in capfd.readouterr().err
+
+
+class Forgetful(Copying):
+    """Its state omits a buffer and a generator."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.parts = SimpleNamespace(recent=[], generator=random.Random(0))
+
+    def value_of(self, row: Any) -> float:
+        self.parts.recent.append(row["x"])
+        return sum(self.parts.recent) + self.parts.generator.random()
+
+
+class Unloadable(Copying):
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        raise NotImplementedError
+
+
+@dataclass
+class Boxed:
+    values: Any
+
+
+@pytest.mark.parametrize(
+    ("kind", "collate"), [(Forgetful, masking), (Unloadable, masking), (Counting, lambda rows: Boxed(masking(rows)))]
+)
+def test_a_failed_attempt_to_resume_is_noticed_and_leaves_no_trace(kind: Any, collate: Any, capfd: Any) -> None:
+    plain, first, second = (DataLoader(kind(), 1, collate_fn=collate) for _ in range(3))
+    torch.manual_seed(0)
+    expected = list(map(repr, plain))
+    torch.manual_seed(0)
+    batches = Batches(first)
+    for _ in range(6):
+        next(batches)
+    resumed = Batches(second)
+    resumed.load_state_dict(stored(batches.state_dict()))
+    assert [repr(next(resumed)) for _ in range(8)] == expected[6:]
+    assert "at its saved position" in (printed := capfd.readouterr().err)
+    assert OTHER_BATCHES not in printed
+
+
+@pytest.mark.parametrize("workers", long_except([0, 2], 0))
+def test_a_dataset_that_counts_its_passes_resumes_before_its_first_mark_of_an_epoch(workers: int) -> None:
+    plain, first, second = (
+        DataLoader(Copying(), 5, num_workers=workers, persistent_workers=workers > 0) for _ in "123"
+    )
+    epochs = [[batch["x"].tolist() for batch in plain] for _ in range(4)]
+    batches = Batches(first)
+    for _ in range(2 * len(epochs[0])):
+        next(batches)
+    assert batches.within() is END
+    batches.begin(2)
+    resumed = Batches(second)
+    resumed.load_state_dict(stored(batches.state_dict()))
+    assert [next(resumed)["x"].tolist() for _ in epochs[2] + epochs[3]] == epochs[2] + epochs[3]
+    batches.close()
+    resumed.close()
+
+
+def doubled(data: Any) -> Iterator[Any]:
+    yield from ({"x": 2 * row["x"]} for row in data)
+
+
+def test_a_generator_may_read_another_stream(capfd: Any) -> None:
+    data = datasets.IterableDataset.from_generator(doubled, gen_kwargs={"data": shuffled(generated(1))})
+    check_resumes(lambda: DataLoader(copy.deepcopy(data), 3, collate_fn=masking), every=4)
+    assert AGAIN not in capfd.readouterr().err
+
+
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+def test_batches_without_a_digest_are_announced_and_read_again(capfd: Any) -> None:
+    def nested(samples: list[Any]) -> Any:
+        return torch.nested.nested_tensor([masking(samples)])
+
+    check_resumes(lambda: DataLoader(shuffled(generated(1)), 1, collate_fn=nested), every=12)
+    assert "its batches cannot be compared" in capfd.readouterr().err
+
+
 class OwnIterator(IterableDataset):
     def __iter__(self) -> Any:
         self.rows = rows([0], 40)
@@ -342,7 +460,8 @@ def test_another_stream_is_read_from_its_start(other: Any, capfd: Any) -> None:
     second = Batches(other())
     second.load_state_dict(first.state_dict())
     assert [next(second) for _ in range(9)] == list(other())[40:49]
-    assert "at its saved position" in capfd.readouterr().err
+    assert "at its saved position" in (printed := capfd.readouterr().err)
+    assert OTHER_BATCHES in printed
 
 
 def test_batches_that_were_read_ahead_keep_their_random_numbers() -> None:

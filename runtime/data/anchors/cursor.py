@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import chain, islice
 from typing import Any
 
@@ -31,7 +32,12 @@ class _Stream:
         self._watch = watch
         self._last: Input | None = None
 
-    def prepare(self, *given: Any, **named: Any) -> _LastStage:
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy that the user's class makes of its stream during a read gets the library's method back."""
+        return partial, (type(self.dataset)._prepare_ex_iterable_for_iteration, self.dataset)
+
+    def __call__(self, *given: Any, **named: Any) -> _LastStage:
+        """Takes the place of the dataset's _prepare_ex_iterable_for_iteration()."""
         return _LastStage(type(self.dataset)._prepare_ex_iterable_for_iteration(self.dataset, *given, **named), self)
 
     def items(self, stage: Any, *, arrow: bool) -> Iterator[Any]:
@@ -107,7 +113,10 @@ class Cursor:
     def __init__(self, dataset: Any, watch: Watch) -> None:
         self._dataset = dataset
         self._inner = _unsharded(dataset)
-        self._streams = [_Stream(stream, watch) for stream in streams_in(self._inner)]
+        self._all_streams = streams_in(self._inner)
+        # A stream that another one's generator reads must begin where that generator does.
+        nested = {id(inner) for outer in self._all_streams for inner in streams_in(outer) if inner is not outer}
+        self._streams = [_Stream(stream, watch) for stream in self._all_streams if id(stream) not in nested]
         self.is_users = all(stream.dataset is not self._inner for stream in self._streams)
         """Whether the user's own state_dict() is part of the position."""
 
@@ -116,10 +125,16 @@ class Cursor:
         """Whether going to a position reads all that a source has yielded in this epoch. Known after a read."""
         return any(stream.rereads_files for stream in self._streams)
 
+    @property
+    def counts_own_epochs(self) -> bool:
+        """Whether only the dataset's last pass can have prepared its next. Valid before a process's first read."""
+        is_set = hasattr(self._inner, "set_epoch") or any(stream.dataset.epoch for stream in self._streams)
+        return self.is_users and not is_set
+
     def function_state(self, collate: Any) -> list[Any]:
         """A summary of the state in the collator and in the functions of the Hugging Face streams."""
         found = [collate]
-        for stage in (stage for stream in self._streams for stage in stages_in(stream.dataset._ex_iterable)):
+        for stage in (stage for stream in self._all_streams for stage in stages_in(stream._ex_iterable)):
             builder = getattr(getattr(stage, "generate_examples_fn", None), "__self__", None)
             found.append(getattr(getattr(builder, "config", None), "generator", None))
             found += [getattr(stage, "function", None), getattr(stage, "fn_kwargs", None)]
@@ -129,7 +144,7 @@ class Cursor:
     def following(self) -> Iterator[None]:
         """The context for every read."""
         for stream in self._streams:
-            stream.dataset._prepare_ex_iterable_for_iteration = stream.prepare
+            stream.dataset._prepare_ex_iterable_for_iteration = stream
         try:
             yield
         finally:
@@ -146,17 +161,18 @@ class Cursor:
     def samples(self, position: Any, *, is_start: bool) -> Iterator[Any]:
         """Iterate from a position. `is_start` is true for that before the epoch's first batch."""
         if is_start or self._inner is self._dataset:
-            self._load(position)
+            self.load(position)
             return iter(self._dataset)
         # Accelerate's shard pads its last batch with the samples of the first, so it must see those again.
         shard = copy.copy(self._dataset)
         size = shard.batch_size * (1 if shard.split_batches else shard.num_processes)
         first = list(islice(self._inner, size))
-        self._load(position)
+        self.load(position)
         shard.dataset = chain(first, self._inner)
         return islice(shard, size // shard.num_processes, None)
 
-    def _load(self, position: Any) -> None:
+    def load(self, position: Any) -> None:
+        """Make the next pass begin at a position."""
         own, starts, *epochs = position
         if self.is_users:
             self._inner.load_state_dict(copy.deepcopy(own))

@@ -73,9 +73,14 @@ def _contents(value: Any) -> Iterator[Any]:
     elif isinstance(value, type):
         if not _is_librarys(value):
             yield from (part for name, part in vars(value).items() if name == "__call__" or not name.startswith("__"))
-    elif not any(f"{kind.__module__}.".startswith(_OPAQUE) for kind in type(value).__mro__):
+    elif not is_opaque(value):
         yield from (part for _, part in parts_of(value))
         yield type(value)
+
+
+def is_opaque(value: Any) -> bool:
+    """Whether it is an object of a library whose attributes are not searched."""
+    return any(f"{kind.__module__}.".startswith(_OPAQUE) for kind in type(value).__mro__)
 
 
 def _is_librarys(definition: Any) -> bool:

@@ -81,7 +81,13 @@ class Anchors:
         self._workers = loader.num_workers if self._is_loader else 0
         self.tally = Tally(loader)
         self.carried: dict[int, States] = {}
-        """The generators that persistent workers had advanced when this epoch began."""
+        """The final states of the previous epoch, for each reader that outlives an epoch."""
+        self._is_restored = False
+
+    def restore(self, carried: dict[int, States]) -> None:
+        """Take over what another process has carried into this epoch."""
+        self.carried = carried
+        self._is_restored = True
 
     def fits(self, anchor: Any) -> bool:
         """Whether the anchor is from a loader with the same workers and batch size."""
@@ -89,7 +95,7 @@ class Anchors:
 
     def new_epoch(self) -> None:
         """Finish the current epoch."""
-        if self._workers and self._loader.persistent_workers:
+        if not self._workers or self._loader.persistent_workers:
             self.carried = self.carried | self.tally.final_states
         self.tally.final_states = {}
         self.tally.latest = None
@@ -99,13 +105,15 @@ class Anchors:
         loader = self._loader
         self.tally.latest = anchor
         self.tally.repeats = anchor is not None
+        carried = self.carried if self._workers or self._is_restored else {}  # Otherwise the dataset still has it.
+        self._is_restored = False
         if not self._is_loader:
-            items = iter(MarkingReader(loader, Batching(None, False, unchanged), anchor, {}))
+            items = iter(MarkingReader(loader, Batching(None, False, unchanged), anchor, carried))
             return (batch for batch, note in items if self.tally.receive(note))
         if anchor is not None:
             self.drop_workers()
         batching = Batching(loader.batch_size, loader.drop_last, loader.collate_fn)
-        reader = MarkingReader(loader.dataset, batching, anchor, self.carried)
+        reader = MarkingReader(loader.dataset, batching, anchor, carried)
         with self._reading_from(reader):
             batches = iter(loader if wrapper is None else wrapper)
         return self._batches(batches, reader)

@@ -10,8 +10,9 @@ The reader therefore stops marking when a function keeps state, or when work tha
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -21,17 +22,22 @@ from torch.utils.data import IterableDataset, get_worker_info
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.log import terminal
 
-from ...state.digest import digest
 from ..generators import Generators, States, changed, of_process
 from ..hugging_face import forget_loaded_state
 from ..loaders import END, has_state
 from . import encoding
+from .attempt import Attributes, batch_digest
 from .cursor import Cursor, why_no_cursor
 
 MARK_EVERY: Final = 16
 """The number of a worker's batches from one mark to the next."""
+LAST_MARK: Final = "last mark"
+"""The key under which an epoch's last mark is stored with the generators that a worker carries to the next."""
 _DRAWS: Final = "it draws from a global random generator, other than for each sample in its last map() or filter()"
 _KEEPS_STATE: Final = "one of its functions or the collator uses a variable that changes"
+_MISFITS: Final = (LookupError, TypeError, ValueError, AttributeError, NotImplementedError)
+"""The errors of a position from other stages, or of a load_state_dict() that the script itself never calls."""
+_READ_AGAIN: Final = "the data stream %s at its saved position, so it is read from the start of the epoch"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +61,7 @@ class Note:
     read_s: float = 0.0
     rereads_files: bool = False
     final_states: States = field(default_factory=dict)
-    """After the last batch: the generators that this process has advanced."""
+    """After the last batch: the generators that this process has advanced, and LAST_MARK."""
 
 
 class _Epoch:
@@ -79,6 +85,9 @@ class _Epoch:
         self._draws = False  # Whether the dataset has drawn from a global generator.
         self._watching = True
         self._samples: Iterator[Any] = iter(())
+        self._last_mark: bytes | None = None
+        self.problem = "yields another batch"
+        """What the dataset does at a mark for which go_to() has returned None."""
 
     def begin(self) -> None:
         """Start at the first sample."""
@@ -137,6 +146,7 @@ class _Epoch:
         self._watching = self._draws and not self._reason
         batch = self._batching.collate(samples)
         mark = self._mark(position, before, batch) if is_due and not self._reason else None
+        self._last_mark = mark or self._last_mark
         self._count += 1
         read_s = time.perf_counter() - began
         rereads_files = self._cursor is not None and self._cursor.rereads_files
@@ -152,41 +162,70 @@ class _Epoch:
             return None
         states = changed(self._initial if self._in_worker else self._generators.get(), before)
         try:
-            return encoding.encode((self._count, position, states, digest(batch)))
+            expected = batch_digest(batch)
+        except Exception as error:  # A batch can be anything, such as a nested tensor or a list that contains itself.
+            self._reason = f"its batches cannot be compared ({type(error).__name__})"
+            return None
+        try:
+            return encoding.encode((self._count, position, states, expected))
         except ConfigError:
             self._reason = "its state has values other than numbers, strings, lists, dictionaries and small arrays"
             return None
 
-    def catch_up(self, count: int, mark: bytes | None) -> tuple[Any, Note] | None:
-        """Start after `count` batches, and return the last of them."""
-        last = None
-        if mark is None or self._cursor is None:
-            self.begin()
-        else:
-            last = self._go_to(self._cursor, mark)
-        while self._count < count and (last := self.read()) is not None:
-            pass
-        return last
-
-    def _go_to(self, cursor: Cursor, mark: bytes) -> tuple[Any, Note] | None:
+    def go_to(self, mark: bytes) -> tuple[Any, Note] | None:
+        """Start at a mark, and return its batch. If that differs, undo all changes to the dataset and return None."""
+        if (cursor := self._cursor) is None:
+            self.problem = f"cannot begin ({self._reason})"
+            return None
         found = self._generators.get()
+        attributes = Attributes(self._dataset if cursor.is_users else None)
         self._count, position, states, expected = encoding.decode(mark)
         try:
             with cursor.following():
                 self._samples = cursor.samples(position, is_start=not self._count)
             self._generators.put(states)
-            if (marked := self.read()) is not None and digest(marked[0]) == expected:
+            if (marked := self.read()) is not None and batch_digest(marked[0]) == expected:
                 return marked
-            problem = "yields another batch"
-        except (LookupError, TypeError, ValueError) as error:  # The position belongs to other stages.
-            problem = f"raises {error!r}"
-        terminal.warning("the data stream %s at its saved position, so it is read from the start of the epoch", problem)
+        except _MISFITS as error:
+            self.problem = f"raises {error!r}"
+        self.close()
+        with suppress(*_MISFITS):  # The attributes are restored without the user's code.
+            cursor.load(self._first)
+        attributes.restore()
         self._generators.put(found)
-        self._count = 0
-        self._function_state = None
-        with cursor.following():
-            self._samples = cursor.samples(self._first, is_start=True)
         return None
+
+    def finish_from(self, mark: bytes) -> None:
+        """Repeat the end of the previous epoch, in which a dataset may count its passes or reshuffle."""
+        if self._cursor is not None and self._cursor.counts_own_epochs:
+            with self._generators.preserved():
+                if self.go_to(mark) is not None:
+                    deque(iter(self.read, None), maxlen=0)
+
+    def read_to(self, count: int, last: tuple[Any, Note] | None) -> tuple[Any, Note] | None:
+        """Read until `count` batches have passed, and return the last of them, which may already be `last`."""
+        while self._count < count and (last := self.read()) is not None:
+            pass
+        return last
+
+    def check(self, mark: bytes) -> tuple[Any, Note] | None:
+        """Read up to the batch of a mark and return it. Warn if it differs."""
+        count, _, _, expected = encoding.decode(mark)
+        marked = self.read_to(count + 1, None)
+        if marked is None or batch_digest(marked[0]) != expected:
+            terminal.warning(
+                "the data stream also yields other batches from the start of the epoch, so samples may be repeated "
+                "or skipped: its files, its seed or its division among the ranks have changed"
+            )
+        return marked
+
+    @property
+    def final_states(self) -> States:
+        """What a new process needs in order to begin the next epoch."""
+        states = changed(self._initial, self._generators.get()) if self._in_worker else {}
+        if self._cursor is not None and self._cursor.is_users and self._last_mark and not self._reason:
+            states[LAST_MARK] = self._last_mark
+        return states
 
     def close(self) -> None:
         """Release the dataset's iterator, which may have threads and open files."""
@@ -197,7 +236,7 @@ class MarkingReader(IterableDataset[Any]):
     """The dataset that torch's iterator sees. It yields (batch, Note)."""
 
     def __init__(self, dataset: Any, batching: Batching, anchor: Any, carried: dict[int, States]) -> None:
-        """The first pass resumes from `anchor` (loader.py), with the `carried` generators of persistent workers."""
+        """The first pass resumes from `anchor` (loader.py), with what earlier epochs have `carried` over."""
         self.dataset = dataset
         self._batching = batching
         self._anchor = anchor
@@ -207,28 +246,47 @@ class MarkingReader(IterableDataset[Any]):
     def __iter__(self) -> Iterator[Any]:
         anchor = self._anchor
         self._anchor = None
-        generators = Generators(of_process(torch.device("cpu")))
-        if not self._initial and (info := get_worker_info()) is not None:
+        info = get_worker_info()
+        if not self._initial and info is not None:
+            generators = Generators(of_process(torch.device("cpu")))
             self._initial = generators.get()
             generators.put(self._carried.get(info.id, {}))
         if anchor is not None and any(anchor["marks"]):
             forget_loaded_state(self.dataset)  # A restarted script may have loaded its own, older checkpoint.
-        epoch = _Epoch(self.dataset, self._batching, self._initial)
-        if anchor is None:
-            epoch.begin()
-        return self._items(epoch, anchor, generators)
+        previous = self._carried.get(0 if info is None else info.id, {}).get(LAST_MARK)
+        self._carried = {}
+        return self._items(self._begin(previous) if anchor is None else self._epoch(), anchor, previous)
 
-    def _items(self, epoch: _Epoch, anchor: Any, generators: Generators) -> Iterator[Any]:
+    def _epoch(self) -> _Epoch:
+        return _Epoch(self.dataset, self._batching, self._initial)
+
+    def _begin(self, previous: bytes | None) -> _Epoch:
+        """Start at the first sample. `previous` is the last mark of an epoch that this dataset has not been through."""
+        if previous is not None:
+            self._epoch().finish_from(previous)
+        epoch = self._epoch()
+        epoch.begin()
+        return epoch
+
+    def _items(self, epoch: _Epoch, anchor: Any, previous: bytes | None) -> Iterator[Any]:
         worker = epoch.worker
         try:
             if anchor is not None:
-                last = epoch.catch_up(anchor["counts"][worker], anchor["marks"][worker])
+                mark = anchor["marks"][worker]
+                if mark is None:
+                    epoch = self._begin(previous)
+                    last = None
+                elif (last := epoch.go_to(mark)) is None:
+                    terminal.warning(_READ_AGAIN, epoch.problem)
+                    epoch = self._begin(previous)
+                    last = epoch.check(mark)
+                last = epoch.read_to(anchor["counts"][worker], last)
                 if worker < anchor["last"]:  # torch always begins with worker 0.
                     yield 0, Note(worker, has_batch=False)
                 elif worker == anchor["last"] and last is not None:
                     yield last
             yield from iter(epoch.read, None)
-            if self._initial and (states := changed(self._initial, generators.get())):
+            if states := epoch.final_states:
                 yield 0, Note(worker, has_batch=False, final_states=states)
         finally:
             epoch.close()

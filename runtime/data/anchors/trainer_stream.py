@@ -56,7 +56,7 @@ class AnchoredStream:
         if not self._by_own_state:
             self._anchors.drop_workers()
             self._anchors.tally.latest = state[_KEY]
-            self._anchors.carried = state["carried"]
+            self._anchors.restore(state["carried"])
         elif has_state(self.loader):
             self.loader.load_state_dict(state)
         else:

@@ -84,7 +84,7 @@ class AnchoredPosition:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See BatchSource."""
         self.anchor = state.get("anchor")
-        self._anchors.carried = state.get("carried", {})
+        self._anchors.restore(state.get("carried", {}))
         self._after = {}
 
 
