@@ -21,6 +21,7 @@ from holdfast.runtime.protect.data.accelerate_loaders import follow, position_in
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.numbered_batches import Steps
 from holdfast.runtime.protect.frameworks.automatic import refuse_unless_supported
+from holdfast.runtime.protect.frameworks.ddp_wrappers import with_wrappers
 from holdfast.runtime.protect.frameworks.framework_state import held_by
 from holdfast.runtime.protect.frameworks.save_hooks import variables_of_hooks
 from holdfast.runtime.protect.loop import ProtectedLoop
@@ -73,7 +74,7 @@ def protect(
     """
     refuse_unless_supported(features.FRAMEWORK_LOOP, ACCELERATE)
     prepared = [
-        *accelerator._models,
+        *with_wrappers(accelerator._models, [*objects, *named.values()]),
         *(wrapper.optimizer for wrapper in accelerator._optimizers),
         *(wrapper.scheduler for wrapper in accelerator._schedulers),
         *accelerator._custom_objects,

@@ -81,3 +81,35 @@ def test_accelerate_names_a_forgotten_scheduler_and_one_line_has_all_reasons_for
     (line,) = [line for line in ended.stderr.splitlines() if HEADLINE in line]
     assert "holdfast.build()" in line
     assert "set_epoch() of TensorDataset" in line
+
+
+THREE_RANKS = """
+import torch, holdfast.accelerate
+from accelerate import Accelerator
+
+torch.manual_seed(0)
+accelerator = Accelerator(cpu=True)
+model = torch.nn.Sequential(torch.nn.Linear(16, 50), torch.nn.Linear(50, 31), torch.nn.Linear(31, 16))
+loader = torch.utils.data.DataLoader(torch.randn(600, 16), batch_size=4)
+model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), 1e-2), loader)
+run = holdfast.accelerate.protect(accelerator)
+for step, x in run.batches(loader, until=12):
+    accelerator.backward((model(x) - x).square().mean())
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.slow("imports Accelerate")
+def test_three_ranks_of_accelerate_add_their_gradients_in_the_same_order_after_a_kill(tmp_path):
+    if importlib.util.find_spec("accelerate") is None:
+        pytest.skip("accelerate is not installed: make test-interop")
+    (script := tmp_path / "train.py").write_text(THREE_RANKS)
+    command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--nproc-per-node", "3"]
+    command += ["--faults", "rank=1,step=7", str(script)]
+    ended = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, timeout=600)
+    output = ended.stdout + ended.stderr
+    assert ended.returncode == 0, output
+    assert "recomputed with the same result" in output
+    assert "NOT exact" not in output
