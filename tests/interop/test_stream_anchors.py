@@ -399,6 +399,18 @@ def test_a_dataset_that_counts_its_passes_resumes_before_its_first_mark_of_an_ep
     resumed.close()
 
 
+def test_a_state_that_the_script_sets_for_an_epoch_is_kept() -> None:
+    first, second, plain = (Copying() for _ in range(3))
+    batches = Batches(DataLoader(first, 20))
+    next(batches)
+    assert batches.within() is END
+    batches.begin(1)
+    resumed = Batches(DataLoader(second, 20))
+    resumed.load_state_dict(stored(batches.state_dict()))
+    second.state["passes"] = plain.state["passes"] = 7
+    assert next(resumed)["x"].tolist() == [row["x"] for row in plain]
+
+
 def doubled(data: Any) -> Iterator[Any]:
     yield from ({"x": 2 * row["x"]} for row in data)
 

@@ -19,7 +19,7 @@ from ..hugging_face import streams_in
 from ..loaders import END, is_plain_loader, is_torchdatas
 from ..rereading import FEW_FILES, RereadCost
 from ..workers import WorkerInit, unchanged
-from .reader import Batching, MarkingReader, Note
+from .reader import BEGINNING, Batching, MarkingReader, Note
 
 
 def can_anchor(loader: Any) -> bool:
@@ -96,7 +96,9 @@ class Anchors:
     def new_epoch(self) -> None:
         """Finish the current epoch."""
         if not self._workers or self._loader.persistent_workers:
-            self.carried = self.carried | self.tally.final_states
+            for worker, states in self.tally.final_states.items():
+                earliest = {key: state for key, state in self.carried.get(worker, {}).items() if key == BEGINNING}
+                self.carried = self.carried | {worker: states | earliest}
         self.tally.final_states = {}
         self.tally.latest = None
 

@@ -33,6 +33,8 @@ MARK_EVERY: Final = 16
 """The number of a worker's batches from one mark to the next."""
 LAST_MARK: Final = "last mark"
 """The key under which an epoch's last mark is stored with the generators that a worker carries to the next."""
+BEGINNING: Final = "beginning"
+"""The key for the digest of the position before the job's first epoch."""
 _DRAWS: Final = "it draws from a global random generator, other than for each sample in its last map() or filter()"
 _KEEPS_STATE: Final = "one of its functions or the collator uses a variable that changes"
 _MISFITS: Final = (LookupError, TypeError, ValueError, AttributeError, NotImplementedError)
@@ -61,7 +63,7 @@ class Note:
     read_s: float = 0.0
     rereads_files: bool = False
     final_states: States = field(default_factory=dict)
-    """After the last batch: the generators that this process has advanced, and LAST_MARK."""
+    """After the last batch: the generators that this process has advanced, LAST_MARK and BEGINNING."""
 
 
 class _Epoch:
@@ -195,12 +197,20 @@ class _Epoch:
         self._generators.put(found)
         return None
 
-    def finish_from(self, mark: bytes) -> None:
-        """Repeat the end of the previous epoch, in which a dataset may count its passes or reshuffle."""
-        if self._cursor is not None and self._cursor.counts_own_epochs:
+    def finish_from(self, previous: States) -> None:
+        """Repeat the end of the previous epoch, in which a dataset may count its passes or reshuffle.
+
+        A state that the script has prepared for this epoch is kept. Persistent workers never receive such a state.
+        """
+        if self._cursor is None or not self._cursor.counts_own_epochs:
+            return
+        if self._in_worker or previous[BEGINNING] == self._beginning():
             with self._generators.preserved():
-                if self.go_to(mark) is not None:
+                if self.go_to(previous[LAST_MARK]) is not None:
                     deque(iter(self.read, None), maxlen=0)
+
+    def _beginning(self) -> bytes:
+        return str(batch_digest(self._first)).encode()
 
     def read_to(self, count: int, last: tuple[Any, Note] | None) -> tuple[Any, Note] | None:
         """Read until `count` batches have passed, and return the last of them, which may already be `last`."""
@@ -225,6 +235,7 @@ class _Epoch:
         states = changed(self._initial, self._generators.get()) if self._in_worker else {}
         if self._cursor is not None and self._cursor.is_users and self._last_mark and not self._reason:
             states[LAST_MARK] = self._last_mark
+            states[BEGINNING] = self._beginning()
         return states
 
     def close(self) -> None:
@@ -253,22 +264,22 @@ class MarkingReader(IterableDataset[Any]):
             generators.put(self._carried.get(info.id, {}))
         if anchor is not None and any(anchor["marks"]):
             forget_loaded_state(self.dataset)  # A restarted script may have loaded its own, older checkpoint.
-        previous = self._carried.get(0 if info is None else info.id, {}).get(LAST_MARK)
+        previous = self._carried.get(0 if info is None else info.id, {})
         self._carried = {}
         return self._items(self._begin(previous) if anchor is None else self._epoch(), anchor, previous)
 
     def _epoch(self) -> _Epoch:
         return _Epoch(self.dataset, self._batching, self._initial)
 
-    def _begin(self, previous: bytes | None) -> _Epoch:
-        """Start at the first sample. `previous` is the last mark of an epoch that this dataset has not been through."""
-        if previous is not None:
+    def _begin(self, previous: States) -> _Epoch:
+        """Start at the first sample. `previous` is the end of an epoch that this dataset has not been through."""
+        if LAST_MARK in previous:
             self._epoch().finish_from(previous)
         epoch = self._epoch()
         epoch.begin()
         return epoch
 
-    def _items(self, epoch: _Epoch, anchor: Any, previous: bytes | None) -> Iterator[Any]:
+    def _items(self, epoch: _Epoch, anchor: Any, previous: States) -> Iterator[Any]:
         worker = epoch.worker
         try:
             if anchor is not None:
