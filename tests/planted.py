@@ -166,7 +166,7 @@ migration: a layer that is built without initializing its weights gets different
     self._generators = self._generators or rng.states(self._device) ─▶ pass
 optimizer: restored moments have different strides than their parameters
     runtime/state/optimizer.py ─▶ multiprocess/test_protect.py::test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact
-    model = part if part.shape == tensor.shape else tensor ─▶ model = tensor
+    model = part if part.shape == tensor.shape and not subclasses.is_wrapper(part) else tensor ─▶ model = tensor
 scripts: code that runs before the loop takes effect twice
     runtime/protect/restorer.py ─▶ multiprocess/test_protect.py::test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact
     if changed := self._state.changed(): ─▶ if changed := []:
