@@ -35,7 +35,7 @@ from ..state.owner import Entry
 from .carried import CARRIED, CarriedTensors
 from .coverage import Coverage
 from .doubted import DoubtedState, may_yield_data
-from .objects import attributes, is_own
+from .objects import attributes, is_own, parts_of
 from .search import VARIABLES_MAX, Found, Search, script_roots
 from .variables import digest_of
 
@@ -70,6 +70,8 @@ class Protection:
     """Whether the loop's protected batches may come from a DataLoader over this dataset."""
     steps: Any = None
     """The iterator that run.batches() has returned."""
+    optimizers: Sequence[Optimizer] = ()
+    """Those whose state_dict() is not called, so that no snapshot has the tensors in their attributes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +156,8 @@ class UnprotectedState:
 
     def _walk(self, search: Search, protection: Protection) -> Iterator[Found]:
         yield from search.walk([Found(f"{label}:", module) for label, module in self._modules.items()], VARIABLES_MAX)
+        if protection.optimizers:
+            yield from _tensors_of_optimizers(protection)
         if protection.variables:
             yield from search.walk(script_roots(libraries=protection.by_script, modules=False))
 
@@ -218,6 +222,19 @@ class UnprotectedState:
         if found.kind == "stateful":
             return f"the object {path} ({type(found.value).__name__})"
         return f"{_NOUNS.get(found.kind, 'the variable')} {path}"
+
+
+def _tensors_of_optimizers(protection: Protection) -> Iterator[Found]:
+    """The tensors in their attributes, unless another protected object holds them."""
+    others = [thing for thing in protection.objects if not is_of(thing, Optimizer)]
+    roots = [
+        Found(f"optimizer:{type(optimizer).__name__}.{name}", value, holder=optimizer, depth=1)
+        for optimizer in protection.optimizers
+        for name, value in parts_of(optimizer).items()
+        if is_of(value, (torch.Tensor, list, tuple, dict))
+    ]
+    walked = Search(Coverage(protection.entries, others)).walk(roots)
+    return (found for found in walked if found.kind in ("tensor", "weights"))
 
 
 def _not_given(coverage: Coverage, steps: Any) -> list[str]:

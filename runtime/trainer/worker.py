@@ -28,12 +28,14 @@ from holdfast.proto.recovery.durability import Holdings
 from ..comm.group import Group
 from ..device.determinism import is_repeatable
 from ..drill.rehearsal import DrilledLoop, Rehearsal
+from ..layers.optimizers import members_of
 from ..model.split import Collected
 from ..rank.session import Session
 from ..rank.step_timing import PaceWindow
 from ..recovery.disk import Checkpoints
 from ..recovery.memory import Memory
 from ..snapshot.writer import Snapshots
+from ..state.optimizer_wrappers import layers_of
 from ..state.owner import Entry
 from ..state.skipped_updates import NEVER_UPDATED, collapse, skip_warning
 from ..trace.unprotected import Protection
@@ -64,7 +66,7 @@ from .weight_sync import recall, refresh_weights, spread, sync_initial_weights
 log = logging.getLogger(__name__)
 UNPROTECTED: Final = (
     "{}: changed by training but not snapshotted, so a recovery would not be exact. In a layer, use a persistent "
-    "buffer or get_extra_state(); elsewhere, use state= or trainer.memory"
+    "buffer or get_extra_state(); in an optimizer, its state[parameter]; elsewhere, use state= or trainer.memory"
 )
 
 
@@ -195,7 +197,10 @@ class Worker:
         objects = [*engine.state.modules.values(), *engine.state.user.values(), engine.loop, engine.prefetcher]
         objects += [engine.state.optimizer, engine.state.scheduler, engine.config.data, engine.config.validation]
         objects += [engine.model.module] if engine.model is not None else []
-        return Protection(entries=engine.entries(), objects=objects, variables=self.session.managed)
+        optimizers = [layer for member in members_of(engine.state.optimizer) for layer in layers_of(member)]
+        return Protection(
+            entries=engine.entries(), objects=objects, variables=self.session.managed, optimizers=optimizers
+        )
 
     def _check_skips(self) -> None:
         """Warn about a long run of skipped updates, and end the job if the loss scale has collapsed."""

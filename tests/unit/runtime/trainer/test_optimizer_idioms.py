@@ -9,11 +9,14 @@ import torch
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from holdfast.proto.errors import ConfigError
+from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.runtime.layers.optimizers import members_of
 from holdfast.runtime.parallel.zero1_check import STEPS as TRIAL_STEPS
+from holdfast.runtime.rank.session import Session
 from holdfast.runtime.testing.final_state import differences, put_together
 from holdfast.runtime.trainer.api import _label
+from holdfast.runtime.trainer.config import TrainerConfig
+from holdfast.runtime.trainer.worker import Worker
 
 from support.keeping import save
 from support.threaded_job import ThreadedJob
@@ -241,3 +244,39 @@ def test_a_module_outside_the_blocks_may_recompute_its_activations_under_zero3()
     job = job_of(MOMENTUM, "zero3", model=Model(checkpoint_wrapper))
     job.train(2)
     assert_plain(job, MOMENTUM, model=Model(checkpoint_wrapper))
+
+
+class KeepsAttributes(torch.optim.SGD):
+    """Only `momenta` is lost in a recovery: the script protects `shared`, and the others do not change or are state."""
+
+    def __init__(self, params, shared):
+        super().__init__(params, lr=0.1, momentum=0.9)
+        self.weights = self.param_groups[0]["params"]
+        self.momenta = [torch.zeros(3)]
+        self.table = torch.ones(30)
+        self.shared = shared.running_mean
+
+    def step(self):
+        super().step()
+        self.buffers = [state["momentum_buffer"] for state in self.state.values()]
+        self.momenta[0] += 1
+        self.shared += 1
+
+
+def test_changing_tensors_in_an_optimizers_attributes_are_reported(monkeypatch):
+    monkeypatch.setenv("HOLDFAST_SNAPSHOTS", "off")
+    shared = nn.BatchNorm1d(30)
+    config = TrainerConfig(
+        model=Model(),
+        optimizer=partial(KeepsAttributes, shared=shared),
+        loss=nn.functional.mse_loss,
+        data=torch.utils.data.TensorDataset(INPUTS, TARGETS),
+        microbatch_size=2,
+        microbatches=2,
+        state={"shared": shared},
+    )
+    worker = Worker(config, Session.from_environment())
+    worker.session.rejoin(worker, PeerLost("start"))
+    for _ in range(4):
+        worker.train_step()
+    assert worker.engine.outside.names == ["the tensor KeepsAttributes.momenta"]
