@@ -50,7 +50,6 @@ EXPECTED_SKIPS: Final = (
     r"the mock GPUs compute with the CPU's kernels",
     # Features of the kernel that no package provides.
     r"no netem",
-    r"no asynchronous userfaultfd",
     r"this machine has no IPv6",
     r"this file system has only the page cache",
     # The extra `gs` is not among the development tools.

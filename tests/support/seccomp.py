@@ -20,7 +20,6 @@ NUMBERS: Final = {
     "pidfd_send_signal": (424,),
     "pidfd_getfd": (438,),
     "memfd_create": (319 if _X86 else 279,),
-    "userfaultfd": (323 if _X86 else 282,),
     "sync_file_range": (277 if _X86 else 84,),
     "fallocate": (285 if _X86 else 47,),
     "flock": (73 if _X86 else 32,),

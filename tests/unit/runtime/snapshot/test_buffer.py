@@ -28,7 +28,6 @@ from holdfast.proto.errors import ConfigError, PeerLost, SnapshotCorrupt, Snapsh
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import Form
 from holdfast.proto.recovery.durability import STALL_S, Durability, Holdings
-from holdfast.runtime.device.write_tracking import WriteTracker
 from holdfast.runtime.protect.state.script_state import ScriptState
 from holdfast.runtime.snapshot import parity_client
 from holdfast.runtime.snapshot.double_buffer import HOLD_NS, patient
@@ -43,7 +42,6 @@ pytestmark = pytest.mark.job
 
 MIB = 1 << 20
 ELEMENTS = 700_001  # ends inside a page and inside a digest block
-needs_userfaultfd = pytest.mark.skipif(WriteTracker()._userfaultfd < 0, reason="no asynchronous userfaultfd here")
 
 
 def restored(host: Host, step: int) -> dict[str, torch.Tensor]:
@@ -79,15 +77,11 @@ WRITES: dict[str, Callable[[torch.Tensor, Any], object]] = {
 
 
 @pytest.mark.parametrize("write", WRITES)
-@pytest.mark.parametrize(
-    "memory",
-    [pytest.param("heap", marks=needs_userfaultfd), pytest.param("file", marks=needs_userfaultfd), "file, old kernel"],
-)
+@pytest.mark.parametrize("memory", ["heap", "file", "shared"])
 def test_a_frozen_weight_is_copied_only_after_a_write(host: Host, tmp_path: Path, memory: str, write: str) -> None:
-    weight = torch.randn(ELEMENTS) if memory == "heap" else mapped_weight(tmp_path)
+    shared = torch.frombuffer(mmap.mmap(-1, 4 * ELEMENTS), dtype=torch.float32)
+    weight = {"heap": torch.randn(ELEMENTS), "file": mapped_weight(tmp_path), "shared": shared}[memory]
     rank, alias = Rank(host, weight), weight.numpy()
-    if memory == "file, old kernel":
-        rank.snapshots._tracker._userfaultfd = -1
     assert rank.train(2) > weight.nbytes
     assert rank.train(2) < 100
     assert torch.equal(restored(host, 4)["frozen"], weight)
@@ -110,12 +104,13 @@ def test_a_mapped_weight_is_copied_again_when_its_file_changes(host: Host, tmp_p
     assert torch.equal(restored(host, 4)["frozen"], weight)
 
 
-def test_memory_that_cannot_be_tracked_is_copied_at_every_step(host: Host) -> None:
-    shared = torch.frombuffer(mmap.mmap(-1, 4 * ELEMENTS), dtype=torch.float32)
-    assert Rank(host, shared).train(4) > shared.nbytes
-    rank = Rank(host, torch.randn(ELEMENTS))
-    rank.snapshots._tracker._userfaultfd = -1
-    assert rank.train(4) > shared.nbytes
+def test_a_strided_frozen_weight_is_copied_only_after_a_write(host: Host) -> None:
+    rank = Rank(host, weight := torch.randn(2 * ELEMENTS)[::2])
+    assert rank.train(2) > weight.nbytes
+    assert rank.train(2) < 100
+    weight.data[-1] += 1
+    rank.train()
+    assert torch.equal(restored(host, 5)["frozen"], weight)
 
 
 def test_damage_to_frozen_weights_is_not_sealed_by_later_snapshots_and_is_repaired(host: Host, tmp_path: Path) -> None:
