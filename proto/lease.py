@@ -91,18 +91,11 @@ class Phase(IntEnum):
     SCRIPT = 11  # in the user's own training loop, which may wait for peers anywhere
 
 
-COMPUTE_PHASES: Final = frozenset(
-    {Phase.FORWARD, Phase.BACKWARD, Phase.EXCHANGE, Phase.OPTIMIZER, Phase.SNAPSHOT, Phase.VALIDATE}
-)
-"""The phases in which Holdfast runs layers or the optimizer on the training thread."""
-
-
 class Finding(IntEnum):
     """The monitor thread's diagnosis of the training thread, if it has one."""
 
     NOTHING = 0
     ENDLESS = 1  # in a loop that has no way out
-    ABANDONED = 2  # waiting without a timeout for another thread, and no thread exists that could wake it
     DEBUGGED = 3  # at a debugger's prompt
 
 

@@ -9,18 +9,14 @@ Finding.NOTHING. Timeouts are the agent's concern.
 
 from __future__ import annotations
 
-import contextlib
 import dis
 import faulthandler
-import inspect
-import itertools
 import logging
 import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from pathlib import Path
+from collections.abc import Callable, Iterator
 from types import CodeType, FrameType
 from typing import Final
 
@@ -35,21 +31,8 @@ LOCATE_NS: Final = 1_000_000_000
 DEBUGGERS: Final = frozenset({"bdb", "pydevd", "_pydevd_bundle", "debugpy", "code", "IPython"})
 """Packages whose presence on the stack indicates a prompt: pdb and its derivatives, IDEs and interactive shells."""
 
-WAITING_ROOMS: Final = frozenset({"threading", "queue", "concurrent"})
-"""Standard library packages that wait for another thread on behalf of their caller."""
-
-OWN_GRPC_THREADS: Final = 2
-"""Number of grpc threads that serve the coordinator stream. Any further ones belong to the user."""
-
-OWN_NATIVE_THREADS: Final = frozenset(
-    {"gloo_tcp_loop", "pt_gloo_runloop", "grpc_global_tim", "event_engine", "lifeguard"}
-)
-"""Kernel thread names of gloo (in a protected script) and grpc."""
-
 _HARMLESS: Final = ("NOP", "RESUME", "EXTENDED_ARG", "LOAD_CONST", "LOAD_SMALL_INT", "POP_TOP", "COPY", "SWAP")
 _HARMLESS_KINDS: Final = ("LOAD_FAST", "STORE_FAST", "JUMP", "POP_JUMP", "NOT_TAKEN", "COMPARE_OP", "BINARY_OP")
-_BESIDE: Final = ("PRECALL", "PUSH_NULL", "EXTENDED_ARG", "CACHE")
-_LOCKS: Final = (type(threading.Lock()), type(threading.RLock()))
 _SAFE_OPERATORS: Final = frozenset({"+", "-", "*", "+=", "-=", "*=", "<", "<=", ">", ">=", "==", "!="})
 
 
@@ -72,16 +55,12 @@ class Witness:
         if action != self._action:
             self._locate_ns = now_ns + self._page.usual_silence_ns
         elif self._is_overdue(now_ns):
-            frames = sys._current_frames()
-            frames.pop(threading.get_ident(), None)
+            frame = sys._current_frames().get(self._thread)
             try:
-                finding = examine(frames, self._thread)
-                if finding is Finding.ABANDONED and self._has_unknown_threads():
-                    finding = Finding.NOTHING
-                self._page.find(finding, action)
-                if now_ns >= self._locate_ns and self._thread in frames:
+                self._page.find(examine(frame), action)
+                if now_ns >= self._locate_ns and frame is not None:
                     self._locate_ns = now_ns + LOCATE_NS
-                    self._locate(frames[self._thread], action)
+                    self._locate(frame, action)
             except Exception as error:  # an unsupported interpreter: fall back to timeouts
                 log.warning(
                     "hang diagnosis failed, so only timeouts detect hangs of this rank: %s: %s",
@@ -95,15 +74,6 @@ class Witness:
         """Walking the stacks takes the GIL from the training thread, so a step of the usual length is left alone."""
         page = self._page
         return now_ns - page.get(Word.PROGRESS_NS) >= min(page.step_ns, page.usual_silence_ns)
-
-    def _has_unknown_threads(self) -> bool:
-        """Whether there is an unknown native thread, from which a library might wake the waiting thread."""
-        known = {thread.native_id for thread in threading.enumerate()} | {self._page.get(Word.THREAD)}
-        for path in Path("/proc/self/task").glob("*/comm"):
-            with contextlib.suppress(OSError):  # the thread has exited
-                if int(path.parent.name) not in known and path.read_text().strip() not in OWN_NATIVE_THREADS:
-                    return True
-        return False
 
 
 def offer_stack(descriptor: int) -> int:
@@ -119,19 +89,13 @@ def offer_stack(descriptor: int) -> int:
     return 0
 
 
-def examine(frames: Mapping[int, FrameType], thread: int) -> Finding:
-    """Diagnose `thread`. `frames` has the innermost frame of every thread except the caller's."""
-    frame = frames.get(thread)
+def examine(frame: FrameType | None) -> Finding:
+    """Diagnose the thread whose innermost frame this is."""
     if frame is None:
         return Finding.NOTHING
     if any(_package(outer) in DEBUGGERS for outer in _outwards(frame)):
         return Finding.DEBUGGED
-    if _endless(frame):
-        return Finding.ENDLESS
-    others = [other for number, other in frames.items() if number != thread]
-    if _waits_without_limit(frame) and not _may_wake(others):
-        return Finding.ABANDONED
-    return Finding.NOTHING
+    return Finding.ENDLESS if _endless(frame) else Finding.NOTHING
 
 
 def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
@@ -185,49 +149,3 @@ def _has_no_way_out(code: CodeType, start: int, numbers: set[str]) -> bool:
         if not name.startswith("JUMP"):
             waiting.append(place + 1)
     return True
-
-
-def _waits_without_limit(frame: FrameType) -> bool:
-    """Whether user code is waiting without a timeout on a lock or on a primitive built from one."""
-    for outer in _outwards(frame):
-        if outer.f_code is threading.Thread.start.__code__:
-            return False  # it waits for a starting thread, which has no frame yet
-        if _package(outer) not in WAITING_ROOMS:
-            return _package(outer) != "holdfast" and _takes_a_lock(frame)
-    return False
-
-
-def _takes_a_lock(frame: FrameType) -> bool:
-    """Whether `frame` is in `with lock:` or `lock.acquire()`, where the lock is a name or an attribute of one."""
-    code = frame.f_code
-    if dis.opname[code.co_code[frame.f_lasti]] not in ("BEFORE_WITH", "CALL"):
-        return False
-    before = itertools.takewhile(lambda i: i.offset <= frame.f_lasti, dis.get_instructions(code))
-    done = [instruction for instruction in before if instruction.opname not in _BESIDE]
-    last = done.pop()
-    if last.opname == "CALL" and done[-1].opname == "LOAD_SPECIAL":  # `with` from Python 3.14 on
-        while done[-1].opname in ("LOAD_SPECIAL", "SWAP", "COPY"):
-            done.pop()
-    elif last.opname == "CALL" and (last.arg or done.pop().argval != "acquire"):
-        return False
-    attributes = []
-    while done[-1].opname == "LOAD_ATTR":
-        attributes.append(done.pop().argval)
-    if not done[-1].opname.startswith(("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME")):
-        return False
-    value = {**frame.f_globals, **locals_of(frame)}.get(done[-1].argval)
-    for name in reversed(attributes):
-        value = inspect.getattr_static(value, name, None)  # runs no user code
-    return isinstance(value, _LOCKS)
-
-
-def _may_wake(frames: list[FrameType]) -> bool:
-    """Whether any of these threads may run user code or is inside a library whose locks it may hold."""
-    grpc = 0
-    for frame in frames:
-        packages = {_package(outer) for outer in _outwards(frame)} - WAITING_ROOMS
-        # No package means a timer or a thread in a frameless call, which may be what the wait is for.
-        if not packages or not packages <= {"holdfast", "grpc", "tqdm"}:
-            return True
-        grpc += packages == {"grpc"}
-    return grpc > OWN_GRPC_THREADS

@@ -11,8 +11,8 @@ Without proof, a hang is a guess, so the timeout exceeds anything that a healthy
 still while the process is busy:
 
     observation                                                  allowed silence
-    an endless loop, a wait that no thread can end, or the GIL
-    held by a thread that waits forever                          lease_min_ns (2 s)
+    an endless loop, or the GIL held by a thread that waits
+    forever                                                      lease_min_ns (2 s)
     no activity in the process or its descendants                the longest of user_ns (300 s), the cost of a
                                                                  replacement, and 10 x the longest phase so far
     it computes, polls, sleeps or reads a disk                   10 x the above
@@ -37,7 +37,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, IntEnum
 from typing import Final
 
-from holdfast.proto.lease import COMPUTE_PHASES, RESCUE_S, Finding, LeasePage, Phase, Word
+from holdfast.proto.lease import RESCUE_S, Finding, LeasePage, Phase, Word
 from holdfast.proto.messages.stalls import GPU_HUNG, Activity, RankStall, Whereabouts
 
 from ...options import Limits
@@ -189,9 +189,6 @@ def _proof(sample: Sample, limits: Limits) -> str:
     """Why the process cannot continue by itself, or an empty string if it might."""
     if sample.finding is Finding.ENDLESS:
         return "it is in an endless loop"
-    # Between steps a program may wait for a person or a signal, but a layer or an optimizer does not.
-    if sample.finding is Finding.ABANDONED and sample.phase in COMPUTE_PHASES:
-        return "it is waiting for another thread without a timeout, and no thread exists that could wake it"
     if sample.halted and sample.beat_idle_ns > limits.lease_min_ns:
         return "it is waiting for a signal while it holds the GIL, so none of its Python threads can run"
     return ""

@@ -10,7 +10,6 @@ import subprocess
 import sys
 import textwrap
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from queue import SimpleQueue
@@ -23,7 +22,6 @@ from holdfast.proto.net.address import split
 from holdfast.runtime.comm import mailbox
 from holdfast.runtime.comm.endpoint import INLINE_BYTES, SECRET_BYTES
 from holdfast.runtime.comm.group import Group
-from holdfast.runtime.rank import hang_probe
 
 from support.network import Network
 from support.variants import sample_size
@@ -251,14 +249,6 @@ def test_a_rank_that_cannot_start_a_thread_for_a_connection_reports_it_and_accep
             cross(one, other, torch.zeros(1))
     network.replace(0)
     all_to_all(network.form())
-
-
-def test_the_hang_probe_does_not_assume_that_transport_threads_could_end_a_deadlock(network: Network) -> None:
-    all_to_all(network.form())
-    ours = {thread.ident for thread in threading.enumerate() if thread.name in ("holdfast-receive", "holdfast-send")}
-    deadline_s = time.monotonic() + 120  # each thread needs time to return to its wait
-    while hang_probe._may_wake([frame for ident, frame in sys._current_frames().items() if ident in ours]):
-        assert time.monotonic() < deadline_s
 
 
 def test_no_thread_and_no_descriptor_is_left() -> None:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import concurrent.futures
 import contextlib
 import ctypes
 import os
 import pdb
-import queue
 import signal
 import sys
 import tempfile
@@ -16,12 +14,11 @@ import time
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from holdfast.proto.lease import PAGE_BYTES, Finding, LeasePage
-from holdfast.runtime.rank.hang_probe import Witness, _may_wake, examine, offer_stack
+from holdfast.proto.lease import Finding
+from holdfast.runtime.rank.hang_probe import examine, offer_stack
 
 LEFT = threading.Event()
 
@@ -79,36 +76,6 @@ def event() -> None:
     threading.Event().wait()
 
 
-def lock_taken_twice() -> None:
-    owner = SimpleNamespace(lock=threading.Lock())
-    with owner.lock, owner.lock:
-        pass
-
-
-def lock_acquired_twice() -> None:
-    lock = threading.Lock()
-    lock.acquire()
-    lock.acquire()
-
-
-def lock_with_a_limit() -> None:
-    lock = threading.Lock()
-    lock.acquire()
-    lock.acquire(timeout=1000)
-
-
-def event_with_a_limit() -> None:
-    threading.Event().wait(1000)
-
-
-def empty_queue() -> None:
-    queue.Queue[int]().get()
-
-
-def future() -> None:
-    concurrent.futures.Future[int]().result()
-
-
 def sleep() -> None:
     time.sleep(1000)
 
@@ -123,45 +90,34 @@ def ended_by_us(busy: Callable[[], None]) -> None:
         busy()
 
 
-def found(busy: Callable[[], None], others: tuple[Callable[[], None], ...] = ()) -> set[Finding]:
-    """Return the findings of several probes of a thread that runs `busy`, while `others` run too."""
-    threads = [threading.Thread(target=ended_by_us, args=(target,), daemon=True) for target in (busy, *others)]
-    for thread in threads:
-        thread.start()
-    known = [thread.ident or 0 for thread in threads]
+def found(busy: Callable[[], None]) -> set[Finding]:
+    """Return the findings of several probes of a thread that runs `busy`."""
+    thread = threading.Thread(target=ended_by_us, args=(busy,), daemon=True)
+    thread.start()
+    ident = thread.ident or 0
     try:
         deadline = time.monotonic() + 60
-        while True:  # until every thread has entered its function
-            frames = sys._current_frames()
-            names = [{f.f_code.co_name for f in outwards(frames[ident])} for ident in known]
-            if all(t.__name__ in n for t, n in zip((busy, *others), names, strict=True)):
-                break
+        while busy.__name__ not in {frame.f_code.co_name for frame in outwards(sys._current_frames()[ident])}:
             assert time.monotonic() < deadline
-        while not have_arrived(dict(zip(threads, (busy, *others), strict=True))):
+        while not has_arrived(thread, busy):
             assert time.monotonic() < deadline
         looks = set()
         for _ in range(5):
-            frames = sys._current_frames()
-            looks.add(examine({ident: frames[ident] for ident in known}, known[0]))
+            looks.add(examine(sys._current_frames()[ident]))
             time.sleep(0.001)
         return looks
-    finally:
-        for ident in known:  # loops would take the processor from the tests that follow
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(ident), ctypes.py_object(SystemExit))
+    finally:  # A loop would take the processor from the tests that follow.
+        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(ident), ctypes.py_object(SystemExit))
 
 
-def have_arrived(targets: dict[threading.Thread, Callable[[], None]]) -> bool:
-    """Whether each thread is spinning in its loop or blocked in its wait, and not merely short of CPU or of the GIL."""
-    clocks = {thread: time.pthread_getcpuclockid(thread.ident or 0) for thread in targets}
-    before_s = {thread: time.clock_gettime(clock) for thread, clock in clocks.items()}
+def has_arrived(thread: threading.Thread, busy: Callable[[], None]) -> bool:
+    """Whether the thread is spinning in its loop or blocked in its wait, and not merely short of CPU or of the GIL."""
+    clock = time.pthread_getcpuclockid(thread.ident or 0)
+    before_s = time.clock_gettime(clock)
     time.sleep(0.02)  # a thread that waits for the GIL wakes every 5 ms
-
-    def has_arrived(thread: threading.Thread) -> bool:
-        state = Path(f"/proc/self/task/{thread.native_id}/stat").read_text().rpartition(")")[2].split()[0]
-        used_s = time.clock_gettime(clocks[thread]) - before_s[thread]
-        return used_s > 0.001 if targets[thread].__name__.startswith("loop_") else (state, used_s) == ("S", 0)
-
-    return all(map(has_arrived, targets))
+    state = Path(f"/proc/self/task/{thread.native_id}/stat").read_text().rpartition(")")[2].split()[0]
+    used_s = time.clock_gettime(clock) - before_s
+    return used_s > 0.001 if busy.__name__.startswith("loop_") else (state, used_s) == ("S", 0)
 
 
 def outwards(frame: object) -> list[object]:
@@ -186,29 +142,11 @@ def test_a_loop_without_a_way_out_is_found(busy: Callable[[], None]) -> None:
         loop_that_may_raise,
         loop_over_objects,
         sleep,
-        event_with_a_limit,
-        lock_with_a_limit,
+        event,
     ],
 )
 def test_code_that_may_make_progress_is_never_reported_as_hung(busy: Callable[[], None]) -> None:
     assert found(busy) == {Finding.NOTHING}
-
-
-def test_a_standard_library_thread_may_end_the_wait() -> None:
-    with concurrent.futures.ThreadPoolExecutor(1) as pool:
-        worker = pool.submit(threading.get_ident).result()
-        pool.submit(time.sleep, 0.5)  # implemented in C, so it has no frame
-        assert _may_wake([sys._current_frames()[worker]])
-    timer = threading.Timer(1000, print)
-    timer.start()
-    assert _may_wake([sys._current_frames()[timer.ident or 0]])
-    timer.cancel()
-
-
-@pytest.mark.parametrize("busy", [event, empty_queue, future, lock_taken_twice, lock_acquired_twice])
-def test_a_wait_without_limit_is_abandoned_if_no_other_thread_could_end_it(busy: Callable[[], None]) -> None:
-    assert found(busy) == {Finding.ABANDONED}
-    assert found(busy, (sleep,)) == {Finding.NOTHING}
 
 
 def test_a_debugger_prompt_is_detected() -> None:
@@ -228,33 +166,12 @@ def test_an_unused_signal_dumps_the_stack_and_user_signals_are_left_alone() -> N
         signal.signal(signal.SIGRTMAX, mine)
 
 
-@pytest.mark.parametrize("known", [True, False])
-def test_an_unknown_native_thread_may_end_the_wait(known: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A library may set an event from such a thread, so a hang is reported only if all belong to gloo or grpc."""
-    page = LeasePage(memoryview(bytearray(PAGE_BYTES)))
-    made = Witness(page)
-    monkeypatch.setattr("holdfast.runtime.rank.hang_probe.examine", lambda frames, thread: Finding.ABANDONED)
-    names = set()
-    for thread_id in os.listdir("/proc/self/task"):
-        with contextlib.suppress(OSError):  # a thread of an earlier test has exited
-            names.add(Path(f"/proc/self/task/{thread_id}/comm").read_text().strip())
-    monkeypatch.setattr("holdfast.runtime.rank.hang_probe.OWN_NATIVE_THREADS", names if known else frozenset())
-    library = ctypes.CDLL(None)
-    thread = ctypes.c_ulong()
-    assert library.pthread_create(ctypes.byref(thread), None, library.pause, None) == 0
-    made.look()
-    made.look()
-    assert page.finding is (Finding.ABANDONED if known else Finding.NOTHING)
-    library.pthread_cancel(thread)
-    library.pthread_join(thread, None)
-
-
 def test_an_examination_keeps_no_variable_alive():
     """The next one would free it, and a tensor's destructor lets the examined frame return in the middle of a read."""
 
     class Operand:
         def __add__(self, other):
-            return examine({0: sys._getframe(1)}, 0)
+            return examine(sys._getframe(1))
 
     value = Operand()
     seen = weakref.ref(value)

@@ -20,7 +20,7 @@ from holdfast.launcher.agent.ranks.failure_detector import (
 )
 from holdfast.launcher.options import Limits
 from holdfast.launcher.processes import parse_stat
-from holdfast.proto.lease import COMPUTE_PHASES, Finding, Phase
+from holdfast.proto.lease import Finding, Phase
 
 S = 1_000_000_000
 LIMITS = Limits(lease_min_ns=2 * S, start_ns=600 * S, user_ns=300 * S, stop_grace_ns=S // 2)
@@ -72,12 +72,6 @@ def test_an_endless_loop_is_a_hang_in_any_phase(phase: Phase) -> None:
     verdict = judge(sample(idle_ns=2_100_000_000, **endless), LIMITS)
     assert verdict.reason == f"hung in {phase.name.lower()} for 2.1 s"
     assert (verdict.proof, verdict.option) == ("it is in an endless loop", "--lease-min")
-
-
-def test_a_wait_that_no_thread_can_end_is_a_hang_only_in_compute_phases() -> None:
-    for phase in set(Phase) - {Phase.DONE}:
-        health = judge(sample(phase=phase, finding=Finding.ABANDONED, idle_ns=3 * S), LIMITS).health
-        assert health is (Health.HUNG if phase in COMPUTE_PHASES else Health.ALIVE), phase
 
 
 @pytest.mark.parametrize("phase", [Phase.FORWARD, Phase.WAITING, Phase.USER, Phase.RECOVERING])
