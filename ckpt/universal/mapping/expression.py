@@ -1,15 +1,17 @@
 """Integer arithmetic over $variables, used for sizes in mapping files. It uses no eval and has no function calls.
 
-    sum     = product (("+" | "-") product)*         "$heads * $head_dim / 2"  with heads=8, head_dim=64  ──▶ 256
-    product = unary (("*" | "/" | "//" | "%") unary)*
-    unary   = "-" unary | number | "$" name | "(" sum ")"
+    "$heads * $head_dim / 2"  with heads=8, head_dim=64  ──▶ 256
 
-Invariants: "/" raises unless the division is exact, results and nesting depth are bounded, and the error for an unknown
+The operators + - * / // % and parentheses work as in Python.
+
+Invariants: "/" raises unless the division is exact, results and lengths are bounded, and the error for an unknown
 variable explains how to set it.
 """
 
 from __future__ import annotations
 
+import ast
+import operator
 import re
 from collections.abc import Mapping
 from typing import Final
@@ -17,9 +19,16 @@ from typing import Final
 from ..errors import MappingError
 
 VALUE_MAX: Final = 1 << 60
-DEPTH_MAX: Final = 32
 LENGTH_MAX: Final = 512
 _TOKEN: Final = re.compile(r"\s*(?:(\d{1,19})|\$([A-Za-z_]\w*)|(//|[-+*/%()]))")
+_OPERATIONS: Final = {
+    ast.Add: operator.add,
+    ast.Sub: operator.sub,
+    ast.Mult: operator.mul,
+    ast.Div: operator.floordiv,
+    ast.FloorDiv: operator.floordiv,
+    ast.Mod: operator.mod,
+}
 
 Expression = int | str
 
@@ -30,13 +39,7 @@ def evaluate(expression: Expression, values: Mapping[str, int]) -> int:
         raise MappingError("expected an integer or an expression", expression=repr(expression)[:60])
     if isinstance(expression, int):
         return _bounded(expression, str(expression))
-    parser = _Parser(expression, values)
-    value = parser.sum(0)
-    if parser.tokens:
-        raise MappingError(
-            "unexpected text after the end of the expression", expression=expression, at=parser.tokens[0][1]
-        )
-    return value
+    return _value(_parsed(expression), expression, values)
 
 
 def names(expression: Expression) -> set[str]:
@@ -61,61 +64,41 @@ def _tokens(text: str) -> list[tuple[str, str]]:
     return found
 
 
-class _Parser:
-    def __init__(self, text: str, values: Mapping[str, int]) -> None:
-        self._text = text
-        self._values = values
-        self.tokens = _tokens(text)
+def _parsed(text: str) -> ast.expr:
+    """The tokens are checked first, because Python's syntax has much more. Names are encoded, so none is a keyword."""
+    spellings = {"number": lambda word: str(int(word)), "name": lambda word: f"_{word.encode().hex()}", "sign": str}
+    try:
+        return ast.parse(" ".join(spellings[kind](word) for kind, word in _tokens(text)), mode="eval").body
+    except (SyntaxError, RecursionError, MemoryError):
+        raise MappingError("cannot parse the expression", expression=text) from None
 
-    def _take(self, *signs: str) -> str:
-        if self.tokens and self.tokens[0][0] == "sign" and self.tokens[0][1] in signs:
-            return self.tokens.pop(0)[1]
-        return ""
 
-    def sum(self, depth: int) -> int:
-        if depth > DEPTH_MAX:
-            raise MappingError("the expression is nested too deeply", expression=self._text)
-        value = self._product(depth)
-        while sign := self._take("+", "-"):
-            other = self._product(depth)
-            value = _bounded(value + other if sign == "+" else value - other, self._text)
-        return value
+def _value(node: ast.expr, text: str, values: Mapping[str, int]) -> int:
+    match node:
+        case ast.Constant(int(number)):
+            return _bounded(number, text)
+        case ast.Name(spelled):
+            name = bytes.fromhex(spelled[1:]).decode()
+            if name not in values:
+                raise MappingError("a variable has no value", variable=name, expression=text, next=f"--set {name}=N")
+            return values[name]
+        case ast.UnaryOp(ast.USub(), operand):
+            return -_value(operand, text, values)
+        case ast.BinOp(left, operation, right):
+            return _bounded(_applied(operation, _value(left, text, values), _value(right, text, values), text), text)
+    raise MappingError("cannot parse the expression", expression=text)
 
-    def _product(self, depth: int) -> int:
-        value = self._unary(depth)
-        while sign := self._take("*", "/", "//", "%"):
-            other = self._unary(depth)
-            if sign == "*":
-                value = _bounded(value * other, self._text)
-                continue
-            if other == 0:
-                raise MappingError("division by zero", expression=self._text)
-            if sign == "/" and value % other:
-                raise MappingError(
-                    "the division has a remainder; use // to round down",
-                    expression=self._text,
-                    value=f"{value}/{other}",
-                )
-            value = value % other if sign == "%" else value // other
-        return value
 
-    def _unary(self, depth: int) -> int:
-        if self._take("-"):
-            return -self._unary(depth + 1) if depth < DEPTH_MAX else self.sum(depth + 1)
-        if self._take("("):
-            value = self.sum(depth + 1)
-            if not self._take(")"):
-                raise MappingError("a parenthesis is not closed", expression=self._text)
-            return value
-        if not self.tokens or self.tokens[0][0] == "sign":
-            raise MappingError("the expression ends too early", expression=self._text)
-        kind, text = self.tokens.pop(0)
-        if kind == "number":
-            return _bounded(int(text), self._text)
-        if text not in self._values:
-            hint = f"--set {text}=N"
-            raise MappingError("a variable has no value", variable=text, expression=self._text, next=hint)
-        return self._values[text]
+def _applied(operation: ast.operator, left: int, right: int, text: str) -> int:
+    try:
+        result: int = _OPERATIONS[type(operation)](left, right)
+    except ZeroDivisionError:
+        raise MappingError("division by zero", expression=text) from None
+    if isinstance(operation, ast.Div) and left % right:
+        raise MappingError(
+            "the division has a remainder; use // to round down", expression=text, value=f"{left}/{right}"
+        )
+    return result
 
 
 def _bounded(value: int, text: str) -> int:

@@ -45,10 +45,20 @@ def refusal(tmp_path: Path, tensors: Any, text: str, **given: int) -> str:
 
 @pytest.mark.parametrize(
     ("text", "value"),
-    [("7", 7), (7, 7), ("$a * ($b - 2) / 3", 8), ("-$a + 10", 4), ("17 // 3 % 4", 1), ("2 * -3", -6), ("((1))", 1)],
+    [
+        ("7", 7),
+        (7, 7),
+        ("$a * ($b - 2) / 3", 8),
+        ("-$a + 10", 4),
+        ("17 // 3 % 4", 1),
+        ("2 * -3", -6),
+        ("((1))", 1),
+        (" 007\n+ $if", 9),
+        ("-" * 500 + "1", 1),
+    ],
 )
 def test_expressions_follow_integer_arithmetic(text: str | int, value: int) -> None:
-    assert evaluate(text, {"a": 6, "b": 6}) == value
+    assert evaluate(text, {"a": 6, "b": 6, "if": 2}) == value
 
 
 @pytest.mark.parametrize(
@@ -57,14 +67,17 @@ def test_expressions_follow_integer_arithmetic(text: str | int, value: int) -> N
         ("$a / 4", "has a remainder"),
         ("1 / 0", "division by zero"),
         ("$c", "has no value"),
-        ("1 +", "ends too early"),
-        ("1 2", "after the end"),
-        ("(1", "not closed"),
+        ("1 +", "cannot parse"),
+        ("1 2", "cannot parse"),
+        ("(1", "cannot parse"),
         ("__import__('os')", "cannot parse"),
         ("a.b", "cannot parse"),
         ("9" * 19, "is too large"),
-        ("(" * 100 + "1" + ")" * 100, "nested too deeply"),
-        ("-" * 100 + "1", "nested too deeply"),
+        ("(" * 250 + "1" + ")" * 250, "cannot parse"),
+        ("2 ** 3", "cannot parse"),
+        ("+1", "cannot parse"),
+        ("$a(1)", "cannot parse"),
+        ("", "cannot parse"),
         ("1+" * 400 + "1", "too long"),
         ("1152921504606846976 * 2", "is too large"),
     ],
