@@ -1,6 +1,6 @@
 """Collects a model's weights on the lowest rank, for `trainer.state_dict()` and `trainer.save_pretrained()`.
 
-This is not a collective. The lowest rank sends a request, and a thread on the first replica of each stage responds. A
+This is not a collective. The lowest rank requests one layer at a time, and a thread on each of its ranks responds. A
 script may therefore call it on every rank or on rank 0 only, and a replacement that never reaches the call cannot block
 the other ranks.
 
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import logging
 import threading
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
@@ -20,7 +21,7 @@ from typing import Final
 
 import torch
 
-from holdfast.proto.errors import Fenced, PeerLost
+from holdfast.proto.errors import ConfigError, Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 
 from ..background import in_background
@@ -30,8 +31,13 @@ from ..device.streams import adopt, current_stream, new_stream
 from ..model.split import Collected, SplitModel
 from ..recovery.memory import Memory
 from ..recovery.peer import receive_parcel, send_parcel
+from ..state.owner import MODEL_STATES, Region, view_of
+from ..state.placeholders import stand_in
 from ..state.registered import tensors_of
 from .engine import Engine
+from .weight_spool import Spool
+
+log = logging.getLogger(__name__)
 
 LINGER_S: Final = 60.0
 """How long a rank whose script broke out of the loop waits at exit for the lowest rank to request its weights."""
@@ -52,43 +58,51 @@ class WeightGatherer:
         self._stream = None if device.type == "cpu" else new_stream(device)
         self.asks = engine.rank == 0
         """Whether this rank is the one that collects."""
-        self._names: dict[int, list[str]] = {}
-        """Rank -> names of the tensors that it provides."""
+        self._regions: dict[str, Region] = {}
+        self._providers: dict[int, list[int]] = {}  # by layer
+        self._ranks: set[int] = set()  # all providers
+        self._spool: Spool | None = None
+        self._no_space = ""
         self._layer_of: dict[str, int] = {}
         for index, layer in enumerate(model.layers):
             for name in tensors_of(layer):
                 self._layer_of.setdefault(name, index)
 
-    def _providers(self, layer: int) -> list[int]:
-        return [self._engine.plan.workers(layer)[0]]
-
     def reading(self) -> AbstractContextManager[None]:
-        """Wrap the use of the collected weights."""
-        return contextlib.nullcontext()
+        """Wrap the use of the collected weights. Raises ConfigError if there was no room for them."""
+        if self._no_space:
+            raise ConfigError(self._no_space)
+        return contextlib.nullcontext() if self._spool is None else self._spool.trimmed()
 
     def attach(self, group: Group) -> None:
         """Start serving a new generation. Call it after this rank's state is restored."""
-        providers = [self._providers(layer) for layer in range(len(self._model.layers))]
-        self._names = {}
-        for name, layer in self._layer_of.items():
-            for rank in providers[layer]:
-                self._names.setdefault(rank, []).append(name)
+        self._providers = {layer: self._providers_of(layer) for layer in sorted({*self._layer_of.values()})}
+        self._ranks = {rank for ranks in self._providers.values() for rank in ranks}
         with self._changed:
             self._group, self._serving, self.asks = group, None, group.rank == group.ranks[0]
             self.publish()
-        if not self.asks and group.rank in self._names:
+        if not self.asks and group.rank in self._ranks:
             self._serving = in_background(partial(self._serve, group), "holdfast-weights")
+
+    def _providers_of(self, layer: int) -> list[int]:
+        """The ranks that together have a layer's weights."""
+        engine = self._engine
+        if not self._model.weights.divided:
+            return [engine.plan.workers(layer)[0]]
+        replicas = engine.plan.workers(layer)[: None if engine.config.zero == 3 else 1]
+        return [member for rank in replicas for member in engine.tensor_group.members(rank)]
 
     def publish(self) -> None:
         """Make the state after the engine's current step available to requests."""
-        state, names = self._engine.state, {*self._names.get(self._engine.rank, ())}
+        state = self._engine.state
         found = Collected(extra={name.partition(".")[2]: copy.deepcopy(one) for name, one in state.extra().items()})
-        for entry in state.entries(gathered=True) if names and not self.asks else ():
-            if entry.state in ("weight", "buffer") and (name := entry.name.partition(".")[2]) in names:
+        # Complete weights of the collecting rank are in the model already.
+        provides = self._model.weights.divided or (not self.asks and self._engine.rank in self._ranks)
+        for entry in state.entries(gathered=True) if provides else ():
+            layer, _, name = entry.name.partition(".")
+            if entry.state in MODEL_STATES and self._layer_of.get(name) == int(layer):
                 found.tensors[name] = entry.tensor.clone() if entry.early else entry.tensor
-        self._offer(found)
-
-    def _offer(self, found: Collected) -> None:
+                self._regions[name] = entry.region
         if self._stream is not None:
             self._stream.wait_stream(current_stream(self._stream.device))
         with self._changed:
@@ -109,36 +123,85 @@ class WeightGatherer:
                 if not current:
                     return
                 with self._sending:
-                    self._send(group, found, int(request[1]))
+                    parts = self._parts(found, int(request[1]))
+                    contents = found.extra, [region for _, _, region in parts]
+                    send_parcel(group, asker, contents, [(name, "weight", tensor) for name, tensor, _ in parts])
 
-    def _send(self, group: Group, found: Collected, layer: int) -> None:
-        send_parcel(group, group.ranks[0], found.extra, [(name, "weight", t) for name, t in found.tensors.items()])
+    def _parts(self, found: Collected, layer: int) -> list[tuple[str, torch.Tensor, Region]]:
+        return [(name, t, self._regions[name]) for name, t in found.tensors.items() if self._layer_of[name] == layer]
 
     def collect(self) -> Collected:
         """Fetch the other ranks' tensors after the current step. Lowest rank only. Raises Fenced or PeerLost."""
-        group, found = self._group, Collected()
+        group = self._group
+        own = self._published[1]
         assert group is not None
-        own = self._published[1].extra
-        for rank in self._names.keys() - {group.rank}:
-            self._ask(group, rank, self._engine.step)
-            parcel = receive_parcel(group, rank)
-            found.tensors |= {name: tensor for (name, _), tensor in parcel.tensors.items()}
-            found.extra |= {path: state for path, state in parcel.metadata.items() if path not in own}
+        spooled = self._new_spool()
+        if self._no_space:
+            return Collected()
+        found = Collected({**spooled})
+        for layer, providers in self._providers.items():
+            for rank in reversed(providers):  # The first replica's buffers come last, and stay.
+                parts = self._parts(own, layer)
+                if rank != group.rank:
+                    self._ask(group, rank, self._engine.step, layer)
+                    parcel = receive_parcel(group, rank)
+                    extra, regions = parcel.metadata
+                    parts = [(n, t, at) for ((n, _), t), at in zip(parcel.tensors.items(), regions, strict=True)]
+                    found.extra |= {path: state for path, state in extra.items() if path not in own.extra}
+                for name, tensor, region in parts:
+                    if name in spooled:
+                        (target := view_of(spooled[name], region)).copy_(tensor.reshape(target.shape))
+                    else:
+                        found.tensors[name] = tensor
+                if self._spool is not None:
+                    self._spool.trim()
         return found
+
+    def _new_spool(self) -> dict[str, torch.Tensor]:
+        """Return room for the parameters, if the ranks have only parts of them.
+
+        A job that has trained must not fail for the sake of weights that the script may never ask for.
+        """
+        self._spool = None
+        self._no_space = ""
+        if not self._model.weights.divided:
+            return {}
+        shapes, parameters = self._model.weights.shapes, self._model.parts.parameters
+        like = {name: stand_in(shapes[name], one.dtype, torch.device("cpu")) for name, one in parameters.items()}
+        try:
+            self._spool = Spool(like)
+        except OSError as error:
+            self._no_space = (
+                f"cannot assemble the model's {sum(one.nbytes for one in like.values()) / 1e9:.1f} GB in a temporary "
+                f"file: {error}; set TMPDIR to a larger disk, or export a checkpoint with `holdfast ckpt export`"
+            )
+            log.warning("%s", self._no_space)
+            return {}
+        return self._spool.tensors
 
     def _ask(self, group: Group, rank: int, step: int, layer: int = 0) -> None:
         group.wait(group.isend(torch.tensor([step, layer]), rank, WEIGHTS[0]))
 
     def recall(self, memory: Memory) -> Collected:
         """Like collect(), after the other ranks have exited: read whatever the snapshots on this host contain."""
+        spooled = self._new_spool()
+        if self._no_space:
+            return Collected()
+        is_divided = self._model.weights.divided
         places: dict[str, str] = {}
+        found: dict[str, torch.Tensor] = {}
         for index, layer in enumerate(self._model.layers):
-            for name in tensors_of(layer) if index not in self._engine.state.modules else ():
-                places.setdefault(name, f"{index}.{name}")
-        like = {name: tensor for layer in self._model.layers for name, tensor in tensors_of(layer).items()}
-        targets = {places[name]: torch.empty(like[name].shape, dtype=like[name].dtype) for name in places}
-        lost = {*memory.fill(self._engine.step, targets)}
-        return Collected({name: targets[place] for name, place in places.items() if place not in lost})
+            for name, tensor in (
+                tensors_of(layer).items() if is_divided or index not in self._engine.state.modules else ()
+            ):
+                if name not in places:
+                    places[name] = f"{index}.{name}"
+                    found[name] = spooled[name] if name in spooled else torch.empty(tensor.shape, dtype=tensor.dtype)
+        with self.reading():
+            lost = {*memory.fill(self._engine.step, {places[name]: tensor for name, tensor in found.items()})}
+        if lost and is_divided:
+            return Collected()
+        return Collected({name: tensor for name, tensor in found.items() if places[name] not in lost})
 
     def detach(self, collected: Collected | None) -> None:
         """Stop serving. If `collected` is passed, complete the script's model with it, on the CPU."""
@@ -152,7 +215,7 @@ class WeightGatherer:
         """Wait at exit if the loop was not finished, as in a job that is being stopped: rank 0 may save the model."""
         if self._group is not None and self.asks:
             with contextlib.suppress(Fenced, PeerLost):
-                for rank in self._names.keys() - {self._group.rank}:
+                for rank in self._ranks - {self._group.rank}:
                     self._ask(self._group, rank, NO_STEP)
         elif self._group is not None and self._serving is not None:
             with contextlib.suppress(TimeoutError):

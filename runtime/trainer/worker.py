@@ -43,7 +43,6 @@ from ..trace.writer import Tracer
 from .config import TrainerConfig
 from .early_end import EarlyEnd
 from .engine import Engine
-from .gather_shards import ShardGatherer
 from .gather_weights import WeightGatherer
 from .guard.redo import Halted
 from .guard.repeatability import check_repeatable
@@ -95,7 +94,7 @@ class Worker:
         self._candidates = Candidates(engine, self.checkpoints, session.lease)
         self.gatherer: WeightGatherer | None = None
         if engine.model is not None:
-            self.gatherer = (ShardGatherer if engine.model.weights.divided else WeightGatherer)(engine, engine.model)
+            self.gatherer = WeightGatherer(engine, engine.model)
         self.final_entries: list[Entry] | None = None
         """The state after the loop, if the model's parameters then no longer hold it."""
         self.tracer = Tracer.from_environment(engine, self.snapshots, session.trainer)
@@ -520,7 +519,7 @@ class Worker:
         self.runner.abort()
         engine.leave()
         self.snapshots.leave()
-        if isinstance(gatherer, ShardGatherer):
+        if engine.model is not None and engine.model.weights.divided:
             self.final_entries = engine.state.entries(gathered=True)
         if gatherer is not None:
             gatherer.detach(collected)
