@@ -28,6 +28,12 @@ def test_every_benchmark_imports_and_has_help(
     assert module.__doc__.splitlines()[0] in capsys.readouterr().out
 
 
+def test_the_name_of_a_removed_benchmark_runs_its_neighbour_and_keeps_the_result_file() -> None:
+    found = bench.resolved("replicas", ["--ranks", "2", "4", "--results", "out.jsonl"])
+    assert found == ["real_size", "--only", "replicas_2", "--results=out.jsonl"]
+    assert {name for name, *_ in bench.ALIASES.values()} <= bench.BENCHMARKS.keys()
+
+
 @pytest.mark.parametrize("name", ["checkpoint.compression", "throughput.real_size"])
 def test_a_missing_package_is_named_in_one_line(
     name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

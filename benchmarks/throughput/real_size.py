@@ -26,7 +26,7 @@ from holdfast.benchmarks.harness.environments import require
 from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job
 from holdfast.benchmarks.harness.publish import add_publish_option, destination, reason, seconds, update_page
-from holdfast.runtime.testing.report import BenchmarkReport, lines, machine, markdown, spread
+from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, lines, machine, markdown, spread
 
 MARKER = "bench real_size"
 RANKS = 2
@@ -312,10 +312,13 @@ def format_tables(results: Sequence[dict[str, Any]]) -> str:
     return "\n\n".join(markdown(*table) for table in tables(results))
 
 
-def run(names: Sequence[str], settings: Settings, *, publish: bool) -> int:
+def run(names: Sequence[str], settings: Settings, *, publish: bool, outputs: argparse.Namespace | None = None) -> int:
     """Measure these contests, add them to the result file, and return the exit code."""
     path, checkout = destination("real_size", publish=publish)
-    report, results = BenchmarkReport("Holdfast at real size", results=path), []
+    if outputs is not None and outputs.results is not None:
+        path, checkout = outputs.results, None
+    report = BenchmarkReport("Holdfast at real size", results=path, page=outputs.markdown if outputs else None)
+    results = []
     sizes = {"state_gb": f"{settings.layers * LAYER_GB:.1f}", "layers": settings.layers}
     for number, name in enumerate(names, 1):
         text = CONTESTS[name].__doc__.format(**sizes, model=Path(settings.model).name)
@@ -338,6 +341,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=CONTESTS, help="run only these contests")
     add_publish_option(parser)
+    add_output_options(parser)
     parser.add_argument(
         "--rounds", type=int, choices=range(1, 100), default=Settings.rounds, metavar="N", help="default %(default)s"
     )
@@ -356,7 +360,7 @@ def main() -> int:
     model = str(Path(arguments.model).resolve()) if Path(arguments.model).is_dir() else arguments.model
     settings = Settings(arguments.rounds, arguments.layers, model)
     complete = not arguments.only and settings == Settings(settings.rounds)
-    return run(arguments.only or list(CONTESTS), settings, publish=complete or arguments.publish)
+    return run(arguments.only or list(CONTESTS), settings, publish=complete or arguments.publish, outputs=arguments)
 
 
 if __name__ == "__main__":

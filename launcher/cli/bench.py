@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -29,13 +30,10 @@ BENCHMARKS: Final = {
     "goodput": ("recovery.goodput", "the goodput that holdfast advise predicts, against a chaos run"),
     "protection_cost": ("throughput.protection_cost", "CPU time of snapshots and parity, and the time of a restore"),
     "commit": ("throughput.commit", "cost of a step without a snapshot, against torchrun"),
-    "guard": ("throughput.guard", "step time with the guard against bad steps, against none"),
     "real_size": ("throughput.real_size", "step time, memory and recovery at 1.5 GB of state, against DDP and FSDP2"),
     "engine": ("throughput.engine", "the pipeline engine, against a plain 1F1B and torch.distributed.pipelining"),
     "swap": ("throughput.swap", "step time with swapped stages (CheckFree+) on emulated devices, against 1F1B"),
     "transport": ("throughput.transport", "step time of the demo over gloo, against the sockets"),
-    "replicas": ("throughput.replicas", "gradient exchange between replicas, against all-reduce"),
-    "zero1": ("throughput.zero1", "the ZeRO-1 optimizer step, against an unsharded one"),
     "protect_guard": ("throughput.protect_guard", "CPU time of the check for non-finite state under protect()"),
     "erasure": ("throughput.erasure", "erasure coding rates, against memcpy, pyeclib and zfec"),
     "coordinator": ("scale.coordinator", "the coordinator's cost of one failure among thousands of emulated ranks"),
@@ -57,6 +55,12 @@ CAMPAIGNS: Final = {
     "cycles": ("campaigns.cycles", "200 kills in one job; file descriptors, threads and memory must not grow"),
 }
 """The same for the benchmarks that pass or fail."""
+ALIASES: Final = {
+    "guard": ("protect_guard",),
+    "replicas": ("real_size", "--only", "replicas_2"),
+    "zero1": ("real_size", "--only", "model_sharded"),
+}
+"""The names of removed benchmarks, with the nearest remaining measurement."""
 
 EXAMPLES: Final = """examples:
   holdfast bench lost_time --only holdfast_ddp dcp_ddp
@@ -67,19 +71,36 @@ EXAMPLES: Final = """examples:
 """
 
 
+def resolved(name: str, options: Sequence[str]) -> list[str]:
+    """Return the benchmark to run and its options. An alias drops the options that sized the removed benchmark."""
+    if name not in ALIASES:
+        return [name, *options]
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    for option in ("--results", "--markdown"):
+        parser.add_argument(option)
+    kept = [f"--{option}={path}" for option, path in vars(parser.parse_known_args(options)[0]).items() if path]
+    return [*ALIASES[name], *kept, *(["--help"] if {"-h", "--help"} & {*options} else [])]
+
+
 def main(argv: Sequence[str]) -> int:
     """Run `holdfast bench`, and return the benchmark's exit code."""
     benchmarks = "\n".join(f"  {name:<16} {text}" for name, (_, text) in BENCHMARKS.items())
     campaigns = "\n".join(f"  {name:<16} {text}" for name, (_, text) in CAMPAIGNS.items())
     epilog = f"benchmarks:\n{benchmarks}\n\npass/fail campaigns:\n{campaigns}\n\n{EXAMPLES}"
     parser = OneLineParser("holdfast bench", "Run a benchmark on this machine.", epilog)
-    parser.add_argument("name", choices=sorted([*BENCHMARKS, *CAMPAIGNS]), metavar="NAME", help="the benchmark to run")
+    parser.add_argument(
+        "name", choices=sorted([*BENCHMARKS, *CAMPAIGNS, *ALIASES]), metavar="NAME", help="the benchmark to run"
+    )
     parser.add_argument("arguments", nargs=argparse.REMAINDER, help="the benchmark's options; --help lists them")
     arguments = parser.parse_args(list(argv))
     # Files in the working directory must not shadow installed packages.
     environment = os.environ | {"PYTHONSAFEPATH": "1"}
-    module = f"holdfast.benchmarks.{(BENCHMARKS | CAMPAIGNS)[arguments.name][0]}"
-    command = [sys.executable, "-m", module, *arguments.arguments]
+    name, *options = resolved(arguments.name, arguments.arguments)
+    if name != arguments.name:
+        print(
+            f"holdfast bench {arguments.name} now runs: holdfast bench {shlex.join([name, *options])}", file=sys.stderr
+        )
+    command = [sys.executable, "-m", f"holdfast.benchmarks.{(BENCHMARKS | CAMPAIGNS)[name][0]}", *options]
     if sys.stdout.isatty():
         return subprocess.run(command, env=environment, check=False).returncode
     # Other output is relayed, so that a closed pipe cannot crash the benchmark.
