@@ -10,15 +10,13 @@ import re
 from collections.abc import Sequence
 from typing import Any, Final
 
-from holdfast.proto.errors import ConfigError
-
 from ..scheduler_state import position_of
-from ..universal.accounting import SLOTS, framework_of
+from ..step_evidence import Counters, SavedStep, infer_step
+from ..universal.accounting import framework_of, is_of_job
 from ..universal.model import Checkpoint
 from ..universal.read import Reader
 from .frameworks.job_state import ranks_of
 from .saved_values import key_of, number_in, saved_dictionaries
-from .step_evidence import Counters, SavedStep, infer_step
 from .torch_files.optimizer import is_optimizer_state
 
 _COUNTER: Final = r"((global|completed|current|cur|curr|last|next|start|train)_?)?({})(_?(num|count|idx|done|run))?"
@@ -26,19 +24,6 @@ _STEP: Final = _COUNTER.format("steps?|iters?|iterations?|itr|it")
 _EPOCH: Final = _COUNTER.format("epochs?|ep")
 _SETTINGS: Final = r"(^|[._])(ema|args|cfg|conf|config|hparams|hps|hyper_?parameters|opts?|options|settings)($|\.)"
 """The keys of a script's settings, in which "steps" and "epochs" are limits, and of an average with its own count."""
-
-
-def parse_resume_map(text: str) -> dict[str, str]:
-    """Parse --resume-map. Raises ConfigError."""
-    pairs = [[word.strip() for word in pair.split("=")] for pair in text.split(",") if text]
-    if not all(len(pair) == 2 and all(pair) for pair in pairs) or len({pair[0] for pair in pairs}) < len(pairs):
-        raise ConfigError(f"--resume-map must be NAME=KEY,NAME=KEY with each name once, got {text!r}")
-    return {pair[0]: pair[1] for pair in pairs}
-
-
-def is_of_job(checkpoint: Checkpoint) -> bool:
-    """Whether it has the complete state of the ranks of a Holdfast job."""
-    return checkpoint.format == "holdfast" and bool(checkpoint.metadata.get(SLOTS))
 
 
 def saved_step(checkpoint: Checkpoint, given: str = "") -> SavedStep:

@@ -200,6 +200,11 @@ def is_unnamed(name: str) -> bool:
     return name.startswith(UNNAMED)
 
 
+def is_of_job(checkpoint: Checkpoint) -> bool:
+    """Whether it has the complete state of the ranks of a Holdfast job."""
+    return checkpoint.format == "holdfast" and bool(checkpoint.metadata.get(SLOTS))
+
+
 def framework_of(checkpoint: Checkpoint) -> str:
     """The framework that saved it: "trainer", "accelerate", "lightning", "peft", or "" for any other."""
     return str(checkpoint.topic(FRAMEWORK).get("name", ""))

@@ -11,11 +11,11 @@ from typing import Final
 
 import torch
 
-from holdfast.ckpt.formats.step_evidence import ADVICE, epoch_conflict
 from holdfast.ckpt.scheduler_state import position_of
+from holdfast.ckpt.step_evidence import ADVICE, epoch_conflict
 from holdfast.proto.errors import ConfigError
 
-from ..recovery.foreign import Assumptions
+from ..recovery.restorable import Assumptions
 from ..state.optimizer import local_optimizer
 from ..state.script import scheduler_part
 from .state.script_state import ScriptState

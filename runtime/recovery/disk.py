@@ -15,28 +15,26 @@ verified; a checkpoint found to be bad is not offered again.
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Any, Final
 
 import torch
 
-from holdfast.ckpt.formats.registry import open_any
-from holdfast.ckpt.formats.resuming import is_of_job, parse_resume_map, saved_step
 from holdfast.ckpt.memory.history import expanded
 from holdfast.ckpt.model_parts import BY_RANK, ModelPart, other_layout, same_part
 from holdfast.ckpt.remote.location import Location, locate
 from holdfast.ckpt.remote.retry import within
+from holdfast.ckpt.resume import open_start, parse_resume_map, start_step
 from holdfast.ckpt.saver.compose import of_replica
 from holdfast.ckpt.saver.shared_page import published_checkpoints
 from holdfast.ckpt.saver.step_selection import BRIEF_S, committed_steps, folder_of, name_of, still_exists
 from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.selection import Selection, shape_of, tiles_of
 from holdfast.ckpt.snapshot_metadata import Origin, SnapshotMetadata, is_from_trainer
-from holdfast.ckpt.universal.accounting import some
+from holdfast.ckpt.universal.accounting import is_of_job, some
 from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, ObjectStoreError
 from holdfast.ckpt.universal.geometry import lengths_of
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
@@ -48,15 +46,13 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.rank import Fetched, Form
 
-from ..comm.group import Group
 from ..rank.session import Session
 from ..snapshot.finite import checks_finite
 from ..state.owner import MODEL_STATES, StateOwner, is_selection
 from ..state.script import ScriptSetup
 from ..state.tensor_views import STORED, arena_entry, bytes_of, read_tensor
-from .foreign import Assumptions, FirstValues, Restorable, present
-from .foreign_choice import Chooser
 from .remap import Old, compose, trained, wanted
+from .restorable import Assumptions, FirstValues, Restorable
 from .rewrapped import rewrap
 from .settings import ResumeReport, reconcile
 
@@ -171,20 +167,11 @@ class Checkpoints:
         log.info("restored step %d from %s: %d bytes read", step, path, size)
         return [Fetched("disk", size, pieces)]
 
-    def log_report(self, group: Group) -> None:
-        """Log one message with the reports of all ranks, whose stages have different settings. Collective."""
-        rows = group.allgather_bytes(json.dumps(asdict(self.report)).encode())
-        self.report, combined = ResumeReport(), ResumeReport()
-        for rank in sorted(rows):
-            combined.add(ResumeReport(**json.loads(rows[rank])))
-        if group.rank == min(rows) and (text := combined.text()):
-            log.warning("%s", text)
-
     # ---- compatibility --------------------------------------------------------------------------------
 
     def _open(self, path: str, step: int) -> Restorable:
         """Open a checkpoint under the owner's names. Only the one that the job starts from can be foreign."""
-        checkpoint = open_any(path) if step == self._start else open_checkpoint(path)
+        checkpoint = open_start(path) if step == self._start else open_checkpoint(path)
         if checkpoint.topic("trainer").get(BY_RANK):
             return self._own_part(checkpoint)
         if is_of_job(checkpoint) or step != self._start:
@@ -197,8 +184,11 @@ class Checkpoints:
                 kept = self._omitted_buffers(checkpoint, old)
                 return Restorable(checkpoint, old, self._examine(checkpoint, old, kept), kept=kept)
         identity = self._session.identity
-        if (saved := saved_step(checkpoint, identity.resume_step)).step != step:
+        if (saved := start_step(checkpoint, identity.resume_step)).step != step:
             raise CorruptError("the checkpoint was replaced while the job was running", step=saved.step, expected=step)
+        from .foreign import present  # These load the converter.
+        from .foreign_choice import Chooser
+
         chooser = Chooser(path, parse_resume_map(identity.resume_map))
         return present(checkpoint, saved, self._owner, self._script(), chooser, self._first_values)
 

@@ -20,14 +20,14 @@ from typing import Any, Final
 import torch
 
 from holdfast.ckpt.formats.builder import CLIENT
-from holdfast.ckpt.formats.resuming import epoch_steps_of, is_of_job, recorded_step, samples_of, schedulers_of
+from holdfast.ckpt.formats.resuming import epoch_steps_of, recorded_step, samples_of, schedulers_of
 from holdfast.ckpt.formats.saved_values import number_in
-from holdfast.ckpt.formats.step_evidence import SavedStep, epoch_conflict
 from holdfast.ckpt.formats.torch_files.optimizer import GUESSED
 from holdfast.ckpt.memory.history import expanded
 from holdfast.ckpt.scheduler_state import position_of
 from holdfast.ckpt.snapshot_metadata import MASTER, SnapshotMetadata, is_from_trainer
-from holdfast.ckpt.universal.accounting import framework_of, some, strange
+from holdfast.ckpt.step_evidence import SavedStep, epoch_conflict
+from holdfast.ckpt.universal.accounting import framework_of, is_of_job, some, strange
 from holdfast.ckpt.universal.declared_ties import with_declared_ties
 from holdfast.ckpt.universal.dtype_conversion import FLOATS
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
@@ -45,75 +45,16 @@ from .foreign_objects import SavedObjects, match_objects, saved_generator
 from .foreign_optimizers import SavedOptimizers, match_optimizers
 from .foreign_pretrained import Converted, ConvertingReader, convert
 from .remap import Old
+from .restorable import Assumptions, FirstValues, Restorable, SavedProgress
 from .settings import ResumeReport, reschedule
 
 _LOW_PRECISION: Final = (torch.bfloat16, torch.float16)
 
 
-@dataclass(frozen=True, slots=True)
-class SavedProgress:
-    """How far the other run had come. An object of the script that counts steps has `state_after(progress)`."""
-
-    step: int
-    samples: int | None
-    """The samples that it had trained on, if that is recorded."""
-    epoch_steps: int | None
-    """The steps in one of its epochs, if that is recorded."""
-
-    def step_samples(self, length: int, own: int) -> int:
-        """Return the samples in one of its steps. An epoch has `length` (0 if unknown), and the script's step `own`."""
-        if self.samples and self.step:
-            return self.samples // self.step or own
-        if not self.epoch_steps or not length or self.epoch_steps in (length // own, -(-length // own)):
-            return own
-        return -(-length // self.epoch_steps)  # The smallest size that gives this many steps, which skips no sample.
-
-
 @dataclass(slots=True)
-class Assumptions:
-    """What only the running script can confirm about a resume."""
+class Presented(Restorable):
+    """A foreign checkpoint, some of whose tensors may have to be computed."""
 
-    step: SavedStep
-    schedulers: list[str]
-    per_step: list[str] = field(default_factory=list)
-    """The schedulers without a saved state, which were advanced by one step for each step."""
-    rates: dict[int, str] = field(default_factory=dict)
-    """For each group whose learning rate the loop has to set, the refusal in case that it does not."""
-
-
-@dataclass(slots=True)
-class FirstValues:
-    """The script's values for what the checkpoint lacks, as of the first restore. A second one undoes their changes."""
-
-    tensors: dict[tuple[str, str], torch.Tensor] = field(default_factory=dict)
-    states: dict[str, Any] = field(default_factory=dict)
-
-    def tensor(self, key: tuple[str, str], now: torch.Tensor) -> torch.Tensor:
-        """Return the first value of a weight or buffer."""
-        if key not in self.tensors:
-            self.tensors[key] = now.detach().to("cpu", copy=True)
-        return self.tensors[key]
-
-    def state(self, name: str, now: Any) -> Any:
-        """Return a copy of an object's first state dict."""
-        if name not in self.states:
-            self.states[name] = copy.deepcopy(now)
-        return copy.deepcopy(self.states[name])
-
-
-@dataclass(slots=True)
-class Restorable:
-    """A checkpoint under the owner's names, and what has to be added once its tensors have been read."""
-
-    checkpoint: Checkpoint
-    old: Old
-    report: ResumeReport = field(default_factory=ResumeReport)
-    assumed: Assumptions | None = None
-    """None unless the checkpoint is foreign."""
-    dtypes: dict[tuple[str, str], torch.dtype] = field(default_factory=dict)
-    """The tensors that the owner needs in another dtype."""
-    kept: dict[tuple[str, str], torch.Tensor] = field(default_factory=dict)
-    """The script's own values of the frozen weights and buffers that the checkpoint lacks."""
     converted: Converted | None = None
     computed: dict[tuple[str, str], str] = field(default_factory=dict)
     """The tensors that have to be computed, with their names in `converted`."""
@@ -122,7 +63,7 @@ class Restorable:
         """Open the checkpoint."""
         if self.converted and self.computed:
             return ConvertingReader(self.checkpoint, self.converted, self.computed)
-        return Reader(self.checkpoint, jobs=2)
+        return Restorable.reader(self)
 
 
 def present(
@@ -147,7 +88,7 @@ def present(
     converted = convert(with_declared_ties(named), script.modules.values(), where)
     found = match(converted.checkpoint, entries, own, script, chooser)
     assumed = Assumptions(step, schedulers)
-    made = Restorable(found.checkpoint, Old(where, {}, {}, {}), assumed=assumed, converted=converted)
+    made = Presented(found.checkpoint, Old(where, {}, {}, {}), assumed=assumed, converted=converted)
     states = _weights(made, found, entries, script, chooser)
     optimizers = match_optimizers(found, own, script, chooser)
     steps = _add_optimizer(made, states, optimizers, owner, step.step)
@@ -184,7 +125,7 @@ def present(
 
 
 def _weights(
-    made: Restorable, found: Matched, entries: list[Entry], script: ScriptSetup, chooser: Chooser
+    made: Presented, found: Matched, entries: list[Entry], script: ScriptSetup, chooser: Chooser
 ) -> dict[tuple[str, str], TensorState]:
     """Return the saved weights and buffers by the owner's keys. The others keep the script's values, if they may."""
     where = chooser.where
@@ -221,7 +162,7 @@ def _own_value(entry: Entry, script: ScriptSetup, chooser: Chooser) -> torch.Ten
 
 
 def _account(
-    made: Restorable,
+    made: Presented,
     found: Matched,
     optimizers: SavedOptimizers,
     objects: SavedObjects,
@@ -257,7 +198,7 @@ def _account(
 
 
 def _add_optimizer(
-    made: Restorable,
+    made: Presented,
     states: dict[tuple[str, str], TensorState],
     found: SavedOptimizers,
     owner: StateOwner,

@@ -15,10 +15,9 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from holdfast.ckpt.formats.builder import CLIENT
-from holdfast.ckpt.formats.resuming import is_of_job
 from holdfast.ckpt.formats.saved_values import key_of
 from holdfast.ckpt.snapshot_metadata import MASTER, SnapshotMetadata, is_from_trainer
-from holdfast.ckpt.universal.accounting import is_unnamed
+from holdfast.ckpt.universal.accounting import is_of_job, is_unnamed
 from holdfast.ckpt.universal.model import Checkpoint, TensorState
 from holdfast.ckpt.universal.model_names import WRAPPED, renamings, unwrapped
 

@@ -54,6 +54,7 @@ from .recovery.final_weights import fetch_other_parts, keep_final_weights, resto
 from .recovery.migration import Live, Migration
 from .recovery.repeated_losses import RepeatedLosses
 from .recovery.restore import choose_weights, is_inexact, restore_state, roll_forward
+from .recovery.resume_report import log_resume_report
 from .recovery.survey import Survivor
 from .recovery.trial import check_swap
 from .retention import BarrierRetention
@@ -380,7 +381,7 @@ class Worker:
             self._migration.start()
         restored, inexact = choose_weights(engine, self._candidates, formed, restored)
         if from_disk := any(source.kind == "disk" for source in formed.sources.values()):
-            self.checkpoints.log_report(group)
+            log_resume_report(self.checkpoints, group)
         self._prepare_weights(group, fresh=formed.fresh)
         if engine.step == 0 or from_disk:
             self._state_check.starts(group, from_disk=formed.sources[engine.rank].kind == "disk")

@@ -157,7 +157,7 @@ def _check_decisions(arguments: argparse.Namespace) -> None:
     if step and not re.fullmatch(r"[0-9]{1,12}", step):
         raise ConfigError(f"--resume-step must be a number of steps, 0 or more, got {step!r}")
     if arguments.resume_map:
-        from holdfast.ckpt.formats.resuming import parse_resume_map
+        from holdfast.ckpt.resume import parse_resume_map
 
         parse_resume_map(arguments.resume_map)
 
@@ -179,12 +179,12 @@ def _start(asked: str, there: dict[int, Place], given_step: str = "") -> tuple[P
                 raise ConfigError(f"--resume: no such folder or file: {asked}")
             inside = committed_steps(path) if path.is_dir() and not committed(path) else {}
         path = inside[max(inside)] if inside else path
-    # Imported here, because a job that does not resume has no use for the readers of other formats.
-    from holdfast.ckpt.formats.registry import open_any
-    from holdfast.ckpt.formats.resuming import is_of_job, saved_step
+    # Imported here, because a job that does not resume has no use for the reader.
+    from holdfast.ckpt.resume import open_start, start_step
+    from holdfast.ckpt.universal.accounting import is_of_job
 
     try:
-        saved = saved_step(checkpoint := open_any(path), given_step)
+        saved = start_step(checkpoint := open_start(path), given_step)
     except CheckpointError as error:
         raise ConfigError(f"--resume {path}: {error}") from None
     if given_step and int(given_step) != saved.step and asked != LATEST:

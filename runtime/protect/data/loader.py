@@ -24,7 +24,7 @@ from ...data.generators import Generators
 from ...data.loaders import layers, name_of
 from ...data.rebatching import RestOfEpoch
 from ...data.stream import CPU, END
-from ...recovery.foreign import SavedProgress
+from ...recovery.restorable import SavedProgress
 from ...recovery.settings import ResumeReport
 from ..state import differences
 from .introspection import (

@@ -7,7 +7,7 @@ from typing import Any
 
 from ...device import rng
 from ...device.backend import Device
-from ...recovery.foreign import SavedProgress
+from ...recovery.restorable import SavedProgress
 from ...snapshot.finite import ByDesign
 from ...snapshot.mutation_check import refill
 from .loader import Batches

@@ -27,7 +27,7 @@ from holdfast.proto.recovery.interval import Every
 from ... import startup
 from ...device import rng
 from ...rank.session import Session
-from ...recovery.foreign import SavedProgress
+from ...recovery.restorable import SavedProgress
 from ..data.epoch_loader import Epochs
 from ..loop import ProtectedLoop
 from ..state import differences

@@ -35,7 +35,7 @@ from holdfast.proto.recovery.interval import Every
 
 from ... import startup
 from ...device import rng
-from ...recovery.foreign import SavedProgress
+from ...recovery.restorable import SavedProgress
 from ..data.accelerate_loaders import follow, is_prepared
 from ..data.epoch_loader import Epochs
 from ..loop import ProtectedLoop

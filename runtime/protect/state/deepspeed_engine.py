@@ -17,7 +17,7 @@ from holdfast.proto.compat.features import FRAMEWORK_LOOP
 from holdfast.proto.compat.framework_tables import DEEPSPEED
 from holdfast.proto.errors import ConfigError
 
-from ...recovery.foreign import SavedProgress
+from ...recovery.restorable import SavedProgress
 from ...requirements import require
 from .adapters import Implicit
 

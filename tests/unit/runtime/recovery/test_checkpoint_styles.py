@@ -14,8 +14,9 @@ from torch.optim.lr_scheduler import StepLR
 
 from holdfast import ConfigError
 from holdfast.ckpt.formats.registry import open_any
-from holdfast.ckpt.formats.resuming import parse_resume_map, saved_step
-from holdfast.ckpt.formats.step_evidence import epoch_conflict
+from holdfast.ckpt.formats.resuming import saved_step
+from holdfast.ckpt.resume import parse_resume_map
+from holdfast.ckpt.step_evidence import epoch_conflict
 from holdfast.ckpt.universal.errors import UsageError
 from holdfast.runtime.protect.resume_check import RateCheck, ResumeCheck
 from holdfast.runtime.protect.state.script_state import ScriptState

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from ..universal.errors import UsageError
+from .universal.errors import UsageError
 
 ADVICE: Final = "Pass --resume-step N, the number of steps that the loop has completed"
 

@@ -1,0 +1,24 @@
+"""Tells the user how a pipeline differs from the checkpoint that it has resumed from."""
+
+from __future__ import annotations
+
+import json
+import logging
+from dataclasses import asdict
+
+from ...comm.group import Group
+from ...recovery.disk import Checkpoints
+from ...recovery.settings import ResumeReport
+
+log = logging.getLogger(__name__)
+
+
+def log_resume_report(checkpoints: Checkpoints, group: Group) -> None:
+    """Log one message with the reports of all ranks, whose stages have different settings. Collective."""
+    rows = group.allgather_bytes(json.dumps(asdict(checkpoints.report)).encode())
+    checkpoints.report = ResumeReport()
+    combined = ResumeReport()
+    for rank in sorted(rows):
+        combined.add(ResumeReport(**json.loads(rows[rank])))
+    if group.rank == min(rows) and (text := combined.text()):
+        log.warning("%s", text)
