@@ -36,7 +36,7 @@ from holdfast.launcher.options import JobOptions
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.agent import RankExited, RankStarted
-from holdfast.proto.messages.rank import Committed, Hello, Join, LayerCost, Restored
+from holdfast.proto.messages.rank import Committed, Hello, Join, LayerCost, Restored, TrainerJoin
 from holdfast.proto.net.codec import envelope
 from holdfast.proto.net.tls.channels import call_metadata, open_async_channel
 from holdfast.proto.planning.plan import Stage
@@ -154,16 +154,18 @@ def report(rank: int, incarnation: int, world_size: int) -> Join:
         STEP,
         peers,
         held={slot: frozenset({STEP - 1, STEP}) for slot in range(host * ON_HOST, (host + 1) * ON_HOST)},
-        reported_step=STEP,
         incarnation=incarnation,
         plan="0" * 64,
         compute="cpu",
         until=1 << 20,
-        stages=() if rank else tuple(Stage(LAYERS, ranks, (4,) * REPLICAS) for ranks in replicas),
-        costs={stage * LAYERS + layer: LayerCost(0.01 + rank / 1e7, 1 << 30) for layer in range(LAYERS)},
-        address=os.urandom(ADDRESS_BYTES),
-        links=linked(rank, peers, world_size),
-        replicates=True,
+        of_trainer=TrainerJoin(
+            reported_step=STEP,
+            stages=() if rank else tuple(Stage(LAYERS, ranks, (4,) * REPLICAS) for ranks in replicas),
+            costs={stage * LAYERS + layer: LayerCost(0.01 + rank / 1e7, 1 << 30) for layer in range(LAYERS)},
+            address=os.urandom(ADDRESS_BYTES),
+            links=linked(rank, peers, world_size),
+            replicates=True,
+        ),
     )
 
 
@@ -172,7 +174,9 @@ class Rank:
 
     def __init__(self, trained: Join, on_form: Callable[[int, int], None]) -> None:
         """`on_form` is called with the rank and the generation whenever a Form arrives."""
-        new = replace(trained, live_step=NO_STEP if trained.incarnation else STEP, reported_step=NO_STEP, links=())
+        new = replace(
+            trained.with_trainer(reported_step=NO_STEP, links=()), live_step=NO_STEP if trained.incarnation else STEP
+        )
         self._next, self._trained = envelope(pb.RankMessage, new), envelope(pb.RankMessage, trained)
         self._rank, self._on_form = trained.rank, on_form
 

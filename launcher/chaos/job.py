@@ -26,11 +26,11 @@ from holdfast.proto.errors import ConfigError, PeerLost
 
 from .. import job_registry as registry
 from ..coordinator_client import ControlClient
+from ..event_lines import events_in
 from ..processes import become_subreaper, read_stat, reap_orphans
 from .invariants import History, broken_in_record
 from .namespaces import SHARED_MEMORY, EmulatedHosts
 from .preload import FaultPage
-from .schedule import events_in
 
 POLL_S: Final = 0.05
 ANSWER_S: Final = 2.0

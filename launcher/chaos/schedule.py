@@ -8,10 +8,8 @@ The same arguments always produce the same faults.
 
 from __future__ import annotations
 
-import json
 import math
 import random
-import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -24,6 +22,8 @@ from holdfast.proto.inputs.limits import InputError, excerpt
 from holdfast.proto.inputs.table import read_rows
 from holdfast.proto.inputs.text import parse_json
 from holdfast.proto.inputs.values import parse_duration, parse_number
+
+from ..event_lines import is_record, numbered_events
 
 ORDERED: Final = tuple(kind.name.lower() for kind in FaultKind if kind <= FaultKind.GONE)
 """Faults that terminate a rank's process. The rank or its agent carries them out."""
@@ -98,7 +98,7 @@ def read_trace(text: str, *, hold_s: float, speedup: float = 1.0) -> list[Planne
 
     `text` is a report of `holdfast chaos --json`, an event record, or CSV: seconds,kind,target[,seconds it lasts].
     """
-    is_json = text.lstrip().startswith(("{", "[")) or _is_record(text)
+    is_json = text.lstrip().startswith(("{", "[")) or is_record(text)
     try:
         rows = list(islice(_from_json(text, hold_s) if is_json else _from_csv(text, hold_s), limits.TRACE_ROWS + 1))
     except (KeyError, TypeError, ValueError, OverflowError):
@@ -122,50 +122,6 @@ def read_trace(text: str, *, hold_s: float, speedup: float = 1.0) -> list[Planne
     return [PlannedFault(wait_s, kind, tuple(sorted(targets)), held_s) for wait_s, kind, targets, held_s in bursts]
 
 
-def events_in(text: str) -> list[dict[str, Any]]:
-    """Return the events of a record, skipping lines that a crash or a full disk left incomplete."""
-    return [event for line in text.split("\n") if (event := _event(line))]
-
-
-def read_events(text: str) -> list[dict[str, Any]]:
-    """Return the events of a user-supplied record. Raises ConfigError for a line that is not an event.
-
-    An incomplete line is skipped without an error, because a killed coordinator can leave one.
-    """
-    return [event for _, event in _numbered_events(text)]
-
-
-def _numbered_events(text: str) -> Iterator[tuple[int, dict[str, Any]]]:
-    for number, line in enumerate(text.split("\n"), 1):
-        if event := _event(line):
-            yield number, event
-        elif line.strip("\0 \t") and not _is_torn(line):
-            raise InputError(f"line {number} is not an event of holdfast run: {excerpt(line)}; correct or remove it")
-
-
-def torn_lines(text: str) -> list[int]:
-    """Return the numbers of the lines that `read_events` skips. Empty if `text` is not an event record."""
-    return [number for number, line in enumerate(text.split("\n"), 1) if _is_torn(line)] if _is_record(text) else []
-
-
-def _is_record(text: str) -> bool:
-    return re.search(r'^[ \t]*\{.*"event"', text, re.MULTILINE) is not None
-
-
-def _event(line: str) -> dict[str, Any] | None:
-    try:
-        event = json.loads(line)
-    except (ValueError, RecursionError):
-        return None
-    return event if isinstance(event, dict) and "event" in event else None
-
-
-def _is_torn(line: str) -> bool:
-    """Whether a line is the start of an event whose end was never written."""
-    outside_strings = re.sub(r'"(?:[^"\\]|\\.)*+(?:"|\\?$)', "", line)
-    return line.startswith("{") and outside_strings.count("{") > outside_strings.count("}")
-
-
 def _from_csv(text: str, hold_s: float) -> Iterator[_Row]:
     for row in read_rows(text, _COLUMNS, required=3):
         kind = row.cells["kind"].lower()
@@ -180,13 +136,13 @@ def _from_csv(text: str, hold_s: float) -> Iterator[_Row]:
 
 
 def _from_json(text: str, hold_s: float) -> Iterator[_Row]:
-    if not _is_record(text):
+    if not is_record(text):
         for one in parse_json(text)["faults"]:
             fault = one["fault"]
             for target in fault["targets"]:
                 yield float(one["at_s"]), str(fault["kind"]), int(target), float(fault["hold_s"])
         return
-    events = list(_numbered_events(text))
+    events = list(numbered_events(text))
     began = next((_field(number, event, "time") for number, event in events if event["event"] == "formed"), 0.0)
     for number, event in events:
         if event["event"] not in ("rank_lost", "host_lost"):

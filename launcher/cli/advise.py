@@ -19,7 +19,7 @@ from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.values import size_argument
 
 from .. import goodput_model as goodput
-from ..chaos.schedule import read_events
+from ..event_lines import read_events
 from ..goodput_model import Forecast, LayerCosts, Workload
 from .values import (
     OneLineParser,

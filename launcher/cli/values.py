@@ -15,7 +15,7 @@ from holdfast.proto.inputs.text import read_text as read_text_file
 from holdfast.proto.inputs.values import duration_argument, parse_number
 from holdfast.proto.log import terminal
 
-from ..chaos.schedule import torn_lines
+from ..event_lines import torn_lines
 
 parse_seconds: Final = duration_argument
 

@@ -104,8 +104,59 @@ class Hello(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., host: _Optional[int] = ..., world_size: _Optional[int] = ..., generation: _Optional[int] = ..., live_step: _Optional[int] = ..., inexact_since: _Optional[int] = ..., trainer: _Optional[int] = ..., policy: _Optional[int] = ...) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("rank", "live_step", "peers", "held", "disk", "ready_step", "reported_step", "layers", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "recovery", "trainer", "inexact_since", "partitions", "held_under", "before", "stages", "costs", "replicates", "address", "links", "address_since", "last_form", "by_hand", "snapshot_every", "has_initial", "rejected", "tensor_parallel", "one_stage", "holds_steps", "loop_step", "left_step", "passed_step", "can_start", "fewest_ranks", "sharded", "all_layers", "partial_step")
+    __slots__ = ("rank", "live_step", "peers", "held", "disk", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "trainer", "inexact_since", "partitions", "held_under", "before", "holds_steps", "of_trainer", "of_script")
+    RANK_FIELD_NUMBER: _ClassVar[int]
+    LIVE_STEP_FIELD_NUMBER: _ClassVar[int]
+    PEERS_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    DISK_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    PLAN_FIELD_NUMBER: _ClassVar[int]
+    COMPUTE_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_FIELD_NUMBER: _ClassVar[int]
+    IMAGE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    PARITY_FIELD_NUMBER: _ClassVar[int]
+    TRAINER_FIELD_NUMBER: _ClassVar[int]
+    INEXACT_SINCE_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    HELD_UNDER_FIELD_NUMBER: _ClassVar[int]
+    BEFORE_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_STEPS_FIELD_NUMBER: _ClassVar[int]
+    OF_TRAINER_FIELD_NUMBER: _ClassVar[int]
+    OF_SCRIPT_FIELD_NUMBER: _ClassVar[int]
+    rank: int
+    live_step: int
+    peers: Ranks
+    held: Slots
+    disk: _containers.RepeatedScalarFieldContainer[int]
+    generation: int
+    incarnation: int
+    plan: str
+    compute: str
+    until: int
+    image_bytes: int
+    parity: Chunks
+    trainer: int
+    inexact_since: int
+    partitions: _containers.RepeatedCompositeFieldContainer[Partition]
+    held_under: int
+    before: Earlier
+    holds_steps: bool
+    of_trainer: TrainerJoin
+    of_script: ScriptJoin
+    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., holds_steps: bool = ..., of_trainer: _Optional[_Union[TrainerJoin, _Mapping]] = ..., of_script: _Optional[_Union[ScriptJoin, _Mapping]] = ...) -> None: ...
+
+class TrainerJoin(_message.Message):
+    __slots__ = ("ready_step", "partial_step", "reported_step", "layers", "all_layers", "recovery", "stages", "costs", "replicates", "sharded", "by_hand", "has_initial", "rejected", "tensor_parallel", "one_stage", "loop_step", "left_step", "passed_step", "can_start", "fewest_ranks", "address", "links", "address_since", "last_form")
     class LayersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: str
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[str] = ...) -> None: ...
+    class AllLayersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -119,100 +170,61 @@ class Join(_message.Message):
         key: int
         value: LayerCost
         def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[LayerCost, _Mapping]] = ...) -> None: ...
-    class AllLayersEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: int
-        value: str
-        def __init__(self, key: _Optional[int] = ..., value: _Optional[str] = ...) -> None: ...
-    RANK_FIELD_NUMBER: _ClassVar[int]
-    LIVE_STEP_FIELD_NUMBER: _ClassVar[int]
-    PEERS_FIELD_NUMBER: _ClassVar[int]
-    HELD_FIELD_NUMBER: _ClassVar[int]
-    DISK_FIELD_NUMBER: _ClassVar[int]
     READY_STEP_FIELD_NUMBER: _ClassVar[int]
+    PARTIAL_STEP_FIELD_NUMBER: _ClassVar[int]
     REPORTED_STEP_FIELD_NUMBER: _ClassVar[int]
     LAYERS_FIELD_NUMBER: _ClassVar[int]
-    GENERATION_FIELD_NUMBER: _ClassVar[int]
-    INCARNATION_FIELD_NUMBER: _ClassVar[int]
-    PLAN_FIELD_NUMBER: _ClassVar[int]
-    COMPUTE_FIELD_NUMBER: _ClassVar[int]
-    UNTIL_FIELD_NUMBER: _ClassVar[int]
-    IMAGE_BYTES_FIELD_NUMBER: _ClassVar[int]
-    PARITY_FIELD_NUMBER: _ClassVar[int]
+    ALL_LAYERS_FIELD_NUMBER: _ClassVar[int]
     RECOVERY_FIELD_NUMBER: _ClassVar[int]
-    TRAINER_FIELD_NUMBER: _ClassVar[int]
-    INEXACT_SINCE_FIELD_NUMBER: _ClassVar[int]
-    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
-    HELD_UNDER_FIELD_NUMBER: _ClassVar[int]
-    BEFORE_FIELD_NUMBER: _ClassVar[int]
     STAGES_FIELD_NUMBER: _ClassVar[int]
     COSTS_FIELD_NUMBER: _ClassVar[int]
     REPLICATES_FIELD_NUMBER: _ClassVar[int]
-    ADDRESS_FIELD_NUMBER: _ClassVar[int]
-    LINKS_FIELD_NUMBER: _ClassVar[int]
-    ADDRESS_SINCE_FIELD_NUMBER: _ClassVar[int]
-    LAST_FORM_FIELD_NUMBER: _ClassVar[int]
+    SHARDED_FIELD_NUMBER: _ClassVar[int]
     BY_HAND_FIELD_NUMBER: _ClassVar[int]
-    SNAPSHOT_EVERY_FIELD_NUMBER: _ClassVar[int]
     HAS_INITIAL_FIELD_NUMBER: _ClassVar[int]
     REJECTED_FIELD_NUMBER: _ClassVar[int]
     TENSOR_PARALLEL_FIELD_NUMBER: _ClassVar[int]
     ONE_STAGE_FIELD_NUMBER: _ClassVar[int]
-    HOLDS_STEPS_FIELD_NUMBER: _ClassVar[int]
     LOOP_STEP_FIELD_NUMBER: _ClassVar[int]
     LEFT_STEP_FIELD_NUMBER: _ClassVar[int]
     PASSED_STEP_FIELD_NUMBER: _ClassVar[int]
     CAN_START_FIELD_NUMBER: _ClassVar[int]
     FEWEST_RANKS_FIELD_NUMBER: _ClassVar[int]
-    SHARDED_FIELD_NUMBER: _ClassVar[int]
-    ALL_LAYERS_FIELD_NUMBER: _ClassVar[int]
-    PARTIAL_STEP_FIELD_NUMBER: _ClassVar[int]
-    rank: int
-    live_step: int
-    peers: Ranks
-    held: Slots
-    disk: _containers.RepeatedScalarFieldContainer[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    LINKS_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_SINCE_FIELD_NUMBER: _ClassVar[int]
+    LAST_FORM_FIELD_NUMBER: _ClassVar[int]
     ready_step: int
+    partial_step: int
     reported_step: int
     layers: _containers.ScalarMap[int, str]
-    generation: int
-    incarnation: int
-    plan: str
-    compute: str
-    until: int
-    image_bytes: int
-    parity: Chunks
+    all_layers: _containers.ScalarMap[int, str]
     recovery: str
-    trainer: int
-    inexact_since: int
-    partitions: _containers.RepeatedCompositeFieldContainer[Partition]
-    held_under: int
-    before: Earlier
     stages: _containers.RepeatedCompositeFieldContainer[Stage]
     costs: _containers.MessageMap[int, LayerCost]
     replicates: bool
-    address: bytes
-    links: _containers.RepeatedScalarFieldContainer[int]
-    address_since: int
-    last_form: int
+    sharded: bool
     by_hand: str
-    snapshot_every: int
     has_initial: bool
     rejected: RebuildChoice
     tensor_parallel: int
     one_stage: bool
-    holds_steps: bool
     loop_step: int
     left_step: int
     passed_step: int
     can_start: bool
     fewest_ranks: int
-    sharded: bool
-    all_layers: _containers.ScalarMap[int, str]
-    partial_step: int
-    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., ready_step: _Optional[int] = ..., reported_step: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., recovery: _Optional[str] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, LayerCost]] = ..., replicates: bool = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ..., by_hand: _Optional[str] = ..., snapshot_every: _Optional[int] = ..., has_initial: bool = ..., rejected: _Optional[_Union[RebuildChoice, _Mapping]] = ..., tensor_parallel: _Optional[int] = ..., one_stage: bool = ..., holds_steps: bool = ..., loop_step: _Optional[int] = ..., left_step: _Optional[int] = ..., passed_step: _Optional[int] = ..., can_start: bool = ..., fewest_ranks: _Optional[int] = ..., sharded: bool = ..., all_layers: _Optional[_Mapping[int, str]] = ..., partial_step: _Optional[int] = ...) -> None: ...
+    address: bytes
+    links: _containers.RepeatedScalarFieldContainer[int]
+    address_since: int
+    last_form: int
+    def __init__(self, ready_step: _Optional[int] = ..., partial_step: _Optional[int] = ..., reported_step: _Optional[int] = ..., layers: _Optional[_Mapping[int, str]] = ..., all_layers: _Optional[_Mapping[int, str]] = ..., recovery: _Optional[str] = ..., stages: _Optional[_Iterable[_Union[Stage, _Mapping]]] = ..., costs: _Optional[_Mapping[int, LayerCost]] = ..., replicates: bool = ..., sharded: bool = ..., by_hand: _Optional[str] = ..., has_initial: bool = ..., rejected: _Optional[_Union[RebuildChoice, _Mapping]] = ..., tensor_parallel: _Optional[int] = ..., one_stage: bool = ..., loop_step: _Optional[int] = ..., left_step: _Optional[int] = ..., passed_step: _Optional[int] = ..., can_start: bool = ..., fewest_ranks: _Optional[int] = ..., address: _Optional[bytes] = ..., links: _Optional[_Iterable[int]] = ..., address_since: _Optional[int] = ..., last_form: _Optional[int] = ...) -> None: ...
+
+class ScriptJoin(_message.Message):
+    __slots__ = ("snapshot_every",)
+    SNAPSHOT_EVERY_FIELD_NUMBER: _ClassVar[int]
+    snapshot_every: int
+    def __init__(self, snapshot_every: _Optional[int] = ...) -> None: ...
 
 class RebuildChoice(_message.Message):
     __slots__ = ("chosen", "losses", "checkpoint_step", "unmatched", "loss_limit")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Any, Final, Literal
 
@@ -99,6 +99,59 @@ class LayerCost:
     """Size of its weights, buffers and optimizer state."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainerJoin:
+    """The part of a Join that only the ranks of a Trainer fill in."""
+
+    ready_step: int = NO_STEP
+    """A step whose gradients are final but that it could not commit, because it was interrupted at the barrier."""
+    partial_step: int = NO_STEP  # like ready_step, but the update needs other ranks, so only its weights are usable
+    reported_step: int = NO_STEP
+    """The step whose barrier result it has and can pass on to other ranks."""
+    layers: Mapping[int, str] = field(default_factory=dict)
+    """Hosted layer -> its kind (plan.py). Empty in jobs that allow only exact recovery."""
+    all_layers: Mapping[int, str] = field(default_factory=dict)
+    """The kind of every layer, if this rank has trained and may have to rebuild the layers of others."""
+    recovery: str = "exact"
+    """The job's recovery mode (recovery/fallback.py)."""
+    stages: tuple[Stage, ...] = ()
+    """From rank 0 only: the stages from the script's arguments. Empty if the layers cannot be repartitioned."""
+    costs: Mapping[int, LayerCost] = field(default_factory=dict)
+    """The costs of the layers that it works on, if the layers can be repartitioned."""
+    replicates: bool = False
+    """Whether ranks with the same layers have the same state: no per-rank buffers and no ZeRO-1."""
+    sharded: bool = False  # whether ZeRO divides its state among the replicas
+    by_hand: str = ""
+    """Recent changes that its loop made to the optimizer's groups (runtime/trainer/lr_overrides.py). They are passed to
+    the other ranks if it leaves.
+    """
+    has_initial: bool = False  # whether it may use its initial weights for a layer that no live layer resembles
+    rejected: RebuildChoice | None = None  # why it has tried those weights in vain
+    tensor_parallel: int = 0  # so many consecutive ranks train only together; a stage lists all of them
+    one_stage: bool = False  # whether every partition must have a single stage
+    loop_step: int = 0  # with automatic snapshots, the step that a Trainer's loop has reached in this process
+    left_step: int = 0  # the step after which its script has left a Trainer's loop early
+    passed_step: int = 0  # the newest step after whose body this process has continued that loop
+    can_start: bool = False  # whether it can take part in a new exchange of the initial weights
+    fewest_ranks: int = 0  # in a smaller job, its ZeRO shards would not fit in its memory
+    address: bytes = b""
+    """The address at which other ranks reach it in that generation."""
+    links: tuple[int, ...] = ()
+    """The ranks that it has communicated with, whose addresses it retains."""
+    address_since: int = 0
+    """Generation of the first Form that it received with this address; 0 if there was none yet."""
+    last_form: int = 0
+    """Generation of the last Form that it received with this address. Its addresses of `links` date from then."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptJoin:
+    """The part of a Join that only the ranks of a `protect()` script fill in."""
+
+    snapshot_every: int = 0
+    """Steps between its snapshots."""
+
+
 @dataclass(frozen=True, slots=True)
 class Join:
     """A rank has left its previous generation, asks to join `generation`, and lists the state that it can reach."""
@@ -112,12 +165,6 @@ class Join:
     """Slot -> steps that are completely copied to its host's snapshot manager."""
     disk: frozenset[int] = frozenset()
     """Steps of the job's checkpoints that it can read."""
-    ready_step: int = NO_STEP
-    """A step whose gradients are final but that it could not commit, because it was interrupted at the barrier."""
-    reported_step: int = NO_STEP
-    """The step whose barrier result it has and can pass on to other ranks."""
-    layers: Mapping[int, str] = field(default_factory=dict)
-    """Hosted layer -> its kind (plan.py). Empty in jobs that allow only exact recovery."""
     generation: int = 0
     incarnation: int = 0
     plan: str = ""
@@ -130,8 +177,6 @@ class Join:
     """Size of its snapshot image, over which parity is computed; 0 if it has none."""
     parity: tuple[HeldParity, ...] = ()
     """The parity chunks that its host stores."""
-    recovery: str = "exact"
-    """The job's recovery mode (recovery/fallback.py)."""
     trainer: int = 1
     """Position in the script of the trainer that it is in."""
     inexact_since: int = 0
@@ -141,40 +186,13 @@ class Join:
     held_under: int = 0
     """Number of the partition under which the snapshots in `held` were made."""
     before: tuple[HeldBefore, ...] = ()
-    stages: tuple[Stage, ...] = ()
-    """From rank 0 only: the stages from the script's arguments. Empty if the layers cannot be repartitioned."""
-    costs: Mapping[int, LayerCost] = field(default_factory=dict)
-    """The costs of the layers that it works on, if the layers can be repartitioned."""
-    address: bytes = b""
-    """The address at which other ranks reach it in that generation."""
-    links: tuple[int, ...] = ()
-    """The ranks that it has communicated with, whose addresses it retains."""
-    replicates: bool = False
-    """Whether ranks with the same layers have the same state: no per-rank buffers and no ZeRO-1."""
-    address_since: int = 0
-    """Generation of the first Form that it received with this address; 0 if there was none yet."""
-    last_form: int = 0
-    """Generation of the last Form that it received with this address. Its addresses of `links` date from then."""
-    by_hand: str = ""
-    """Recent changes that its loop made to the optimizer's groups (runtime/trainer/lr_overrides.py). They are passed to
-    the other ranks if it leaves.
-    """
-    snapshot_every: int = 0
-    """Steps between the snapshots of a `protect()` script."""
-    has_initial: bool = False  # whether it may use its initial weights for a layer that no live layer resembles
-    rejected: RebuildChoice | None = None  # why it has tried those weights in vain
-    tensor_parallel: int = 0  # so many consecutive ranks train only together; a stage lists all of them
-    one_stage: bool = False  # whether every partition must have a single stage
     holds_steps: bool = False  # whether it snapshots steps just in time
-    loop_step: int = 0  # with automatic snapshots, the step that a Trainer's loop has reached in this process
-    left_step: int = 0  # the step after which its script has left a Trainer's loop early
-    passed_step: int = 0  # the newest step after whose body this process has continued that loop
-    can_start: bool = False  # whether it can take part in a new exchange of the initial weights
-    fewest_ranks: int = 0  # in a smaller job, its ZeRO shards would not fit in its memory
-    partial_step: int = NO_STEP  # like ready_step, but the update needs other ranks, so only its weights are usable
-    sharded: bool = False  # whether ZeRO divides its state among the replicas
-    all_layers: Mapping[int, str] = field(default_factory=dict)
-    """The kind of every layer, if this rank has trained and may have to rebuild the layers of others."""
+    of_trainer: TrainerJoin = TrainerJoin()
+    of_script: ScriptJoin = ScriptJoin()
+
+    def with_trainer(self, **changes: Any) -> Join:
+        """A copy with other values in the Trainer's part."""
+        return replace(self, of_trainer=replace(self.of_trainer, **changes))
 
     def under(self, partition: int) -> Mapping[int, frozenset[int]]:
         """Slot -> steps that are completely copied under that partition."""

@@ -80,7 +80,7 @@ def decide_inexact(
     before = [*map(_lending, before)]
     step = _present(before, max(report.live_step for report in before))
     present = [_at(report, step) for report in reports]
-    live = {report.rank: report.layers for report in before if _at(report, step).live_step == step}
+    live = {report.rank: report.of_trainer.layers for report in before if _at(report, step).live_step == step}
     if mode == "auto":
         # A checkpoint is exact but old, so it comes last unless it has the current step.
         memory = exactly([replace(report, disk=report.disk & {step}) for report in reports])
@@ -106,7 +106,7 @@ def _exactly(reports: Sequence[Join], step: int, reachable: Reachable) -> Resume
 
 def stages(reports: Sequence[Join]) -> dict[int, int]:
     """Rank -> number of its stage."""
-    return stage_numbers({report.rank: tuple(report.layers) for report in reports})
+    return stage_numbers({report.rank: tuple(report.of_trainer.layers) for report in reports})
 
 
 def stage_numbers(hosted: Mapping[int, Sequence[int]]) -> dict[int, int]:
@@ -133,29 +133,29 @@ def announce(sources: Mapping[int, Source], numbers: Mapping[int, int], step: in
 
 def layout_of(reports: Sequence[Join], live: Mapping[int, Collection[int]] | None = None) -> LayerLayout:
     """The layout of all layers, assembled from the ranks' reports and the layers that the `live` ranks have."""
-    kinds = {layer: kind for report in reports for layer, kind in report.layers.items()}
-    return LayerLayout.of(kinds, live or {}, {report.rank: report.layers for report in reports})
+    kinds = {layer: kind for report in reports for layer, kind in report.of_trainer.layers.items()}
+    return LayerLayout.of(kinds, live or {}, {report.rank: report.of_trainer.layers for report in reports})
 
 
 def _lending(report: Join) -> Join:
     """The report of a rank as a source of weights, for which an incomplete update is good enough."""
-    if report.partial_step <= 0:
+    if report.of_trainer.partial_step <= 0:
         return report
-    if report.reported_step == report.partial_step:
-        return replace(report, live_step=report.partial_step)
-    return replace(report, ready_step=report.partial_step)
+    if report.of_trainer.reported_step == report.of_trainer.partial_step:
+        return replace(report, live_step=report.of_trainer.partial_step)
+    return report.with_trainer(ready_step=report.of_trainer.partial_step)
 
 
 def _present(reports: Sequence[Join], newest: int) -> int:
     """The newest applied step, or the one before if some ranks have it only ready and none has the barrier result."""
-    ready = any(report.ready_step == newest for report in reports)
-    reported = any(report.live_step == newest == report.reported_step for report in reports)
+    ready = any(report.of_trainer.ready_step == newest for report in reports)
+    reported = any(report.live_step == newest == report.of_trainer.reported_step for report in reports)
     return newest - 1 if ready and not reported else newest
 
 
 def _at(report: Join, step: int) -> Join:
     """The report, with a step that is ready counted as applied."""
-    return replace(report, live_step=step) if report.ready_step == step != report.live_step else report
+    return replace(report, live_step=step) if report.of_trainer.ready_step == step != report.live_step else report
 
 
 def _with_ready(decision: Resume, reports: Sequence[Join]) -> Resume:
@@ -185,8 +185,8 @@ def _with_fallbacks(
     # Shards are useless without the rest of their weights, which only a live replica has.
     damaged = {_stage_of(report) for report in reports if report.rank in without}
     damaged -= {_stage_of(report) for report in reports if report.live_step == step}
-    without |= {report.rank for report in reports if report.sharded and _stage_of(report) in damaged}
-    is_divided = any(report.sharded or report.tensor_parallel > 1 for report in reports)
+    without |= {report.rank for report in reports if report.of_trainer.sharded and _stage_of(report) in damaged}
+    is_divided = any(report.of_trainer.sharded or report.of_trainer.tensor_parallel > 1 for report in reports)
     # A replica that alone could read the step from disk uses its peers' source, or they would diverge.
     lost = [report.rank for report in reports if not without.isdisjoint((report.rank, *report.peers))]
     sources = choose_sources(reports, step, reachable)
@@ -200,16 +200,19 @@ def _with_fallbacks(
         if older != NO_STEP:
             sources[rank] = Source("stale", step=older)
             continue
-        seen = layout.seen_by(rank, report.tensor_parallel)
-        missing = plan_rebuild(seen, rank, live, {}, layers=report.layers).missing
-        frozen = [u for u, kind in report.layers.items() if FROZEN in kind and not live.keys() & seen.holders[u]]
+        seen = layout.seen_by(rank, report.of_trainer.tensor_parallel)
+        missing = plan_rebuild(seen, rank, live, {}, layers=report.of_trainer.layers).missing
+        frozen = [
+            u for u, kind in report.of_trainer.layers.items() if FROZEN in kind and not live.keys() & seen.holders[u]
+        ]
         if mode == "stale":
             failed[rank] = "no older snapshot of it is left"
-        elif missing and not (initial and live and report.has_initial):
+        elif missing and not (initial and live and report.of_trainer.has_initial):
             failed[rank] = f"no live rank has {_layers(missing)}, nor a layer of the same kind"
-            if (tried := report.rejected) is not None and tried.losses:
+            if (tried := report.of_trainer.rejected) is not None and tried.losses:
                 failed[rank] += f", and the loss is too high with {tried.older}{tried.measured}"
-        elif frozen and report.all_layers and not report.has_initial and not report.disk:  # a survivor takes them over
+        elif frozen and report.of_trainer.all_layers and not report.of_trainer.has_initial and not report.disk:
+            # A survivor takes them over.
             failed[rank] = f"neither a live rank nor a checkpoint has the frozen weights of {_layers(frozen)}"
         else:
             sources[rank] = Source("neighbours")
@@ -221,7 +224,7 @@ def _with_fallbacks(
 
 
 def _stage_of(report: Join) -> tuple[frozenset[int], int]:
-    return frozenset(report.layers), report.rank % (report.tensor_parallel or 1)
+    return frozenset(report.of_trainer.layers), report.rank % (report.of_trainer.tensor_parallel or 1)
 
 
 def _older(report: Join, step: int, held: Mapping[int, frozenset[int]]) -> int:

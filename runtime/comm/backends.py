@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
-import logging
 import os
-from collections.abc import Callable, Iterable
-from concurrent.futures import as_completed
 from datetime import timedelta
-from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import torch
 import torch.distributed as dist
@@ -19,18 +14,12 @@ from holdfast.proto.compat import features
 from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
 
-from ..background import in_background
+from ..rank.abort import abort_gloo
 from .mailbox import WAIT_S
 
-log = logging.getLogger(__name__)
-
-T = TypeVar("T")
-ABORT_S: Final = 30.0
-"""An abort waits for the queued kernels. If it takes longer, the device is stuck, and the process exits."""
 SOCKETS: Final = "sockets"
 TIMEOUT: Final = timedelta(seconds=2 * WAIT_S)
 """Longer than Holdfast's own limit: the coordinator detects failures, and a backend never has to."""
-_UNUSED_TAG: Final = 0x7FFF_FFFE
 
 
 def choose_transport(requested: str, device: torch.device, *, shared_device: bool) -> str:
@@ -77,21 +66,6 @@ class Backends(Protocol):
     def poll(self, backend: Any) -> None:
         """Raise RuntimeError for an error that error_of() has missed. No launch or abort may be in progress."""
         return
-
-
-def abort_all(abort: Callable[[T], None], communicators: Iterable[T]) -> None:
-    """Abort all at once, because each abort can wait for another communicator's kernel.
-
-    Exits the process if an abort fails or takes too long, since its operations may then never end.
-    """
-    aborts = [in_background(partial(abort, one), "holdfast-abort") for one in communicators]
-    try:
-        for aborted in as_completed(aborts, ABORT_S):
-            aborted.result()
-    except Exception as error:
-        outcome = f"taken more than {ABORT_S:.0f} s" if isinstance(error, TimeoutError) else f"failed: {error!r}"
-        log.error("aborting a communicator has %s; exiting so that this rank is replaced", outcome)
-        os._exit(1)
 
 
 def backends_of(name: str, address: str) -> Backends:
@@ -163,13 +137,6 @@ class GlooBackends(Backends):
     def abort(self, backend: Any) -> None:
         """See Backends."""
         abort_gloo(backend)
-
-
-def abort_gloo(backend: Any) -> None:
-    """End gloo's operations. Its abort() does nothing, but a receive that times out closes all of its connections."""
-    for peer in set(range(backend.size())) - {backend.rank()}:  # the first peers may be disconnected already
-        with contextlib.suppress(RuntimeError):
-            backend.recv([torch.empty(1)], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
 
 
 class PluginBackends(Backends):

@@ -23,7 +23,8 @@ from holdfast.proto.errors import ConfigError, PeerLost
 
 from ..background import in_background
 from ..device.streams import Mark, adopt, mark, new_stream
-from .backends import Backends, abort_all
+from ..rank.abort import abort_all
+from .backends import Backends
 from .data_plane import Route
 from .mailbox import Mailbox
 

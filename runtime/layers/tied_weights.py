@@ -14,17 +14,16 @@ trainer/agreement.py verifies that the copies also have the same optimizer setti
 from __future__ import annotations
 
 import copy
-import gc
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
 
+from ..state.inspection import living
 from ..state.placeholders import is_absent, set_data
 from .optimizers import SAME
 from .state import Key, LayerSpec, build_layer, make_layer, one_line
@@ -126,20 +125,6 @@ def reunite(ties: Iterable[Tie], modules: Mapping[int, nn.Module]) -> None:
             if getattr(own, SAME, own) is getattr(first, SAME, first):
                 for part in module.modules():
                     part._parameters.update({name: first for name, one in part._parameters.items() if one is own})
-
-
-def living(kind: type) -> list[Any]:
-    """Return all live instances of `kind` in this process.
-
-    They are found through their references to their class. gc.get_objects() would also return tuples that another
-    thread is still filling, which makes that thread fail. That could break the session's first connection, which
-    imports modules, and leave the job waiting for this rank.
-    """
-    kinds: list[type] = [kind]
-    for one in kinds:
-        below: list[type] = type.__subclasses__(one)
-        kinds += [other for other in below if other not in kinds]
-    return [thing for thing in gc.get_referrers(*kinds) if issubclass(type(thing), kind)]
 
 
 def reject_hidden_ties(

@@ -13,10 +13,9 @@ from holdfast.ckpt.step_evidence import epoch_conflict
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
-from holdfast.proto.messages.rank import Form, HeldBefore, Join, Participant, Restored, Source
+from holdfast.proto.messages.rank import Form, HeldBefore, Join, Participant, Restored, ScriptJoin, Source
 
 from .. import startup
-from ..comm.group import Group
 from ..device import rng
 from ..device.backend import Device, numerics_identity
 from ..device.determinism import is_repeatable
@@ -175,12 +174,14 @@ class Restorer:
             compute=self._compute,
             image_bytes=snapshots.arenas.image_bytes(),
             parity=snapshots.arenas.held_parity(),
-            snapshot_every=(1 if snapshots.schedule.auto else snapshots.schedule.every) if snapshots.enabled else 0,
             trainer=self._session.trainer,
             holds_steps=snapshots.schedule.auto,
+            of_script=ScriptJoin(
+                snapshot_every=(1 if snapshots.schedule.auto else snapshots.schedule.every) if snapshots.enabled else 0
+            ),
         )
 
-    def enter(self, formed: Form, group: Group | None) -> Restored:
+    def enter(self, formed: Form, group: None) -> Restored:
         """Restore the state that the generation resumes from."""
         self.on_entering(formed)
         self._keeper.connect(formed, self._device.device)

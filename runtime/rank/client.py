@@ -18,10 +18,10 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import grpc
 
@@ -52,7 +52,6 @@ from holdfast.proto.net.channel import LEADER_HEADER, VIA, Outbox
 from holdfast.proto.net.codec import body_of, envelope
 from holdfast.proto.net.tls.channels import call_metadata, open_channel, refusal_in, replies
 
-from ..comm.group import Group
 from .config import Identity
 from .hang_probe import offer_stack
 from .heartbeat import Lease
@@ -61,6 +60,16 @@ from .protocol import RankProtocol
 STOP_POLL_S = 0.1
 COORDINATOR_DEADLINE_S = 600.0
 """Longest wait for the coordinator's answer. Other ranks may be running slow user code meanwhile."""
+
+
+class Connections(Protocol):
+    """A Trainer's connections to the other ranks of one generation. The session thread calls these methods."""
+
+    def abort(self, fenced: Fenced) -> None:
+        """Make all waits raise this error."""
+
+    def deliver(self, generation: int, addresses: Mapping[int, bytes]) -> None:
+        """Accept the addresses of other ranks."""
 
 
 class AgentLink:
@@ -129,7 +138,7 @@ class Member:
         policy = RestartPolicy.RESTART_ALL if identity.own_loop else RestartPolicy.REPLACE_ONE
         self._protocol = RankProtocol(Hello(*who, policy=policy))
         self._outbox = Outbox()
-        self._group: Group | None = None
+        self._group: Connections | None = None
         self._refused = ""
         self._call: Any = None
         self._lease = lease
@@ -172,7 +181,7 @@ class Member:
             form: Form = self._wait(lambda: self._protocol.formed(join.generation), "the other ranks", None)
         return form
 
-    def attach(self, group: Group) -> None:
+    def attach(self, group: Connections) -> None:
         """Set the group to abort when the generation ends."""
         with self._lock:
             self._group = group

@@ -107,8 +107,8 @@ class RankProtocol:
             case Form(generation) if isinstance(join, Join) and join.generation == generation == self.target:
                 del self._holds[Join]
                 self._form = order
-                if join.address:  # a later coordinator will not have seen the Join
-                    self._holds[Address] = Address(generation, join.address)
+                if join.of_trainer.address:  # a later coordinator will not have seen the Join
+                    self._holds[Address] = Address(generation, join.of_trainer.address)
                 self._hello = replace(self._hello, generation=generation, trainer=join.trainer)
         return None
 

@@ -4,8 +4,7 @@
           ▲ after any fence or broken connection, start over with the newest generation
 
 Recoveries do not nest: a failure during any of these steps just starts the next generation, and a fence can interrupt
-every wait. A process without an agent (plain python, one rank) has no membership, so its generation is only a local
-group.
+every wait. A process without an agent (plain python, one rank) has no membership, and only one generation.
 
 A script may create several trainers and run them in sequence. Each has its own Session, and they use the process's Seat
 in turn. A later trainer starts inside an existing generation, so it joins that one and is then fenced into the next.
@@ -21,9 +20,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import ClassVar, Final, NoReturn, Protocol, TypeVar
-
-import torch
+from typing import Any, ClassVar, Final, NoReturn, Protocol, Self, TypeVar
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, Fenced, JobFailed, PeerLost, SnapshotError
@@ -43,19 +40,12 @@ from holdfast.proto.messages.rank import (
     Restored,
     Source,
     Suspect,
-    WhereAre,
 )
-from holdfast.proto.messages.stalls import JOB_HUNG
 from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.fallback import MODES, Mode
 from holdfast.proto.recovery.interval import AUTO, MTBF_S
 from holdfast.proto.repeat import setup
 
-from ..comm.backends import SOCKETS, backends_of, choose_transport
-from ..comm.communicator import Communicators
-from ..comm.endpoint import Endpoint
-from ..comm.group import Group
-from ..device.backend import device_count
 from . import excepthook, ownership
 from .client import AgentLink, Member
 from .config import Identity
@@ -71,10 +61,6 @@ OBSTACLE_S: Final = 5.0
 """The interval at which a rank reports an obstacle to its protection."""
 REPORT_S = 5.0
 """Rank 0 reports every eighth step, and any step that comes this long after its last report."""
-OWN_GROUP = (
-    "this replacement is not connected to the script's own process group, so a collective on that group will fail or "
-    "hang: Trainer does not need init_process_group()"
-)
 MIXED = (
     "one script cannot use both holdfast.Trainer and protect(), because they recover in different ways: run the two "
     "trainings as separate jobs"
@@ -91,8 +77,8 @@ class StatefulRank(Protocol):
     def report(self) -> Join:
         """Report the sources from which its state could be restored."""
 
-    def enter(self, formed: Form, group: Group | None) -> Restored:
-        """Restore the generation's resume state and train over `group`, which is None if the rank is alone."""
+    def enter(self, formed: Form, group: Any) -> Restored:
+        """Restore the generation's resume state. Only a Trainer that is not alone gets a `group` to train over."""
 
 
 def identity_from_environment(*, own_loop: bool = False) -> Identity:
@@ -227,15 +213,9 @@ class Session:
         """The interval between snapshots that the ranks have chosen; 0 if it is fixed."""
         self._reported_at = time.monotonic()
         self._member = member
-        self._group: Group | None = None
-        self._links: tuple[int, ...] = ()  # of the last group
-        self._communicators: Communicators | None = None
-        self.transport_note = ""
-        """Names the transport unless it is the sockets. All ranks must have the same."""
-        self._endpoint = Endpoint(identity.address, identity.rank, identity.token)
 
-    @staticmethod
-    def from_environment(*, own_loop: bool = False) -> Session:
+    @classmethod
+    def from_environment(cls, *, own_loop: bool = False) -> Self:
         """Connect to the agent, if there is one. See Identity for `own_loop`. Raises ConfigError."""
         apply_level()
         identity = identity_from_environment(own_loop=own_loop)
@@ -246,29 +226,15 @@ class Session:
         if not identity.agent:
             page = LeasePage(memoryview(mmap.mmap(-1, PAGE_BYTES)))
             injector = Injector(identity.rank, faults, page)
-            return Session(identity, None, Lease(page, injector.ordered), injector)
+            return cls(identity, None, Lease(page, injector.ordered), injector)
         seat = Seat.taken = Seat.taken or Seat(identity, faults)
         seat.made += 1
         # A process is not a replacement for a trainer that no rank has run yet, even if it was for an earlier one.
         own = identity if seat.late else replace(identity, incarnation=0)
-        session = Session(own, seat.member, seat.lease, seat.injector, seat)
+        session = cls(own, seat.member, seat.lease, seat.injector, seat)
         if own_loop != seat.member.identity.own_loop:
             session.refuse(ConfigError(MIXED))
         return session
-
-    def use_device(self, device: torch.device) -> None:
-        """Choose the transport for a Trainer's tensors, before its first generation. Raises ConfigError."""
-        identity = self.identity
-        if identity.incarnation and torch.distributed.is_initialized() and identity.places > 1:
-            log.warning(OWN_GROUP)
-        shared = device.type != "cpu" and identity.local_ranks > device_count()
-        name = choose_transport(identity.transport, device, shared_device=shared)
-        if name != SOCKETS and identity.places > 1:
-            self._communicators = Communicators(backends_of(name, identity.address), device)
-            self.transport_note = f" over {name}"
-        elif device.type != "cpu" and identity.transport == "auto" and identity.places > 1 and not identity.rank:
-            why = "the ranks seem to share GPUs (if not, pass --transport nccl)" if shared else "torch has no NCCL"
-            log.warning("tensors travel through host memory, which is slow, because %s", why)
 
     def check_faults(self) -> None:
         """Raise ConfigError for a scripted fault that could never fire."""
@@ -442,10 +408,6 @@ class Session:
             self._seat.late = self.solo and self._overtaken
         if self._member is not None:
             self._member.goodbye(step, ledger)
-        if self._group is not None:
-            self._group.shut_down()
-        self._drop_group()
-        self._endpoint.close()
 
     def hand_over(self) -> None:
         """Like goodbye(), for a `protect()` script that continues. Its ranks must still restart together."""
@@ -490,10 +452,7 @@ class Session:
     def rejoin(self, rank: StatefulRank, error: Fenced | PeerLost | SnapshotError) -> None:
         """Join the newest generation and resume `rank` in it. Returns once its state is restored."""
         if self._member is None:
-            if self._group is not None:
-                raise error
-            self._group = Group(self._endpoint, 1)
-            rank.enter(Form(1, (Participant(0, 0, 0, Source("live")),), 0, fresh=True), self._group)
+            rank.enter(Form(1, (Participant(0, 0, 0, Source("live")),), 0, fresh=True), self._alone(error))
             return
         while True:
             # A bad snapshot is reported too, so that the next generation does not resume from it.
@@ -507,29 +466,20 @@ class Session:
 
     def _attempt(self, member: Member, rank: StatefulRank) -> None:
         self.lease.renew(Phase.RECOVERING)
-        self._drop_group()
+        self._leave_generation()
         self.injector.at("join", rank.step)
         self.lease.renew(Phase.WAITING)
         generation = self.generation if self._asks else member.await_fence(self.generation)
         self._asks = False
         # Whatever the outcome of this attempt, only a newer generation can follow it.
         self.generation, self.reason = generation, member.reason
-        if self.reason.startswith(JOB_HUNG):
-            self._disconnect()
-        group, end = self._open(member, generation), self._endpoint
-        join = replace(rank.report(), generation=generation, incarnation=member.identity.incarnation, links=self._links)
-        formed = member.join(
-            replace(join, address=end.address, address_since=end.address_since, last_form=end.last_form)
-        )
+        self._prepare_generation(member)
+        join = replace(rank.report(), generation=generation, incarnation=member.identity.incarnation)
+        formed = member.join(self._with_address(join))
         self.lease.renew(Phase.RECOVERING)
         self.solo, self._overtaken = formed.solo, formed.overtaken
         self.hosts = formed.hosts
-        if formed.solo:
-            self._drop_group()
-            group = None
-        elif group is not None:
-            self.injector.at("build", rank.step)
-            group.form(formed.ranks, formed.addresses)
+        group = self._connect(formed, rank.step)
         self.injector.at("restore", rank.step)
         self.announced = formed.inexact
         member.restored(rank.enter(formed, group))
@@ -538,31 +488,20 @@ class Session:
             if not self.identity.own_loop and not formed.solo:
                 setup.looping(True)
 
-    def _disconnect(self) -> None:
-        """Reuse no connection in the next generation: an idle one may be as stuck as the one that hung the job."""
-        self._links = ()
-        if self._communicators is not None:
-            self._communicators.discard()
+    # ---- connections to other ranks, which only a Trainer's session has -------------------------------
 
-    def _drop_group(self) -> None:
-        if self._group is not None:
-            self._links = self._group.links
-            self._group.close()
-            self._group = None
+    def _alone(self, error: BaseException) -> Any:
+        """Return the group of a process without an agent, which cannot recover from `error`."""
 
-    def _open(self, member: Member, generation: int) -> Group | None:
-        """Create the next group, or return None for ranks that use their own process group."""
-        if self.identity.own_loop:
-            return None
-        if self.identity.places > 1:
-            self._endpoint.listen()
-        self._group = Group(
-            self._endpoint,
-            generation,
-            links=self._links,
-            ask=lambda who: member.send(WhereAre(generation, who)),
-            communicators=self._communicators,
-        )
-        member.attach(self._group)
-        self.lease.locator.mailbox = self._group.mailbox
-        return self._group
+    def _leave_generation(self) -> None:
+        """Close the group of the generation that has ended."""
+
+    def _prepare_generation(self, member: Member) -> None:
+        """Create the group of the generation that this rank is about to join."""
+
+    def _with_address(self, join: Join) -> Join:
+        """Add how other ranks reach this one."""
+        return join
+
+    def _connect(self, formed: Form, step: int) -> Any:
+        """Return the group, once it is connected to the generation's ranks."""

@@ -16,10 +16,10 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from types import FrameType
-from typing import Final
+from typing import Final, Protocol
 
 import torch.distributed as dist
 
@@ -27,7 +27,6 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.messages.stalls import RecordedCollective, Whereabouts
 
 from .. import torch_compat
-from ..comm.mailbox import Mailbox
 from ..state.inspection import locals_of
 from . import tcp_traffic
 from .group_timeouts import chosen_s
@@ -48,6 +47,24 @@ _MAY_WAIT: Final = re.compile(
 )
 """The modules from which C++ code waits for a collective that was started earlier."""
 _HOST_SERVICES: Final = ("holdfast.ckpt", "holdfast.runtime.snapshot")
+
+
+class Mailbox(Protocol):
+    """What a Trainer's transport shows of its transfers."""
+
+    blocks_device: bool
+
+    @property
+    def sent(self) -> Mapping[int, int]:
+        """The number of messages to each rank."""
+
+    @property
+    def received(self) -> Mapping[int, int]:
+        """The number of messages from each rank."""
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a thread waits for a message."""
 
 
 class Locator:
@@ -107,7 +124,9 @@ class Locator:
         if self.mailbox is None or not self.mailbox.is_awaited:
             return False
         modules = [_module(frame) for frame in frames]
-        return modules[0] == Mailbox.__module__ or not any(name.startswith(_HOST_SERVICES) for name in modules)
+        return modules[0] == type(self.mailbox).__module__ or not any(
+            name.startswith(_HOST_SERVICES) for name in modules
+        )
 
     def _with_links(self, found: Whereabouts) -> Whereabouts:
         if self.mailbox is not None:

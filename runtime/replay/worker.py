@@ -37,9 +37,9 @@ from ..comm.group import Group
 from ..rank.config import Identity
 from ..rank.fault_injection import Injector
 from ..rank.heartbeat import Lease
-from ..rank.session import Session
 from ..trainer.config import TrainerConfig
 from ..trainer.saved_slices import with_saved_slices
+from ..trainer.session import TrainerSession
 from ..trainer.worker import Worker
 from .nonfinite import NonFiniteSearch, NonFiniteTensor
 from .verdict import Comparison, layout_doubts
@@ -71,7 +71,7 @@ class Replay:
     record: TrainerRecord
     comparison: Comparison
     observer: _PassObserver
-    session: Session
+    session: TrainerSession
 
     @staticmethod
     def from_environment() -> Replay | None:
@@ -98,7 +98,9 @@ class Replay:
         )
         page = LeasePage(memoryview(mmap.mmap(-1, PAGE_BYTES)))
         observer = _PassObserver(0, (), page)
-        return Replay(request, trainer, record, comparison, observer, Session(identity, None, Lease(page), observer))
+        return Replay(
+            request, trainer, record, comparison, observer, TrainerSession(identity, None, Lease(page), observer)
+        )
 
 
 def on_one_rank(config: TrainerConfig, request: ReplayRequest) -> TrainerConfig:

@@ -6,6 +6,7 @@ raise. torch's pytree does not serve here: it has no bounds, skips subclasses, a
 
 from __future__ import annotations
 
+import gc
 import inspect
 import sys
 import traceback
@@ -75,3 +76,17 @@ def locals_of(frame: FrameType) -> dict[str, Any]:
     if type(cache) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED and sys.getrefcount(cache) <= 3:
         cache.clear()
     return found
+
+
+def living(kind: type) -> list[Any]:
+    """Return all live instances of `kind` in this process.
+
+    They are found through their references to their class. gc.get_objects() would also return tuples that another
+    thread is still filling, which makes that thread fail. That could break the session's first connection, which
+    imports modules, and leave the job waiting for this rank.
+    """
+    kinds: list[type] = [kind]
+    for one in kinds:
+        below: list[type] = type.__subclasses__(one)
+        kinds += [other for other in below if other not in kinds]
+    return [thing for thing in gc.get_referrers(*kinds) if issubclass(type(thing), kind)]

@@ -28,9 +28,8 @@ from torch.utils.data import dataloader
 
 from holdfast.proto.lease import Word
 
-from ..layers.tied_weights import living
 from ..rank.session import Session
-from ..state.inspection import is_of
+from ..state.inspection import is_of, living
 from ..state.owner import Entry
 from .carried import CARRIED, CarriedTensors
 from .coverage import Coverage

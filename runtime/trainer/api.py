@@ -36,11 +36,11 @@ from holdfast.proto.repeat import setup
 from ..layers.optimizers import NamedParameters
 from ..model.saving import copied_state, save_pretrained
 from ..model.split import Collected
-from ..rank.session import Session
 from ..replay.worker import Replay, ReplayWorker
 from ..requirements import require
 from ..state.owner import Entry, is_selection
 from .config import TrainerConfig
+from .session import TrainerSession
 from .worker import Worker
 
 
@@ -293,7 +293,7 @@ class Trainer:
 
     def _create(self, arguments: Mapping[str, Any]) -> None:
         replay = Replay.from_environment()
-        self._session = Session.from_environment() if replay is None else replay.session
+        self._session = TrainerSession.from_environment() if replay is None else replay.session
         self._over = NO_STEP
         """A step that was committed before this process joined, and that steps() yields again without training."""
         self._finished = False
@@ -562,7 +562,7 @@ def _check_libraries() -> None:
         require(TRANSFORMERS, features.TRAINER)
 
 
-def _end_loop(session: Callable[[], Session | None]) -> None:
+def _end_loop(session: Callable[[], TrainerSession | None]) -> None:
     """Finish a loop that the script broke out of. `session` is a weak reference: a model may outlive its Trainer."""
     if (alive := session()) is not None:
         alive.leave()

@@ -13,8 +13,9 @@ from holdfast.proto.planning.plan import Plan
 
 from ..layers.optimizers import classes_of
 from ..layers.state import LayerSpec, ModelState, build_layer, make_layer, name_for_script, resting
-from ..layers.tied_weights import Tie, equalise, find_ties, living, reject_hidden_ties, reunite, separate
+from ..layers.tied_weights import Tie, equalise, find_ties, reject_hidden_ties, reunite, separate
 from ..model.split import SplitModel
+from ..state.inspection import living
 from ..state.owner import Entry, view_of
 from ..state.placeholders import is_absent
 from ..state.script import MODEL, ScriptSetup

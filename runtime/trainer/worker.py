@@ -1,7 +1,7 @@
 """Connects one rank's engine, snapshots, checkpoints and recovery, and drives them from step to step.
 
     train_step()   compute ▸ wait for the previous snapshot ▸ barrier ▸ update ▸ report ▸ start the next snapshot
-    survive()      Fenced or PeerLost ──▶ Session.rejoin: report() ▸ enter() ──▶ retry
+    survive()      Fenced or PeerLost ──▶ TrainerSession.rejoin: report() ▸ enter() ──▶ retry
 
 The snapshot copy overlaps the next step. The barrier establishes which snapshot is complete on every rank, and only
 then may the buffer of an older snapshot be overwritten. A step is therefore known to be recoverable at the next step's
@@ -21,7 +21,7 @@ from holdfast.proto.errors import DeviceFault, Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase, StepValues
 from holdfast.proto.messages.bad_steps import StepRedone
-from holdfast.proto.messages.rank import Fetched, Form, HeldBefore, Join, Restored
+from holdfast.proto.messages.rank import Fetched, Form, HeldBefore, Join, Restored, TrainerJoin
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Holdings
 
@@ -30,7 +30,6 @@ from ..device.determinism import is_repeatable
 from ..drill.rehearsal import DrilledLoop, Rehearsal
 from ..layers.optimizers import members_of
 from ..model.split import Collected
-from ..rank.session import Session
 from ..rank.step_timing import PaceWindow
 from ..recovery.disk import Checkpoints
 from ..recovery.memory import Memory
@@ -59,6 +58,7 @@ from .recovery.survey import Survivor
 from .recovery.trial import check_swap
 from .retention import BarrierRetention
 from .saved_slices import with_saved_slices
+from .session import TrainerSession
 from .shard_room import fewest_ranks
 from .step import StepRunner
 from .weight_sync import recall, refresh_weights, spread, sync_initial_weights
@@ -73,7 +73,7 @@ UNPROTECTED: Final = (
 class Worker:
     """Runs steps and recoveries on one rank. Main thread only."""
 
-    def __init__(self, config: TrainerConfig, session: Session) -> None:
+    def __init__(self, config: TrainerConfig, session: TrainerSession) -> None:
         """Build the rank's state. Raises ConfigError if it cannot be trained, snapshotted or resumed."""
         identity = session.identity
         self.session = session
@@ -306,37 +306,39 @@ class Worker:
             peers=engine.peers(),
             held=held.pop(under, {}),
             disk=frozenset(self.checkpoints.steps()),
-            ready_step=engine.roll_forward.ready_step,
-            partial_step=engine.roll_forward.partial_step,
-            reported_step=engine.roll_forward.reported_step,
-            layers=engine.kinds() if lossy.allowed else {},
             plan=engine.signature() + self.session.transport_note,
             compute=engine.compute_identity,
             until=self.until,
             image_bytes=snapshots.arenas.image_bytes(),
             parity=snapshots.arenas.held_parity(),
-            recovery=lossy.mode,
             inexact_since=lossy.since,
             trainer=self.session.trainer,
             partitions=self._divisions,
             held_under=under,
             before=tuple(HeldBefore(partition, slots) for partition, slots in held.items()),
-            stages=engine.stages() if engine.rank == 0 else (),
-            costs=self.runner.costs() if engine.may_move else {},
-            all_layers=engine.all_kinds,
-            sharded=engine.state.shards is not None,
-            replicates=engine.replicates(),
-            by_hand=engine.adjustments.parting(),
-            has_initial=lossy.allowed and self._candidates.has_initial,
-            rejected=self._candidates.rejected,
-            tensor_parallel=engine.config.tensor_parallel,
-            one_stage=engine.config.in_rounds,
             holds_steps=snapshots.schedule.auto,
-            loop_step=self._loop_step if snapshots.exact and snapshots.schedule.auto else 0,
-            left_step=self.early_end.left_step,
-            passed_step=self.early_end.passed_step,
-            can_start=self._can_start(),
-            fewest_ranks=fewest_ranks(engine),
+            of_trainer=TrainerJoin(
+                ready_step=engine.roll_forward.ready_step,
+                partial_step=engine.roll_forward.partial_step,
+                reported_step=engine.roll_forward.reported_step,
+                layers=engine.kinds() if lossy.allowed else {},
+                recovery=lossy.mode,
+                stages=engine.stages() if engine.rank == 0 else (),
+                costs=self.runner.costs() if engine.may_move else {},
+                all_layers=engine.all_kinds,
+                sharded=engine.state.shards is not None,
+                replicates=engine.replicates(),
+                by_hand=engine.adjustments.parting(),
+                has_initial=lossy.allowed and self._candidates.has_initial,
+                rejected=self._candidates.rejected,
+                tensor_parallel=engine.config.tensor_parallel,
+                one_stage=engine.config.in_rounds,
+                loop_step=self._loop_step if snapshots.exact and snapshots.schedule.auto else 0,
+                left_step=self.early_end.left_step,
+                passed_step=self.early_end.passed_step,
+                can_start=self._can_start(),
+                fewest_ranks=fewest_ranks(engine),
+            ),
         )
 
     def _can_start(self) -> bool:

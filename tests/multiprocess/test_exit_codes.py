@@ -15,7 +15,7 @@ import pytest
 
 from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.launcher.agent.rendezvous.file_format import RendezvousFile
-from holdfast.launcher.chaos.schedule import events_in
+from holdfast.launcher.event_lines import events_in
 
 from support import warm
 from support.protected import wait_for

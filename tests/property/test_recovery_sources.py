@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from holdfast.proto.messages.rank import Join
+from holdfast.proto.messages.rank import Join, TrainerJoin
 from holdfast.proto.recovery.fallback import INEXACT, MODES, decide, layout_of
 from holdfast.proto.recovery.neighbours import Average, Copy, plan_rebuild
 from holdfast.proto.recovery.resume_step import Impossible, Resume, decide_resume
@@ -33,7 +33,16 @@ def jobs(draw: st.DrawFn) -> list[Join]:
         peers = tuple(range(stage, stages * replicas, stages))
         kept = held if draw(st.booleans()) else {rank: held[rank]}
         disk = draw(st.sampled_from([frozenset(), frozenset({max(0, step - 3)}), frozenset({step})]))
-        reports.append(Join(rank, live, peers, kept, disk, ready, told, layers))
+        reports.append(
+            Join(
+                rank,
+                live,
+                peers,
+                kept,
+                disk,
+                of_trainer=TrainerJoin(ready_step=ready, reported_step=told, layers=layers),
+            )
+        )
     return reports
 
 
@@ -43,10 +52,10 @@ def everywhere(reports: list[Join], slot: int) -> frozenset[int]:
 
 # Both replicas of the second stage are lost, and the checkpoint of the present step can be read on one host only.
 ONE_SEES_THE_DISK = [
-    Join(0, 2, (0, 2), {}, layers={0: "block"}),
-    Join(1, -1, (1, 3), {1: frozenset({1})}, frozenset({2}), layers={1: "block"}),
-    Join(2, 2, (0, 2), {}, layers={0: "block"}),
-    Join(3, -1, (1, 3), {3: frozenset({1})}, layers={1: "block"}),
+    Join(0, 2, (0, 2), {}, of_trainer=TrainerJoin(layers={0: "block"})),
+    Join(1, -1, (1, 3), {1: frozenset({1})}, frozenset({2}), of_trainer=TrainerJoin(layers={1: "block"})),
+    Join(2, 2, (0, 2), {}, of_trainer=TrainerJoin(layers={0: "block"})),
+    Join(3, -1, (1, 3), {3: frozenset({1})}, of_trainer=TrainerJoin(layers={1: "block"})),
 ]
 
 
@@ -78,7 +87,7 @@ def test_every_chosen_source_is_available(reports: list[Join], mode: str) -> Non
                 assert mine.live_step == decision.step
             case "ready":
                 assert mine.ready_step == decision.step
-                assert any(r.live_step == r.reported_step == decision.step for r in reports), (
+                assert any(r.live_step == r.of_trainer.reported_step == decision.step for r in reports), (
                     "some rank must be able to report the step"
                 )
             case "peer":

@@ -18,7 +18,7 @@ from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.placement.rank_assignment import RankAssignment
 from holdfast.launcher.coordinator.placement.repartition import Division, Partitioner
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages.rank import Join, Source
+from holdfast.proto.messages.rank import Join, Source, TrainerJoin
 from holdfast.proto.planning.plan import Partition, Stage
 from holdfast.proto.recovery.resume_step import Resume
 
@@ -173,7 +173,9 @@ def test_a_coordinator_that_never_heard_rank_0_lets_a_rank_catch_up_after_the_la
 
 def test_the_next_coordinator_recalls_the_current_partition_even_if_a_later_one_was_abandoned() -> None:
     home, first, second = (Stage(1, (0,), (4,)), Stage(2, (1,), (4,))), Partitioner(2), Partitioner(2)
-    joins = {rank: Join(rank, 7, (rank,), {rank: frozenset({7})}, stages=home) for rank in (0, 1)}
+    joins = {
+        rank: Join(rank, 7, (rank,), {rank: frozenset({7})}, of_trainer=TrainerJoin(stages=home)) for rank in (0, 1)
+    }
     assert first.decide(joins, 2, better=(Stage(2, (0,), (4,)), Stage(1, (1,), (4,)))).partition.number == 2
     assert first.decide(joins, 3).partition.number == 0
     second.recall(first.known.values())
@@ -184,7 +186,14 @@ def test_the_next_coordinator_recalls_the_current_partition_even_if_a_later_one_
 def test_a_replica_that_is_replaced_after_the_last_step_needs_no_share_of_a_rank_that_had_left() -> None:
     partitioner = Partitioner(3)
     partitioner.recall([Partition(2, (Stage(2, (0, 1), (3, 3)),))])
-    joined = Join(1, NO_STEP, (0, 1, 2), dict.fromkeys((0, 1), frozenset({40})), held_under=2, replicates=True)
+    joined = Join(
+        1,
+        NO_STEP,
+        (0, 1, 2),
+        dict.fromkeys((0, 1), frozenset({40})),
+        held_under=2,
+        of_trainer=TrainerJoin(replicates=True),
+    )
     assert partitioner.decide({1: joined}, 5, solo=True).decision == Resume(40, sources={1: Source("snapshot")})
 
 

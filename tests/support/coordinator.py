@@ -10,7 +10,7 @@ from holdfast.launcher.coordinator.events import elastic, host_events, rank_even
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Action, Publish, Record
 from holdfast.launcher.messages import ClusterState, Host, Topology
-from holdfast.proto.messages.rank import HeldParity, Hello, Join, Pace
+from holdfast.proto.messages.rank import HeldParity, Hello, Join, Pace, TrainerJoin
 from holdfast.proto.planning.plan import Stage
 
 S = 1_000_000_000
@@ -102,12 +102,11 @@ class Cluster:
             live,
             (rank,),
             self.held.get(slot.host, {}),
-            layers=layers,
             incarnation=slot.incarnation,
             until=UNTIL,
             image_bytes=IMAGE,
             parity=parity,
-            recovery=self.recovery,
+            of_trainer=TrainerJoin(layers=layers, recovery=self.recovery),
         )
 
     def join(self, live: dict[int, int]) -> list[Action]:
@@ -159,7 +158,9 @@ class Paced(Cluster):
 
     def joined(self, rank: int, live: int) -> Join:
         now = self.job.partitioner.now
-        return replace(super().joined(rank, live), stages=self.home, partitions=(now,), held_under=now.number)
+        return replace(
+            super().joined(rank, live).with_trainer(stages=self.home), partitions=(now,), held_under=now.number
+        )
 
     def train(self) -> None:
         for step in (6, 7):

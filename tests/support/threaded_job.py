@@ -350,7 +350,7 @@ class ThreadedJob:
         join = worker.report()
         live = join.live_step if worker.session.identity.incarnation == 0 or join.live_step else NO_STEP
         held = join.held or {join.rank: frozenset(self.kept[join.rank])}
-        return replace(join, live_step=live, held=held, layers=worker.engine.kinds())
+        return replace(join.with_trainer(layers=worker.engine.kinds()), live_step=live, held=held)
 
     def leave(self) -> int:
         """The processes end once their last state is kept; the step that it is of."""

@@ -65,12 +65,18 @@ def _tokens(text: str) -> list[tuple[str, str]]:
 
 
 def _parsed(text: str) -> ast.expr:
-    """The tokens are checked first, because Python's syntax has much more. Names are encoded, so none is a keyword."""
-    spellings = {"number": lambda word: str(int(word)), "name": lambda word: f"_{word.encode().hex()}", "sign": str}
+    """The tokens are checked first, because Python's syntax has much more."""
     try:
-        return ast.parse(" ".join(spellings[kind](word) for kind, word in _tokens(text)), mode="eval").body
+        return ast.parse(" ".join(_spelled(kind, word) for kind, word in _tokens(text)), mode="eval").body
     except (SyntaxError, RecursionError, MemoryError):
         raise MappingError("cannot parse the expression", expression=text) from None
+
+
+def _spelled(kind: str, word: str) -> str:
+    """Python refuses leading zeros, and some names are its keywords."""
+    if kind == "number":
+        return str(int(word))
+    return f"_{word.encode().hex()}" if kind == "name" else word
 
 
 def _value(node: ast.expr, text: str, values: Mapping[str, int]) -> int:

@@ -55,7 +55,8 @@ PRELOADED: Final = (
     "xxhash",
     "holdfast.proto.gen.control_pb2_grpc",
 )
-OWN_PACKAGES: Final = ("holdfast.runtime", "holdfast.ckpt.memory", "holdfast.proto")
+OWN_PACKAGES: Final = ("holdfast.runtime.base", "holdfast.runtime.protect", "holdfast.ckpt.memory", "holdfast.proto")
+"""The ranks of a Trainer report its modules, so that other jobs never load them."""
 
 
 # ---- fork server-----------------------------------------------------------------------------------------
@@ -104,8 +105,8 @@ def _own_modules() -> list[str]:
         except ImportError:
             continue
         found = pkgutil.walk_packages(path, package + ".", onerror=lambda name: None)
-        # Skip programs of other processes, and modules that import a framework. `public` is there only in a checkout.
-        skipped = r"\.(__main__|manager|transformers_callback|public\b.*)$"
+        # Skip programs of other processes, and modules that import a framework.
+        skipped = r"\.(__main__|manager|transformers_callback)$"
         names += [module.name for module in found if not re.search(skipped, module.name)]
     return names
 

@@ -275,9 +275,13 @@ class Spawner:
                 "and a recovery takes seconds longer; set it outside the script to avoid this"
             )
 
-    def learn(self, local_rank: int, modules: list[str], environment: Mapping[str, str], ranks: int) -> None:
-        """Record a rank's imports. Once all `ranks` of this host have reported, standbys import them in advance."""
-        self._environments.setdefault(local_rank, (self.programs[local_rank].environment, environment))
+    def learn(self, local_rank: int, modules: list[str], environment: Mapping[str, str] | None, ranks: int) -> None:
+        """Record a rank's imports. Once all `ranks` of this host have reported, standbys import them in advance.
+
+        `environment` is the rank's, if the modules may depend on it.
+        """
+        initial = self.programs[local_rank].environment
+        self._environments.setdefault(local_rank, (initial, environment or initial))
         self._modules |= dict.fromkeys(modules)
         if self.pool is not None and len(self._environments) >= ranks and len(self._modules) > self._taught:
             self._taught = len(self._modules)

@@ -257,7 +257,7 @@ class Supervisor:
         if "own_loop" in message:
             self.replacer.policy = RestartPolicy.RESTART_ALL
         if "imports" in message:
-            self.spawner.learn(local_rank, message["imports"], message["environment"], len(self.watcher.slots))
+            self.spawner.learn(local_rank, message["imports"], message.get("environment"), len(self.watcher.slots))
         if "trainer" in message:
             slot.done, slot.looping, slot.trainer = False, False, int(message["trainer"])
             if self.replacer.advance_trainer(slot.trainer):

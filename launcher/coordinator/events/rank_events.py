@@ -132,10 +132,10 @@ def on_join(job: Job, now_ns: int, rank: int, generation: int, joined: Join) -> 
     assignment = job.assignment
     record = job.ranks[rank]
     if rank == 0:
-        job.partitioner.home = joined.stages  # this determines which ranks may be absent
+        job.partitioner.home = joined.of_trainer.stages  # this determines which ranks may be absent
     if joined.trainer >= membership.trainer:
-        job.partitioner.one_stage = joined.one_stage
-        if (size := joined.tensor_parallel or 1) != job.partitioner.group_size:
+        job.partitioner.one_stage = joined.of_trainer.one_stage
+        if (size := joined.of_trainer.tensor_parallel or 1) != job.partitioner.group_size:
             job.partitioner.group_size = size  # Ranks that were lost before this was known may leave groups incomplete.
             if placed := start.place_waiting(job, now_ns):
                 return [*placed, job.publisher.publish(), *on_join(job, now_ns, rank, generation, joined)]
@@ -162,7 +162,7 @@ def on_join(job: Job, now_ns: int, rank: int, generation: int, joined: Join) -> 
         overtaken = membership.trained > joined.trainer
         last = job.recoveries.held_steps.get(joined.trainer)
         return catch_up(generation, rank, record.host, joined, kept, overtaken=overtaken, last_step=last)
-    assignment.fitting_ranks = max(joined.fewest_ranks, assignment.fitting_ranks if membership.joins else 0)
+    assignment.fitting_ranks = max(joined.of_trainer.fewest_ranks, assignment.fitting_ranks if membership.joins else 0)
     membership.joins[rank] = joined
     return forming.form_if_complete(job, now_ns)
 

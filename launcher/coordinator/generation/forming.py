@@ -104,7 +104,7 @@ def _retire_leaving(job: Job, now_ns: int) -> list[Action]:
     joins = job.membership.joins
     ranks = job.ranks
     leaving = sorted(job.assignment.leaving)
-    job.recoveries.by_hand += tuple(sorted({joins[rank].by_hand for rank in leaving} - {""}))
+    job.recoveries.by_hand += tuple(sorted({joins[rank].of_trainer.by_hand for rank in leaving} - {""}))
     for index in {ranks[rank].host for rank in leaving}:
         # Use all reports: a rank may have joined before the snapshot of another rank on its host was complete.
         reports = [joins[rank] for rank in leaving if ranks[rank].host == index]
@@ -129,7 +129,7 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:
     finished = membership.finished()
     if len(joins) + len(finished) < job.assignment.present_count():
         return left_behind(membership.ranks, membership.trainer)
-    has_more_to_train = any(joined.live_step > 0 and not joined.left_step for joined in joins.values())
+    has_more_to_train = any(joined.live_step > 0 and not joined.of_trainer.left_step for joined in joins.values())
     if why := (has_more_to_train and unfinished(membership.ranks, needed=True)) or left_alone(joins):
         return [StopJob(1, why)]
     if different := mismatch(joins):
@@ -166,7 +166,7 @@ def _last_step(job: Job) -> int:
     """The step after which some rank has ended a Trainer's loop, or 0."""
     membership = job.membership
     finished = [job.ranks[rank] for rank in membership.finished()] if membership.policy.owns_step else []
-    left = [joined.left_step for joined in membership.joins.values()]
+    left = [joined.of_trainer.left_step for joined in membership.joins.values()]
     return max([0, *left, *(record.step for record in finished if not record.in_loop)])
 
 
@@ -212,8 +212,8 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         store=job.restart.kept.store,
         drill_pass=0 if solo else job.drill.on_formed(decision.step),
         host_spans=host_spans(members) if any(joined.holds_steps for joined in joins.values()) else {},
-        last_step=max(joined.left_step for joined in joins.values()),
-        replays=any(joined.loop_step > decision.step + LAG_STEPS for joined in joins.values()),
+        last_step=max(joined.of_trainer.left_step for joined in joins.values()),
+        replays=any(joined.of_trainer.loop_step > decision.step + LAG_STEPS for joined in joins.values()),
     )
     return [*actions, *job.publisher.propose(form)]
 

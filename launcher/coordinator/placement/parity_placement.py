@@ -87,7 +87,7 @@ class ParityPlacements:
         """Make a new placement if the hosts or the snapshot sizes differ from those of the current one."""
         host_of = {rank: self._membership.ranks[rank].host for rank in joins}
         indices = sorted({*host_of.values()})
-        redundancy = fitting(self._redundancy, len(indices), next(iter(joins.values())).recovery)
+        redundancy = fitting(self._redundancy, len(indices), next(iter(joins.values())).of_trainer.recovery)
         if redundancy.m == 0 or not all(joined.image_bytes for joined in joins.values()):
             self._use(None)
             return []
@@ -230,4 +230,4 @@ def _snapshots(joins: Mapping[int, Join], host_of: Mapping[int, int]) -> tuple[S
 def _stages_of(joins: Mapping[int, Join]) -> dict[int, int] | None:
     """Rank -> stage, or None if only exact recovery is allowed, for which adjacent stages do not matter."""
     reports = [joined for _, joined in sorted(joins.items())]
-    return stages(reports) if all(report.layers for report in reports) else None
+    return stages(reports) if all(report.of_trainer.layers for report in reports) else None

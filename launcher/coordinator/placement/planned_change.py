@@ -84,7 +84,8 @@ class PlannedChange:
         if not members <= joins.keys() or not (leaving or self.better or len(members) < len(joins)):
             return False
         live = {rank for rank in members if joins[rank].live_step > 0}
-        lends = all(joins[rank].replicates for rank in members)  # a replica can supply a rank that was just replaced
+        # A replica can supply a rank that was just replaced.
+        lends = all(joins[rank].of_trainer.replicates for rank in members)
         if live != members and not (lends and all(live & {*stage.ranks} for stage in self._partitioner.stages(now))):
             return False
         step = max(joins[rank].live_step for rank in members)  # ranks interrupted at its barrier can still apply it

@@ -96,8 +96,8 @@ class Partitioner:
         reported = {partition.number: partition for joined in reports for partition in joined.partitions}
         self.now = reported[max(reported)]
         self.known = {number: (self.known | reported)[number] for number in sorted({*self.known, *reported})[-KNOWN:]}
-        self.home = next((joined.stages for joined in reports if joined.rank == 0), self.home)
-        for layer, cost in (item for joined in reports for item in joined.costs.items()):
+        self.home = next((joined.of_trainer.stages for joined in reports if joined.rank == 0), self.home)
+        for layer, cost in (item for joined in reports for item in joined.of_trainer.costs.items()):
             before = self.costs.setdefault(layer, cost)
             if 0 < cost.seconds < (before.seconds or inf) or cost.nbytes > before.nbytes:
                 known = [seconds for seconds in (before.seconds, cost.seconds) if seconds]
@@ -208,22 +208,24 @@ class Partitioner:
             return Division(self.now, self.now, Impossible(NO_STEP, (), why))
         reports = self._under(wanted, joins) if self.stages(wanted) else dict(joins)
         if not solo and any(
-            joined.all_layers and max(joined.live_step, joined.partial_step) > 0 for joined in joins.values()
+            joined.of_trainer.all_layers and max(joined.live_step, joined.of_trainer.partial_step) > 0
+            for joined in joins.values()
         ):
             return self._resume_or_rebuild(joins, self.with_layers(reports, wanted), wanted, reachable)
         if wanted.number:  # only a rank that has trained knows enough about the layers to rebuild them elsewhere
             reports = {
-                rank: replace(joined, recovery="exact") if joined.layers else joined for rank, joined in reports.items()
+                rank: joined.with_trainer(recovery="exact") if joined.of_trainer.layers else joined
+                for rank, joined in reports.items()
             }
         return self._resume(reports, wanted, reachable, solo=solo)
 
     def with_layers(self, joins: Mapping[int, Join], partition: Partition) -> Mapping[int, Join]:
         """The reports with the layers that the ranks host under `partition`, if the job may rebuild layers."""
-        kinds = next((joined.all_layers for joined in joins.values() if joined.all_layers), None)
+        kinds = next((joined.of_trainer.all_layers for joined in joins.values() if joined.of_trainer.all_layers), None)
         if kinds is None or not (hosted := _layers(self.stages(partition))):
             return joins
         return {
-            rank: replace(joined, layers={layer: kinds[layer] for layer in hosted.get(rank, ())})
+            rank: joined.with_trainer(layers={layer: kinds[layer] for layer in hosted.get(rank, ())})
             for rank, joined in joins.items()
         }
 
@@ -239,7 +241,8 @@ class Partitioner:
 
         def exactly(usable: Sequence[Join]) -> Resume | Impossible:
             exact = {
-                joined.rank: replace(reports[joined.rank], recovery="exact", disk=joined.disk) for joined in usable
+                joined.rank: replace(reports[joined.rank].with_trainer(recovery="exact"), disk=joined.disk)
+                for joined in usable
             }
             tried.append(self._resume(exact, wanted, reachable, solo=False))
             return tried[-1].decision
@@ -309,7 +312,7 @@ class Partitioner:
     def _under(self, wanted: Partition, joins: Mapping[int, Join]) -> dict[int, Join]:
         """Adapt the reports to the partition `wanted`: new replica sets, and no live state where layers move."""
         layers = _layers(self.stages(wanted))
-        replicates = all(joined.replicates for joined in joins.values())
+        replicates = all(joined.of_trainer.replicates for joined in joins.values())
         alike: dict[tuple[frozenset[int], int], list[int]] = {}
         for rank in sorted(layers):
             alike.setdefault((layers[rank], rank % self.group_size), []).append(rank)
@@ -322,7 +325,7 @@ class Partitioner:
                 peers = tuple(alike.get((layers.get(rank, frozenset()), rank % self.group_size), ()))
                 found[rank] = joined = replace(joins[rank], peers=peers if replicates else (rank,))
                 if joined.live_step and rank in moving:
-                    found[rank] = replace(joined, live_step=NO_STEP, ready_step=NO_STEP)
+                    found[rank] = replace(joined.with_trainer(ready_step=NO_STEP), live_step=NO_STEP)
         return found
 
     def _moving(self, before: Partition, wanted: Partition, *, replicates: bool) -> set[int]:

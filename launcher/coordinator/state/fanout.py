@@ -86,16 +86,18 @@ def links(joins: Mapping[int, Join]) -> dict[int, frozenset[int]]:
     A rank is sent an address if either of the two ranks listed the other as a link, and the address is new to it. A new
     process has no addresses, and no other rank has its address.
     """
-    since = {rank: joined.address_since or inf for rank, joined in joins.items()}
+    since = {rank: joined.of_trainer.address_since or inf for rank, joined in joins.items()}
     newest = max((generation for generation in since.values() if generation < inf), default=0)
     # Two ranks outside this set already have each other's addresses. After one loss, that is nearly all pairs.
-    new = {rank for rank, joined in joins.items() if since[rank] == inf or joined.last_form < newest}
+    new = {rank for rank, joined in joins.items() if since[rank] == inf or joined.of_trainer.last_form < newest}
     found: dict[int, set[int]] = {}
     for rank, joined in joins.items():
-        for other in (joins.keys() & joined.links if rank in new else new.intersection(joined.links)) - {rank}:
-            if since[other] > joined.last_form:
+        for other in (
+            joins.keys() & joined.of_trainer.links if rank in new else new.intersection(joined.of_trainer.links)
+        ) - {rank}:
+            if since[other] > joined.of_trainer.last_form:
                 found.setdefault(rank, set()).add(other)
-            if since[rank] > joins[other].last_form:
+            if since[rank] > joins[other].of_trainer.last_form:
                 found.setdefault(other, set()).add(rank)
     return {rank: frozenset(others) for rank, others in found.items()}
 

@@ -12,7 +12,7 @@ from holdfast.proto.recovery.resume_step import Impossible, Reachable, Resume
 
 from .exactness import WHAT_HELPS
 
-_SAME = (("recovery mode", "recovery"), ("plan", "plan"), ("numerics", "compute"), ("last step", "until"))
+_SAME = (("recovery mode", "of_trainer.recovery"), ("plan", "plan"), ("numerics", "compute"), ("last step", "until"))
 
 
 def mismatch(joins: Mapping[int, Join]) -> str:
@@ -34,7 +34,7 @@ def _are_parts(joins: Mapping[int, Join]) -> bool:
 
 def choose(joins: Mapping[int, Join], reachable: Reachable, *, solo: bool) -> Resume | Impossible:
     """The resume step and each rank's source, in the ranks' recovery mode. With `solo`, they form no group."""
-    mode = next(iter(joins.values())).recovery
+    mode = next(iter(joins.values())).of_trainer.recovery
     return decide(mode, [joins[rank] for rank in sorted(joins)], reachable, solo=solo)
 
 
@@ -46,20 +46,23 @@ def lacks_first_snapshot(decision: Resume | Impossible, joins: Mapping[int, Join
 def can_start_again(decision: Resume | Impossible, joins: Mapping[int, Join], reached: int) -> bool:
     """Whether a Trainer has lost a rank before its first snapshot, and can exchange its initial weights again."""
     is_untrained = isinstance(decision, Impossible) and decision.newest == 0 and reached <= 0
-    return is_untrained and all(joined.can_start for joined in joins.values())
+    return is_untrained and all(joined.of_trainer.can_start for joined in joins.values())
 
 
 def left_alone(joins: Mapping[int, Join]) -> str:
     """Why the job cannot continue after a rank has left its loop; empty if the others can end theirs there too."""
-    step, rank = min(((joined.left_step, rank) for rank, joined in joins.items() if joined.left_step), default=(0, 0))
-    if step and any(joined.passed_step >= step for joined in joins.values()):
+    step, rank = min(
+        ((joined.of_trainer.left_step, rank) for rank, joined in joins.items() if joined.of_trainer.left_step),
+        default=(0, 0),
+    )
+    if step and any(joined.of_trainer.passed_step >= step for joined in joins.values()):
         return f"{left_early(rank, step)}, while other ranks went on training: the job is unfinished"
     return ""
 
 
 def _unprotected_steps(joins: Mapping[int, Join]) -> int:
     """How far a script's ranks can get while one still copies its first snapshot, which overlaps the next step."""
-    every = max(joined.snapshot_every for joined in joins.values())
+    every = max(joined.of_script.snapshot_every for joined in joins.values())
     return every + 1 if every else 0
 
 

@@ -132,7 +132,7 @@ class Membership:
         self.state, self.trained = State.RUNNING, self.trainer
         self.members = {rank: joins[rank].incarnation for rank in sorted(joins)}
         self.step, self.loss = step, self.loss if step == self.step else float("nan")
-        addresses = {rank: joined.address for rank, joined in joins.items() if joined.address}
+        addresses = {rank: joined.of_trainer.address for rank, joined in joins.items() if joined.of_trainer.address}
         self._addresses = AddressBook(self.generation, addresses)
         return addresses
 

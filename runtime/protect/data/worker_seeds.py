@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, get_worker_info
 
 from ... import torch_compat
 from ...data.loaders import length_of, name_of
-from ...layers.tied_weights import living
+from ...state.inspection import living
 from ..state import differences
 
 

@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from ... import torch_compat
-from ...layers.tied_weights import living
+from ...state.inspection import living
 from .pipelining import schedules
 
 _UNSUPPORTED: Final = ("DeepSpeedEngine", "FullyShardedDataParallel", "MegatronModule")

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from ...device import rng
 from ...device.backend import Devices
-from ...layers.tied_weights import living
+from ...state.inspection import living
 from ...state.owner import StateOwner
 
 _INITIALIZERS: Final = {"PipelineScheduleSingle": "_initialize_stage", "PipelineScheduleMulti": "_initialize_stages"}

@@ -16,8 +16,8 @@ from torch import nn
 
 import holdfast
 from holdfast.launcher.agent.gpus import nvml_name
-from holdfast.runtime.comm import backends
 from holdfast.runtime.comm.group import Group
+from holdfast.runtime.rank import abort as aborting
 
 from support.cuda_mock import controls
 
@@ -38,8 +38,8 @@ torch.manual_seed(0)
 data = [(x, x.flip(0)) for x in torch.randn(128, DIM)]
 accelerator = torch.accelerator.current_accelerator(check_available=True)
 if rank == arguments.stuck and os.environ["HOLDFAST_INCARNATION"] == "0":
-    backends.ABORT_S = 0.1
-    Group.abort = lambda *_: backends.abort_all(time.sleep, [60])
+    aborting.ABORT_S = 0.1
+    Group.abort = lambda *_: aborting.abort_all(time.sleep, [60])
 
 
 def between_steps(step):

@@ -27,6 +27,7 @@ from holdfast.proto.messages.rank import (
     NonFinite,
     RestartPolicy,
     Restored,
+    ScriptJoin,
 )
 from holdfast.proto.recovery.durability import Durability
 from holdfast.runtime.protect.snapshot.retention import (
@@ -125,7 +126,7 @@ class ScriptProcess(Process):
             self.say(CanStay(generation, REJOIN_S, self.order.store if alone else ""))
         if self.aborted or self.incarnation:
             self.live = NO_STEP
-        return replace(super().report(generation), until=0, snapshot_every=1)
+        return replace(super().report(generation), until=0, of_script=ScriptJoin(snapshot_every=1))
 
     def refuse(self, reason: str) -> None:
         if self.stays and not self.aborted:

@@ -41,6 +41,7 @@ from holdfast.proto.messages.rank import (
     RankOrder,
     Restored,
     Source,
+    TrainerJoin,
 )
 from holdfast.proto.net.codec import body_of, envelope
 
@@ -74,10 +75,10 @@ JOIN = Join(
     (1, 3),
     {1: frozenset({4, 5}), 3: frozenset()},
     frozenset({40}),
-    layers={2: "block"},
     generation=3,
     incarnation=2,
     parity=(HeldParity(7, 0, 1, frozenset({4, 5})),),
+    of_trainer=TrainerJoin(layers={2: "block"}),
 )
 FORM = Form(3, (Participant(0, 0, 0, Source("live")), Participant(1, 2, 1, Source("peer", peer=3))), 5, placement=7)
 

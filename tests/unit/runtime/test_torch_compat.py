@@ -16,10 +16,10 @@ from torch.overrides import TorchFunctionMode, _get_current_function_mode_stack
 from torch.utils.data import DataLoader, dataloader, get_worker_info
 
 from holdfast.runtime import torch_compat
-from holdfast.runtime.layers.tied_weights import living
 from holdfast.runtime.protect.restart.interrupted_step import discard_step, overlooked_wrapper
 from holdfast.runtime.protect.state.ddp_buckets import fix_buckets
 from holdfast.runtime.state.dtensor import local_of
+from holdfast.runtime.state.inspection import living
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 

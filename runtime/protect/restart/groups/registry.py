@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch.distributed import Store
 
 from .... import torch_compat
-from ....comm.backends import abort_all, abort_gloo
+from ....rank.abort import abort_all, abort_gloo
 from .rebuildable import RebuildableGroup
 from .setup_record import SetupRecord, outputs_of
 

@@ -33,7 +33,7 @@ class Small(Cluster):
         super().__init__(2, min_ranks=2, max_ranks=5, redundancy="none", wait_ns=0)
 
     def joined(self, rank: int, live: int) -> Join:
-        return replace(super().joined(rank, live), stages=self.home)
+        return super().joined(rank, live).with_trainer(stages=self.home)
 
     def shown(self) -> tuple[list[int], list[int]]:
         status = dispatch.status(self.job)

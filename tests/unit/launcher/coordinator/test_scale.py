@@ -19,7 +19,7 @@ from holdfast.launcher.messages import BEAT_NS, AgentHello, ClusterChange, Clust
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.agent import Acknowledged, RankExited, RankStarted
-from holdfast.proto.messages.rank import Fence, Form, HeldParity, Hello, Join, LayerCost, RankMessage
+from holdfast.proto.messages.rank import Fence, Form, HeldParity, Hello, Join, LayerCost, RankMessage, TrainerJoin
 from holdfast.proto.net.codec import body_of, envelope
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 
@@ -46,11 +46,13 @@ class Cluster:
             STEP,
             peers,
             dict.fromkeys(peers, frozenset({STEP})),
-            stages=() if rank else tuple(Stage(1, ranks, (2,) * ON_HOST) for ranks in self._hosts),
-            costs={rank // ON_HOST: LayerCost(1.0, 1)},
             image_bytes=1 << 20,
-            address=b"somewhere",
-            links=(rank ^ 1, rank ^ ON_HOST),
+            of_trainer=TrainerJoin(
+                stages=() if rank else tuple(Stage(1, ranks, (2,) * ON_HOST) for ranks in self._hosts),
+                costs={rank // ON_HOST: LayerCost(1.0, 1)},
+                address=b"somewhere",
+                links=(rank ^ 1, rank ^ ON_HOST),
+            ),
         )
 
     def say(self, said: Iterable[tuple[Any, Any]]) -> None:
@@ -71,8 +73,8 @@ class Cluster:
             case Form(generation) as form:
                 self.form = form
                 for rank, join in self.joins.items():
-                    self.joins[rank] = replace(
-                        join, address_since=join.address_since or generation, last_form=generation
+                    self.joins[rank] = join.with_trainer(
+                        address_since=join.of_trainer.address_since or generation, last_form=generation
                     )
         return []
 
@@ -91,7 +93,10 @@ class Cluster:
         return self
 
     def lose(self, rank: int) -> Cluster:
-        self.lines, self.joins[rank] = 0, replace(self._join(rank), incarnation=1, live_step=NO_STEP, links=())
+        self.lines, self.joins[rank] = (
+            0,
+            replace(self._join(rank).with_trainer(links=()), incarnation=1, live_step=NO_STEP),
+        )
         host, hello = f"host-{rank // ON_HOST}", Hello(rank, 1, 1, rank // ON_HOST, len(self.joins))
         self.say([(host, RankExited(rank, 0, "SIGKILL")), (host, RankStarted(rank, 1, 2)), ((rank, 1), hello)])
         assert self.form.sources[rank].kind == "snapshot"

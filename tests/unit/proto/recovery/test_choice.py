@@ -10,7 +10,7 @@ import pytest
 from holdfast.launcher.coordinator.recovery.record import Recovery
 from holdfast.launcher.coordinator.state.exactness import Exactness
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.messages.rank import Join, Restored, Source
+from holdfast.proto.messages.rank import Join, Restored, Source, TrainerJoin
 from holdfast.proto.net.codec import of_proto, to_proto
 from holdfast.proto.recovery.choice import RebuildChoice, loss_limit, prefers_older, swap_warning
 from holdfast.proto.recovery.known import plan_routes
@@ -74,7 +74,13 @@ def test_the_line_and_the_event_of_a_recovery_give_the_choice_and_the_losses() -
 
 
 def test_a_rejected_choice_reaches_the_coordinator() -> None:
-    join = Join(0, -1, (0,), {}, rejected=RebuildChoice("initial", {"initial": 5.0}, unmatched=(0,), loss_limit=0.0))
+    join = Join(
+        0,
+        -1,
+        (0,),
+        {},
+        of_trainer=TrainerJoin(rejected=RebuildChoice("initial", {"initial": 5.0}, unmatched=(0,), loss_limit=0.0)),
+    )
     assert of_proto(Join, to_proto(join)) == join
 
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import itertools
-from dataclasses import replace
 
 import pytest
 
-from holdfast.proto.messages.rank import Join, Source
+from holdfast.proto.messages.rank import Join, Source, TrainerJoin
 from holdfast.proto.recovery.fallback import MODES, decide, stages
 from holdfast.proto.recovery.resume_step import Impossible, Resume, decide_resume
 
@@ -29,7 +28,14 @@ def report(
     """With `told`, a rank that has applied a step also has the result of its barrier."""
     kept = {slot: frozenset(steps) for slot, steps in (held or {}).items()}
     kinds = {layer: KINDS[layer] for layer in layers[rank % 4]}
-    return Join(rank, live, peers or (rank,), kept, frozenset(disk or ()), ready, live, kinds)
+    return Join(
+        rank,
+        live,
+        peers or (rank,),
+        kept,
+        frozenset(disk or ()),
+        of_trainer=TrainerJoin(ready_step=ready, reported_step=live, layers=kinds),
+    )
 
 
 def resumed(mode: str, reports: list[Join], reachable: dict[int, frozenset[int]] | None = None) -> Resume:
@@ -64,7 +70,7 @@ def test_a_step_that_only_the_dead_rank_had_applied_is_redone() -> None:
 
 
 def test_a_step_whose_barrier_result_is_lost_is_not_rolled_forward_to() -> None:
-    restored = Join(1, 8, (1,), {}, reported_step=-1, layers={2: "block"})
+    restored = Join(1, 8, (1,), {}, of_trainer=TrainerJoin(reported_step=-1, layers={2: "block"}))
     decision = resumed("neighbours", [report(0, 7, ready=8), restored, report(2, 7, ready=8), report(3, 7, ready=8)])
     assert decision.step == 7
     assert source_kinds(decision) == "live neighbours live live"
@@ -114,7 +120,7 @@ def test_without_an_inexact_source_all_ranks_go_back_to_a_common_checkpoint() ->
 
 def test_an_embedding_continues_from_its_initial_weights_only_if_nothing_else_is_left() -> None:
     def reports(disk: set[int]) -> list[Join]:
-        return [replace(lost(0, disk=disk), has_initial=True), *(report(r, 9, disk=disk) for r in (1, 2, 3))]
+        return [lost(0, disk=disk).with_trainer(has_initial=True), *(report(r, 9, disk=disk) for r in (1, 2, 3))]
 
     for mode in ("neighbours", "auto"):
         assert source_kinds(resumed(mode, reports(set()))) == "neighbours live live live"

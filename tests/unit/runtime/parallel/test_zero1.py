@@ -30,10 +30,10 @@ from holdfast.runtime.comm.mailbox import complete
 from holdfast.runtime.layers.state import ModelState, build_layer
 from holdfast.runtime.parallel.zero1_check import HOLDERS, SHAPES, Verdict, prove
 from holdfast.runtime.parallel.zero1_ranges import GRAIN, grain_of, shard_layer
-from holdfast.runtime.rank.session import Session
 from holdfast.runtime.state.tensor_views import arena_entry
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.engine import Engine
+from holdfast.runtime.trainer.session import TrainerSession
 from holdfast.runtime.trainer.worker import Worker
 
 from support.models import save
@@ -440,7 +440,7 @@ class Broken:
 
 def test_a_rank_whose_weights_mix_two_steps_has_no_live_state(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOLDFAST_SNAPSHOTS", "off")
-    worker = Worker(config(), Session.from_environment())
+    worker = Worker(config(), TrainerSession.from_environment())
     worker.session.rejoin(worker, PeerLost("start"))
     worker.train_step()
     assert worker.live_step == 1

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from holdfast.proto.errors import Fenced
@@ -94,7 +92,7 @@ def test_a_join_is_sent_once_on_every_stream_until_it_is_answered(rank: RankProt
 
 
 def test_a_coordinator_that_missed_the_join_receives_the_ranks_address(rank: RankProtocol) -> None:
-    rank.send(replace(join(3), address=b"here"))
+    rank.send(join(3).with_trainer(address=b"here"))
     rank.on_order(form(3, step=5))
     assert rank.opened(())[1:] == [Address(3, b"here")]
     rank.on_order(fence(4))

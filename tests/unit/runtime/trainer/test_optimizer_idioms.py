@@ -12,10 +12,10 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.runtime.layers.optimizers import members_of
 from holdfast.runtime.parallel.zero1_check import STEPS as TRIAL_STEPS
-from holdfast.runtime.rank.session import Session
 from holdfast.runtime.testing.final_state import differences, put_together
 from holdfast.runtime.trainer.api import _label
 from holdfast.runtime.trainer.config import TrainerConfig
+from holdfast.runtime.trainer.session import TrainerSession
 from holdfast.runtime.trainer.worker import Worker
 
 from support.keeping import save
@@ -275,7 +275,7 @@ def test_changing_tensors_in_an_optimizers_attributes_are_reported(monkeypatch):
         microbatches=2,
         state={"shared": shared},
     )
-    worker = Worker(config, Session.from_environment())
+    worker = Worker(config, TrainerSession.from_environment())
     worker.session.rejoin(worker, PeerLost("start"))
     for _ in range(4):
         worker.train_step()

@@ -119,7 +119,7 @@ def test_a_rank_that_is_lost_before_the_first_snapshot_gets_the_initial_weights_
     for weight in nn.ModuleList(job.arguments.get("layers") or [job.arguments["model"]]).parameters():
         weight.data.add_(1)
     job.workers[1] = job._worker(1, 1)
-    assert all(worker.report().can_start for worker in job.workers)
+    assert all(worker.report().of_trainer.can_start for worker in job.workers)
     job.enter(Form(2, tuple(Participant(rank, rank, 0, Source("live")) for rank in range(2)), 0, fresh=True))
     reference.train(1)
     job.train(1)

@@ -14,7 +14,8 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.layers.tied_weights import find_ties, join_ties, living, reject_hidden_ties, separate
+from holdfast.runtime.layers.tied_weights import find_ties, join_ties, reject_hidden_ties, separate
+from holdfast.runtime.state.inspection import living
 
 from support.threaded_job import ThreadedJob
 

@@ -1,7 +1,5 @@
 """An elastic job shrinks only as far as its ZeRO shards fit."""
 
-from dataclasses import replace
-
 import pytest
 
 from holdfast.launcher.coordinator.events import drain
@@ -17,7 +15,7 @@ class Sharded(Paced):
         super().__init__(REPLICAS)
 
     def joined(self, rank, live):
-        return replace(super().joined(rank, live), replicates=True, fewest_ranks=self.fewest if rank == 1 else 0)
+        return super().joined(rank, live).with_trainer(replicates=True, fewest_ranks=self.fewest if rank == 1 else 0)
 
 
 def test_a_drain_is_refused_if_the_shards_of_any_rank_would_not_fit():

@@ -7,7 +7,7 @@ import pytest
 from holdfast.launcher.coordinator.events import drain
 from holdfast.launcher.coordinator.placement.repartition import Partitioner
 from holdfast.proto.messages.agent import Retire
-from holdfast.proto.messages.rank import Join
+from holdfast.proto.messages.rank import Join, TrainerJoin
 from holdfast.proto.planning.plan import Stage
 
 from support.coordinator import REPLICAS, Paced, S, host, of
@@ -17,7 +17,7 @@ HOME = (Stage(3, (0, 1), (8, 8)), Stage(3, (2, 3), (8, 8)))
 
 class Grouped(Paced):
     def joined(self, rank, live):
-        return replace(super().joined(rank, live), tensor_parallel=2, disk=frozenset({5}))
+        return replace(super().joined(rank, live).with_trainer(tensor_parallel=2), disk=frozenset({5}))
 
 
 @pytest.mark.parametrize("is_known", [True, False], ids=["", "by a new coordinator"])
@@ -52,7 +52,10 @@ def test_a_drain_takes_the_group_and_counts_it_against_the_minimum(min_ranks, le
 
 def test_only_a_rank_with_the_same_slices_lends_its_state():
     home = (Stage(4, (0, 1, 2, 3), (4,) * 4),)
-    joins = {rank: Join(rank, 5 if rank < 4 else -1, (rank,), {}, stages=home, replicates=True) for rank in range(6)}
+    joins = {
+        rank: Join(rank, 5 if rank < 4 else -1, (rank,), {}, of_trainer=TrainerJoin(stages=home, replicates=True))
+        for rank in range(6)
+    }
     sources = Partitioner(4, group_size=2).decide(joins, 2).decision.sources
     assert [(sources[rank].kind, sources[rank].peer % 2) for rank in (4, 5)] == [("peer", 0), ("peer", 1)]
 
@@ -60,6 +63,6 @@ def test_only_a_rank_with_the_same_slices_lends_its_state():
 @pytest.mark.parametrize("ranks", [1, 3, 7, 15])
 def test_a_single_stage_stays_one(ranks):
     partitioner = Partitioner(4, one_stage=True)
-    joins = {rank: Join(rank, 0, (rank,), {}, stages=REPLICAS) for rank in range(ranks)}
+    joins = {rank: Join(rank, 0, (rank,), {}, of_trainer=TrainerJoin(stages=REPLICAS)) for rank in range(ranks)}
     (stage,) = partitioner.decide(joins, 2).partition.stages
     assert (sorted(stage.ranks), partitioner.better()) == ([*range(ranks)], None)

@@ -9,7 +9,7 @@ from holdfast.launcher.coordinator.events import host_events, rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Action, Record
 from holdfast.proto.messages.agent import Adopt, RankExited
-from holdfast.proto.messages.rank import CannotStay, CanStay, Form, Hello, Join, RestartPolicy, Restored
+from holdfast.proto.messages.rank import CannotStay, CanStay, Form, Hello, Join, RestartPolicy, Restored, ScriptJoin
 
 from support.coordinator import S, host, of
 
@@ -40,7 +40,7 @@ class Script:
                 )
             if self.offer:
                 self.say(rank, CanStay(job.membership.generation, PATIENCE_S, store))
-            own = {"incarnation": record.incarnation, "snapshot_every": 1}
+            own = {"incarnation": record.incarnation, "of_script": ScriptJoin(snapshot_every=1)}
             joined = Join(rank, -1, (rank,), {rank: self.held[rank]}, **own)
             actions += rank_events.on_join(job, S, rank, job.membership.generation, joined)
         for index in RANKS:

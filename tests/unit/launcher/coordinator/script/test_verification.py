@@ -12,7 +12,17 @@ from holdfast.launcher.coordinator.state.actions import Record
 from holdfast.launcher.observe.model import RunModel
 from holdfast.proto.messages.agent import Announce, RankExited, StopJob
 from holdfast.proto.messages.fingerprint import Compared
-from holdfast.proto.messages.rank import Fingerprint, Form, Hello, Holds, Join, Keep, RestartPolicy, Restored
+from holdfast.proto.messages.rank import (
+    Fingerprint,
+    Form,
+    Hello,
+    Holds,
+    Join,
+    Keep,
+    RestartPolicy,
+    Restored,
+    ScriptJoin,
+)
 from holdfast.runtime.device.backend import CpuDevice
 from holdfast.runtime.protect.snapshot.quiet_steps import QuietSteps
 from holdfast.runtime.snapshot.double_buffer import free_buffer
@@ -41,7 +51,11 @@ class Script:
         for rank in RANKS:
             joined = Join(rank, live, (rank,), {rank: frozenset(steps)}, frozenset(disk), incarnation=incarnation)
             self.actions += rank_events.on_join(
-                job, 1, rank, job.membership.generation, replace(joined, snapshot_every=self.every)
+                job,
+                1,
+                rank,
+                job.membership.generation,
+                replace(joined, of_script=ScriptJoin(snapshot_every=self.every)),
             )
         self.first = set(RANKS)
         return [action for action in self.actions if isinstance(action, Form)][-1].resume_step

@@ -17,7 +17,7 @@ from holdfast.launcher.options import Recovering
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.agent import Announce, RankExited
-from holdfast.proto.messages.rank import Fetched, Form, Hello, Join, Restored, Source
+from holdfast.proto.messages.rank import Fetched, Form, Hello, Join, Restored, Source, TrainerJoin
 from holdfast.proto.recovery.resume_step import Resume
 
 STAGES = {0: 0, 1: 1, 2: 2}
@@ -97,7 +97,13 @@ def test_the_job_records_announces_and_shows_a_recovery_that_was_not_exact() -> 
         actions: list[object] = []
         for rank, step in live.items():
             join = Join(
-                rank, step, (rank,), {}, layers={rank: "block"}, incarnation=int(step < 0), until=9, recovery="auto"
+                rank,
+                step,
+                (rank,),
+                {},
+                incarnation=int(step < 0),
+                until=9,
+                of_trainer=TrainerJoin(layers={rank: "block"}, recovery="auto"),
             )
             actions += rank_events.on_join(job, 3, rank, generation, join)
         return actions

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from holdfast.launcher.coordinator.state.fanout import AddressBook, links, rank_messages, spans
-from holdfast.proto.messages.rank import Addresses, Form, Join, Participant, RankOrder, Source
+from holdfast.proto.messages.rank import Addresses, Form, Join, Participant, RankOrder, Source, TrainerJoin
 from holdfast.proto.net.codec import body_of
 
 
@@ -51,7 +51,7 @@ def test_all_know_all_sources_when_stages_are_rebuilt_from_others() -> None:
 def joins(talked: dict[int, tuple[tuple[int, ...], int, int]]) -> dict[int, Join]:
     """Joins from a mapping of rank -> its links, and the first and the last Form that it received."""
     return {
-        rank: Join(rank, 7, (rank,), {}, links=others, address_since=since, last_form=last)
+        rank: Join(rank, 7, (rank,), {}, of_trainer=TrainerJoin(links=others, address_since=since, last_form=last))
         for rank, (others, since, last) in talked.items()
     }
 
@@ -87,7 +87,7 @@ def test_an_address_is_sent_exactly_if_one_of_the_two_ranks_lists_the_other_and_
     assert {(rank, other) for rank, others in links(joined).items() for other in others} == {
         (one.rank, other.rank)
         for one, other in permutations(joined.values(), 2)
-        if other.rank in one.links or one.rank in other.links
+        if other.rank in one.of_trainer.links or one.rank in other.of_trainer.links
         if not other.address_since or other.address_since > one.last_form
     }
 

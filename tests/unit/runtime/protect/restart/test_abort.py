@@ -5,14 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast.runtime.comm import backends
 from holdfast.runtime.protect.restart.groups.registry import ProcessGroups
+from holdfast.runtime.rank import abort as aborting
 
 
 @pytest.fixture
 def exits(monkeypatch):
     codes = []
-    monkeypatch.setattr(backends, "os", SimpleNamespace(_exit=codes.append))
+    monkeypatch.setattr(aborting, "os", SimpleNamespace(_exit=codes.append))
     return codes
 
 
@@ -31,7 +31,7 @@ def test_aborts_that_wait_for_each_other_complete(exits):
 
 
 def test_an_abort_that_hangs_ends_the_process(exits, monkeypatch):
-    monkeypatch.setattr(backends, "ABORT_S", 0.01)
+    monkeypatch.setattr(aborting, "ABORT_S", 0.01)
     released = threading.Event()
     abort_groups(lambda: released.wait(60))
     released.set()
