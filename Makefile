@@ -215,8 +215,8 @@ ENDS ?= oldest newest
 MICROMAMBA ?= micromamba
 VERSION_TESTS := tests/versions tests/interop/test_launch_commands.py tests/interop/test_recovery.py tests/interop/test_private_names.py \
 	tests/multiprocess/test_keep_ranks.py tests/multiprocess/test_platforms.py tests/multiprocess/test_rebuildable_groups.py \
-	tests/unit/runtime/rank/test_hang_probe.py tests/unit/launcher/check tests/unit/runtime/state/test_dtensor.py \
-	tests/unit/runtime/test_torch_compat.py tests/unit/launcher/agent/test_torch_compat.py
+	tests/unit/runtime/base/rank/test_hang_probe.py tests/unit/launcher/check tests/unit/runtime/base/state/test_dtensor.py \
+	tests/unit/runtime/base/test_torch_compat.py tests/unit/launcher/agent/test_torch_compat.py
 OWNER_TESTS = HOLDFAST_INTEROP=1 HOLDFAST_LONG=1 $(VENV)/$(1)/bin/pytest -q $(ARGS) tests/interop/test_owners.py \
 	tests/unit/ckpt/formats/test_fsdp_ranks.py
 SMOKE_FILES = $(shell grep -rl mark.smoke tests/multiprocess)

@@ -31,8 +31,8 @@ from holdfast.benchmarks.harness.launch import await_line, script_path
 from holdfast.benchmarks.harness.publish import add_publish_option, destination, newest, reason, seconds, update_page
 from holdfast.benchmarks.recovery import protect
 from holdfast.benchmarks.recovery import rank_failure as recovery
+from holdfast.benchmarks.testing.report import BenchmarkReport, markdown, spread
 from holdfast.benchmarks.throughput import real_size
-from holdfast.runtime.testing.report import BenchmarkReport, markdown, spread
 
 TABLES = {"recovery": ("pipeline", "ddp"), "step": ("engine",), "checkpoints": ("convert", "export")}
 """The contests of each table in benchmarks/results/README.md. A table's marker is "bench compare NAME"."""

@@ -26,13 +26,13 @@ import torch
 import torch.distributed as dist
 
 from holdfast.benchmarks.harness.publish import destination
+from holdfast.benchmarks.testing.report import BenchmarkReport, find_checkout
 from holdfast.examples.model import Attention, DecoderConfig
 from holdfast.launcher.cli.values import at_least
-from holdfast.runtime.comm.backends import backends_of, choose_transport
-from holdfast.runtime.device.backend import choose_device
-from holdfast.runtime.device.determinism import make_repeatable
-from holdfast.runtime.device.survey import copy_rates
-from holdfast.runtime.testing.report import BenchmarkReport, find_checkout
+from holdfast.runtime.base.device.backend import choose_device
+from holdfast.runtime.base.device.determinism import make_repeatable
+from holdfast.runtime.base.device.survey import copy_rates
+from holdfast.runtime.trainer.comm.backends import backends_of, choose_transport
 
 TESTS_S = 1800.0
 ROUNDS = 7

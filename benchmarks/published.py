@@ -18,7 +18,7 @@ import time
 from pathlib import Path
 
 from holdfast.benchmarks.harness.launch import HOLDFAST
-from holdfast.runtime.testing.report import find_checkout
+from holdfast.benchmarks.testing.report import find_checkout
 
 COMMANDS = (
     "lost_time --only holdfast_ddp dcp_ddp torchft",

@@ -55,7 +55,7 @@ class PlanOrigin(TypedDict):
     master_weights: NotRequired[bool]
     """The Trainer's `master_weights` setting, if it is true."""
     settings: NotRequired[str]
-    """As JSON, the options and the initial hyperparameters of the script (runtime/state/script.py)."""
+    """As JSON, the options and the initial hyperparameters of the script (runtime/base/state/script.py)."""
     compute: str
     """Identifies what the numerics depend on, such as the torch build and the number of threads."""
     validates: bool
@@ -110,7 +110,7 @@ class SnapshotMetadata(TypedDict):
     model_topics: NotRequired[str]
     """A JSON object with the checkpoint topics "generation_config" and "adapter" of such a model."""
     devices: NotRequired[dict[str, int | str]]
-    """The device of each tensor in this metadata that was on an accelerator, by path (runtime/device/placement.py)."""
+    """The device of each tensor in this metadata that was on an accelerator, by path (device/placement.py)."""
 
     # Written only by a Trainer.
     scheduler: NotRequired[Any]

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import holdfast
 from holdfast.examples.model import PRESETS, build_layers, loss
-from holdfast.runtime.device.backend import cuda_contexts
+from holdfast.runtime.base.device.backend import cuda_contexts
 
 CONFIG = replace(PRESETS["nano"], dropout=0.1)
 

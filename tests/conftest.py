@@ -2,7 +2,7 @@
 
 torch gets one thread, as it does under torchrun with several ranks on a host. Otherwise the ranks would compete for two
 cores. Also, torch's results for low-precision dtypes depend on how threads split a tensor, so ZeRO-1 would correctly
-reject some optimizers (runtime/parallel/zero1_check.py).
+reject some optimizers (runtime/trainer/parallel/zero1_check.py).
 
 Property test examples have no deadline, because a busy machine would miss it. By default, a property test runs a tenth
 of its examples, the same in every run. HOLDFAST_LONG=1 runs all of them. HOLDFAST_LONG=20 runs 20 times as many,

@@ -33,22 +33,22 @@ PACKAGES: Final = ("proto", "ckpt", "runtime", "launcher", "examples")
 # A language model chose all of these bugs. It chose those marked "blind" without having seen the tests.
 BUGS: Final = """
 stream wait: the checks of a snapshot do not wait for the update
-    runtime/device/backend.py ─▶ gpu/test_stream_waits.py
+    runtime/base/device/backend.py ─▶ gpu/test_stream_waits.py
     stream.wait_event(mark[device]) ─▶ pass
 stream wait: a copy does not wait for the update
-    runtime/device/backend.py ─▶ gpu/test_stream_waits.py
+    runtime/base/device/backend.py ─▶ gpu/test_stream_waits.py
     with self.after(mark), contextlib ─▶ with self.after(self.mark()), contextlib
 stream wait: a copy counts as complete when it is queued
-    runtime/device/backend.py ─▶ gpu/test_stream_waits.py
+    runtime/base/device/backend.py ─▶ gpu/test_stream_waits.py
     copies.callback(self._streams[device].synchronize) ─▶ pass
 stream wait: a tensor that has moved to another GPU is copied at once
-    runtime/device/backend.py ─▶ gpu/test_stream_waits.py
+    runtime/base/device/backend.py ─▶ gpu/test_stream_waits.py
     torch.accelerator.synchronize(device) ─▶ pass
 stream wait: the scan for NaNs does not wait for the update
-    runtime/snapshot/finite.py ─▶ gpu/test_stream_waits.py
+    runtime/base/snapshot/finite.py ─▶ gpu/test_stream_waits.py
     stream.wait_event(mark[device]) ─▶ pass
 stream wait: a held step is released while the device is still behind
-    runtime/snapshot/just_in_time.py ─▶ gpu/test_stream_waits.py
+    runtime/base/snapshot/just_in_time.py ─▶ gpu/test_stream_waits.py
     event.synchronize() ─▶ pass
 stream wait: a step counts as clean before the device has computed it
     runtime/protect/restart/keeper.py ─▶ gpu/test_stream_waits.py
@@ -57,7 +57,7 @@ stream wait: aborted kernels may write after a restore
     runtime/protect/restart/keeper.py ─▶ gpu/test_stream_waits.py
     torch.accelerator.synchronize(device) ─▶ pass
 link error: only torch's watchdog is asked
-    runtime/comm/backends.py ─▶ gpu/test_data_plane.py
+    runtime/trainer/comm/backends.py ─▶ gpu/test_data_plane.py
     backend._comm_ptr() ─▶ pass
 detection: a rank that waits for a slow peer is treated as hung
     launcher/agent/ranks/failure_detector.py ─▶ unit/launcher/agent/ranks/test_failure_detector.py
@@ -66,28 +66,28 @@ resume decision: a partial replicated snapshot counts as complete
     proto/recovery/resume_step.py ─▶ unit/proto/recovery/test_resume_step.py
     and not all(step in held.get(peer ─▶ and not any(step in held.get(peer
 tree sum: a gradient that only the right half has is lost
-    runtime/parallel/grad_buckets.py ─▶ property/test_dyadic.py
+    runtime/trainer/parallel/grad_buckets.py ─▶ property/test_dyadic.py
     self.include([gradient is not None for gradient in gradients]) ─▶ pass
 gradient exchange: only the last node determines which gradients are present
-    runtime/parallel/grad_exchange.py ─▶ unit/runtime/parallel/test_grad_exchange.py
+    runtime/trainer/parallel/grad_exchange.py ─▶ unit/runtime/trainer/parallel/test_grad_exchange.py
     total.include(other.present) ─▶ total.present = other.present
 tied weights: two parameters share one gradient tensor, which is scaled twice
-    runtime/pipeline/tied_gradients.py ─▶ unit/runtime/trainer/test_user_models.py
+    runtime/trainer/pipeline/tied_gradients.py ─▶ unit/runtime/trainer/test_user_models.py
     total.clone() if own is None else own.copy_(total) ─▶ total
 rollback: the state_dict of a user's object is not copied, so it keeps changing
-    runtime/trainer/rollback.py ─▶ unit/runtime/layers/test_state.py
+    runtime/trainer/rollback.py ─▶ unit/runtime/trainer/layers/test_state.py
     state.histories[name].copied(value.state_dict()) ─▶ value.state_dict()
 fanout: a rank is not notified of the ranks that load state from it
     launcher/coordinator/state/fanout.py ─▶ unit/launcher/coordinator/state/test_fanout.py
     {member.rank, member.source.peer} - {-1} ─▶ {member.rank}
 barrier: the rounding error of a sum is lost
-    runtime/parallel/step_barrier.py ─▶ unit/runtime/parallel/test_step_barrier.py
+    runtime/trainer/parallel/step_barrier.py ─▶ unit/runtime/trainer/parallel/test_step_barrier.py
     left.append(-found[-1]) ─▶ left.append(0.0)
 fence: a generation starts although it ended while it was being formed
-    runtime/rank/protocol.py ─▶ unit/runtime/rank/test_protocol.py
+    runtime/base/rank/protocol.py ─▶ unit/runtime/base/rank/test_protocol.py
     if self.target > generation: ─▶ if self.target > generation and self._form is None:
 double buffer: the step that parity protects is overwritten
-    proto/recovery/durability.py ─▶ unit/runtime/snapshot/test_double_buffer.py
+    proto/recovery/durability.py ─▶ unit/runtime/base/snapshot/test_double_buffer.py
     found = {protected} if protected != NO_STEP else {sealed} ─▶ found = {sealed}
 parity: a coefficient is omitted when all other data shards are zero
     ckpt/parity/erasure/matrix.py ─▶ unit/ckpt/parity/test_erasure.py property/test_erasure_oracle.py
@@ -111,7 +111,7 @@ takeover: an agent accepts only the first cluster state from each coordinator
     launcher/agent/control/protocol.py ─▶ unit/launcher/agent/control/test_protocol.py
     if order.term < self.cluster.term: ─▶ if order.term <= self.cluster.term:
 rank: a Join that the previous coordinator received is not sent to the new one
-    runtime/rank/protocol.py ─▶ sim/test_hosts.py
+    runtime/base/rank/protocol.py ─▶ sim/test_hosts.py
     if one.generation >= self.target or ─▶ if one.generation == self.current or
 agent: a promised term is not recorded
     launcher/agent/control/protocol.py ─▶ sim/test_hosts.py::test_the_next_coordinator_learns_of_a_generation_from_its_ranks
@@ -126,7 +126,7 @@ digests: the last tensor of each file is not verified
     ckpt/universal/tools/verify.py ─▶ unit/ckpt/universal/test_verify.py
     if s.digests and s.span.stop <= size] ─▶ if s.digests and s.span.stop < size]
 ZeRO-1: parameters and their gradients are sharded at different boundaries
-    runtime/parallel/zero1.py ─▶ unit/runtime/parallel/test_zero1.py
+    runtime/trainer/parallel/zero1.py ─▶ unit/runtime/trainer/parallel/test_zero1.py
     , len(holders), layer) ─▶ , len(holders), 0)
 DeepSpeed reader: partitions are aligned to the number of ranks instead of twice that number
     ckpt/formats/deepspeed/zero.py ─▶ unit/ckpt/formats/test_deepspeed_partitions.py
@@ -144,7 +144,7 @@ DeepSpeed groups: 64-bit parameters in a group of mixed dtypes are rounded to 32
     ckpt/universal/dtype_conversion.py ─▶ property/test_nothing_vanishes.py
     real and all(lossless(dtype, wide) for dtype in dtypes) ─▶ real
 data order: every epoch has the order of the first
-    runtime/data/sampler.py ─▶ unit/runtime/data/test_source.py
+    runtime/base/data/sampler.py ─▶ unit/runtime/trainer/test_data_source.py
     if epoch != self._epoch: ─▶ if self._epoch < 0:
 script exit: exit handlers do not run after an exception
     launcher/agent/forkserver/run_script.py ─▶ unit/launcher/agent/forkserver/test_run_script.py
@@ -153,7 +153,7 @@ stopping: ranks are terminated while some are still copying their last step
     launcher/agent/ranks/failure_detector.py ─▶ unit/launcher/agent/test_shutdown.py
     if any(rank.owes for rank in ranks): ─▶ if all(rank.owes for rank in ranks):
 transport: a message from an older generation is accepted
-    runtime/comm/endpoint.py ─▶ unit/runtime/comm/test_endpoint.py
+    runtime/trainer/comm/endpoint.py ─▶ unit/runtime/trainer/comm/test_endpoint.py
     mailbox = self._mailbox if self._mailbox.generation == generation else None ─▶ mailbox = self._mailbox
 migration: the update does not wait for optimizer state that is still in transit
     runtime/trainer/worker.py ─▶ unit/runtime/trainer/recovery/test_migration.py
@@ -162,10 +162,10 @@ migration: state received from another rank is not checked against its digest
     runtime/trainer/recovery/migration.py ─▶ unit/runtime/trainer/recovery/test_migration.py
     if not digest.equal(_joined(digests)): ─▶ if not digest.numel():
 migration: a layer that is built without initializing its weights gets different random tables
-    runtime/layers/skip_init.py ─▶ unit/runtime/layers/test_skip_init.py
+    runtime/base/state/skip_init.py ─▶ unit/runtime/trainer/layers/test_skip_init.py
     self._generators = self._generators or rng.states(self._device) ─▶ pass
 optimizer: restored moments have different strides than their parameters
-    runtime/state/optimizer.py ─▶ multiprocess/test_protect.py::test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact
+    runtime/base/state/optimizer.py ─▶ multiprocess/test_protect.py::test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact
     model = part if part.shape == tensor.shape and not subclasses.is_wrapper(part) else tensor ─▶ model = tensor
 scripts: code that runs before the loop takes effect twice
     runtime/protect/restorer.py ─▶ multiprocess/test_protect.py::test_state_outside_of_state_dicts_is_restored_or_reported_as_not_exact
@@ -192,7 +192,7 @@ blind, resume decision: one host's report for a slot replaces the steps availabl
     proto/recovery/resume_step.py ─▶ unit/proto/recovery/test_resume_step.py
     held[slot] = held[slot] | steps if slot in held else steps ─▶ held[slot] = steps
 blind, fence: an unanswered Join is not sent again to a new coordinator
-    runtime/rank/protocol.py ─▶ unit/runtime/rank/test_protocol.py
+    runtime/base/rank/protocol.py ─▶ unit/runtime/base/rank/test_protocol.py
     if one.generation >= self.target or ─▶ if one.generation == self.current or
 blind, parity: parity shards of a stripe with fewer than k data chunks get the wrong shard number in a rebuild
     ckpt/parity/survey.py ─▶ multiprocess/test_parity_service.py
@@ -207,7 +207,7 @@ blind, checkpoint saver: --resume from an older checkpoint is accepted for a fol
     launcher/agent/services/checkpoint_options.py ─▶ unit/launcher/agent/services/test_checkpoint_options.py
     if newest > max(start, 0) or (there and not asked): ─▶ if there and not asked:
 blind, ZeRO-1: the optimizer is probed at the warm-up rate of 0, so one that is not elementwise is accepted
-    runtime/parallel/zero1_check.py ─▶ unit/runtime/parallel/test_zero1.py
+    runtime/trainer/parallel/zero1_check.py ─▶ unit/runtime/trainer/parallel/test_zero1.py
     settings["lr"] = settings["initial_lr"] ─▶ settings.setdefault("lr", settings["initial_lr"])
 blind, DeepSpeed reader: partitions without usable mappings are aligned to dp instead of 2 x dp
     ckpt/formats/deepspeed/zero.py ─▶ unit/ckpt/formats/test_deepspeed_partitions.py
@@ -225,25 +225,25 @@ data loader: batches go to different workers after a resume in the middle of an 
     runtime/protect/data/map_style.py ─▶ unit/runtime/protect/data/test_original_order.py
     self._to_send.pop(n % workers, {}) ─▶ self._to_send.pop((n - first) % workers, {})
 blind, RNG: numpy's cached second Gaussian is dropped on restore
-    runtime/device/rng.py ─▶ unit/runtime/device/test_rng.py
+    runtime/base/device/rng.py ─▶ unit/runtime/base/device/test_rng.py
     numpy_state["has_gauss"], ─▶ 0,
 blind, gradients: after the first optimizer step, gradients accumulated for the next update are not snapshotted
     runtime/protect/state/module_flags.py ─▶ unit/runtime/protect/state/test_script_state.py
     self._used.clear() ─▶ pass
 blind, grad scaler: the count of finite steps is not restored
-    runtime/trainer/loss_scaler.py ─▶ unit/runtime/layers/test_state.py
+    runtime/trainer/loss_scaler.py ─▶ unit/runtime/trainer/layers/test_state.py
     float(state["scale"]), int(state["finite_steps"]) ─▶ float(state["scale"]), self.finite_steps
 blind, schedulers: per-group lists of a scheduler are all taken from the first old rank
-    ckpt/scheduler_state.py ─▶ unit/runtime/snapshot/test_checkpoint_hold.py
+    ckpt/scheduler_state.py ─▶ unit/runtime/base/snapshot/test_checkpoint_hold.py
     inner[slot][index] for slot ─▶ value[min(index, len(value) - 1)] for slot
 blind, moving layers: a rank that takes over a layer always gets the first replica's buffers
     runtime/trainer/recovery/migration.py ─▶ unit/runtime/trainer/recovery/test_migration.py
     among[new.index(rank) % len(among)] ─▶ among[0]
 blind, TCP transport: connections keep the 30 s timeout of their handshake
-    runtime/comm/endpoint.py ─▶ unit/runtime/comm/test_endpoint.py
+    runtime/trainer/comm/endpoint.py ─▶ unit/runtime/trainer/comm/test_endpoint.py
     sock.settimeout(None)  # override any default that the script has set ─▶ pass
 blind, in-memory snapshots: buffers are copied during the next step without being cloned first
-    runtime/snapshot/writer.py ─▶ unit/runtime/state/test_owner.py
+    runtime/base/snapshot/writer.py ─▶ unit/runtime/base/state/test_owner.py
     step, clone=True, ─▶ step,
 blind, environment: an unseeded script's random numbers are keyed by LOCAL_RANK instead of RANK
     launcher/agent/forkserver/run_script.py ─▶ unit/launcher/agent/forkserver/test_run_script.py

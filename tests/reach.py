@@ -37,7 +37,7 @@ def marked(node: ast.AST, file: str, blocks: list[tuple[str, str, int]], functio
         function = function or node.name
     for child in ast.iter_child_nodes(node):
         marked(child, file, blocks, function)
-    # A mark inside an injected infinite loop would keep runtime/rank/hang_probe.py from proving that it never ends.
+    # A mark inside an injected infinite loop would keep rank/hang_probe.py from proving that it never ends.
     for name in ("body", "orelse", "finalbody") if function and not isinstance(node, ast.ClassDef | ast.While) else ():
         if isinstance(body := getattr(node, name, None), list) and body:
             documented = isinstance(body[0], ast.Expr) and isinstance(body[0].value, ast.Constant)

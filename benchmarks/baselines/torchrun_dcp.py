@@ -17,11 +17,11 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
+from holdfast.benchmarks.testing.ranks import Rank
 from holdfast.benchmarks.throughput.engine import hand_written
 from holdfast.examples.model import PRESETS, build_layers, loss
 from holdfast.examples.text import TextDataset, load_tokens
 from holdfast.proto.planning.planner import grid_plan
-from holdfast.runtime.testing.ranks import Rank
 
 
 def main() -> None:

@@ -18,7 +18,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from holdfast.runtime.testing.scripted_faults import LAYOUTS, plan_faults, run_job, verify
+from holdfast.benchmarks.testing.scripted_faults import LAYOUTS, plan_faults, run_job, verify
 
 
 def main() -> int:

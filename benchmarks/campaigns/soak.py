@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import Any
 
 from holdfast.benchmarks.harness.launch import HOLDFAST
-from holdfast.runtime.testing.final_state import differences, read_state
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
+from holdfast.benchmarks.testing.final_state import differences, read_state
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
 
-SCRIPT = ("-m", "holdfast.runtime.testing.small_job")
+SCRIPT = ("-m", "holdfast.benchmarks.testing.small_job")
 STEP_S = 0.5
 
 

@@ -29,9 +29,9 @@ from typing import Any
 from holdfast.benchmarks.checkpoint import fixtures
 from holdfast.benchmarks.checkpoint.measure import Spent, durable, of, run, settle, warm
 from holdfast.benchmarks.harness.launch import HOLDFAST, script_path
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, find_checkout, spread
 from holdfast.ckpt.formats import open_any
 from holdfast.ckpt.universal.read import Reader
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, find_checkout, spread
 
 COMMAND = Path(sys.executable).with_name("holdfast")
 OURS = (*([str(COMMAND)] if COMMAND.exists() else HOLDFAST), "ckpt")

@@ -18,12 +18,12 @@ from typing import Any
 import torch
 
 from holdfast.benchmarks.harness.environments import require
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, markdown, spread
 from holdfast.ckpt.dtypes import FROM_TORCH
 from holdfast.ckpt.universal.read import Reader
 from holdfast.ckpt.universal.write.save import Part, save_universal
 from holdfast.ckpt.universal.write.staging import WriteOptions
 from holdfast.examples.text import load_tokens
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, markdown, spread
 
 STATES = ("weight", "exp_avg", "exp_avg_sq")
 TEXT_BYTES_PER_TOKEN = 16

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from holdfast.runtime.testing.report import spread
+from holdfast.benchmarks.testing.report import spread
 
 SAMPLE_S = 0.05
 PSS_EVERY = 4

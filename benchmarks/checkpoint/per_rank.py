@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor, Shard
 
 from holdfast.benchmarks.harness.environments import require
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, markdown, spread
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, markdown, spread
 
 from .measure import Spent, run, settle, warm
 

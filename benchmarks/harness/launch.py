@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from holdfast.runtime.testing.report import lines
+from holdfast.benchmarks.testing.report import lines
 
 HOLDFAST = (sys.executable, "-m", "holdfast.launcher.cli")
 HOLDFAST_RUN = (*HOLDFAST, "run")

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from holdfast.runtime.testing.report import BenchmarkReport, find_checkout, lines
+from holdfast.benchmarks.testing.report import BenchmarkReport, find_checkout, lines
 
 PAGE = "benchmarks/results/README.md"
 

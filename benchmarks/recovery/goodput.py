@@ -25,8 +25,8 @@ from typing import Any
 
 from holdfast.benchmarks.harness.environments import draw
 from holdfast.benchmarks.harness.launch import HOLDFAST, job_command
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, markdown
 from holdfast.launcher import goodput_model as goodput
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, markdown
 
 HOUR_S, STEP_S, RANKS, GOAL = 3600.0, 1.0, 4, 0.05
 HEALTHY_S, CALIBRATION_FAULTS = 30.0, 6

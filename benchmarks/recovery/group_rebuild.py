@@ -18,8 +18,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from holdfast.runtime.testing.ranks import Rank, run_ranks
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
+from holdfast.benchmarks.testing.ranks import Rank, run_ranks
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
 
 
 def rank_main(rank: Rank, rounds: int) -> Any:

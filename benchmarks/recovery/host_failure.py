@@ -23,8 +23,8 @@ from typing import Any
 
 from holdfast.benchmarks.harness.hosts import host_folder, rendezvous, start_job, start_on
 from holdfast.benchmarks.harness.launch import TORCHRUN, TORCHRUN_ENVIRONMENT, await_line, job_command
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, lines, spread
 from holdfast.launcher.chaos.namespaces import EmulatedHosts
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, lines, spread
 
 STEPS, WARM = 60, 12
 GOAL = 0.05

@@ -38,11 +38,11 @@ from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, TORCHRUN_
 from holdfast.benchmarks.harness.lockstep import Job, Turn
 from holdfast.benchmarks.harness.publish import add_publish_option, destination, newest, reason, record, update_page
 from holdfast.benchmarks.recovery.lost_time_model import Costs, compare_losses, cost_of, curves, summary
+from holdfast.benchmarks.testing.report import BenchmarkReport, lines, machine
 from holdfast.benchmarks.throughput.overhead import CALIBRATION_STEPS, SCRIPT, add_model_options, calibrate, model_of
 from holdfast.benchmarks.throughput.real_size import RANKS
 from holdfast.proto.inputs.values import parse_duration
 from holdfast.proto.recovery.interval import best_interval
-from holdfast.runtime.testing.report import BenchmarkReport, lines, machine
 
 RESTARTS = ("--standalone", "--max-restarts", "100")
 SLOW_STEPS = 2

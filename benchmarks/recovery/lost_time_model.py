@@ -15,8 +15,8 @@ from itertools import zip_longest
 from statistics import fmean, median, quantiles
 from typing import Any
 
+from holdfast.benchmarks.testing.report import markdown
 from holdfast.proto.recovery.interval import best_interval, kept_fraction
-from holdfast.runtime.testing.report import markdown
 
 RATES = {"5 min": 300.0, "15 min": 900.0, "1 h": 3600.0, "3 h": 10800.0, "8 h": 28800.0, "1 day": 86400.0}
 """Times between failures for which goodput is computed."""

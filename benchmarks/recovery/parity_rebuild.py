@@ -25,11 +25,11 @@ from typing import Any
 
 import numpy
 
+from holdfast.benchmarks.testing.parity_cluster import ParityCluster, ParityHost, image_bytes
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 from holdfast.ckpt.parity import erasure
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement, Redundancy, SlotInfo
-from holdfast.runtime.testing.parity_cluster import ParityCluster, ParityHost, image_bytes
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 
 BLOCK = 1 << 20
 GOAL = 0.6

@@ -34,7 +34,7 @@ from holdfast.benchmarks.harness.launch import (
     await_line,
     job_command,
 )
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, lines, spread
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, lines, spread
 
 RANKS, STEPS, KILL_AFTER = 2, 60, 17
 RESTARTING = (*TORCHRUN, "--standalone", "--max-restarts", "3")

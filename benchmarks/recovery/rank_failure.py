@@ -22,7 +22,7 @@ import time
 from pathlib import Path
 
 from holdfast.benchmarks.harness.launch import TORCHRUN, TORCHRUN_ENVIRONMENT, await_line, job_command
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, lines, spread
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, lines, spread
 
 RANKS, STEPS = 4, 36
 

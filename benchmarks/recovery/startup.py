@@ -25,8 +25,8 @@ from typing import Any
 from holdfast.benchmarks.harness.environments import CACHE, require
 from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN_ENVIRONMENT, job_command
 from holdfast.benchmarks.recovery.protect import RANKS, RESTARTING, WARM_RUN, kill_one
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 from holdfast.proto import env
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 
 KILL_AFTER = 5
 """The last step before the kill, counted from 0. torchrun's checkpoint is then complete, and one step old."""

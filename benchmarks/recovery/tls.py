@@ -24,8 +24,8 @@ from typing import Any
 
 from holdfast.benchmarks.harness.hosts import host_folder, start_job
 from holdfast.benchmarks.harness.launch import await_line
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, lines, spread
 from holdfast.launcher.chaos.namespaces import EmulatedHosts
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, lines, spread
 
 HOSTS, HEALTHY_STEPS, STEPS_BETWEEN = 3, 16, 5
 GOAL = 1.15

@@ -358,7 +358,7 @@ def start_coordinator(world_size: int, folder: str) -> tuple[subprocess.Popen[by
 
 def measure(world_size: int, rounds: int, processes: int, **how: bool) -> dict[str, Any]:
     """Lose one rank in each round, and summarize the rounds as a result line."""
-    from holdfast.runtime.testing.report import spread
+    from holdfast.benchmarks.testing.report import spread
 
     with tempfile.TemporaryDirectory() as folder:
         coordinator, address = start_coordinator(world_size, folder)
@@ -419,7 +419,7 @@ def measure(world_size: int, rounds: int, processes: int, **how: bool) -> dict[s
 
 def main() -> None:
     # Imported here because it loads torch, which the processes with the emulated hosts do not need.
-    from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread
+    from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--ranks", type=int, nargs="+", default=[64, 256, 1024])

@@ -14,13 +14,13 @@ from pathlib import Path
 
 import numpy as np
 
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
+from holdfast.benchmarks.testing.synthetic_records import SyntheticRecords
 from holdfast.launcher.event_log import records_folder
-from holdfast.launcher.observe.records import open_run
 from holdfast.launcher.observe.report import write_report
-from holdfast.launcher.observe.steps import STEP
+from holdfast.launcher.records.files import open_run
+from holdfast.launcher.records.steps import STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, StepCommit
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
-from holdfast.runtime.testing.synthetic_records import SyntheticRecords
 
 
 class SyntheticRun(SyntheticRecords):

@@ -12,11 +12,11 @@ import argparse
 import random
 import time
 
+from holdfast.benchmarks.testing.oracles import every_plan
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 from holdfast.proto.planning.elastic_planner import Costs, repartition, step_seconds
 from holdfast.proto.planning.plan import Stage, stages_of
 from holdfast.proto.planning.planner import grid_plan
-from holdfast.runtime.testing.oracles import every_plan
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 
 GRIDS = ((4, 2, 32), (8, 8, 64), (16, 16, 128), (16, 64, 128))
 """Stages, replicas, layers."""

@@ -39,8 +39,8 @@ from typing import Any
 
 from holdfast.benchmarks.harness.environments import environment
 from holdfast.benchmarks.harness.launch import await_line, job_command, script_path
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, lines, spread
 from holdfast.launcher.coordinator_client import ControlClient
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, lines, spread
 
 LAYERS, MICROBATCHES, LOST_AT, BACK_AT, STEPS = 4, 16, 20, 40, 65
 SLOWDOWN, SLOW_AT = 3, 12

@@ -17,11 +17,11 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+from holdfast.benchmarks.testing.oracles import lost_slots
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
+from holdfast.benchmarks.testing.report import markdown as table
 from holdfast.ckpt.parity.placement.place import place
 from holdfast.ckpt.parity.placement.redundancy import HostInfo, Placement, Redundancy, SlotInfo
-from holdfast.runtime.testing.oracles import lost_slots
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
-from holdfast.runtime.testing.report import markdown as table
 
 POLICIES = [Redundancy(1, 1), Redundancy(7, 1), Redundancy(6, 2), Redundancy(8, 3), Redundancy(12, 4)]
 NAMES = {Redundancy(1, 1): "mirror", Redundancy(7, 1): "xor (7+1)"}

@@ -11,7 +11,7 @@ from __future__ import annotations
 import argparse
 
 from holdfast.benchmarks.scale.shrink import run, step_s
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
 
 STAGES, MICROBATCHES, WARM, STEPS = 4, 4, 2, 9
 

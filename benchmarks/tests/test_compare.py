@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.benchmarks import compare
 from holdfast.benchmarks.harness.publish import PAGE
-from holdfast.runtime.testing.report import spread
+from holdfast.benchmarks.testing.report import spread
 
 ROOT = Path(__file__).resolve().parents[2]
 

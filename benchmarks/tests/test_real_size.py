@@ -11,8 +11,8 @@ import pytest
 
 from holdfast.benchmarks import compare
 from holdfast.benchmarks.harness.lockstep import Job
+from holdfast.benchmarks.testing.report import spread
 from holdfast.benchmarks.throughput import real_size
-from holdfast.runtime.testing.report import spread
 
 MB = 1 << 20
 RANK = f"""

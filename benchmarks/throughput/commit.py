@@ -18,7 +18,7 @@ from typing import Any
 
 from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, spread
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, spread
 
 SCRIPT = "benchmarks.throughput.commit_rank"
 PROTECTED = (*HOLDFAST_RUN, "--standbys", "0", "--snapshot-every", "auto", "--mtbf", "999d")

@@ -18,8 +18,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from holdfast.runtime.testing.ranks import Rank, run_ranks
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, spread
+from holdfast.benchmarks.testing.ranks import Rank, run_ranks
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, spread
 
 
 def cpu_s() -> float:
@@ -35,13 +35,13 @@ def rank_main(rank: Rank, preset: str, steps: int, microbatches: int, microbatch
     from holdfast.examples.model import PRESETS, build_layers, loss
     from holdfast.proto.lease import PAGE_BYTES, LeasePage
     from holdfast.proto.planning.planner import grid_plan
-    from holdfast.runtime.comm.shares import SocketShares
-    from holdfast.runtime.layers.state import build_layer
-    from holdfast.runtime.parallel.grad_reducer import GradientReducer
-    from holdfast.runtime.pipeline.executor import Executor, Numerics
-    from holdfast.runtime.pipeline.schedule import make_schedule
-    from holdfast.runtime.rank.fault_injection import Injector
-    from holdfast.runtime.rank.heartbeat import Lease
+    from holdfast.runtime.base.rank.fault_injection import Injector
+    from holdfast.runtime.base.rank.heartbeat import Lease
+    from holdfast.runtime.trainer.comm.shares import SocketShares
+    from holdfast.runtime.trainer.layers.state import build_layer
+    from holdfast.runtime.trainer.parallel.grad_reducer import GradientReducer
+    from holdfast.runtime.trainer.pipeline.executor import Executor, Numerics
+    from holdfast.runtime.trainer.pipeline.schedule import make_schedule
 
     torch.set_num_threads(1)
     cfg = PRESETS[preset]

@@ -28,9 +28,9 @@ from typing import Any
 
 import numpy as np
 
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
 from holdfast.ckpt.parity.erasure import BLOCK_BYTES, Code, decode, encode, engine
 from holdfast.proto.errors import HoldfastError
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
 
 GOALS = {"encode": 0.8, "encode_blocks": 0.8, "decode": 0.7, "decode_one": 0.7}
 WARM_TURNS = 2

@@ -36,10 +36,10 @@ from holdfast.benchmarks.harness.hosts import LONG_LEASES, rendezvous
 from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job, Turn, outside_share
 from holdfast.benchmarks.harness.publish import add_publish_option, destination, newest, reason, record, update_page
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, machine, markdown
 from holdfast.benchmarks.throughput.real_size import RANKS, Settings
 from holdfast.launcher.chaos.namespaces import EmulatedHosts, HostsError
 from holdfast.proto.recovery.interval import best_interval
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, machine, markdown
 
 SCRIPT = "benchmarks.throughput.real_size_rank"
 CONTESTS = {

@@ -17,9 +17,9 @@ from typing import Any, Final
 import torch
 
 import holdfast
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
 from holdfast.examples.model import PRESETS, build_layers, loss
 from holdfast.runtime.protect.guard.guard import Guard
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
 
 WARM_STEPS: Final = 2
 THREADS: Final = {"updating": "main", "committing": "main", "_admits": "copy"}

@@ -35,9 +35,9 @@ import torch
 import xxhash
 
 from holdfast.benchmarks.harness.launch import job_command, rendezvous_options
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 from holdfast.ckpt.parity import erasure
 from holdfast.ckpt.parity.options import BLOCK_BYTES
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 
 WIDTH = 2048
 TENSOR_BYTES = 4 * WIDTH * WIDTH

@@ -19,8 +19,8 @@ import torch.distributed as dist
 from torch import nn
 
 import holdfast
-from holdfast.runtime.recovery.memory import Memory
-from holdfast.runtime.snapshot.mutation_check import FIRST_STEPS
+from holdfast.runtime.base.recovery.memory import Memory
+from holdfast.runtime.base.snapshot.mutation_check import FIRST_STEPS
 
 CASE = json.loads(sys.argv[1])
 RANK = int(os.environ["RANK"])

@@ -26,7 +26,7 @@ from holdfast.benchmarks.harness.environments import require
 from holdfast.benchmarks.harness.launch import HOLDFAST_RUN, TORCHRUN, job_command
 from holdfast.benchmarks.harness.lockstep import Job
 from holdfast.benchmarks.harness.publish import add_publish_option, destination, reason, seconds, update_page
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, lines, machine, markdown, spread
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, lines, machine, markdown, spread
 
 MARKER = "bench real_size"
 RANKS = 2

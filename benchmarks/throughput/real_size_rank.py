@@ -140,7 +140,7 @@ class SnapshotSaver(Saver):
     """Observes Holdfast's snapshots, and adds the requested steps to its schedule. Both need private names."""
 
     def __init__(self, snapshots: Any, entries: Callable[[], list[Any]] = list) -> None:
-        from holdfast.runtime.snapshot import mutation_check, schedule
+        from holdfast.runtime.base.snapshot import mutation_check, schedule
 
         self._snapshots, self._entries = snapshots, entries
         self._rate: float | None = None

@@ -22,9 +22,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from holdfast.benchmarks.testing.ranks import Rank, run_ranks
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options
 from holdfast.benchmarks.throughput.engine import ratio
-from holdfast.runtime.testing.ranks import Rank, run_ranks
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options
 
 DIM, CONTEXT, WORDS = 32, 16, 64
 WARM_UP = 2
@@ -33,7 +33,7 @@ WARM_UP = 2
 def plans(stages: int, microbatches: int) -> dict[str, tuple[Any, Any]]:
     """Return each variant's plan and the layer costs for its schedule, with one block per stage."""
     from holdfast.proto.planning.planner import grid_plan
-    from holdfast.runtime.pipeline.swapped_plan import swap_costs, swap_split, swapped_plan
+    from holdfast.runtime.trainer.pipeline.swapped_plan import swap_costs, swap_split, swapped_plan
 
     layers, blocks = stages + 2, range(1, stages + 1)
     grid: dict[str, Any] = {"layers": layers, "stages": stages, "replicas": 1, "microbatches": microbatches}
@@ -93,14 +93,14 @@ def rank_main(
     from torch import nn
 
     from holdfast.proto.lease import PAGE_BYTES, LeasePage
-    from holdfast.runtime.comm.shares import SocketShares
-    from holdfast.runtime.layers.state import ModelState, build_layer
-    from holdfast.runtime.parallel.grad_reducer import GradientReducer
-    from holdfast.runtime.pipeline.executor import Executor, Numerics
-    from holdfast.runtime.pipeline.schedule import make_schedule
-    from holdfast.runtime.pipeline.shadow_layers import Shadows
-    from holdfast.runtime.rank.fault_injection import Injector
-    from holdfast.runtime.rank.heartbeat import Lease
+    from holdfast.runtime.base.rank.fault_injection import Injector
+    from holdfast.runtime.base.rank.heartbeat import Lease
+    from holdfast.runtime.trainer.comm.shares import SocketShares
+    from holdfast.runtime.trainer.layers.state import ModelState, build_layer
+    from holdfast.runtime.trainer.parallel.grad_reducer import GradientReducer
+    from holdfast.runtime.trainer.pipeline.executor import Executor, Numerics
+    from holdfast.runtime.trainer.pipeline.schedule import make_schedule
+    from holdfast.runtime.trainer.pipeline.shadow_layers import Shadows
 
     torch.set_num_threads(1)
     device = torch.device("cpu")

@@ -13,7 +13,7 @@ import sys
 
 from holdfast.benchmarks.harness.launch import job_command
 from holdfast.benchmarks.harness.lockstep import Gate, Job
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, spread
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, spread
 
 RANKS, STEPS_PER_TURN = 4, 5
 DEMO = "--preset demo --microbatches 4 --microbatch-size 2 --context 64 --steps 100000"

@@ -1,6 +1,6 @@
 """How far the run that wrote a checkpoint had come, whichever framework it used.
 
-The launcher takes the step from here, and the ranks take the rest (runtime/recovery/foreign.py). Invariant: the results
+The launcher takes the step from here, and the ranks take the rest (runtime/foreign/present.py). Invariant: the results
 depend only on the checkpoint, so that all of them agree.
 """
 

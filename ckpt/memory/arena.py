@@ -57,7 +57,7 @@ MAGIC: Final = b"HFARENA1"
 VERSION: Final = 2
 BUFFERS: Final = (0, 1)
 SPARES: Final = (2, 3)
-"""Extra buffers of a slot, allocated when parity lags (runtime/snapshot/double_buffer.py). Parity is not computed
+"""Extra buffers of a slot, allocated when parity lags (runtime/base/snapshot/double_buffer.py). Parity is not computed
 from them.
 """
 PLAN_DIGEST_BYTES: Final = 32

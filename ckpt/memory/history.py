@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
-from holdfast.proto.compat.cpython import ContainerWatch, has_objects
+from holdfast.proto.cpython import ContainerWatch, has_objects
 from holdfast.proto.errors import SnapshotCorrupt
 
 from .columns import Columns, Decoded, NotPlain

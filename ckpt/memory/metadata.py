@@ -66,7 +66,7 @@ def _resolved(coded: Any) -> Any:
 
 
 def unmarked(metadata: Any) -> Any:
-    """Return the blob in a table's metadata, unwrapping replicated state (runtime/snapshot/replica_shards.py)."""
+    """Return the blob in a table's metadata, unwrapping replicated state (runtime/base/snapshot/replica_shards.py)."""
     return metadata["blob"] if isinstance(metadata, dict) and metadata.get("replicated") is True else metadata
 
 

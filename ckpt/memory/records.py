@@ -3,7 +3,7 @@
     rank ── one frame for each new part, without an answer ──▶ RecordStore ◀── a surviving replica reads it
 
 The snapshot manager has the store of a job on one host. Otherwise the parity service has it, and passes each record on
-to another host (parity/record_relay.py). runtime/snapshot/rank_records.py defines the content.
+to another host (parity/record_relay.py). runtime/base/snapshot/rank_records.py defines the content.
 
 Invariant: a record becomes visible with its last frame, so a rank that dies while it sends one leaves the earlier ones.
 """

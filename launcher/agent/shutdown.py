@@ -16,7 +16,7 @@ from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.rank import PlannedEnd
-from holdfast.proto.repeat.output_folders import remove_links
+from holdfast.runtime.base.repeat.output_folders import remove_links
 
 from .. import job_registry
 from ..processes import kill_leaders

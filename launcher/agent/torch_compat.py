@@ -1,6 +1,6 @@
 """Every patch that the launcher applies to torch, and its uses of torch's private functions and attributes.
 
-`HoldfastAgent` also overrides methods of torch's agent. All these names are listed in proto/compat/torch_table.py, and
+`HoldfastAgent` also overrides methods of torch's agent. All these names are listed in compat/torch_table.py, and
 are checked at start-up. Each function here has a test that fails if torch changes what it relies on.
 torch is imported only inside functions, because `holdfast run` starts the fork server before it imports torch.
 """
@@ -18,7 +18,7 @@ from datetime import timedelta
 from types import FrameType
 from typing import Any, Final
 
-from holdfast.proto.compat.torch_table import TORCH
+from holdfast.runtime.base.compat.torch_table import TORCH
 
 from ..scheduler_env import MASTER_PORT
 

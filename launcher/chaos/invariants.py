@@ -15,8 +15,8 @@ from typing import Any
 
 from holdfast.proto.recovery.fallback import INEXACT
 
-from ..observe.model import SPANS
-from ..observe.summary import percentiles
+from ..records.model import SPANS
+from ..records.summary import percentiles
 
 
 def broken_in_record(events: Sequence[Mapping[str, Any]]) -> Iterator[str]:

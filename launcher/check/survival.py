@@ -8,7 +8,7 @@ from pathlib import Path
 
 from safetensors import deserialize
 
-from ..observe.model import RunModel
+from ..records.model import RunModel
 
 SHOWN_AS = {"kill": "killed", "segv": "crashed", "hang": "hung", "gone": "device gone"}
 

@@ -28,11 +28,11 @@ from ..check import survival
 from ..check.runs import RUN_COMMAND
 from ..coordinator_client import client_of
 from ..event_log import claim
-from ..observe.model import RunModel
-from ..observe.records import RunRecords
 from ..observe.report import write_report
 from ..observe.screen import GREEN, GREY, RED, dashboard, progress
-from ..observe.summary import duration, number, summarize
+from ..records.files import RunRecords
+from ..records.model import RunModel
+from ..records.summary import duration, number, summarize
 from .drain import ANSWER_S
 from .values import OneLineParser
 

@@ -18,9 +18,9 @@ from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.values import path_argument
 
 from ..observe.exports import ScalarWriter, write_csv, write_trace
-from ..observe.records import PORTION, RUN_HELP, RunRecords, open_run, replacing
-from ..observe.steps import Commits
-from ..observe.summary import LIVE
+from ..records.files import PORTION, RUN_HELP, RunRecords, open_run, replacing
+from ..records.steps import Commits
+from ..records.summary import LIVE
 from .values import OneLineParser, refuse_overwriting
 
 FOLLOW_S: Final = 2.0

@@ -5,7 +5,7 @@
                                       waits while `holdfast run` runs that job, then exits with the job's exit code
     a child process calls a Trainer ──▶ likewise, and the child's command is the job
 
-Requests come from proto/children/sitecustomize.py. A command starts again only if it has protected nothing so far.
+Requests come from children/sitecustomize.py. A command starts again only if it has protected nothing so far.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from typing import Any, Final, NoReturn
 from holdfast.ckpt.ipc.sockets import has_ended, readable, user_of
 from holdfast.proto import env
 from holdfast.proto import exit_codes as exits
-from holdfast.proto.children.sitecustomize import AGAIN, DECLINED, expecting, watching
 from holdfast.proto.errors import ConfigError, HoldfastError
 from holdfast.proto.log import job_log, terminal
+from holdfast.runtime.base.children.sitecustomize import AGAIN, DECLINED, expecting, watching
 
 from ..agent.run_context import LocalRun
 from .inner_command import UserCommand, unwrap

@@ -24,8 +24,8 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final
 
-from holdfast.proto.children.sitecustomize import launcher_of
 from holdfast.proto.errors import ConfigError
+from holdfast.runtime.base.children.sitecustomize import launcher_of
 
 from ..agent.forkserver.standby_pool import FLAGS, program_at
 from .values import given_options

@@ -16,10 +16,10 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NoReturn
 
-from holdfast.proto.children.sitecustomize import LOCAL_RANK, torchrun_argv
-from holdfast.proto.compat.features import LAUNCH_COMMAND
-from holdfast.proto.compat.framework_tables import ACCELERATE, DEEPSPEED
 from holdfast.proto.errors import ConfigError
+from holdfast.runtime.base.children.sitecustomize import LOCAL_RANK, torchrun_argv
+from holdfast.runtime.base.compat.features import LAUNCH_COMMAND
+from holdfast.runtime.base.compat.framework_tables import ACCELERATE, DEEPSPEED
 
 from ..scheduler_env import MASTER_PORT
 

@@ -3,7 +3,7 @@
     run folder ──▶ command, checkpoint, recorded values ──▶ request in a temporary folder ──▶ the user's script
 
 The script runs in this process, so that a debugger sees it. Its Trainer finds the request through HOLDFAST_REPLAY and
-ends the process after the step (runtime/replay/). The run's folder and its checkpoints are only read.
+ends the process after the step (runtime/trainer/replay/). The run's folder and its checkpoints are only read.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from holdfast.proto.replay import Expected, ReplayRequest, TrainerRecord
 
 from ..agent.forkserver.program_path import source_of
 from ..agent.forkserver.run_script import Assignment, become
-from ..observe.model import RunModel
-from ..observe.records import RUN_HELP, RunRecords, open_run
-from ..observe.replay_record import (
+from ..records.files import RUN_HELP, RunRecords, open_run
+from ..records.model import RunModel
+from ..records.replay_record import (
     HIDDEN,
     OF_SCRIPT,
     RecordedCommand,
@@ -40,7 +40,7 @@ from ..observe.replay_record import (
     read_numerics,
     read_values,
 )
-from ..observe.summary import counted
+from ..records.summary import counted
 from .values import OneLineParser, at_least
 
 NONE: Final = "none"

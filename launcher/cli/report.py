@@ -13,9 +13,9 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.inputs.terminal import printable
 from holdfast.proto.inputs.values import path_argument
 
-from ..observe.records import RUN_HELP, open_run
 from ..observe.report import report_path, write_report
-from ..observe.summary import summarize
+from ..records.files import RUN_HELP, open_run
+from ..records.summary import summarize
 from .values import OneLineParser, refuse_overwriting
 
 EXAMPLES: Final = """\

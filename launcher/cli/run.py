@@ -31,13 +31,13 @@ from holdfast.ckpt.parity.placement.redundancy import Redundancy
 from holdfast.ckpt.util.gc_pause import uncollected
 from holdfast.proto import env
 from holdfast.proto import exit_codes as exits
-from holdfast.proto.compat import features
-from holdfast.proto.compat.library import untested
-from holdfast.proto.compat.torch_table import PYTHON, TORCH
 from holdfast.proto.errors import ConfigError, HoldfastError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.terminal import discard, printable
 from holdfast.proto.log import LEVELS, apply_level, job_log
+from holdfast.runtime.base.compat import features
+from holdfast.runtime.base.compat.library import untested
+from holdfast.runtime.base.compat.torch_table import PYTHON, TORCH
 
 from .. import job_registry, scheduler_env
 from ..agent import memlock, torch_compat

@@ -23,10 +23,10 @@ from rich.text import Text
 from holdfast.ckpt.ipc.sockets import readable
 from holdfast.proto.inputs.terminal import printable
 
-from ..observe.model import RankState
-from ..observe.records import RUN_HELP, RunRecords, open_run
 from ..observe.screen import GREY, dashboard, frame, heading, line, ranks_now
-from ..observe.summary import summarize
+from ..records.files import RUN_HELP, RunRecords, open_run
+from ..records.model import RankState
+from ..records.summary import summarize
 from .values import OneLineParser
 
 REFRESH_S: Final = 0.4

@@ -39,7 +39,7 @@ def measure(peers: Peers, folder: Path, timeout_s: float) -> list[Result]:
         if partner is None:
             return
         place = str(int(peers.index > partner)), stores[min(partner, peers.index)]["endpoint"], address
-        command = [sys.executable, "-m", "holdfast.runtime.comm.pair_rate", *place, str(out)]
+        command = [sys.executable, "-m", "holdfast.runtime.trainer.comm.pair_rate", *place, str(out)]
         failed = run_to_end(f"an all-reduce with host {partner}", command, folder / "pair.log", timeout_s)
         result = redacted(failed, os.environ) | {"gb_per_s": 0.0} if failed else json.loads(out.read_text())
         pairs.append({"partner": partner, **result})

@@ -16,7 +16,7 @@ from holdfast.proto.net.address import join
 from ..agent.rendezvous.loopback import LOOPBACK
 from ..check.runs import RUN_COMMAND, log_tail, started
 from ..check.survival import compare, survived
-from ..observe.records import EVENTS, RunRecords
+from ..records.files import EVENTS, RunRecords
 from .peers import Peers
 from .settings import Settings
 from .verdicts import Result

@@ -13,11 +13,11 @@ from typing import Final
 
 import psutil
 
-from holdfast.proto.compat import features
-from holdfast.proto.compat.framework_tables import ACCELERATE, DEEPSPEED, LIGHTNING, TRANSFORMERS, TRL
-from holdfast.proto.compat.library import untested
-from holdfast.proto.compat.torch_table import PYTHON, TORCH
 from holdfast.proto.errors import ConfigError
+from holdfast.runtime.base.compat import features
+from holdfast.runtime.base.compat.framework_tables import ACCELERATE, DEEPSPEED, LIGHTNING, TRANSFORMERS, TRL
+from holdfast.runtime.base.compat.library import untested
+from holdfast.runtime.base.compat.torch_table import PYTHON, TORCH
 
 from ..agent import gpus, memlock
 from ..agent.ranks.device_probe import reported_faults
@@ -61,7 +61,7 @@ def devices(folder: Path, timeout_s: float) -> Result:
     """The devices and their lowest copy rate. Another process measures them, because a broken GPU may hang it."""
     out = folder / "devices.json"
     busy = is_busy()
-    command = [sys.executable, "-m", "holdfast.runtime.device.survey", str(out)]
+    command = [sys.executable, "-m", "holdfast.runtime.base.device.survey", str(out)]
     if failed := run_to_end("the test of the devices", command, folder / "devices.log", timeout_s):
         return failed
     hidden = os.environ.get(gpus.VISIBLE) in ("", "-1")

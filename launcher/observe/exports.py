@@ -16,8 +16,8 @@ from typing import Any, Final, TextIO
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import StepCommit
 
-from .model import SPANS, RunModel
-from .steps import Commits
+from ..records.model import SPANS, RunModel
+from ..records.steps import Commits
 
 JOB, RANKS, HOSTS = 1, 2, 3
 """Process ids in the trace."""

@@ -20,9 +20,9 @@ import numpy as np
 
 from holdfast.proto.errors import ConfigError
 
-from .model import KEPT, SPANS, Lane, RunModel
-from .records import EVENTS, replacing
-from .summary import counted, duration, number, summarize, verdicts
+from ..records.files import EVENTS, replacing
+from ..records.model import KEPT, SPANS, Lane, RunModel
+from ..records.summary import counted, duration, number, summarize, verdicts
 
 LANES: Final = 64
 HOST_LANES: Final = 16

@@ -18,9 +18,9 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from .model import SPANS, Outage, RankState, RunModel
-from .steps import Column
-from .summary import LIVE, NONE, RunSummary, counted, duration, number, summarize
+from ..records.model import SPANS, Outage, RankState, RunModel
+from ..records.steps import Column
+from ..records.summary import LIVE, NONE, RunSummary, counted, duration, number, summarize
 
 GREEN, RED, AMBER, BLUE, VIOLET, GREY = (f"color({n})" for n in (35, 197, 172, 33, 135, 244))
 SPAN_STYLES: Final = (AMBER, "color(203)", VIOLET, BLUE)

@@ -1,6 +1,6 @@
 """A step's fingerprint, its parts, and what a difference in them suggests. No I/O.
 
-Ranks take fingerprints (runtime/snapshot/fingerprints.py) and the coordinator compares them (verification.py).
+Ranks take fingerprints (runtime/base/snapshot/fingerprints.py) and the coordinator compares them (verification.py).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ GENERATORS: Final = "random generators"
 REPLICATED: Final = "sample for replicas"
 """Compared only within one generation, since another may sample other tensors."""
 DIVERGED: Final = "replicas have diverged"
-"""The only part of a report that the records of a step differ (runtime/snapshot/divergence.py)."""
+"""The only part of a report that the records of a step differ (runtime/base/snapshot/divergence.py)."""
 COMPARED_STEPS: Final = 4
 """Number of updates after each snapshot that get a fingerprint. A recovery is reported after at most this many."""
 
@@ -49,7 +49,7 @@ class Fingerprint:
 
 @dataclass(frozen=True, slots=True)
 class Compared:
-    """A rank has compared parts of a step with its notes from before a recovery (runtime/snapshot/step_notes.py)."""
+    """A rank has compared parts of a step with its notes from before a recovery (snapshot/step_notes.py)."""
 
     generation: int
     step: int

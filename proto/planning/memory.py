@@ -1,7 +1,7 @@
 """Estimates the memory of each layout in which Trainer can train all weights of a model with AdamW. No I/O.
 
-State and gradients follow what runtime/parallel allocates, except that shards are taken to be equal. Activations
-depend on the kernels, so they are only a rough figure.
+State and gradients follow what runtime/trainer/parallel allocates, except that shards are taken to be equal.
+Activations depend on the kernels, so they are only a rough figure.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@
     7 layers, 3 stages x 2 replicas, 8 microbatches    grid_plan(...)             rank = replica * 3 + stage
 
 The planner decides which rank hosts which layers and microbatches. The order of execution is decided in
-runtime/pipeline/schedule.py, and layouts after failures in elastic_planner.py. No I/O. Invariants:
+runtime/trainer/pipeline/schedule.py, and layouts after failures in elastic_planner.py. No I/O. Invariants:
 
 * The result depends only on the arguments, so every rank computes the same plan.
 * Every stage gets at least one layer, and every replica at least one microbatch.

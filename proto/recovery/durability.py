@@ -2,7 +2,7 @@
 
     Holdings of every rank ──▶ Durability.of() ──▶ decide_keep(): the steps whose snapshots are retained
 
-A Trainer's ranks exchange their holdings in the step's barrier (runtime/parallel/step_barrier.py). For a `protect()`
+A Trainer's ranks exchange their holdings in the step's barrier (parallel/step_barrier.py). For a `protect()`
 script, the coordinator collects them (launcher/coordinator/script/retention.py), or under another launcher the ranks
 count them in its store. Invariant: the same holdings give the same result in every process.
 """

@@ -21,25 +21,25 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
-from holdfast.proto.compat import features
-from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Phase
 from holdfast.proto.log import terminal
 from holdfast.proto.messages.rank import EpochEnd, Keep
 from holdfast.proto.recovery.interval import Every, checked_every
-from holdfast.proto.repeat import setup
 
-from .. import startup
-from ..data.loaders import length_of
-from ..data.stream import END
-from ..device import rng
-from ..device.backend import device_of
-from ..drill.rehearsal import DrilledLoop, Rehearsal
-from ..state.optimizer_wrappers import layers_of
-from ..trace.between_epochs import BetweenEpochs
-from ..trace.unprotected import Protection
-from ..trace.writer import Tracer
+from ..base.compat import features
+from ..base.compat.torch_table import TORCH
+from ..base.data.loaders import length_of
+from ..base.data.stream import END
+from ..base.device import rng
+from ..base.device.backend import device_of
+from ..base.drill.rehearsal import DrilledLoop, Rehearsal
+from ..base.repeat import setup
+from ..base.state.optimizer_wrappers import layers_of
+from ..base.trace.between_epochs import BetweenEpochs
+from ..base.trace.unprotected import Protection
+from ..base.trace.writer import Tracer
+from . import startup
 from .data.loader import Batches
 from .data.loop_state import LoopState
 from .data.numbered_batches import NumberedBatches, Steps

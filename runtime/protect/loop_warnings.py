@@ -9,7 +9,7 @@ from typing import Final
 import torch
 import torch.distributed as dist
 
-from ..device.backend import Device
+from ..base.device.backend import Device
 from .state import differences
 from .state.objects import tensors_in
 from .state.script_state import ScriptState

@@ -20,9 +20,9 @@ from torch.utils.hooks import RemovableHandle
 
 from holdfast.proto.messages.rank import Pace
 
-from ..rank.layer_timer import Instant, LayerTimer
-from ..rank.session import Session
-from ..rank.step_timing import SECONDS, STEPS, PaceWindow
+from ..base.rank.layer_timer import Instant, LayerTimer
+from ..base.rank.session import Session
+from ..base.rank.step_timing import SECONDS, STEPS, PaceWindow
 from .snapshot.input_hooks import Observer, TrainingHook
 
 SIZE_STEP: Final = 1.1

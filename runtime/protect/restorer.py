@@ -15,15 +15,15 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.rank import Form, HeldBefore, Join, Participant, Restored, ScriptJoin, Source
 
-from .. import startup
-from ..device import rng
-from ..device.backend import Device, numerics_identity
-from ..device.determinism import is_repeatable
-from ..rank.session import Session
-from ..recovery.disk import Checkpoints
-from ..recovery.memory import Memory
-from ..recovery.settings import ResumeReport
-from ..state.reserved_memory import release_reserved
+from ..base.device import rng
+from ..base.device.backend import Device, numerics_identity
+from ..base.device.determinism import is_repeatable
+from ..base.rank.session import Session
+from ..base.recovery.disk import Checkpoints
+from ..base.recovery.memory import Memory
+from ..base.recovery.settings import ResumeReport
+from ..base.state.reserved_memory import release_reserved
+from . import startup
 from .data.epoch_loader import Epochs
 from .data.loader import Batches
 from .data.loop_state import LoopState

@@ -15,9 +15,9 @@ from holdfast.ckpt.scheduler_state import position_of
 from holdfast.ckpt.step_evidence import ADVICE, epoch_conflict
 from holdfast.proto.errors import ConfigError
 
-from ..recovery.restorable import Assumptions
-from ..state.optimizer import local_optimizer
-from ..state.script import scheduler_part
+from ..base.recovery.restorable import Assumptions
+from ..base.state.optimizer import local_optimizer
+from ..base.state.script import scheduler_part
 from .state.script_state import ScriptState
 
 _STEPS: Final = 3

@@ -16,8 +16,8 @@ from torch.distributed.algorithms.join import Join
 
 from holdfast.proto.errors import ConfigError
 
-from ..data.loaders import length_of
-from ..rank.session import Session
+from ..base.data.loaders import length_of
+from ..base.rank.session import Session
 
 UNEVEN: Final = (
     "torch's Join with uneven inputs is not supported: the ranks have {} to {} {}, so a recovery would combine states "

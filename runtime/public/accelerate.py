@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Literal
 
 from holdfast.ckpt.deprecated import install_aliases
-from holdfast.proto.compat import features
-from holdfast.proto.compat.framework_tables import ACCELERATE
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.data.stream import END
-from holdfast.runtime.device import rng
+from holdfast.runtime.base.compat import features
+from holdfast.runtime.base.compat.framework_tables import ACCELERATE
+from holdfast.runtime.base.data.stream import END
+from holdfast.runtime.base.device import rng
 from holdfast.runtime.protect.api import Protected, handle_for
 from holdfast.runtime.protect.data.accelerate_loaders import follow, position_in
 from holdfast.runtime.protect.data.epoch_loader import Epochs

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, Literal
 
-from holdfast.proto.compat import features
-from holdfast.proto.compat.framework_tables import LIGHTNING_PACKAGES
+from holdfast.runtime.base.compat import features
+from holdfast.runtime.base.compat.framework_tables import LIGHTNING_PACKAGES
 from holdfast.runtime.protect.api import Protected, handle_for
 from holdfast.runtime.protect.data.introspection import is_fabrics
 from holdfast.runtime.protect.data.numbered_batches import NumberedBatches, Steps

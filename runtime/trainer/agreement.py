@@ -19,11 +19,11 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Phase
 from holdfast.proto.recovery.durability import Holdings
 
-from ..comm.group import allgather_json
-from ..device.determinism import NOT_REPEATABLE, is_repeatable
-from ..layers.tied_weights import Tie, agree
-from ..rank.heartbeat import Lease
+from ..base.device.determinism import NOT_REPEATABLE, is_repeatable
+from ..base.rank.heartbeat import Lease
+from .comm.group import allgather_json
 from .engine import Engine
+from .layers.tied_weights import Tie, agree
 from .lr_overrides import GroupSettings
 
 

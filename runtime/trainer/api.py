@@ -24,22 +24,22 @@ from typing import Any, Final, Literal, Never
 import torch
 from torch import nn
 
-from holdfast.proto.compat import features
-from holdfast.proto.compat.framework_tables import TRANSFORMERS
-from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.recovery.neighbours import NeighbourOptions
-from holdfast.proto.repeat import setup
 
-from ..layers.optimizers import NamedParameters
-from ..model.saving import copied_state, save_pretrained
-from ..model.split import Collected
-from ..replay.worker import Replay, ReplayWorker
-from ..requirements import require
-from ..state.owner import Entry, is_selection
+from ..base.compat import features
+from ..base.compat.framework_tables import TRANSFORMERS
+from ..base.compat.torch_table import TORCH
+from ..base.repeat import setup
+from ..base.requirements import require
+from ..base.state.owner import Entry, is_selection
 from .config import TrainerConfig
+from .layers.optimizers import NamedParameters
+from .model.saving import copied_state, save_pretrained
+from .model.split import Collected
+from .replay.worker import Replay, ReplayWorker
 from .session import TrainerSession
 from .worker import Worker
 

@@ -13,7 +13,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.recovery.interval import AUTO, Every
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 
-from ..layers.optimizers import MakeOptimizer
+from .layers.optimizers import MakeOptimizer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,11 +15,10 @@ from typing import Final
 
 import torch
 
-from holdfast.proto.repeat import setup
-
-from ..comm.group import Group
-from ..comm.tags import LOOP_END
-from ..rank.session import Session
+from ..base.rank.session import Session
+from ..base.repeat import setup
+from .comm.group import Group
+from .comm.tags import LOOP_END
 
 log = logging.getLogger(__name__)
 _LEFT: Final = LOOP_END[0]

@@ -15,31 +15,31 @@ from holdfast.ckpt.snapshot_metadata import PlanOrigin, SnapshotMetadata
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Plan, Stage
 
-from ..comm.group import Group
-from ..data.microbatch import parameters_of
-from ..device import rng
-from ..device.backend import choose_device, numerics_identity
-from ..device.determinism import is_repeatable, make_repeatable
-from ..device.placement import on_devices, with_devices
-from ..layers.state import check_layers
-from ..model.split import SplitModel
-from ..parallel.step_barrier import BarrierResult
-from ..parallel.tensor_group import TensorGroup
-from ..pipeline.executor import LOSS, Executor, Numerics
-from ..pipeline.schedule import make_schedule
-from ..pipeline.shadow_layers import Shadows
-from ..rank.config import Identity
-from ..rank.fault_injection import Injector
-from ..rank.heartbeat import Lease
-from ..state.owner import Entry, Region, Tensors
-from ..trace.unprotected import UnprotectedState
+from ..base.data.microbatch import parameters_of
+from ..base.device import rng
+from ..base.device.backend import choose_device, numerics_identity
+from ..base.device.determinism import is_repeatable, make_repeatable
+from ..base.device.placement import on_devices, with_devices
+from ..base.rank.config import Identity
+from ..base.rank.fault_injection import Injector
+from ..base.rank.heartbeat import Lease
+from ..base.state.owner import Entry, Region, Tensors
+from ..base.trace.unprotected import UnprotectedState
+from .comm.group import Group
 from .config import TrainerConfig
 from .guard.suspicion import Judgement, judge
 from .layer_builder import LayerBuilder, origin_of
+from .layers.state import check_layers
 from .layout import Layout
 from .loop_memory import LoopMemory
 from .loss_scaler import LossScaler
 from .lr_overrides import OptimizerOverrides
+from .model.split import SplitModel
+from .parallel.step_barrier import BarrierResult
+from .parallel.tensor_group import TensorGroup
+from .pipeline.executor import LOSS, Executor, Numerics
+from .pipeline.schedule import make_schedule
+from .pipeline.shadow_layers import Shadows
 from .prefetch import Prefetcher
 from .recovery.inexact import Lossy, marked_kind
 from .recovery.roll_forward import RollForward

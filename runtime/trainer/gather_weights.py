@@ -24,17 +24,17 @@ import torch
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost
 from holdfast.proto.ids import NO_STEP
 
-from ..background import in_background
-from ..comm.group import Group
-from ..comm.tags import WEIGHTS
-from ..device.streams import adopt, current_stream, new_stream
-from ..model.split import Collected, SplitModel
-from ..recovery.memory import Memory
-from ..recovery.peer import receive_parcel, send_parcel
-from ..state.owner import MODEL_STATES, Region, view_of
-from ..state.placeholders import stand_in
-from ..state.registered import tensors_of
+from ..base.background import in_background
+from ..base.device.streams import adopt, current_stream, new_stream
+from ..base.recovery.memory import Memory
+from ..base.state.owner import MODEL_STATES, Region, view_of
+from .comm.group import Group
+from .comm.peer import receive_parcel, send_parcel
+from .comm.tags import WEIGHTS
 from .engine import Engine
+from .model.split import Collected, SplitModel
+from .parameters.placeholders import stand_in
+from .parameters.registered import tensors_of
 from .weight_spool import Spool
 
 log = logging.getLogger(__name__)

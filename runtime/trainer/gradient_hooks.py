@@ -7,8 +7,8 @@ from typing import Final
 
 from torch import nn
 
-from ..layers.state import ModelState
-from ..state.slicing import slicing_of
+from .layers.state import ModelState
+from .parameters.slicing import slicing_of
 
 log = logging.getLogger(__name__)
 _OF_MICROBATCH: Final = "the gradient of each microbatch, before averaging. That suits a mask"

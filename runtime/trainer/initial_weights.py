@@ -14,12 +14,12 @@ from torch import nn
 
 from holdfast.proto.errors import ConfigError
 
-from ..comm.group import Group, allgather_json
-from ..layers.state import ModelState
-from ..model.split import SplitModel
-from ..model.weight_residency import Weights
-from ..recovery.peer import fan_out, receive_parcel, send_parcel
-from ..state.registered import tensors_of
+from .comm.group import Group, allgather_json
+from .comm.peer import fan_out, receive_parcel, send_parcel
+from .layers.state import ModelState
+from .model.split import SplitModel
+from .model.weight_residency import Weights
+from .parameters.registered import tensors_of
 from .weight_sync import digest_of_tensors
 
 

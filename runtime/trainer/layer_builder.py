@@ -11,15 +11,15 @@ from torch import nn
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.planning.plan import Plan
 
-from ..layers.optimizers import classes_of
-from ..layers.state import LayerSpec, ModelState, build_layer, make_layer, name_for_script, resting
-from ..layers.tied_weights import Tie, equalise, find_ties, reject_hidden_ties, reunite, separate
-from ..model.split import SplitModel
-from ..state.inspection import living
-from ..state.owner import Entry, view_of
-from ..state.placeholders import is_absent
-from ..state.script import MODEL, ScriptSetup
+from ..base.state.inspection import living
+from ..base.state.owner import Entry, view_of
+from ..base.state.script import MODEL, ScriptSetup
 from .config import TrainerConfig
+from .layers.optimizers import classes_of
+from .layers.state import LayerSpec, ModelState, build_layer, make_layer, name_for_script, resting
+from .layers.tied_weights import Tie, equalise, find_ties, reject_hidden_ties, reunite, separate
+from .model.split import SplitModel
+from .parameters.placeholders import is_absent
 
 _OPTIONS: Final = ("clip_norm", "autocast", "loss_scale", "skip_nonfinite", "spike_factor", "on_spike", "zero")
 """The settings that a resume compares, besides those that are keys of the origin."""

@@ -35,10 +35,10 @@ from holdfast.proto.planning.plan import (
 from holdfast.proto.planning.planner import choose_grid, grid_plan, share
 from holdfast.proto.recovery.fallback import Mode
 
-from ..layers.state import LayerSpec, build_layer, kind_of
-from ..parallel.tensor_group import TensorGroup
-from ..pipeline.swapped_plan import alone, swap_costs, swap_split, swapped_plan
 from .config import TrainerConfig
+from .layers.state import LayerSpec, build_layer, kind_of
+from .parallel.tensor_group import TensorGroup
+from .pipeline.swapped_plan import alone, swap_costs, swap_split, swapped_plan
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from typing import Any
 from holdfast.ckpt.memory.history import Histories
 from holdfast.proto.errors import ConfigError
 
-from ..snapshot.mutation_check import refill
+from ..base.snapshot.mutation_check import refill
 
 
 class LoopMemory:

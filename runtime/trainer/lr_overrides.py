@@ -21,8 +21,8 @@ from typing import Any, Final
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 
-from ..layers.state import ModelState
 from .gradient_hooks import GradientHooks
+from .layers.state import ModelState
 
 GroupSettings = tuple[Mapping[str, Any], Sequence[str]]
 """The settings of an optimizer's parameter group, and the names of its parameters."""

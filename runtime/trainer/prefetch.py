@@ -29,12 +29,12 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.planning.plan import Plan
 
-from ..comm.group import Group
-from ..data.microbatch import Batch, copied
-from ..data.source import StreamSource, make_source, wanted
-from ..data.stream import Steps
-from ..recovery.peer import receive_parcel, send_parcel
+from ..base.data.microbatch import Batch, copied
+from ..base.data.stream import Steps
+from .comm.group import Group
+from .comm.peer import receive_parcel, send_parcel
 from .config import TrainerConfig
+from .data_source import StreamSource, make_source, wanted
 
 log = logging.getLogger(__name__)
 

@@ -15,11 +15,11 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.messages.rank import Form
 from holdfast.proto.recovery.durability import Durability, Holdings
 
-from ..comm.group import Group
-from ..device.determinism import is_repeatable
-from ..rank.session import Session
-from ..snapshot.double_buffer import barrier_keep, former
-from ..snapshot.writer import Snapshots
+from ..base.device.determinism import is_repeatable
+from ..base.rank.session import Session
+from ..base.snapshot.double_buffer import barrier_keep, former
+from ..base.snapshot.writer import Snapshots
+from .comm.group import Group
 
 log = logging.getLogger(__name__)
 

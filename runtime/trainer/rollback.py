@@ -21,8 +21,8 @@ import torch
 
 from holdfast.ckpt.memory.history import expanded
 
-from ..device import rng
-from ..layers.state import ModelState
+from ..base.device import rng
+from .layers.state import ModelState
 
 
 class Undo:

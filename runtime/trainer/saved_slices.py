@@ -9,12 +9,12 @@ from holdfast.ckpt.saver.step_selection import committed_steps, folder_of, name_
 from holdfast.ckpt.universal.errors import CheckpointError
 from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.repeat import setup
 
-from ..model.slices.plan import has_own_plan
-from ..rank.config import Identity
-from ..recovery.remap import Old
+from ..base.rank.config import Identity
+from ..base.recovery.remap import Old
+from ..base.repeat import setup
 from .config import TrainerConfig
+from .model.slices.plan import has_own_plan
 
 
 def with_saved_slices(config: TrainerConfig, identity: Identity, trainer: int) -> TrainerConfig:

@@ -10,16 +10,16 @@ import torch
 from holdfast.proto.messages.rank import Form, Join, WhereAre
 from holdfast.proto.messages.stalls import JOB_HUNG
 
-from ..comm.backends import SOCKETS, backends_of, choose_transport
-from ..comm.communicator import Communicators
-from ..comm.endpoint import Endpoint
-from ..comm.group import Group
-from ..device.backend import device_count
-from ..rank.client import Member
-from ..rank.config import Identity
-from ..rank.fault_injection import Injector
-from ..rank.heartbeat import Lease
-from ..rank.session import Seat, Session
+from ..base.device.backend import device_count
+from ..base.rank.client import Member
+from ..base.rank.config import Identity
+from ..base.rank.fault_injection import Injector
+from ..base.rank.heartbeat import Lease
+from ..base.rank.session import Seat, Session
+from .comm.backends import SOCKETS, backends_of, choose_transport
+from .comm.communicator import Communicators
+from .comm.endpoint import Endpoint
+from .comm.group import Group
 
 log = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from holdfast.ckpt.memory.memfd import room
 
-from ..device.backend import spare_bytes
+from ..base.device.backend import spare_bytes
 from .engine import Engine
 
 _SNAPSHOTS: Final = 2

@@ -23,28 +23,28 @@ from holdfast.proto.messages.rank import LayerCost, Pace
 from holdfast.proto.planning.plan import Plan
 from holdfast.proto.recovery.durability import Holdings
 
-from ..comm.group import Group
-from ..device import rng
-from ..layers.masters import widened
-from ..layers.state import ModelState
-from ..layers.tied_weights import Tie
-from ..parallel.collectives import InPass
-from ..parallel.grad_norm import assign_norm_ranks, squared_norms
-from ..parallel.grad_reducer import GradientReducer
-from ..parallel.metrics import gather_metrics
-from ..parallel.shard_reducer import ShardReducer
-from ..parallel.step_barrier import BarrierResult, BarrierValues, DataRead, add, check_data, entered, exact
-from ..parallel.zero1 import Shards
-from ..pipeline.evidence import Evidence
-from ..pipeline.executor import Outcome
-from ..pipeline.routes import routes_of
-from ..pipeline.tied_gradients import TiedGradients
-from ..rank.heartbeat import Lease
-from ..state.slicing import slicing_of
+from ..base.device import rng
+from ..base.rank.heartbeat import Lease
 from .agreement import agree_on_start
+from .comm.group import Group
 from .engine import Engine, StepReport
 from .guard.redo import Halted, Redo
 from .guard.suspicion import extended
+from .layers.masters import widened
+from .layers.state import ModelState
+from .layers.tied_weights import Tie
+from .parallel.collectives import InPass
+from .parallel.grad_norm import assign_norm_ranks, squared_norms
+from .parallel.grad_reducer import GradientReducer
+from .parallel.metrics import gather_metrics
+from .parallel.shard_reducer import ShardReducer
+from .parallel.step_barrier import BarrierResult, BarrierValues, DataRead, add, check_data, entered, exact
+from .parallel.zero1 import Shards
+from .parameters.slicing import slicing_of
+from .pipeline.evidence import Evidence
+from .pipeline.executor import Outcome
+from .pipeline.routes import routes_of
+from .pipeline.tied_gradients import TiedGradients
 from .recovery.inexact import parts_of
 from .recovery.roll_forward import Gradients, PendingStep
 from .rollback import Undo

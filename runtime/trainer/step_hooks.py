@@ -30,17 +30,17 @@ from torch.utils._pytree import tree_leaves
 
 from holdfast.proto.errors import ConfigError
 
-from ..comm.group import allgather_json
-from ..layers.optimizers import members_of
-from ..layers.state import Key, ModelState
-from ..parallel.collectives import InPass
-from ..parallel.grad_buckets import storage_references
-from ..parallel.owners import Hop, complete_shape
-from ..recovery.peer import fan_out, receive_parcel, send_parcel
-from ..state.digest import checksum
-from ..state.optimizer_views import script_hooks, with_parameters, without_script_hooks
-from ..state.optimizer_wrappers import layers_of
-from ..state.placeholders import is_absent, stand_in, with_data
+from ..base.state.digest import checksum
+from ..base.state.optimizer_wrappers import layers_of
+from .comm.group import allgather_json
+from .comm.peer import fan_out, receive_parcel, send_parcel
+from .layers.optimizers import members_of
+from .layers.state import Key, ModelState
+from .parallel.collectives import InPass
+from .parallel.grad_buckets import storage_references
+from .parallel.owners import Hop, complete_shape
+from .parameters.optimizer_views import script_hooks, with_parameters, without_script_hooks
+from .parameters.placeholders import is_absent, stand_in, with_data
 
 log = logging.getLogger(__name__)
 KEPT_BYTES: Final = 1 << 30

@@ -14,14 +14,14 @@ import torch
 from holdfast.proto.lease import Phase
 from holdfast.proto.planning.plan import Partition, Plan
 
-from ..comm.group import Group
-from ..data.source import make_source, wanted
-from ..parallel.metrics import gather_metrics
-from ..parallel.step_barrier import mean, merge
-from ..pipeline.executor import Executor
-from ..rank.heartbeat import Lease
+from ..base.rank.heartbeat import Lease
+from .comm.group import Group
 from .config import TrainerConfig
+from .data_source import make_source, wanted
 from .layout import Layout
+from .parallel.metrics import gather_metrics
+from .parallel.step_barrier import mean, merge
+from .pipeline.executor import Executor
 
 
 class Validation:

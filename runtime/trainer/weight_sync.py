@@ -22,15 +22,15 @@ import torch
 import xxhash
 from torch import nn
 
-from ..comm.data_plane import SocketPlane
-from ..comm.group import Group, allgather_json
-from ..layers.state import kind_of
-from ..pipeline.shadow_layers import Link, cross
-from ..recovery.memory import Memory
-from ..recovery.peer import fan_out
-from ..state.placeholders import is_absent
-from ..state.registered import tensors_of
+from ..base.recovery.memory import Memory
+from .comm.data_plane import SocketPlane
+from .comm.group import Group, allgather_json
+from .comm.peer import fan_out
 from .engine import Engine
+from .layers.state import kind_of
+from .parameters.placeholders import is_absent
+from .parameters.registered import tensors_of
+from .pipeline.shadow_layers import Link, cross
 
 log = logging.getLogger(__name__)
 

@@ -25,20 +25,18 @@ from holdfast.proto.messages.rank import Fetched, Form, HeldBefore, Join, Restor
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Holdings
 
-from ..comm.group import Group
-from ..device.determinism import is_repeatable
-from ..drill.rehearsal import DrilledLoop, Rehearsal
-from ..layers.optimizers import members_of
-from ..model.split import Collected
-from ..rank.step_timing import PaceWindow
-from ..recovery.disk import Checkpoints
-from ..recovery.memory import Memory
-from ..snapshot.writer import Snapshots
-from ..state.optimizer_wrappers import layers_of
-from ..state.owner import Entry
-from ..state.skipped_updates import NEVER_UPDATED, collapse, skip_warning
-from ..trace.unprotected import Protection
-from ..trace.writer import Tracer
+from ..base.device.determinism import is_repeatable
+from ..base.drill.rehearsal import DrilledLoop, Rehearsal
+from ..base.rank.step_timing import PaceWindow
+from ..base.recovery.disk import Checkpoints
+from ..base.recovery.memory import Memory
+from ..base.snapshot.writer import Snapshots
+from ..base.state.optimizer_wrappers import layers_of
+from ..base.state.owner import Entry
+from ..base.state.skipped_updates import NEVER_UPDATED, collapse, skip_warning
+from ..base.trace.unprotected import Protection
+from ..base.trace.writer import Tracer
+from .comm.group import Group
 from .config import TrainerConfig
 from .early_end import EarlyEnd
 from .engine import Engine
@@ -48,6 +46,8 @@ from .guard.repeatability import check_repeatable
 from .guard.state_check import NOT_FINITE, StateCheck
 from .initial_weights import fill_divided, share_initial_weights
 from .layer_builder import setup_of
+from .layers.optimizers import members_of
+from .model.split import Collected
 from .recovery.candidates import Candidates
 from .recovery.final_weights import fetch_other_parts, keep_final_weights, restore_final_weights
 from .recovery.migration import Live, Migration

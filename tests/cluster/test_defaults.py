@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from holdfast.ckpt.saver.step_selection import committed_steps
-from holdfast.launcher.observe.records import open_run
-from holdfast.launcher.observe.summary import summarize
+from holdfast.launcher.records.files import open_run
+from holdfast.launcher.records.summary import summarize
 
 from support.hosts import Hosts, Process, wait_for
 from support.training import DEADLINE_S, SCRIPT

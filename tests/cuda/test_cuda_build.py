@@ -12,8 +12,8 @@ import sys
 import pytest
 import torch
 
-from holdfast.runtime.comm.backends import NcclBackends, backends_of, choose_transport
-from holdfast.runtime.device import backend
+from holdfast.runtime.base.device import backend
+from holdfast.runtime.trainer.comm.backends import NcclBackends, backends_of, choose_transport
 
 pytestmark = pytest.mark.skipif(torch.version.cuda is None, reason="needs the CUDA build of torch: run make long-cuda")
 GPU = torch.device("cuda", 0)
@@ -46,8 +46,8 @@ def test_nccl_accepts_our_store_and_options_and_then_looks_for_a_gpu():
     """Without a driver the second backend's constructor ends the process."""
     code = """
 import types, torch, torch.distributed as dist
-from holdfast.runtime.comm.backends import NcclBackends
-from holdfast.runtime.comm.route_store import RouteStore
+from holdfast.runtime.trainer.comm.backends import NcclBackends
+from holdfast.runtime.trainer.comm.route_store import RouteStore
 torch.accelerator.current_stream = lambda: types.SimpleNamespace(device=torch.device("cuda", 1))
 backends, store = NcclBackends(), RouteStore(lambda key, value: None)
 prefixed = dist.PrefixStore("nccl2", store)

@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch import nn
 
-from holdfast.runtime.pipeline.evidence import Checked, Evidence
-from holdfast.runtime.snapshot.finite import FiniteCheck
-from holdfast.runtime.state.owner import Entry
+from holdfast.runtime.base.snapshot.finite import FiniteCheck
+from holdfast.runtime.base.state.owner import Entry
+from holdfast.runtime.trainer.pipeline.evidence import Checked, Evidence
 
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
 from support.threaded_job import Faults, ThreadedJob, assert_equal

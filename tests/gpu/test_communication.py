@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from holdfast.proto.planning.planner import grid_plan
-from holdfast.runtime.comm.data_plane import route_of
-from holdfast.runtime.pipeline.routes import closing_routes
-from holdfast.runtime.pipeline.schedule import make_schedule
+from holdfast.runtime.trainer.comm.data_plane import route_of
+from holdfast.runtime.trainer.pipeline.routes import closing_routes
+from holdfast.runtime.trainer.pipeline.schedule import make_schedule
 
 from support import jobs
 

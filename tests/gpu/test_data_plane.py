@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from holdfast.proto.errors import ConfigError, Fenced, PeerLost, ProtocolViolation
-from holdfast.runtime.comm import communicator
-from holdfast.runtime.comm.backends import backends_of, choose_transport
-from holdfast.runtime.comm.communicator import Communicators
+from holdfast.runtime.trainer.comm import communicator
+from holdfast.runtime.trainer.comm.backends import backends_of, choose_transport
+from holdfast.runtime.trainer.comm.communicator import Communicators
 
 from support.network import Network
 from support.waiting import wait_for

@@ -9,11 +9,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from holdfast.runtime.device import backend
-from holdfast.runtime.device.placement import on_devices, with_devices
-from holdfast.runtime.parallel.grad_norm import squared_norms
-from holdfast.runtime.parallel.zero1_ranges import grain_of
-from holdfast.runtime.rank.layer_timer import LayerTimer
+from holdfast.runtime.base.device import backend
+from holdfast.runtime.base.device.placement import on_devices, with_devices
+from holdfast.runtime.base.rank.layer_timer import LayerTimer
+from holdfast.runtime.trainer.parallel.grad_norm import squared_norms
+from holdfast.runtime.trainer.parallel.zero1_ranges import grain_of
 
 
 def test_a_snapshot_copy_waits_for_the_update_on_every_device(mock):

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.comm.data_plane import SocketPlane
+from holdfast.runtime.trainer.comm.data_plane import SocketPlane
 
 from support.network import Network
 from support.protected import Host

@@ -41,7 +41,7 @@ def test_a_context_on_another_ranks_gpu_is_reported(doctor, tmp_path, monkeypatc
 
 def test_two_hosts_time_a_collective_over_nccl(tmp_path):
     store = bound_store("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    command = [sys.executable, "-m", "holdfast.runtime.comm.pair_rate"]
+    command = [sys.executable, "-m", "holdfast.runtime.trainer.comm.pair_rate"]
     places = [[str(host), f"127.0.0.1:{store.port}", "127.0.0.1", tmp_path / f"{host}.json"] for host in range(2)]
     hosts = [warm.Popen(command + place, env=os.environ | gpus_of_host(host, 2)) for host, place in enumerate(places)]
     assert [host.wait(DEADLINE_S) for host in hosts] == [0, 0]

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch.utils.data import default_collate
 
-from holdfast.runtime.device.placement import upload
-from holdfast.runtime.model.split import SplitModel
+from holdfast.runtime.base.device.placement import upload
+from holdfast.runtime.trainer.model.split import SplitModel
 
 from support.loss_terms import LOSSES, Net, assert_step_of, one_step, samples
 from support.slices import assert_same_bits, decoder, run_group

@@ -5,7 +5,7 @@ import contextlib
 import pytest
 import torch
 
-from holdfast.runtime.device import backend
+from holdfast.runtime.base.device import backend
 
 from support import jobs
 from support.loss_terms import Net, one_step, samples

@@ -9,11 +9,11 @@ import torch
 
 from holdfast.proto import env
 from holdfast.proto.messages.rank import Form
-from holdfast.runtime.device import backend
+from holdfast.runtime.base.device import backend
+from holdfast.runtime.base.snapshot.finite import FiniteCheck
+from holdfast.runtime.base.snapshot.just_in_time import JustInTime
+from holdfast.runtime.base.state.owner import Entry
 from holdfast.runtime.protect.restart import keeper as keeping
-from holdfast.runtime.snapshot.finite import FiniteCheck
-from holdfast.runtime.snapshot.just_in_time import JustInTime
-from holdfast.runtime.state.owner import Entry
 
 
 @pytest.fixture

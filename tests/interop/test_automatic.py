@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.proto.repeat.import_hooks import after_import
+from holdfast.runtime.base.compat.import_hooks import after_import
 
 from support import stacks
 from support.stacks import LIGHTNING, TRANSFORMERS, Stack, kills

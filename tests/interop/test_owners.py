@@ -18,7 +18,7 @@ from safetensors.torch import load_file
 
 from holdfast.ckpt.cli import main
 from holdfast.ckpt.tensors import load
-from holdfast.proto.compat.library import minor_version
+from holdfast.runtime.base.compat.library import minor_version
 from holdfast.runtime.protect.state.script_state import ScriptState
 
 from support.keeping import Keeper, save

@@ -18,8 +18,10 @@ import torch.distributed as dist
 import holdfast
 from holdfast.launcher.cli import run as run_command
 from holdfast.proto import env
-from holdfast.proto.compat import features
-from holdfast.proto.compat.framework_tables import (
+from holdfast.proto.errors import ConfigError
+from holdfast.runtime.base import requirements
+from holdfast.runtime.base.compat import features
+from holdfast.runtime.base.compat.framework_tables import (
     ACCELERATE,
     DATASETS,
     DEEPSPEED,
@@ -27,14 +29,12 @@ from holdfast.proto.compat.framework_tables import (
     TRANSFORMERS,
     TRL,
 )
-from holdfast.proto.compat.library import INSTANCE, Library, Use, minor_version
-from holdfast.proto.compat.torch_table import TORCH
-from holdfast.proto.errors import ConfigError
-from holdfast.runtime import requirements
-from holdfast.runtime.comm.backends import backends_of
+from holdfast.runtime.base.compat.library import INSTANCE, Library, Use, minor_version
+from holdfast.runtime.base.compat.torch_table import TORCH
 from holdfast.runtime.protect.restart.groups.rebuildable import OPERATIONS
 from holdfast.runtime.protect.restart.keeper import RankKeeper
 from holdfast.runtime.protect.state.deepspeed_engine import engine_among
+from holdfast.runtime.trainer.comm.backends import backends_of
 
 pytestmark = pytest.mark.slow("imports the frameworks")
 ONLY_IN_CUDA_BUILDS = {features.CUDA, features.NCCL}

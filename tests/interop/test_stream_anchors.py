@@ -20,14 +20,14 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto import env
-from holdfast.proto.repeat.choices import Choices
-from holdfast.proto.repeat.stream_seeds import StreamSeeds
-from holdfast.runtime.data.anchors import reader
-from holdfast.runtime.data.loaders import END
-from holdfast.runtime.data.rereading import FEW_FILES, RereadCost
-from holdfast.runtime.data.source import make_source
+from holdfast.runtime.base.data.anchors import reader
+from holdfast.runtime.base.data.loaders import END
+from holdfast.runtime.base.data.rereading import FEW_FILES, RereadCost
+from holdfast.runtime.base.repeat.choices import Choices
+from holdfast.runtime.base.repeat.stream_seeds import StreamSeeds
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import Batches
+from holdfast.runtime.trainer.data_source import make_source
 
 from support.variants import long_except
 

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from torch.utils.data import DataLoader, DistributedSampler
 
-from holdfast.runtime.data.source import make_source
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import Batches
+from holdfast.runtime.trainer.data_source import make_source
 
 STAGES = {
     "none": lambda data: data,

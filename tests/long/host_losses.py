@@ -29,8 +29,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from holdfast.runtime.testing.final_state import differences
-from holdfast.runtime.testing.report import BenchmarkReport, add_output_options, format_spread, spread
+from holdfast.benchmarks.testing.final_state import differences
+from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_options, format_spread, spread
 
 from support.hosts import HostJob, Hosts, HostsEnded, start_job, wait_for
 from support.jobs import Ended, reference

@@ -12,7 +12,7 @@ from transformers.models.auto import modeling_auto
 
 from holdfast import ConfigError
 from holdfast.ckpt.cli import main
-from holdfast.runtime.state.model_configs import configs_of
+from holdfast.runtime.base.state.model_configs import configs_of
 
 from support.pretrained import assert_resumes, assert_same_weights, randomized
 from support.small_configs import SMALL

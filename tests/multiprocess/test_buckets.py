@@ -14,8 +14,8 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 
+from holdfast.benchmarks.testing.ranks import Rank, run_ranks
 from holdfast.runtime.protect.state.ddp_buckets import fix_buckets
-from holdfast.runtime.testing.ranks import Rank, run_ranks
 
 WIDTH, LAYERS, RANKS, STEPS = 32, 6, 3, 4
 LAYER_BYTES = 4 * (WIDTH + 1) * WIDTH

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.launcher.observe.records import open_run
-from holdfast.launcher.observe.summary import summarize
+from holdfast.launcher.records.files import open_run
+from holdfast.launcher.records.summary import summarize
 
 from support import jobs
 from support.scripts.forgetful import LOST_IN_DRILL

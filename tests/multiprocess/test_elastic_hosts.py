@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from holdfast.ckpt.saver.step_selection import committed_steps
-from holdfast.launcher.observe.records import open_run
+from holdfast.launcher.records.files import open_run
 
 from long.host_losses import SCRIPT, come_back, compare, count, is_protected, leader, steps_of
 from support import jobs

@@ -119,8 +119,8 @@ def test_a_script_error_prints_one_traceback_and_ends_the_job_when_it_repeats(tm
 
 ORPHAN = """
 import sys
-from holdfast.runtime.rank.client import AgentLink
-from holdfast.runtime.rank.session import identity_from_environment
+from holdfast.runtime.base.rank.client import AgentLink
+from holdfast.runtime.base.rank.session import identity_from_environment
 from holdfast.runtime.trainer import Trainer
 
 if sys.argv[1] == "mid":

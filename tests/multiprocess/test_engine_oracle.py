@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.runtime.testing.ranks import Rank, run_ranks
+from holdfast.benchmarks.testing.ranks import Rank, run_ranks
 
 from support import warm
 
@@ -59,13 +59,13 @@ def ours(rank: Rank, plan_arguments: dict[str, Any], exact: bool, checkpoint: bo
 
     from holdfast.proto.lease import PAGE_BYTES, LeasePage
     from holdfast.proto.planning.planner import grid_plan
-    from holdfast.runtime.comm.shares import SocketShares
-    from holdfast.runtime.layers.state import build_layer
-    from holdfast.runtime.parallel.grad_reducer import GradientReducer
-    from holdfast.runtime.pipeline.executor import Executor, Numerics
-    from holdfast.runtime.pipeline.schedule import make_schedule
-    from holdfast.runtime.rank.fault_injection import Injector
-    from holdfast.runtime.rank.heartbeat import Lease
+    from holdfast.runtime.base.rank.fault_injection import Injector
+    from holdfast.runtime.base.rank.heartbeat import Lease
+    from holdfast.runtime.trainer.comm.shares import SocketShares
+    from holdfast.runtime.trainer.layers.state import build_layer
+    from holdfast.runtime.trainer.parallel.grad_reducer import GradientReducer
+    from holdfast.runtime.trainer.pipeline.executor import Executor, Numerics
+    from holdfast.runtime.trainer.pipeline.schedule import make_schedule
 
     torch.set_num_threads(1)
     layers = make_layers()
@@ -115,7 +115,7 @@ def theirs(rank: Rank, microbatches: int, gpipe: bool) -> dict[str, str]:
     from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGPipe
 
     from holdfast.proto.planning.planner import grid_plan
-    from holdfast.runtime.layers.state import build_layer
+    from holdfast.runtime.trainer.layers.state import build_layer
 
     torch.set_num_threads(1)
     layers = make_layers()

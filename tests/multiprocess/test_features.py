@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 import torch
 
-from holdfast.runtime.testing.ranks import Rank, run_ranks
+from holdfast.benchmarks.testing.ranks import Rank, run_ranks
 
 from support import (
     jobs,
@@ -193,7 +193,7 @@ def test_multi_megabyte_activations_in_flight_to_and_from_a_dying_rank_block_no_
 
 def stop_during_both_transfers() -> threading.Barrier:
     """Stop this process once a large send and a large receive have begun, and the caller waits at the barrier too."""
-    from holdfast.runtime.comm import endpoint
+    from holdfast.runtime.trainer.comm import endpoint
 
     halfway = threading.Barrier(3, action=lambda: signal.raise_signal(signal.SIGSTOP))
     send, receive, begun = endpoint._send, endpoint._receive, 1 << 20

@@ -7,8 +7,8 @@ from functools import cache
 import pytest
 import torch
 
-from holdfast.launcher.observe.records import open_run
 from holdfast.launcher.observe.report import write_report
+from holdfast.launcher.records.files import open_run
 
 from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob

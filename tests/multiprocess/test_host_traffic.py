@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.runtime.testing.final_state import differences
+from holdfast.benchmarks.testing.final_state import differences
 
 from support import jobs
 from support.hosts import Hosts, start_job

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 import torch
 
+from holdfast.benchmarks.testing.final_state import differences
 from holdfast.ckpt.saver.step_selection import committed_steps
-from holdfast.runtime.testing.final_state import differences
 
 from long.host_losses import is_protected, steps_of
 from support.hosts import Hosts, start_job, wait_for

@@ -20,6 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from holdfast.benchmarks.testing import parity_cluster
 from holdfast.ckpt.ipc.handshake import MAGIC, NONCE_BYTES, PROOF_BYTES, Key, connect
 from holdfast.ckpt.memory.arena import ArenaEntry
 from holdfast.ckpt.memory.digest import digest_of
@@ -29,7 +30,6 @@ from holdfast.ckpt.parity.options import BLOCK_BYTES
 from holdfast.ckpt.parity.placement.place import decodable
 from holdfast.ckpt.saver.decoded_share import DecodedShare
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, SnapshotError, SnapshotIncomplete
-from holdfast.runtime.testing import parity_cluster
 
 from support.placements import lost_slots
 from support.protected import DEADLINE_S, JOB, TOKEN, Cluster, Host, cluster, wait_for

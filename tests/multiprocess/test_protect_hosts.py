@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.launcher.observe.records import open_run
+from holdfast.launcher.records.files import open_run
 
 from long.host_losses import count, is_protected, options_of
 from support.hosts import HostJob, Hosts, start_job, wait_for

@@ -15,10 +15,10 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
+from holdfast.benchmarks.testing.ranks import run_ranks
 from holdfast.runtime.protect.restart.groups.registry import ProcessGroups
 from holdfast.runtime.protect.restart.groups.setup_record import NotRecorded, SetupRecord
 from holdfast.runtime.protect.state.ddp_buckets import fix_buckets
-from holdfast.runtime.testing.ranks import run_ranks
 
 from support import warm
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from holdfast.launcher.observe.records import open_run
+from holdfast.launcher.records.files import open_run
 
 from support import jobs
 from support.loopback import LoopbackJob

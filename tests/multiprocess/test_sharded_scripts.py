@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.benchmarks.testing.ranks import run_ranks
 from holdfast.ckpt.tensors import load
-from holdfast.runtime.testing.ranks import run_ranks
 
 from support import warm
 from support.keeping import save

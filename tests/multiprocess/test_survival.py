@@ -17,13 +17,13 @@ from typing import Any
 import psutil
 import pytest
 
+from holdfast.benchmarks.testing.final_state import put_together
+from holdfast.benchmarks.testing.report import lines
+from holdfast.benchmarks.testing.scripted_faults import LAYOUTS, SCRIPT, FaultedRun, plan_faults, run_job, verify
 from holdfast.ckpt.memory.client import ManagerClient
 from holdfast.ckpt.saver.step_selection import common, holdings
 from holdfast.launcher import job_registry as registry
 from holdfast.proto.errors import PeerLost
-from holdfast.runtime.testing.final_state import put_together
-from holdfast.runtime.testing.report import lines
-from holdfast.runtime.testing.scripted_faults import LAYOUTS, SCRIPT, FaultedRun, plan_faults, run_job, verify
 
 from support import warm
 from support.jobs import DEADLINE_S

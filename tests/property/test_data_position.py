@@ -10,8 +10,8 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, SubsetRandomSampler
 
 from holdfast.ckpt.memory import metadata
-from holdfast.runtime.data.source import make_source
 from holdfast.runtime.protect.data.loader import Batches
+from holdfast.runtime.trainer.data_source import make_source
 
 from support.variants import sample_size
 

@@ -8,8 +8,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast.runtime.parallel.grad_buckets import Bucket, Buffer
-from holdfast.runtime.parallel.tree_sum import maximal_nodes, sibling, tree_total
+from holdfast.runtime.trainer.parallel.grad_buckets import Bucket, Buffer
+from holdfast.runtime.trainer.parallel.tree_sum import maximal_nodes, sibling, tree_total
 
 
 def bucket(*sizes: int) -> Bucket:

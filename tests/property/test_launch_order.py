@@ -7,9 +7,9 @@ import pytest
 
 from holdfast.proto.planning.plan import Stage, staged_plan
 from holdfast.proto.planning.planner import grid_plan
-from holdfast.runtime.pipeline.routes import routes_of
-from holdfast.runtime.pipeline.schedule import make_schedule
-from holdfast.runtime.pipeline.swapped_plan import swapped_plan
+from holdfast.runtime.trainer.pipeline.routes import routes_of
+from holdfast.runtime.trainer.pipeline.schedule import make_schedule
+from holdfast.runtime.trainer.pipeline.swapped_plan import swapped_plan
 
 from support.schedules import check_launches, programs_of
 

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.planning.plan import Hop, Path, Plan, Stage, staged_plan
 from holdfast.proto.planning.planner import grid_plan, share
-from holdfast.runtime.pipeline.schedule import Action, Schedule, make_schedule
-from holdfast.runtime.pipeline.swapped_plan import swap_costs, swapped_plan
-from holdfast.runtime.pipeline.swapped_schedule import Stop, weave
+from holdfast.runtime.trainer.pipeline.schedule import Action, Schedule, make_schedule
+from holdfast.runtime.trainer.pipeline.swapped_plan import swap_costs, swapped_plan
+from holdfast.runtime.trainer.pipeline.swapped_schedule import Stop, weave
 
 from support.schedules import check, check_launches, consumer, programs_of, receives, send_order, sends
 

@@ -23,7 +23,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.agent import RankExited, StopJob
 from holdfast.proto.messages.rank import Fence, Form, Hello, Join
 from holdfast.proto.recovery.durability import newest_common
-from holdfast.runtime.snapshot.double_buffer import choose_buffer
+from holdfast.runtime.base.snapshot.double_buffer import choose_buffer
 
 from support.variants import sample_size
 

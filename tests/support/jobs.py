@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from holdfast.runtime.testing.final_state import read_state
+from holdfast.benchmarks.testing.final_state import read_state
 
 from support import warm
 

@@ -15,12 +15,12 @@ from holdfast.ckpt.saver.snapshot_copy import free, take
 from holdfast.ckpt.saver.step_selection import name_of
 from holdfast.ckpt.universal.write.save import save_universal
 from holdfast.proto.messages.rank import Fetched, Form, Participant, Source
-from holdfast.runtime.device.backend import CpuDevice
-from holdfast.runtime.rank.config import Identity
-from holdfast.runtime.recovery.disk import Checkpoints
-from holdfast.runtime.recovery.memory import Memory
-from holdfast.runtime.snapshot.writer import Snapshots
-from holdfast.runtime.state.owner import StateOwner
+from holdfast.runtime.base.device.backend import CpuDevice
+from holdfast.runtime.base.rank.config import Identity
+from holdfast.runtime.base.recovery.disk import Checkpoints
+from holdfast.runtime.base.recovery.memory import Memory
+from holdfast.runtime.base.snapshot.writer import Snapshots
+from holdfast.runtime.base.state.owner import StateOwner
 from holdfast.runtime.trainer.retention import BarrierRetention
 
 from support.protected import JOB, TOKEN

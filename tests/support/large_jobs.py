@@ -5,7 +5,7 @@ from pathlib import Path
 
 from safetensors.torch import load_file
 
-from holdfast.runtime.testing.final_state import differences
+from holdfast.benchmarks.testing.final_state import differences
 
 from support import jobs
 

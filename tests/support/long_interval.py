@@ -4,7 +4,7 @@ With WARM_MODULES=support.long_interval, the jobs of any test run that way.
 """
 
 from holdfast.proto.recovery.interval import AUTO, INTERVALS
-from holdfast.runtime.snapshot import schedule, writer
+from holdfast.runtime.base.snapshot import schedule, writer
 
 
 class LongSchedule(schedule.Schedule):

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.utils.data import default_collate
 
-from holdfast.runtime.testing.final_state import put_together
+from holdfast.benchmarks.testing.final_state import put_together
 
 from support.scripts.lossy import DIM, WORDS, Block, Pairs
 from support.threaded_job import ThreadedJob

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from holdfast.runtime.comm.communicator import Communicators
-from holdfast.runtime.comm.endpoint import Endpoint
-from holdfast.runtime.comm.group import Group
+from holdfast.runtime.trainer.comm.communicator import Communicators
+from holdfast.runtime.trainer.comm.endpoint import Endpoint
+from holdfast.runtime.trainer.comm.group import Group
 
 
 class Network:

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto.ids import NO_STEP
+from holdfast.runtime.base.rank import step_timing
 from holdfast.runtime.protect.snapshot import retention
-from holdfast.runtime.rank import step_timing
 
 POLL_S = 0.02
 

@@ -1,4 +1,4 @@
-"""The parity cluster of `holdfast.runtime.testing`, with services forked from a warm process to start quickly."""
+"""The parity cluster of `holdfast.benchmarks.testing`, with services forked from a warm process to start quickly."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from holdfast.runtime.testing.parity_cluster import (
+from holdfast.benchmarks.testing.parity_cluster import (
     DEADLINE_S,
     JOB,
     TOKEN,

@@ -1,4 +1,4 @@
-"""Checks the invariants of runtime/pipeline/schedule.py for a given schedule, independently of its algorithms."""
+"""Checks the invariants of pipeline/schedule.py for a given schedule, independently of its algorithms."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 from itertools import accumulate
 
 from holdfast.proto.planning.plan import Plan
-from holdfast.runtime.pipeline.routes import closing_routes
-from holdfast.runtime.pipeline.schedule import Action, Schedule
+from holdfast.runtime.trainer.pipeline.routes import closing_routes
+from holdfast.runtime.trainer.pipeline.schedule import Action, Schedule
 
 
 def receives(plan: Plan, rank: int, action: Action) -> int | None:

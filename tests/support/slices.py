@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 import torch
 from torch.utils.data import default_collate
 
-from holdfast.runtime.device import rng
-from holdfast.runtime.model.stage import StageSpan
-from holdfast.runtime.parallel.tensor_group import TensorGroup
+from holdfast.runtime.base.device import rng
+from holdfast.runtime.trainer.model.stage import StageSpan
+from holdfast.runtime.trainer.parallel.tensor_group import TensorGroup
 
 from . import zoo
 from .staging import CPU, plain, split

@@ -10,11 +10,11 @@ import torch
 
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import Form, Participant, Source
-from holdfast.runtime.device.backend import CpuDevice
-from holdfast.runtime.rank.config import Identity
-from holdfast.runtime.recovery.memory import Memory
-from holdfast.runtime.snapshot.writer import Snapshots
-from holdfast.runtime.state.owner import Entry, StateOwner
+from holdfast.runtime.base.device.backend import CpuDevice
+from holdfast.runtime.base.rank.config import Identity
+from holdfast.runtime.base.recovery.memory import Memory
+from holdfast.runtime.base.snapshot.writer import Snapshots
+from holdfast.runtime.base.state.owner import Entry, StateOwner
 from holdfast.runtime.trainer.retention import BarrierRetention
 
 from support.protected import JOB, TOKEN, Host

@@ -10,13 +10,13 @@ from itertools import pairwise
 
 import torch
 
-from holdfast.runtime.device import rng
-from holdfast.runtime.model.blocks import find_blocks
-from holdfast.runtime.model.split import SplitModel
-from holdfast.runtime.model.stage import StageSpan
-from holdfast.runtime.pipeline.executor import _crossed
+from holdfast.runtime.base.device import rng
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.layer_builder import LayerBuilder
+from holdfast.runtime.trainer.model.blocks import find_blocks
+from holdfast.runtime.trainer.model.split import SplitModel
+from holdfast.runtime.trainer.model.stage import StageSpan
+from holdfast.runtime.trainer.pipeline.executor import _crossed
 
 CPU = torch.device("cpu")
 

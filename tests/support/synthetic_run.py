@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from holdfast.benchmarks.testing.synthetic_records import SyntheticRecords
 from holdfast.launcher.event_log import records_folder
-from holdfast.launcher.observe.steps import STEP
-from holdfast.runtime.testing.synthetic_records import SyntheticRecords
+from holdfast.launcher.records.steps import STEP
 
 
 class SyntheticRun(SyntheticRecords):

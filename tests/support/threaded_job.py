@@ -31,11 +31,11 @@ from holdfast.proto.messages.rank import Fetched, Form, Join, Participant, RankO
 from holdfast.proto.net.codec import body_of
 from holdfast.proto.recovery.fallback import Mode, decide, stages
 from holdfast.proto.recovery.resume_step import Impossible, Resume
-from holdfast.runtime.comm.data_plane import SocketPlane
-from holdfast.runtime.comm.mailbox import complete
-from holdfast.runtime.rank.config import Identity
-from holdfast.runtime.rank.heartbeat import Lease
-from holdfast.runtime.rank.session import Session
+from holdfast.runtime.base.rank.config import Identity
+from holdfast.runtime.base.rank.heartbeat import Lease
+from holdfast.runtime.base.rank.session import Session
+from holdfast.runtime.trainer.comm.data_plane import SocketPlane
+from holdfast.runtime.trainer.comm.mailbox import complete
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.engine import Engine
 from holdfast.runtime.trainer.worker import Worker

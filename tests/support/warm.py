@@ -45,6 +45,7 @@ AGENT: Final = (
     "holdfast.launcher.agent.spare",
     "holdfast.launcher.cli.arguments",
     "holdfast.launcher.cli.run",
+    "holdfast.runtime.trainer",  # A real fork server imports it when the first ranks have reported it.
     "torch.distributed.elastic.rendezvous.c10d_rendezvous_backend",
     "torch.distributed.elastic.rendezvous.dynamic_rendezvous",
     "torch.distributed.pipelining",

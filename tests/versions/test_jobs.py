@@ -10,9 +10,9 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 
+from holdfast.benchmarks.testing.final_state import differences
 from holdfast.ckpt.cli import main
 from holdfast.ckpt.tensors import load
-from holdfast.runtime.testing.final_state import differences
 
 from support import jobs, protect_jobs
 

@@ -1,6 +1,6 @@
 """Keeps a program that the script starts during its setup from joining the job in the script's place.
 
-A script that has not imported Holdfast may be a wrapper, whose child is the rank. See runtime/rank/ownership.py.
+A script that has not imported Holdfast may be a wrapper, whose child is the rank. See runtime/base/rank/ownership.py.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from holdfast.proto import env
-from holdfast.proto.repeat import setup
+from holdfast.runtime.base.repeat import setup
 
 
 def watch_children() -> None:

@@ -20,8 +20,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from holdfast.proto.repeat import setup
-from holdfast.proto.repeat.import_hooks import after_import
+from holdfast.runtime.base.compat.import_hooks import after_import
+from holdfast.runtime.base.repeat import setup
 
 _KERNELS: Final = ("OMP_", "MKL_", "ATEN_", "DNNL_", "ONEDNN_")  # Some are read by the first tensor operation.
 _NUMPY: Final = (*_KERNELS, "GOMP_", "KMP_", "OPENBLAS_", "GOTO_", "BLIS_", "NPY_")

@@ -6,7 +6,7 @@ import functools
 import os
 from typing import Any, Final
 
-from holdfast.proto.repeat.import_hooks import after_import
+from holdfast.runtime.base.compat.import_hooks import after_import
 
 AGENT_STORE: Final = "TORCHELASTIC_USE_AGENT_STORE"
 

@@ -33,16 +33,16 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NoReturn
 
 from holdfast.proto import env
-from holdfast.proto.children.sitecustomize import watching
-from holdfast.proto.repeat import setup
-from holdfast.proto.repeat.import_hooks import after_import, is_importing
+from holdfast.runtime.base.children.sitecustomize import watching
+from holdfast.runtime.base.compat.import_hooks import after_import, is_importing
+from holdfast.runtime.base.repeat import setup
 
 from .early_children import watch_children
 from .own_store import allow_own_store
 from .recorded_imports import repeat_effects
 
 HEADER: Final = struct.Struct("!I")
-STARTUP: Final = "holdfast.runtime.startup"
+STARTUP: Final = "holdfast.runtime.protect.startup"
 IN_USE: Final = sys.stdlib_module_names | {"holdfast", "torch", "numpy", "grpc", "google"}
 UNFLUSHED: Final = 120  # the interpreter's exit code if a standard stream cannot be flushed
 

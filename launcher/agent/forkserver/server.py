@@ -33,7 +33,7 @@ from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.util.gc_pause import uncollected
 from holdfast.proto.linux import ProcessHandle
 from holdfast.proto.log import job_log
-from holdfast.proto.repeat.patches import search_in_advance
+from holdfast.runtime.base.repeat.patches import search_in_advance
 
 from .import_env import import_with
 from .recorded_imports import Imported, driver_is_initialised, import_recorded, script_arguments

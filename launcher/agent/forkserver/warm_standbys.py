@@ -20,7 +20,7 @@ from typing import Final
 
 from holdfast.proto import env
 from holdfast.proto.log import job_log
-from holdfast.proto.repeat import setup
+from holdfast.runtime.base.repeat import setup
 
 from ...messages import WarmRanks
 from ...processes import AdoptedProcess, RankHandler

@@ -393,7 +393,7 @@ def settled(ranks: Collection[Standing], *, others: bool = False) -> bool:
     """Whether the ranks of a stopping job may be terminated, because waiting longer would save nothing more.
 
     A step counts once its barrier is passed, since some rank has reported it or is about to. So all ranks may finish
-    the optimizer step and the snapshot, and none starts another step (runtime/rank/shutdown.py).
+    the optimizer step and the snapshot, and none starts another step (runtime/base/rank/shutdown.py).
 
     `others` means that ranks on other hosts may still pass a barrier with what the local ranks have already sent. Only
     a parked rank proves that they will not.

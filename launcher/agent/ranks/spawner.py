@@ -25,8 +25,8 @@ from holdfast.proto.log import job_log
 from holdfast.proto.messages.agent import Adopt
 from holdfast.proto.messages.rank import RestartPolicy
 from holdfast.proto.net.address import join, split
-from holdfast.proto.repeat import setup
-from holdfast.proto.repeat.files.set_aside import SetAside
+from holdfast.runtime.base.repeat import setup
+from holdfast.runtime.base.repeat.files.set_aside import SetAside
 
 from ...processes import RankHandler, has_descriptors, spawn_rank
 from ..forkserver.fresh import fresh_start

@@ -25,10 +25,10 @@ from holdfast.proto.lease import COMMIT, PAGE_BYTES, VALUES, LeasePage, Word
 from holdfast.proto.log import job_log
 
 from ...event_log import records_folder
-from ...observe.model import HostState, RankState
-from ...observe.records import RunRecords, replacing
-from ...observe.replay_record import COMMAND, RecordedCommand, numerics_name
-from ...observe.summary import counted, number, summarize
+from ...records.files import RunRecords, replacing
+from ...records.model import HostState, RankState
+from ...records.replay_record import COMMAND, RecordedCommand, numerics_name
+from ...records.summary import counted, number, summarize
 from ..forkserver.program_path import source_of
 from ..ranks.spawner import Program
 from ..ranks.watcher import Slot, SlotState

@@ -2,7 +2,7 @@
 
     slowdown = a rank's time / the best time that any rank has had for the same layers, relative to the median rank
 
-A report contains the best step of a window (runtime/rank/step_timing.py), which hides short hiccups, and the median
+A report contains the best step of a window (rank/step_timing.py), which hides short hiccups, and the median
 cancels whatever slows all ranks equally. A verdict changes only after several consecutive reports, and each change
 doubles the number that this rank needs for the next one. So n reports change it at most log2(n) times.
 """

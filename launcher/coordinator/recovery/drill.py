@@ -1,4 +1,4 @@
-"""The progress and the verdict of `holdfast run --drill`. The ranks record and compare (runtime/drill/). No I/O.
+"""The progress and the verdict of `holdfast run --drill`. The ranks record and compare (runtime/base/drill/). No I/O.
 
     Form(pass 1) ─▶ all ranks report ─▶ all are replaced ─▶ Form(pass 2) ─▶ all report ─┬─ passed: they continue
                                                ▲                                        ├─ failed: exit code 2

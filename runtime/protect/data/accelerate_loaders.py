@@ -15,8 +15,8 @@ import torch
 
 from holdfast.proto.errors import ConfigError
 
-from ...data.stream import CPU
-from ...state.inspection import is_of
+from ...base.data.stream import CPU
+from ...base.state.inspection import is_of
 from .epoch_loader import Epochs
 from .introspection import DataDoubt
 

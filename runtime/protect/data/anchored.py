@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from itertools import chain, count
 from typing import Any
 
-from ...data.anchors.loader import Anchors, can_anchor
-from ...data.loaders import END, layers
+from ...base.data.anchors.loader import Anchors, can_anchor
+from ...base.data.loaders import END, layers
 from .introspection import is_fabrics
 from .map_style import Around
 from .rng_log import DrawLog

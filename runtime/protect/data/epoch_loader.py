@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from ...data.stream import CPU
+from ...base.data.stream import CPU
 from .loader import Batches
 
 

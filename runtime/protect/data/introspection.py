@@ -13,9 +13,9 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from holdfast.proto.errors import ConfigError
 
-from ...data.generators import KINDS, of_process
-from ...data.hugging_face import loses_samples
-from ...data.loaders import (
+from ...base.data.generators import KINDS, of_process
+from ...base.data.hugging_face import loses_samples
+from ...base.data.loaders import (
     has_state,
     has_torchs_iterator,
     is_map_style,
@@ -27,7 +27,7 @@ from ...data.loaders import (
     of_torch,
     parts_of,
 )
-from ...data.stream import CPU
+from ...base.data.stream import CPU
 
 OBJECTS_MAX: Final = 5000
 

@@ -21,13 +21,13 @@ from torch.utils.data import DataLoader
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto.errors import ConfigError
 
-from ... import torch_compat
-from ...data.anchors.cursor import calls_functions
-from ...data.generators import Generators, States, of_process
-from ...data.hugging_face import forget_loaded_state
-from ...data.loaders import is_map_style, items_of, layers, length_of, name_of, nested, of_torch
-from ...data.rereading import RereadCost, why_state_rereads
-from ...data.stream import END
+from ...base import torch_compat
+from ...base.data.anchors.cursor import calls_functions
+from ...base.data.generators import Generators, States, of_process
+from ...base.data.hugging_face import forget_loaded_state
+from ...base.data.loaders import is_map_style, items_of, layers, length_of, name_of, nested, of_torch
+from ...base.data.rereading import RereadCost, why_state_rereads
+from ...base.data.stream import END
 from .anchored import anchored
 from .introspection import DataDoubt, has_history, keeper_of, needs_stand_in, own_generators, unseen, unsure
 from .map_style import Around, StandIn

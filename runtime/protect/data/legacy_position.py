@@ -15,12 +15,12 @@ from typing import Any
 import numpy as np
 from torch.utils.data import get_worker_info
 
-from ...data.dataset import loading
-from ...data.loaders import items_of, nested, of_torch, set_epoch
-from ...data.sampler import Shuffler, epoch_of
-from ...data.stream import CPU
-from ...device import rng
-from ...device.backend import pinned_as
+from ...base.data.dataset import loading
+from ...base.data.loaders import items_of, nested, of_torch, set_epoch
+from ...base.data.sampler import Shuffler, epoch_of
+from ...base.data.stream import CPU
+from ...base.device import rng
+from ...base.device.backend import pinned_as
 from .introspection import DataDoubt, has_history, has_indices, unseen, unsure
 from .iterable import NOT_KEPT, OwnPosition
 from .map_style import TaskReader

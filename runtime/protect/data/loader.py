@@ -20,12 +20,12 @@ from torch.utils.data import DataLoader
 
 from holdfast.proto.errors import ConfigError
 
-from ...data.generators import Generators
-from ...data.loaders import layers, name_of
-from ...data.rebatching import RestOfEpoch
-from ...data.stream import CPU, END
-from ...recovery.restorable import SavedProgress
-from ...recovery.settings import ResumeReport
+from ...base.data.generators import Generators
+from ...base.data.loaders import layers, name_of
+from ...base.data.rebatching import RestOfEpoch
+from ...base.data.stream import CPU, END
+from ...base.recovery.restorable import SavedProgress
+from ...base.recovery.settings import ResumeReport
 from ..state import differences
 from .introspection import (
     DataDoubt,

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import astuple
 from typing import Any
 
-from ...device import rng
-from ...device.backend import Device
-from ...recovery.restorable import SavedProgress
-from ...snapshot.finite import ByDesign
-from ...snapshot.mutation_check import refill
+from ...base.device import rng
+from ...base.device.backend import Device
+from ...base.recovery.restorable import SavedProgress
+from ...base.snapshot.finite import ByDesign
+from ...base.snapshot.mutation_check import refill
 from .loader import Batches
 from .worker_seeds import OtherLoaders
 

@@ -20,12 +20,12 @@ from torch.utils.data import DataLoader, get_worker_info
 
 from holdfast.proto.errors import ConfigError
 
-from ...data.dataset import SampleReader, loading
-from ...data.generators import Generators, States, changed, of_process
-from ...data.loaders import items_of, length_of, name_of, nested, of_torch, set_epoch
-from ...data.stream import CPU, END
-from ...device import rng
-from ...device.backend import pinned_as
+from ...base.data.dataset import SampleReader, loading
+from ...base.data.generators import Generators, States, changed, of_process
+from ...base.data.loaders import items_of, length_of, name_of, nested, of_torch, set_epoch
+from ...base.data.stream import CPU, END
+from ...base.device import rng
+from ...base.device.backend import pinned_as
 from ..state import differences
 from .introspection import DataDoubt, has_history, keeps_reading_generators, own_generators, reading_generators, unseen
 from .rng_log import OPENING, DrawLog

@@ -16,10 +16,10 @@ from typing import Any, Final
 
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
-from ... import torch_compat
-from ...data.loaders import items_of, layers, length_of, name_of, nested, of_torch
-from ...data.rebatching import RestOfEpoch, batches_left, rest_of_shard
-from ...data.stream import END
+from ...base import torch_compat
+from ...base.data.loaders import items_of, layers, length_of, name_of, nested, of_torch
+from ...base.data.rebatching import RestOfEpoch, batches_left, rest_of_shard
+from ...base.data.stream import END
 from .rng_log import OPENING
 
 _LOGS: Final = {"sampler": 0, "reads": 0, "samples": OPENING - 1}

@@ -17,8 +17,8 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from ...data.generators import Generators, States, changed
-from ...device import rng
+from ...base.data.generators import Generators, States, changed
+from ...base.device import rng
 from ..state import differences
 
 OPENING: Final = -1

@@ -17,9 +17,9 @@ from weakref import WeakKeyDictionary, WeakSet
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
-from ... import torch_compat
-from ...data.loaders import length_of, name_of
-from ...state.inspection import living
+from ...base import torch_compat
+from ...base.data.loaders import length_of, name_of
+from ...base.state.inspection import living
 from ..state import differences
 
 

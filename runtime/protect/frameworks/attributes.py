@@ -21,7 +21,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from ...state.inspection import is_of
+from ...base.state.inspection import is_of
 from ..state.adapters import Implicit, trained_bytes
 from .ownership import assign, of_framework
 from .plain_values import CannotRebuild, PlainValue, rebuilt

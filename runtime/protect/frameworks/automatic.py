@@ -21,17 +21,17 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from holdfast.proto import env
-from holdfast.proto.children import sitecustomize as children
-from holdfast.proto.compat.library import Library
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.log import terminal
 from holdfast.proto.lost_peer import news_patience_s
-from holdfast.proto.repeat.import_hooks import after_import
 
-from ...device import rng
-from ...rank.excepthook import FENCE_S
-from ...rank.session import Session
-from ...requirements import require
+from ...base.children import sitecustomize as children
+from ...base.compat.import_hooks import after_import
+from ...base.compat.library import Library
+from ...base.device import rng
+from ...base.rank.excepthook import FENCE_S
+from ...base.rank.session import Session
+from ...base.requirements import require
 from .lightning_files import continue_csv_logs
 
 WAY_OUT: Final = "For a loop of your own, call holdfast.protect(), or holdfast.accelerate.protect() with Accelerate"

@@ -13,7 +13,7 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from ...state.inspection import living
+from ...base.state.inspection import living
 
 
 def with_wrappers(models: Iterable[nn.Module], given: Iterable[Any]) -> list[nn.Module]:

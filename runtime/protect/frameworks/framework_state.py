@@ -20,10 +20,10 @@ from torch.optim import Optimizer
 from holdfast.ckpt.memory.history import Histories
 from holdfast.proto.errors import ConfigError
 
-from ... import torch_compat
-from ...state.digest import MIN_SAMPLES, sample
-from ...state.dtensor import local_of
-from ...state.inspection import CONTAINERS, few_items
+from ...base import torch_compat
+from ...base.state.digest import MIN_SAMPLES, sample
+from ...base.state.dtensor import local_of
+from ...base.state.inspection import CONTAINERS, few_items
 from ..state.adapters import Implicit, bare, parameters_of, trained_bytes
 from ..state.objects import labelled
 from ..state.values import Packer, Unpacker, is_empty, is_storable

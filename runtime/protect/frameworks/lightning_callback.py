@@ -19,15 +19,15 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils import _pytree as pytree
 
 from holdfast.ckpt.memory.history import Histories
-from holdfast.proto.compat import features
-from holdfast.proto.compat.framework_tables import LIGHTNING_PACKAGES
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.recovery.interval import Every
 
-from ... import startup
-from ...device import rng
-from ...rank.session import Session
-from ...recovery.restorable import SavedProgress
+from ...base.compat import features
+from ...base.compat.framework_tables import LIGHTNING_PACKAGES
+from ...base.device import rng
+from ...base.rank.session import Session
+from ...base.recovery.restorable import SavedProgress
+from .. import startup
 from ..data.epoch_loader import Epochs
 from ..loop import ProtectedLoop
 from ..state import differences

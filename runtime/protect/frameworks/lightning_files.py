@@ -19,8 +19,8 @@ from typing import Any, Final
 from fsspec.core import url_to_fs
 
 from holdfast.proto import env
-from holdfast.proto.repeat.import_hooks import after_import
 
+from ...base.compat.import_hooks import after_import
 from ..snapshot.sequence import repeats_script
 from .framework_state import replace_until
 

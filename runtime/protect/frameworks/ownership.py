@@ -19,10 +19,9 @@ from typing import Any, Final
 
 from torch import nn
 
-from holdfast.proto.compat.library import methods_of
-
-from ...state.inspection import attributes_of, is_of
-from ...trace.objects import ZERO_COUNTERS
+from ...base.compat.library import methods_of
+from ...base.state.inspection import attributes_of, is_of
+from ...base.trace.objects import ZERO_COUNTERS
 from .plain_values import SCALARS
 from .save_hooks import HookVariables
 

@@ -20,9 +20,9 @@ import torch
 from holdfast.ckpt.memory.history import LONG_ITEMS, expanded
 from holdfast.ckpt.memory.metadata import is_numpy_scalar
 
-from ...state.digest import digest, sample_by_index
-from ...state.inspection import all_items, is_of
-from ...state.tensor_views import flat_bytes
+from ...base.state.digest import digest, sample_by_index
+from ...base.state.inspection import all_items, is_of
+from ...base.state.tensor_views import flat_bytes
 from ..state.values import is_storable
 
 SCALARS: Final = frozenset({NoneType, bool, int, float, str, bytes})

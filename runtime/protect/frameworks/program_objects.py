@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset
 
-from ...state.inspection import WIDE, is_of
+from ...base.state.inspection import WIDE, is_of
 from ..state.values import GENERATORS, defines_state
 from .attribute_histories import AttributeHistories
 from .ownership import of_framework, of_program, own_attributes, packages_of, settings_of

@@ -12,9 +12,9 @@ from typing import Any
 
 import torch
 
-from holdfast.proto.compat.cpython import ContainerWatch
+from holdfast.proto.cpython import ContainerWatch
 
-from ...state.inspection import is_of
+from ...base.state.inspection import is_of
 from .plain_values import CONTAINERS, SCALARS, PlainValue
 
 

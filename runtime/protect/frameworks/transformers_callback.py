@@ -29,13 +29,13 @@ from transformers.trainer_utils import get_last_checkpoint
 from holdfast.ckpt.memory.history import Histories, RestoresHistories
 from holdfast.ckpt.snapshot_metadata import log_entries
 from holdfast.proto import env
-from holdfast.proto.compat import features
-from holdfast.proto.compat.framework_tables import ACCELERATE, TRANSFORMERS, TRL
 from holdfast.proto.recovery.interval import Every
 
-from ... import startup
-from ...device import rng
-from ...recovery.restorable import SavedProgress
+from ...base.compat import features
+from ...base.compat.framework_tables import ACCELERATE, TRANSFORMERS, TRL
+from ...base.device import rng
+from ...base.recovery.restorable import SavedProgress
+from .. import startup
 from ..data.accelerate_loaders import follow, is_prepared
 from ..data.epoch_loader import Epochs
 from ..loop import ProtectedLoop

@@ -14,9 +14,9 @@ import torch
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.log import terminal
 
-from ...rank.fault_injection import corrupt
-from ...rank.session import Session
-from ...state.dtensor import local_of
+from ...base.rank.fault_injection import corrupt
+from ...base.rank.session import Session
+from ...base.state.dtensor import local_of
 from ..state.script_state import ScriptState
 
 

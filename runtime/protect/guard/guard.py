@@ -31,11 +31,11 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.log import terminal
 from holdfast.proto.messages.rank import Form, NonFinite
 
-from ...rank.session import Session
-from ...snapshot.buffer import CopyJob
-from ...snapshot.finite import FiniteCheck, is_faulty, label, metadata_entries, must_be_finite
-from ...state.dtensor import is_sharded
-from ...state.owner import Entry
+from ...base.rank.session import Session
+from ...base.snapshot.buffer import CopyJob
+from ...base.snapshot.finite import FiniteCheck, is_faulty, label, metadata_entries, must_be_finite
+from ...base.state.dtensor import is_sharded
+from ...base.state.owner import Entry
 from ..data.epoch_loader import Epochs
 from ..data.loader import Batches
 from ..data.loop_state import LoopState

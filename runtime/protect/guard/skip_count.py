@@ -15,9 +15,9 @@ from torch.amp import GradScaler
 
 from holdfast.proto import env
 
-from ... import torch_compat
-from ...rank.session import Session
-from ...state.skipped_updates import NEVER_UPDATED, collapse, skip_warning
+from ...base import torch_compat
+from ...base.rank.session import Session
+from ...base.state.skipped_updates import NEVER_UPDATED, collapse, skip_warning
 from ..state.adapters import Implicit
 
 log = logging.getLogger(__name__)

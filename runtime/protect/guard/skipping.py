@@ -13,8 +13,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ...snapshot.finite import is_faulty, is_watched
-from ...state.dtensor import local_of
+from ...base.snapshot.finite import is_faulty, is_watched
+from ...base.state.dtensor import local_of
 from ..state.adapters import parameters_of
 from ..state.script_state import ScriptState
 

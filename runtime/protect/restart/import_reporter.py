@@ -6,7 +6,7 @@ import os
 import sys
 from typing import Final
 
-from ...rank.session import Session
+from ...base.rank.session import Session
 
 FEW_MODULES: Final = 100
 """This many modules are imported in a tenth of a second, so preloading them is not worthwhile."""

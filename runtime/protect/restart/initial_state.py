@@ -15,8 +15,8 @@ import torch
 from holdfast.ckpt.memory import metadata as blob
 from holdfast.proto import env
 
-from ... import torch_compat
-from ...state.digest import MIN_SAMPLES, hash_of, host_bytes, sample
+from ...base import torch_compat
+from ...base.state.digest import MIN_SAMPLES, hash_of, host_bytes, sample
 from ..state.script_state import ScriptState
 
 

@@ -10,8 +10,8 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from ... import torch_compat
-from ...state.inspection import living
+from ...base import torch_compat
+from ...base.state.inspection import living
 from .pipelining import schedules
 
 _UNSUPPORTED: Final = ("DeepSpeedEngine", "FullyShardedDataParallel", "MegatronModule")

@@ -28,18 +28,18 @@ import torch
 from torch.distributed import PrefixStore, TCPStore
 
 from holdfast.proto import env
-from holdfast.proto.compat import features
-from holdfast.proto.compat.torch_table import TORCH
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.rank import CannotStay, CanStay, Form
 from holdfast.proto.net.address import join, split
 
-from ... import torch_compat
-from ...rank.excepthook import follows_loss
-from ...rank.session import Session
-from ...snapshot.buffer import CopyJob
+from ...base import torch_compat
+from ...base.compat import features
+from ...base.compat.torch_table import TORCH
+from ...base.rank.excepthook import follows_loss
+from ...base.rank.session import Session
+from ...base.snapshot.buffer import CopyJob
 from ..snapshot.retention import ScriptRetention
 from ..state.script_state import ScriptState
 from .groups.registry import GroupAborted, ProcessGroups

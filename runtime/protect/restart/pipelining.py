@@ -10,10 +10,10 @@ import sys
 from functools import partial
 from typing import Any, Final
 
-from ...device import rng
-from ...device.backend import Devices
-from ...state.inspection import living
-from ...state.owner import StateOwner
+from ...base.device import rng
+from ...base.device.backend import Devices
+from ...base.state.inspection import living
+from ...base.state.owner import StateOwner
 
 _INITIALIZERS: Final = {"PipelineScheduleSingle": "_initialize_stage", "PipelineScheduleMulti": "_initialize_stages"}
 

@@ -24,8 +24,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils import _pytree as pytree
 
-from ...device import rng
-from ...device.backend import device_of
+from ...base.device import rng
+from ...base.device.backend import device_of
 from ..state.build import guard_of
 
 log = logging.getLogger(__name__)

@@ -31,7 +31,7 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.linux import ProcessHandle, memory_file
 from holdfast.proto.log import terminal
 
-from ...rank.config import Identity
+from ...base.rank.config import Identity
 
 END_S: Final = 600.0
 

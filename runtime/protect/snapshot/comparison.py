@@ -23,12 +23,12 @@ from torch.utils.hooks import RemovableHandle
 from holdfast.proto.messages.fingerprint import BATCH, INPUTS, OPTIMIZER_SETTINGS, Compared
 from holdfast.proto.messages.rank import Form
 
-from ...device.backend import Device
-from ...rank.session import Session
-from ...snapshot.fingerprints import sample_data, settings_digest
-from ...snapshot.step_notes import StepNotes
-from ...trace.doubted import DoubtedState
-from ...trace.unprotected import Protection
+from ...base.device.backend import Device
+from ...base.rank.session import Session
+from ...base.snapshot.fingerprints import sample_data, settings_digest
+from ...base.snapshot.step_notes import StepNotes
+from ...base.trace.doubted import DoubtedState
+from ...base.trace.unprotected import Protection
 from ..state.script_state import ScriptState
 from .input_hooks import watch_inputs
 

@@ -46,10 +46,10 @@ from holdfast.proto.log import terminal
 from holdfast.proto.messages.rank import Holds, Keep
 from holdfast.proto.recovery.durability import Durability, decide_keep, reserved
 
-from ...rank.fault_injection import Injector
-from ...rank.fork_hooks import install_fork_hooks
-from ...rank.session import Session
-from ...rank.shutdown import DeferredSignals, die_of
+from ...base.rank.fault_injection import Injector
+from ...base.rank.fork_hooks import install_fork_hooks
+from ...base.rank.session import Session
+from ...base.rank.shutdown import DeferredSignals, die_of
 from .checkpointing import CheckpointRequest, SharedSaver
 
 log = logging.getLogger(__name__)

@@ -16,11 +16,11 @@ from typing import Any, Final
 
 import torch
 
-from ...device.backend import is_capturing
-from ...snapshot import mutation_check
-from ...snapshot.held_state import HeldState, Listing, StateHolder
-from ...snapshot.mutation_check import Watch
-from ...state.digest import checksum, hash_of
+from ...base.device.backend import is_capturing
+from ...base.snapshot import mutation_check
+from ...base.snapshot.held_state import HeldState, Listing, StateHolder
+from ...base.snapshot.mutation_check import Watch
+from ...base.state.digest import checksum, hash_of
 from ..state.adapters import parameters_of
 from ..state.routine import Routine
 from ..state.script_state import ScriptState

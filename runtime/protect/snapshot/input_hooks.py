@@ -16,7 +16,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
-from ...device.backend import is_capturing
+from ...base.device.backend import is_capturing
 
 Observer = Callable[[nn.Module, Any], None]
 

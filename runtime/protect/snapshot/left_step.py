@@ -13,9 +13,9 @@ from contextlib import suppress
 from typing import Final
 
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.repeat import setup
 
-from ...snapshot.held_state import HeldState
+from ...base.repeat import setup
+from ...base.snapshot.held_state import HeldState
 from ..state.script_state import ScriptState
 from .retention import ScriptRetention
 

@@ -17,11 +17,11 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.fingerprint import COMPARED_STEPS, REPLICATED, Fingerprint
 from holdfast.proto.messages.rank import Holds
 
-from ...device.backend import Device
-from ...rank.session import Session
-from ...snapshot.fingerprints import Digests, Fingerprinter
-from ...snapshot.state_samples import Sample
-from ...state.owner import Entry
+from ...base.device.backend import Device
+from ...base.rank.session import Session
+from ...base.snapshot.fingerprints import Digests, Fingerprinter
+from ...base.snapshot.state_samples import Sample
+from ...base.state.owner import Entry
 from ..state.script_state import ScriptState
 from .comparison import StepComparison
 

@@ -25,11 +25,11 @@ from holdfast.proto.messages.rank import Holds, Keep
 from holdfast.proto.recovery.durability import Durability, Holdings
 from holdfast.proto.recovery.interval import Every
 
-from ...device.backend import Device
-from ...rank.session import Session
-from ...snapshot.held_state import HeldState
-from ...snapshot.replica_shards import LiveState
-from ...snapshot.writer import Snapshots
+from ...base.device.backend import Device
+from ...base.rank.session import Session
+from ...base.snapshot.held_state import HeldState
+from ...base.snapshot.replica_shards import LiveState
+from ...base.snapshot.writer import Snapshots
 from ..state.script_state import ScriptState
 from .holding import ScriptHolder
 from .progress_reporter import Reporter

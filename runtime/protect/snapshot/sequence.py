@@ -21,7 +21,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 
-from ...rank.session import Session
+from ...base.rank.session import Session
 from .checkpointing import CheckpointRequest
 
 STILL_OPEN: Final = (

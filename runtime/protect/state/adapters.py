@@ -17,10 +17,10 @@ from torch.distributed import ProcessGroup
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from ... import torch_compat
-from ...state.dtensor import local_of
-from ...state.optimizer import local_optimizer
-from ...state.optimizer_wrappers import layers_of
+from ...base import torch_compat
+from ...base.state.dtensor import local_of
+from ...base.state.optimizer import local_optimizer
+from ...base.state.optimizer_wrappers import layers_of
 from .megatron import SchedulerState, parts_of_optimizer
 from .param_names import is_a
 from .values import GENERATORS, Packer, Unpacker

@@ -23,10 +23,10 @@ from torch.utils import _pytree as pytree
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 
-from ... import torch_compat
-from ...device import rng
-from ...device.backend import Devices, generators, visible_devices
-from ...layers.skip_init import deferred
+from ...base import torch_compat
+from ...base.device import rng
+from ...base.device.backend import Devices, generators, visible_devices
+from ...base.state.skip_init import deferred
 from . import differences
 
 AnyModule = TypeVar("AnyModule", bound=nn.Module)

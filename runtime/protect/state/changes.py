@@ -9,9 +9,9 @@ import torch
 
 from holdfast.ckpt.memory import metadata as blob
 
-from ...snapshot.mutation_check import Watch
-from ...state.digest import digest
-from ...state.owner import MODEL_STATES, StateOwner
+from ...base.snapshot.mutation_check import Watch
+from ...base.state.digest import digest
+from ...base.state.owner import MODEL_STATES, StateOwner
 from .module_flags import Flags
 
 

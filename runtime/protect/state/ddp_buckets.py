@@ -12,7 +12,7 @@ from __future__ import annotations
 from torch.distributed import ProcessGroup
 from torch.nn.parallel import DistributedDataParallel
 
-from ... import torch_compat
+from ...base import torch_compat
 from . import differences
 
 

@@ -13,12 +13,12 @@ from typing import Any, Final
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from holdfast.proto.compat.features import FRAMEWORK_LOOP
-from holdfast.proto.compat.framework_tables import DEEPSPEED
 from holdfast.proto.errors import ConfigError
 
-from ...recovery.restorable import SavedProgress
-from ...requirements import require
+from ...base.compat.features import FRAMEWORK_LOOP
+from ...base.compat.framework_tables import DEEPSPEED
+from ...base.recovery.restorable import SavedProgress
+from ...base.requirements import require
 from .adapters import Implicit
 
 _COUNTERS: Final = ("global_steps", "global_samples", "micro_steps", "skipped_steps", "_step_applied")

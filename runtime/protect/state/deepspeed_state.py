@@ -26,8 +26,8 @@ from torch.utils.hooks import RemovableHandle
 from holdfast.ckpt.snapshot_metadata import MASTER, SnapshotMetadata
 from holdfast.proto.errors import ConfigError
 
-from ...state.optimizer import OptimizerState
-from ...state.owner import Entry, Region, Tensors, needed
+from ...base.state.optimizer import OptimizerState
+from ...base.state.owner import Entry, Region, Tensors, needed
 from .deepspeed_engine import EngineProgress, call_before, engine_among
 from .deepspeed_layout import ParameterPart, flat_groups, parts_of, stored
 from .param_names import Named

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from torch import nn
 
-from ...state.optimizer import MASTER_MARK
+from ...base.state.optimizer import MASTER_MARK
 from .param_names import is_a
 
 _UNSUPPORTED: Final = (

@@ -14,10 +14,10 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from ...state.dtensor import like, local_of
-from ...state.optimizer import MASTER_MARK, OptimizerState
-from ...state.subclasses import plain_like
-from ...trace.objects import ZERO_COUNTERS
+from ...base.state.dtensor import like, local_of
+from ...base.state.optimizer import MASTER_MARK, OptimizerState
+from ...base.state.subclasses import plain_like
+from ...base.trace.objects import ZERO_COUNTERS
 from .adapters import parameters_of
 
 Tensors = Mapping[str, torch.Tensor]

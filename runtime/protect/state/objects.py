@@ -16,10 +16,10 @@ from holdfast.ckpt.memory import metadata as blob
 from holdfast.ckpt.memory.history import Histories, RestoresHistories
 from holdfast.proto.errors import ConfigError
 
-from ...state.dtensor import is_sharded, local_of
-from ...state.optimizer import is_partitioned, is_torchs
-from ...state.subclasses import is_wrapper
-from ...state.tensor_views import DTYPES
+from ...base.state.dtensor import is_sharded, local_of
+from ...base.state.optimizer import is_partitioned, is_torchs
+from ...base.state.subclasses import is_wrapper
+from ...base.state.tensor_views import DTYPES
 from .adapters import Implicit, OptimizerExtras, active_layers, adapted, bare
 from .unsupported import refuse_unsupported
 

@@ -20,8 +20,8 @@ from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from holdfast.ckpt.universal.model_names import WRAPPED
 
-from ... import torch_compat
-from ...state.model_configs import configs_of
+from ...base import torch_compat
+from ...base.state.model_configs import configs_of
 
 
 @dataclass(frozen=True, slots=True)

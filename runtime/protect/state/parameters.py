@@ -15,10 +15,10 @@ from torch import nn
 from holdfast.ckpt.model_parts import ModelPart
 from holdfast.proto.errors import ConfigError
 
-from ...state.dtensor import LocalShard, is_sharded, local_of, replicas_of, shard_of
-from ...state.optimizer import MASTER_MARK, OptimizerState, is_frozen
-from ...state.owner import Entry
-from ...state.subclasses import inner_at, parts_of, stored_paths
+from ...base.state.dtensor import LocalShard, is_sharded, local_of, replicas_of, shard_of
+from ...base.state.optimizer import MASTER_MARK, OptimizerState, is_frozen
+from ...base.state.owner import Entry
+from ...base.state.subclasses import inner_at, parts_of, stored_paths
 from .objects import ScriptObjects, check_tensor
 from .param_names import Named
 

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from torch import nn
 
-from ...device.backend import device_of
-from ...rank.config import Identity
-from ...rank.session import identity_from_environment
+from ...base.device.backend import device_of
+from ...base.rank.config import Identity
+from ...base.rank.session import identity_from_environment
 from .build import Built, claim
 from .deepspeed_engine import engine_among
 from .deepspeed_state import state_of

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from holdfast.ckpt.memory.metadata import Constant
 
-from ...snapshot.held_state import Listing
-from ...snapshot.mutation_check import Watch
-from ...state.owner import Entry
+from ...base.snapshot.held_state import Listing
+from ...base.snapshot.mutation_check import Watch
+from ...base.state.owner import Entry
 from .module_flags import probed
 from .script_state import ScriptState
 

@@ -33,17 +33,17 @@ from holdfast.proto.errors import ConfigError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.planning.plan import Partition
 
-from ... import torch_compat
-from ...device import rng
-from ...device.backend import Devices, numerics_identity
-from ...device.placement import on_devices, with_devices
-from ...snapshot.mutation_check import Watch
-from ...state.dtensor import local_of, placement_of
-from ...state.optimizer import is_frozen, local_optimizer
-from ...state.owner import MODEL_STATES, Entry, Region, Tensors, needed
-from ...state.script import OPTIMIZER, InitialSettings, ScriptSetup
-from ...state.subclasses import drop_derived, is_of_other_shard
-from ...trace.unprotected import UnprotectedState
+from ...base import torch_compat
+from ...base.device import rng
+from ...base.device.backend import Devices, numerics_identity
+from ...base.device.placement import on_devices, with_devices
+from ...base.snapshot.mutation_check import Watch
+from ...base.state.dtensor import local_of, placement_of
+from ...base.state.optimizer import is_frozen, local_optimizer
+from ...base.state.owner import MODEL_STATES, Entry, Region, Tensors, needed
+from ...base.state.script import OPTIMIZER, InitialSettings, ScriptSetup
+from ...base.state.subclasses import drop_derived, is_of_other_shard
+from ...base.trace.unprotected import UnprotectedState
 from .adapters import FrameworkRecord, HookStates, Implicit, TrackedGenerators
 from .changes import ParameterChanges, SetupChanges
 from .megatron import tracker_of

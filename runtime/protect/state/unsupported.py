@@ -11,8 +11,8 @@ from torch.optim import Optimizer
 
 from holdfast.proto.errors import ConfigError
 
-from ... import torch_compat
-from ...state.optimizer import is_partitioned
+from ...base import torch_compat
+from ...base.state.optimizer import is_partitioned
 from .adapters import active_layers
 from .megatron import unsupported_option
 

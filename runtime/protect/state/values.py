@@ -22,8 +22,8 @@ from torch.nn.parameter import is_lazy
 from holdfast.ckpt.memory.history import LONG_ITEMS, Histories, expanded
 from holdfast.ckpt.memory.metadata import is_numpy_scalar
 
-from ...state.dtensor import is_sharded
-from ...state.tensor_views import DTYPES
+from ...base.state.dtensor import is_sharded
+from ...base.state.tensor_views import DTYPES
 
 GENERATORS: Final = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 OBJECT_DEPTH: Final = 3

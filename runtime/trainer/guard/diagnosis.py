@@ -14,7 +14,7 @@ from typing import Final
 
 from holdfast.proto.planning.plan import Hop, Path, Plan
 
-from ...pipeline.evidence import Checked, Checksums, Details, Measured
+from ..pipeline.evidence import Checked, Checksums, Details, Measured
 
 HUGE: Final = 2.0**64
 """The square of a larger value overflows float32, and with it the gradient norm."""

@@ -23,12 +23,12 @@ from typing import Final
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.bad_steps import StepRedone
 
-from ...data.source import wanted
-from ...device.determinism import is_repeatable
-from ...parallel.step_barrier import BarrierResult
-from ...pipeline.evidence import Checksums, Details, Evidence
-from ...rank.heartbeat import Lease
+from ...base.device.determinism import is_repeatable
+from ...base.rank.heartbeat import Lease
+from ..data_source import wanted
 from ..engine import Engine
+from ..parallel.step_barrier import BarrierResult
+from ..pipeline.evidence import Checksums, Details, Evidence
 from ..recovery.roll_forward import Gradients
 from ..rollback import Undo
 from .diagnosis import Culprit, faulty_device, first_difference, rotated, suspect

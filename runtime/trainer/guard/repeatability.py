@@ -23,12 +23,12 @@ from torch import nn
 
 from holdfast.proto.lease import Phase
 
-from ...comm.group import allgather_json
-from ...rank.fault_injection import Injector
-from ...rank.session import Session
-from ...state.placeholders import is_absent
-from ...state.tensor_views import flat_bytes
+from ...base.rank.fault_injection import Injector
+from ...base.rank.session import Session
+from ...base.state.tensor_views import flat_bytes
+from ..comm.group import allgather_json
 from ..engine import Engine
+from ..parameters.placeholders import is_absent
 from ..rollback import Undo
 from ..weight_sync import digest_of_tensors
 

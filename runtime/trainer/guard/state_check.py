@@ -18,12 +18,12 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.bad_steps import StepRedone
 
-from ...comm.group import Group, allgather_json
-from ...rank.session import Session
-from ...snapshot.buffer import CopyJob
-from ...snapshot.finite import FiniteCheck, metadata_entries
-from ...snapshot.writer import Snapshots
-from ...state.owner import Entry
+from ...base.rank.session import Session
+from ...base.snapshot.buffer import CopyJob
+from ...base.snapshot.finite import FiniteCheck, metadata_entries
+from ...base.snapshot.writer import Snapshots
+from ...base.state.owner import Entry
+from ..comm.group import Group, allgather_json
 from ..engine import Engine
 
 NOT_FINITE: Final = "is not finite"

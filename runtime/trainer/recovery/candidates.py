@@ -26,14 +26,14 @@ from holdfast.proto.messages.rank import Form
 from holdfast.proto.recovery.choice import RebuildChoice, loss_limit, prefers_older
 from holdfast.proto.recovery.known import Routes, layer_of
 
-from ...comm.group import Group
-from ...layers.state import build_layer
-from ...rank.heartbeat import Lease
-from ...recovery.disk import Checkpoints
-from ...recovery.peer import receive_parcel, send_parcel
-from ...state.owner import MODEL_STATES, Entry
-from ...state.slicing import slicing_of
+from ...base.rank.heartbeat import Lease
+from ...base.recovery.disk import Checkpoints
+from ...base.state.owner import MODEL_STATES, Entry
+from ..comm.group import Group
+from ..comm.peer import receive_parcel, send_parcel
 from ..engine import Engine
+from ..layers.state import build_layer
+from ..parameters.slicing import slicing_of
 from .trial import trial_loss
 
 Tensors = dict[tuple[str, str], torch.Tensor]

@@ -14,18 +14,18 @@ from holdfast.ckpt.memory.store import ANNEX
 from holdfast.proto.errors import PeerLost, SnapshotError
 from holdfast.proto.messages.rank import Form
 
-from ...comm.group import allgather_json
-from ...device.write_tracking import WriteTracker
-from ...parallel.zero1 import Shards
-from ...rank.session import Session
-from ...recovery.assemble import Pieces
-from ...recovery.disk import Checkpoints
-from ...recovery.memory import Memory, Snapshot
-from ...snapshot.arenas import connect_manager
-from ...snapshot.buffer import CopyJob, SnapshotBuffer
-from ...state.owner import mark_of
-from ...state.tensor_views import arena_entry
+from ...base.device.write_tracking import WriteTracker
+from ...base.rank.session import Session
+from ...base.recovery.assemble import Pieces
+from ...base.recovery.disk import Checkpoints
+from ...base.recovery.memory import Memory, Snapshot
+from ...base.snapshot.arenas import connect_manager
+from ...base.snapshot.buffer import CopyJob, SnapshotBuffer
+from ...base.state.owner import mark_of
+from ...base.state.tensor_views import arena_entry
+from ..comm.group import allgather_json
 from ..engine import Engine
+from ..parallel.zero1 import Shards
 
 log = logging.getLogger(__name__)
 

@@ -27,10 +27,10 @@ from holdfast.proto.recovery.choice import RECENT_STEPS
 from holdfast.proto.recovery.fallback import Mode
 from holdfast.proto.recovery.neighbours import FROZEN, SLICED, NeighbourOptions
 
-from ...layers.optimizers import members_of
-from ...layers.state import Key, ModelState, kind_of
-from ...state.optimizer_wrappers import layers_of
-from ...state.slicing import slicing_of
+from ...base.state.optimizer_wrappers import layers_of
+from ..layers.optimizers import members_of
+from ..layers.state import Key, ModelState, kind_of
+from ..parameters.slicing import slicing_of
 from .progress import initial_settings
 
 

@@ -35,17 +35,17 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.messages.rank import Fetched, Form
 from holdfast.proto.planning.plan import Plan
 
-from ...background import in_background
-from ...comm.group import Group
-from ...comm.mailbox import Message
-from ...comm.tags import MOVES
-from ...rank.heartbeat import Lease
-from ...recovery.assemble import Keeper, Pieces, old_of
-from ...recovery.memory import Memory, Snapshot
-from ...recovery.peer import receive_json, send_json
-from ...recovery.remap import compose, trained, wanted
-from ...state.owner import MODEL_STATES, Entry, Region
-from ...state.tensor_views import TORCH, arena_entry, as_cpu, bytes_of, flat_bytes
+from ...base.background import in_background
+from ...base.rank.heartbeat import Lease
+from ...base.recovery.assemble import Keeper, Pieces, old_of
+from ...base.recovery.memory import Memory, Snapshot
+from ...base.recovery.remap import compose, trained, wanted
+from ...base.state.owner import MODEL_STATES, Entry, Region
+from ...base.state.tensor_views import TORCH, arena_entry, as_cpu, bytes_of, flat_bytes
+from ..comm.group import Group
+from ..comm.mailbox import Message
+from ..comm.peer import receive_json, send_json
+from ..comm.tags import MOVES
 from ..engine import Engine
 
 Key = tuple[str, str]

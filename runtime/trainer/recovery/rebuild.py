@@ -25,15 +25,15 @@ from holdfast.proto.recovery.fallback import announce, stage_numbers
 from holdfast.proto.recovery.known import layer_of
 from holdfast.proto.recovery.neighbours import Copy, Recipe, describe
 
-from ...comm.group import Group
-from ...layers.state import LayerSpec, ModelState, name_in_block
-from ...rank.heartbeat import Lease
-from ...recovery.assemble import Keeper, Pieces
-from ...recovery.memory import Memory
-from ...recovery.peer import Parcel, receive_parcel, send_parcel
-from ...state.owner import MODEL_STATES, Entry
-from ...state.tensor_views import arena_entry
+from ...base.rank.heartbeat import Lease
+from ...base.recovery.assemble import Keeper, Pieces
+from ...base.recovery.memory import Memory
+from ...base.state.owner import MODEL_STATES, Entry
+from ...base.state.tensor_views import arena_entry
+from ..comm.group import Group
+from ..comm.peer import Parcel, receive_parcel, send_parcel
 from ..engine import Engine
+from ..layers.state import LayerSpec, ModelState, name_in_block
 from ..weight_sync import refresh_weights
 from .candidates import Candidates, Tensors
 from .migration import piece_from

@@ -7,9 +7,9 @@ import math
 from holdfast.proto.messages.fingerprint import COMPARED_STEPS, LOSS
 from holdfast.proto.messages.rank import ReplayDiffers
 
-from ...rank.session import Session
-from ...snapshot.step_notes import StepNotes
-from ...state.digest import digest
+from ...base.rank.session import Session
+from ...base.snapshot.step_notes import StepNotes
+from ...base.state.digest import digest
 from ..engine import Engine
 
 

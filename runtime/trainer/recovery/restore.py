@@ -19,13 +19,13 @@ from holdfast.proto.recovery.choice import RebuildChoice
 from holdfast.proto.recovery.durability import Holdings
 from holdfast.proto.recovery.fallback import INEXACT
 
-from ...comm.group import Group, allgather_json
-from ...parallel.step_barrier import BarrierResult
-from ...rank.heartbeat import Lease
-from ...recovery.disk import Checkpoints
-from ...recovery.memory import Memory
-from ...recovery.peer import transfer_state
+from ...base.rank.heartbeat import Lease
+from ...base.recovery.disk import Checkpoints
+from ...base.recovery.memory import Memory
+from ..comm.group import Group, allgather_json
+from ..comm.peer import transfer_state
 from ..engine import Engine
+from ..parallel.step_barrier import BarrierResult
 from ..step import StepRunner
 from .candidates import Candidates
 from .rebuild import rebuild, stages_by_rank

@@ -6,9 +6,9 @@ import json
 import logging
 from dataclasses import asdict
 
-from ...comm.group import Group
-from ...recovery.disk import Checkpoints
-from ...recovery.settings import ResumeReport
+from ...base.recovery.disk import Checkpoints
+from ...base.recovery.settings import ResumeReport
+from ..comm.group import Group
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ import torch
 
 from holdfast.proto.ids import NO_STEP
 
-from ...parallel.step_barrier import BarrierResult
+from ..parallel.step_barrier import BarrierResult
 from ..rollback import Undo
 
 Gradients = dict[tuple[int, str], torch.Tensor | None]

@@ -17,11 +17,11 @@ from holdfast.proto.recovery.fallback import INEXACT
 from holdfast.proto.recovery.known import layer_of, plan_routes
 from holdfast.proto.recovery.neighbours import Average, Copy, LayerLayout, Recipe, plan_rebuild
 
-from ...comm.group import Group, allgather_json
-from ...layers.tied_weights import join_ties
-from ...state.owner import MODEL_STATES, Entry
-from ...state.slicing import slicing_of
+from ...base.state.owner import MODEL_STATES, Entry
+from ..comm.group import Group, allgather_json
 from ..engine import Engine
+from ..layers.tied_weights import join_ties
+from ..parameters.slicing import slicing_of
 from .progress import progress_of
 
 

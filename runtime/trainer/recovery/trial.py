@@ -13,11 +13,11 @@ from holdfast.proto.lease import Phase
 from holdfast.proto.planning.plan import Plan
 from holdfast.proto.recovery.choice import swap_warning
 
-from ...comm.group import allgather_json
-from ...data.source import wanted
-from ...parallel.step_barrier import mean
-from ...rank.heartbeat import Lease
+from ...base.rank.heartbeat import Lease
+from ..comm.group import allgather_json
+from ..data_source import wanted
 from ..engine import Engine
+from ..parallel.step_barrier import mean
 from ..rollback import Undo
 
 log = logging.getLogger(__name__)

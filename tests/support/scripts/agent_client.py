@@ -2,24 +2,16 @@
 
 from __future__ import annotations
 
-import importlib
 import json
 import mmap
 import os
 import socket
-import sys
 import threading
 import time
-from pathlib import Path
-from types import ModuleType
 
 from holdfast.proto import env
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
-
-# Load the module through an empty package, because its own imports torch, which takes seconds in a fresh process.
-runtime = sys.modules["bare_runtime"] = ModuleType("bare_runtime")
-runtime.__path__ = [str(Path(env.__file__).parents[1] / "runtime")]
-Witness = importlib.import_module("bare_runtime.rank.hang_probe").Witness
+from holdfast.runtime.base.rank.hang_probe import Witness
 
 
 class Client:

@@ -10,8 +10,8 @@ from safetensors.torch import save_file
 from torch import nn
 
 import holdfast
-from holdfast.runtime.comm.data_plane import SocketPlane
-from holdfast.runtime.comm.torch_dist import DistributedPlane
+from holdfast.runtime.trainer.comm.data_plane import SocketPlane
+from holdfast.runtime.trainer.comm.torch_dist import DistributedPlane
 
 WIDTH = 512
 LAYERS = 3

@@ -31,7 +31,7 @@ from torch import nn
 
 from holdfast.launcher.coordinator_client import ControlClient
 from holdfast.runtime import Trainer
-from holdfast.runtime.rank import step_timing as pace
+from holdfast.runtime.base.rank import step_timing as pace
 
 from support.pacing import report_no_timings
 from support.scripts.gates import await_saved

@@ -16,8 +16,8 @@ from torch import nn
 
 import holdfast
 from holdfast.launcher.agent.gpus import nvml_name
-from holdfast.runtime.comm.group import Group
-from holdfast.runtime.rank import abort as aborting
+from holdfast.runtime.base.rank import abort as aborting
+from holdfast.runtime.trainer.comm.group import Group
 
 from support.cuda_mock import controls
 

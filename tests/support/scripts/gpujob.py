@@ -17,7 +17,7 @@ from torch import nn
 
 import holdfast
 from holdfast.launcher.agent.gpus import nvml_name
-from holdfast.runtime.device.backend import cuda_contexts
+from holdfast.runtime.base.device.backend import cuda_contexts
 
 from support.cuda_mock import controls
 

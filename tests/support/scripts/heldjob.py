@@ -10,8 +10,8 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
+from holdfast.benchmarks.testing import small_job
 from holdfast.runtime import Trainer
-from holdfast.runtime.testing import small_job
 
 from support.scripts.gates import await_file, await_saver
 

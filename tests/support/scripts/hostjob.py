@@ -1,6 +1,6 @@
-"""The small Trainer job as a script. `holdfast.runtime.testing.small_job` describes its options."""
+"""The small Trainer job as a script. `holdfast.benchmarks.testing.small_job` describes its options."""
 
-from holdfast.runtime.testing.small_job import main
+from holdfast.benchmarks.testing.small_job import main
 
 if __name__ == "__main__":
     main()

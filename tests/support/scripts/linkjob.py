@@ -16,8 +16,8 @@ from safetensors.torch import save_file
 from torch import nn
 
 import holdfast
-from holdfast.runtime.comm.communicator import Communicator
-from holdfast.runtime.parallel import grad_exchange, grad_reducer
+from holdfast.runtime.trainer.comm.communicator import Communicator
+from holdfast.runtime.trainer.parallel import grad_exchange, grad_reducer
 
 from support.cuda_mock import controls
 

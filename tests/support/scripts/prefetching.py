@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import holdfast
-from holdfast.runtime.device.backend import cuda_contexts
+from holdfast.runtime.base.device.backend import cuda_contexts
 
 first, second = sys.argv[1:]
 

@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import holdfast
 from holdfast.proto.faults import FaultKind
-from holdfast.runtime.rank.fault_injection import fire
+from holdfast.runtime.base.rank.fault_injection import fire
 
 STEPS = 400
 api = sys.argv[1]

@@ -3,9 +3,9 @@
 With --flip, each step also waits for its parity delivery. Replicas are compared only if that is not interrupted.
 """
 
+from holdfast.benchmarks.testing import small_job
 from holdfast.runtime import Trainer
-from holdfast.runtime.snapshot.writer import Snapshots
-from holdfast.runtime.testing import small_job
+from holdfast.runtime.base.snapshot.writer import Snapshots
 
 from support.pacing import hold_back
 

@@ -24,8 +24,8 @@ from holdfast.proto.messages.rank import (
 )
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition
 from holdfast.proto.recovery.durability import Durability, Holdings, ParityProgress
-from holdfast.runtime.rank.protocol import RankProtocol
-from holdfast.runtime.snapshot.double_buffer import barrier_keep, choose_spare, former, free_buffer
+from holdfast.runtime.base.rank.protocol import RankProtocol
+from holdfast.runtime.base.snapshot.double_buffer import barrier_keep, choose_spare, former, free_buffer
 
 from .network import MS, Client, S
 

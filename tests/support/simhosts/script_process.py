@@ -30,6 +30,7 @@ from holdfast.proto.messages.rank import (
     ScriptJoin,
 )
 from holdfast.proto.recovery.durability import Durability
+from holdfast.runtime.base.snapshot.double_buffer import free_buffer
 from holdfast.runtime.protect.snapshot.retention import (
     FINISH_S,
     PAUSE_S,
@@ -37,7 +38,6 @@ from holdfast.runtime.protect.snapshot.retention import (
     first_keep,
     worth_waiting,
 )
-from holdfast.runtime.snapshot.double_buffer import free_buffer
 
 from .network import MS, Call, S
 from .process import UNTIL, Process

@@ -21,11 +21,13 @@ import pytest
 ROOT: Final = Path(__file__).parents[3]
 PACKAGES: Final = ("launcher", "runtime", "ckpt", "proto")
 PUBLIC: Final = "runtime/public/"
+SHARED: Final = "holdfast.benchmarks.testing."
+"""The utilities that tests and benchmarks have in common."""
 FUNCTION_LINES_MAX: Final = 60
 PICKLES: Final = frozenset({"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "shelve", "marshal"})
 UNPICKLER: Final = "holdfast.ckpt.formats.pickles.unpickle"  # restricted to plain values
 SEAM: Final = frozenset(
-    {"holdfast.runtime.device.backend", "holdfast.runtime.comm.data_plane", "holdfast.launcher.agent.gpus"}
+    {"holdfast.runtime.base.device.backend", "holdfast.runtime.trainer.comm.data_plane", "holdfast.launcher.agent.gpus"}
 )
 """The modules that may use accelerator APIs."""
 ACCELERATORS: Final = frozenset({"cuda", "is_cuda", "is_cpu", "pin_memory"})
@@ -136,7 +138,7 @@ def crossed_imports(module: Module) -> list[str]:
     return [
         module.at(node, f"imports {name}")
         for name, node in imported(module)
-        if f"{name}.".startswith(others) or re.search(r"(^|\.)test_\w+(\.|$)", name)
+        if (f"{name}.".startswith(others) and not name.startswith(SHARED)) or re.search(r"(^|\.)test_\w+(\.|$)", name)
     ]
 
 
@@ -209,7 +211,7 @@ def knows_accelerators(module: Module) -> list[str]:
     for node in nodes_of(module.tree) if module.name not in SEAM else ():
         word = node.attr if isinstance(node, ast.Attribute) else node.arg if isinstance(node, ast.keyword) else ""
         if word in ACCELERATORS or (isinstance(node, ast.Constant) and node.value == "cuda"):
-            found.append(module.at(node, f"{word or node.value}: use runtime/device/backend.py instead"))
+            found.append(module.at(node, f"{word or node.value}: use runtime/base/device/backend.py instead"))
     return found
 
 

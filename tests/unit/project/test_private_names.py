@@ -1,4 +1,4 @@
-"""The tables in proto/compat list every private name that the source uses in another library."""
+"""The tables in runtime/base/compat list every private name that the source uses in another library."""
 
 from __future__ import annotations
 
@@ -6,19 +6,13 @@ import ast
 import re
 from pathlib import Path
 
-from holdfast.proto.compat import framework_tables, torch_table
-from holdfast.proto.compat.library import Library
+from holdfast.runtime.base.compat import framework_tables, torch_table
+from holdfast.runtime.base.compat.library import Library
+from holdfast.runtime.base.compat.other_names import OTHER_NAMES
 
 ROOT = Path(__file__).parents[3]
 LIBRARIES = [one for one in (torch_table.TORCH, *vars(framework_tables).values()) if isinstance(one, Library)]
-OUTSIDE_THE_TABLES = {
-    # Python's own, which `make test-versions` tries at both ends of the range.
-    *("_exit", "_getframe", "_current_frames", "_fields", "_make", "_replace", "_asdict", "_data", "_registry"),
-    *("_run_exitfuncs", "_run_module_as_main", "_actions", "_action_groups", "_group_actions", "_AppendAction"),
-    "_option_string_actions",
-    "_rand",  # numpy's global generator
-    *("_call", "_call_s3"),  # fsspec names its asynchronous methods with an underscore
-}
+OUTSIDE_THE_TABLES = {name for names in OTHER_NAMES.values() for name in names.split()}
 
 
 def private_names(tree):

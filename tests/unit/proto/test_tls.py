@@ -26,8 +26,8 @@ from holdfast.proto.net.address import split
 from holdfast.proto.net.tls.certificates import MEMBER, derive
 from holdfast.proto.net.tls.channels import add_port, call_metadata
 from holdfast.proto.net.tls.credentials import check_tls, credentials_of
-from holdfast.runtime.comm.endpoint import SECRET_BYTES, Endpoint
-from holdfast.runtime.comm.group import Group
+from holdfast.runtime.trainer.comm.endpoint import SECRET_BYTES, Endpoint
+from holdfast.runtime.trainer.comm.group import Group
 
 from support.site_certificates import DAY, Authority
 

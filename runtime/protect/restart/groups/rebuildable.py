@@ -12,7 +12,7 @@ from typing import Any, Final
 import torch
 import torch.distributed as dist
 
-from .... import torch_compat
+from ....base import torch_compat
 
 OPERATIONS: Final = (
     *("allreduce", "allreduce_coalesced", "reduce", "broadcast", "scatter"),

@@ -19,8 +19,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed import Store
 
-from .... import torch_compat
-from ....rank.abort import abort_all, abort_gloo
+from ....base import torch_compat
+from ....base.rank.abort import abort_all, abort_gloo
 from .rebuildable import RebuildableGroup
 from .setup_record import SetupRecord, outputs_of
 

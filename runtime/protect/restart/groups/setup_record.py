@@ -23,7 +23,7 @@ from torch.utils import _pytree as pytree
 
 from holdfast.proto.errors import HoldfastError
 
-from .... import torch_compat
+from ....base import torch_compat
 
 RECORD_BYTES: Final = 64 << 20
 """A setup whose collectives return more than this is not recorded."""

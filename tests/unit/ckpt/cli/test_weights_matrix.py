@@ -23,7 +23,7 @@ from holdfast.ckpt.formats import open_any
 from holdfast.ckpt.universal.declared_ties import TIES
 from holdfast.ckpt.universal.model import TensorState
 from holdfast.ckpt.universal.write.writer import Details, Writer
-from holdfast.runtime.state.model_configs import configs_of
+from holdfast.runtime.base.state.model_configs import configs_of
 
 from support.jobs import execute
 from support.scripts import model_sources

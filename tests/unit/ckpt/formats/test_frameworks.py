@@ -17,7 +17,7 @@ from holdfast.ckpt.formats import open_any
 from holdfast.ckpt.formats.frameworks.parameter_order import MODULE_ORDER, by_name, by_position, infer_owners
 from holdfast.ckpt.universal.model import TensorState
 from holdfast.ckpt.universal.write.writer import Details, Writer
-from holdfast.runtime.state.model_configs import configs_of
+from holdfast.runtime.base.state.model_configs import configs_of
 
 pytestmark = pytest.mark.job
 

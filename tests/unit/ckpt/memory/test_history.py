@@ -13,7 +13,7 @@ from holdfast.ckpt.memory import metadata as blob
 from holdfast.ckpt.memory.budget import with_margin
 from holdfast.ckpt.memory.history import LIST, Histories, expanded, is_history
 from holdfast.ckpt.memory.table import dumps
-from holdfast.proto.compat import cpython
+from holdfast.proto import cpython
 from holdfast.proto.errors import SnapshotCorrupt
 
 NAN = struct.unpack(">d", bytes.fromhex("fff8000000000123"))[0]

@@ -10,6 +10,7 @@ import threading
 
 import pytest
 
+from holdfast.benchmarks.testing.parity_cluster import DEADLINE_S, JOB, TOKEN, ParityCluster, ParityHost
 from holdfast.ckpt.ipc.daemon import own_socket
 from holdfast.ckpt.ipc.sockets import listen
 from holdfast.ckpt.parity import rebuild
@@ -19,7 +20,6 @@ from holdfast.ckpt.parity.peers import Peers
 from holdfast.ckpt.parity.service import ParityService
 from holdfast.proto.errors import PeerLost
 from holdfast.proto.net.address import join
-from holdfast.runtime.testing.parity_cluster import DEADLINE_S, JOB, TOKEN, ParityCluster, ParityHost
 
 pytestmark = pytest.mark.job
 

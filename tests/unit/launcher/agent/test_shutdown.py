@@ -183,7 +183,7 @@ while True:
     ],
 )
 def test_a_signalled_rank_waits_for_the_agent_if_the_agent_was_signalled_too(kind: str, code: int | None) -> None:
-    command = [sys.executable, "-c", RANK, str(ROOT / "runtime/rank/shutdown.py"), kind]
+    command = [sys.executable, "-c", RANK, str(ROOT / "runtime/base/rank/shutdown.py"), kind]
     rank = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     assert rank.stdout is not None
     own_end, pid = rank.stdout.readline().split()

@@ -24,7 +24,7 @@ from torch.distributed.launcher.api import LaunchConfig, launch_agent
 from torch.numa import binding
 
 from holdfast.launcher.agent import torch_compat
-from holdfast.proto.compat.torch_table import TORCH
+from holdfast.runtime.base.compat.torch_table import TORCH
 
 
 class Reached(BaseException):

@@ -18,11 +18,11 @@ from holdfast.launcher.check.kills import plan_kills, steps_needed, unfired
 from holdfast.launcher.check.verdict import CheckVerdict
 from holdfast.launcher.cli.check import split_command
 from holdfast.proto.trace import TraceRecord, Variable
-from holdfast.runtime.state.owner import Entry
-from holdfast.runtime.trace.search import VARIABLES_MAX
-from holdfast.runtime.trace.values import tensor_digest
-from holdfast.runtime.trace.variables import script_variables
-from holdfast.runtime.trace.writer import leaf_digests, split_metadata
+from holdfast.runtime.base.state.owner import Entry
+from holdfast.runtime.base.trace.search import VARIABLES_MAX
+from holdfast.runtime.base.trace.values import tensor_digest
+from holdfast.runtime.base.trace.variables import script_variables
+from holdfast.runtime.base.trace.writer import leaf_digests, split_metadata
 
 STEPS, RESUME = 8, 4
 
@@ -201,7 +201,7 @@ def script(monkeypatch):
     """Runs source text as the only user code; `look()` in it returns the variables."""
     main = types.ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", main)
-    monkeypatch.setattr("holdfast.runtime.trace.objects._is_own_module", lambda name: name == "__main__")
+    monkeypatch.setattr("holdfast.runtime.base.trace.objects._is_own_module", lambda name: name == "__main__")
     vars(main).update(np=np, torch=torch, nn=nn, random=random, collections=collections, itertools=itertools)
     vars(main).update(Entry=Entry, look=lambda entries=(): script_variables(entries))
 

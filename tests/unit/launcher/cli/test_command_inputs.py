@@ -20,8 +20,8 @@ from holdfast.launcher.cli import main
 from holdfast.launcher.cli.arguments import job_options, parse_before_script, unused_run_options
 from holdfast.launcher.cli.run import build_parser
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.pipeline.executor import _tensors
 from holdfast.runtime.protect.snapshot.checkpointing import CheckpointRequest
+from holdfast.runtime.trainer.pipeline.executor import _tensors
 
 from support import object_store
 from support.synthetic_run import SyntheticRun

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.launcher.cli import demo
-from holdfast.launcher.observe.model import SPANS, RunModel
+from holdfast.launcher.records.model import SPANS, RunModel
 from holdfast.proto.faults import parse_faults
 
 ALL, WITHOUT = (0, 1, 2, 3), (0, 1, 2)

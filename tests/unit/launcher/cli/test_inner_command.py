@@ -12,8 +12,8 @@ from holdfast.launcher.agent.ranks.spawner import Program
 from holdfast.launcher.cli.inner_command import UserCommand, check_conflicts, unwrap
 from holdfast.launcher.cli.run import build_parser
 from holdfast.proto import env
-from holdfast.proto.children import sitecustomize
 from holdfast.proto.errors import ConfigError
+from holdfast.runtime.base.children import sitecustomize
 
 
 @pytest.fixture(autouse=True)

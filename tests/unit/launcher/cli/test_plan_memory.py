@@ -10,7 +10,7 @@ from holdfast.launcher.cli import main
 from holdfast.launcher.cli.model_shape import read_shape, shape_of
 from holdfast.proto.planning.memory import Layout, ModelShape, Part, Training, footprints
 from holdfast.proto.planning.overhead import overhead
-from holdfast.runtime.parallel.grad_buckets import Bucket
+from holdfast.runtime.trainer.parallel.grad_buckets import Bucket
 
 from support.threaded_job import ThreadedJob
 

@@ -19,12 +19,12 @@ from holdfast.launcher.cli import main
 from holdfast.launcher.cli.status import as_json
 from holdfast.launcher.cli.top import Selection
 from holdfast.launcher.event_log import claim
-from holdfast.launcher.observe.model import LIVES, HostState, RankState, RunModel, kind_of
-from holdfast.launcher.observe.records import RunRecords, open_run
 from holdfast.launcher.observe.report import compare_losses, write_report
 from holdfast.launcher.observe.screen import dashboard, ranks_now
-from holdfast.launcher.observe.steps import BUCKETS, STEP, StepHistory
-from holdfast.launcher.observe.summary import RunSummary, summarize
+from holdfast.launcher.records.files import RunRecords, open_run
+from holdfast.launcher.records.model import LIVES, HostState, RankState, RunModel, kind_of
+from holdfast.launcher.records.steps import BUCKETS, STEP, StepHistory
+from holdfast.launcher.records.summary import RunSummary, summarize
 from holdfast.proto.gen import control_pb2 as pb
 
 from support.synthetic_run import SyntheticRun

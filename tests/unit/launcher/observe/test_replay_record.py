@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from holdfast.launcher.cli.replay import check_step, choose_start
-from holdfast.launcher.observe.records import RunRecords
-from holdfast.launcher.observe.replay_record import RecordedCommand, read_command
+from holdfast.launcher.records.files import RunRecords
+from holdfast.launcher.records.replay_record import RecordedCommand, read_command
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.replay import Expected
 

@@ -13,7 +13,7 @@ from holdfast.launcher.cli import main
 from holdfast.proto.planning.elastic_planner import Costs, moved_bytes, repartition, reroute, step_seconds
 from holdfast.proto.planning.plan import Stage, staged_plan, stages_of
 from holdfast.proto.planning.planner import grid_plan
-from holdfast.runtime.pipeline.schedule import make_schedule
+from holdfast.runtime.trainer.pipeline.schedule import make_schedule
 
 
 def grid(layers: int, stages: int, replicas: int, microbatches: int) -> tuple[Stage, ...]:

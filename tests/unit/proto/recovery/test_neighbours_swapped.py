@@ -16,7 +16,7 @@ from holdfast.proto.recovery.neighbours import (
     partner,
     plan_rebuild,
 )
-from holdfast.runtime.pipeline.swapped_plan import swapped_plan
+from holdfast.runtime.trainer.pipeline.swapped_plan import swapped_plan
 
 EACH = 2
 """Number of blocks in a stage."""

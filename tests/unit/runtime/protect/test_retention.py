@@ -11,7 +11,7 @@ import pytest
 from holdfast.launcher.coordinator.script.retention import Retention
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import Holds, Keep
-from holdfast.runtime.snapshot.double_buffer import free_buffer
+from holdfast.runtime.base.snapshot.double_buffer import free_buffer
 
 
 def held(step: int, *steps: int) -> Holds:

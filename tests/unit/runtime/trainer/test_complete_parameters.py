@@ -11,14 +11,14 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from holdfast.benchmarks.testing.final_state import differences, put_together
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
-from holdfast.runtime.layers.optimizers import NamedParameters, members_of
-from holdfast.runtime.parallel.zero1_check import prove
-from holdfast.runtime.testing.final_state import differences, put_together
 from holdfast.runtime.trainer import step_hooks
 from holdfast.runtime.trainer.api import _label
+from holdfast.runtime.trainer.layers.optimizers import NamedParameters, members_of
+from holdfast.runtime.trainer.parallel.zero1_check import prove
 
 from support.keeping import save
 from support.threaded_job import ThreadedJob

@@ -19,7 +19,7 @@ from torch import nn
 from holdfast.launcher.coordinator.recovery.record import Recovery
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.rank import Restored
-from holdfast.runtime.state.digest import digest
+from holdfast.runtime.base.state.digest import digest
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.layout import Layout
 from holdfast.runtime.trainer.prefetch import Prefetcher
@@ -201,7 +201,7 @@ def test_the_data_digest_distinguishes_values_types_shapes_and_positions() -> No
 
 FORKS = """
 import os, socket, sys, time
-from holdfast.runtime.rank.fork_hooks import install_fork_hooks
+from holdfast.runtime.base.rank.fork_hooks import install_fork_hooks
 own = socket.create_connection(("127.0.0.1", int(sys.argv[1])))
 install_fork_hooks()
 ours = socket.create_connection(("127.0.0.1", int(sys.argv[1])))

@@ -14,9 +14,9 @@ from torch import nn
 
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.planning.planner import grid_plan
-from holdfast.runtime.pipeline.swapped_plan import alone, swapped_plan
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.layout import Layout, kinds_of
+from holdfast.runtime.trainer.pipeline.swapped_plan import alone, swapped_plan
 
 LAYERS = [lambda: nn.Embedding(9, 4), *[lambda: nn.Linear(4, 4)] * 8, lambda: nn.Linear(4, 9)]
 SWAPPED: dict[str, Any] = {"layers": 10, "blocks": range(1, 9), "stages": 4, "replicas": 1, "microbatches": 6}

@@ -14,8 +14,8 @@ from holdfast import ConfigError, Trainer
 from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.proto.recovery.neighbours import NeighbourOptions
-from holdfast.runtime.state.placeholders import is_absent
 from holdfast.runtime.trainer.initial_weights import choose_sources
+from holdfast.runtime.trainer.parameters.placeholders import is_absent
 
 from support import zoo
 from support.threaded_job import ThreadedJob, assert_equal

@@ -9,12 +9,12 @@ import torch
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
+from holdfast.benchmarks.testing.final_state import differences, put_together
 from holdfast.proto.errors import ConfigError, PeerLost
-from holdfast.runtime.layers.optimizers import members_of
-from holdfast.runtime.parallel.zero1_check import STEPS as TRIAL_STEPS
-from holdfast.runtime.testing.final_state import differences, put_together
 from holdfast.runtime.trainer.api import _label
 from holdfast.runtime.trainer.config import TrainerConfig
+from holdfast.runtime.trainer.layers.optimizers import members_of
+from holdfast.runtime.trainer.parallel.zero1_check import STEPS as TRIAL_STEPS
 from holdfast.runtime.trainer.session import TrainerSession
 from holdfast.runtime.trainer.worker import Worker
 

@@ -14,8 +14,8 @@ from torch.nn import functional
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.planning.plan import Partition, Stage
 from holdfast.runtime import Trainer
-from holdfast.runtime.layers.state import resting
 from holdfast.runtime.trainer.config import TrainerConfig
+from holdfast.runtime.trainer.layers.state import resting
 
 from support.threaded_job import ThreadedJob, assert_equal
 

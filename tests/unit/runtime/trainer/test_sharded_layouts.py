@@ -7,13 +7,13 @@ import pytest
 import torch
 from torch import nn
 
+from holdfast.benchmarks.testing.final_state import differences, put_together
 from holdfast.ckpt.memory.memfd import Room
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.rank import Form, Participant, Source
-from holdfast.runtime.parallel.zero1 import Shards
-from holdfast.runtime.testing.final_state import differences, put_together
 from holdfast.runtime.trainer import shard_room
 from holdfast.runtime.trainer.api import _label
+from holdfast.runtime.trainer.parallel.zero1 import Shards
 
 from support.threaded_job import ThreadedJob
 

@@ -14,8 +14,8 @@ import torch
 from torch import nn
 
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.layers.tied_weights import find_ties, join_ties, reject_hidden_ties, separate
-from holdfast.runtime.state.inspection import living
+from holdfast.runtime.base.state.inspection import living
+from holdfast.runtime.trainer.layers.tied_weights import find_ties, join_ties, reject_hidden_ties, separate
 
 from support.threaded_job import ThreadedJob
 

@@ -13,8 +13,8 @@ from torch.nn.utils.parametrizations import weight_norm
 from holdfast.ckpt import tensors
 from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.layers import state as layer_state
-from holdfast.runtime.model.saving import copied_state
+from holdfast.runtime.trainer.layers import state as layer_state
+from holdfast.runtime.trainer.model.saving import copied_state
 
 from support.keeping import save
 from support.threaded_job import ThreadedJob

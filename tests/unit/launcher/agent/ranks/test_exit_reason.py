@@ -10,7 +10,7 @@ import torch
 
 from holdfast.launcher.agent.ranks.exit_reason import OomKills, Raised
 from holdfast.launcher.agent.ranks.failure_detector import Death, why_not_replace
-from holdfast.runtime.rank.excepthook import describe_error
+from holdfast.runtime.base.rank.excepthook import describe_error
 from holdfast.runtime.trainer.config import TrainerConfig
 
 

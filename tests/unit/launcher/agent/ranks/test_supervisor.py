@@ -20,7 +20,7 @@ from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Word
 from holdfast.proto.messages.agent import Beat, StopJob
 from holdfast.proto.messages.rank import RestartPolicy
-from holdfast.runtime.rank.shutdown import Stopping
+from holdfast.runtime.base.rank.shutdown import Stopping
 
 
 def starting() -> tuple[Supervisor, list[Any], list[Any]]:

@@ -21,7 +21,7 @@ from holdfast.launcher.agent.ranks.failure_detector import Health, judge
 from holdfast.launcher.agent.ranks.watcher import Page, Slot, Watcher, users_part
 from holdfast.launcher.options import Limits
 from holdfast.proto.lease import Finding, LeasePage, Phase, Word
-from holdfast.runtime.rank.hang_probe import offer_stack
+from holdfast.runtime.base.rank.hang_probe import offer_stack
 
 S = 1_000_000_000
 READS = 16

@@ -13,9 +13,9 @@ import pytest
 from holdfast.launcher.agent.ranks.spawner import Program
 from holdfast.launcher.agent.ranks.watcher import Slot
 from holdfast.launcher.agent.telemetry.recorder import Recorder
-from holdfast.launcher.observe.records import open_run
+from holdfast.launcher.records.files import open_run
 from holdfast.proto.lease import COMMIT, PAGE_BYTES, RING, LeasePage, StepCommit, Word
-from holdfast.runtime.rank.heartbeat import Lease
+from holdfast.runtime.base.rank.heartbeat import Lease
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.placement.stragglers import REPORTS, Stragglers
 from holdfast.proto.messages.rank import Fence, Pace
 from holdfast.proto.planning.plan import Stage
-from holdfast.runtime.rank.step_timing import PaceWindow
+from holdfast.runtime.base.rank.step_timing import PaceWindow
 
 from support.coordinator import (
     CHAIN,

@@ -12,9 +12,9 @@ from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.recovery.diagnosis import diagnose
 from holdfast.launcher.coordinator.state.actions import Record
 from holdfast.launcher.coordinator_client import state_of
-from holdfast.launcher.observe.model import RunModel
 from holdfast.launcher.observe.screen import dashboard
 from holdfast.launcher.options import Limits
+from holdfast.launcher.records.model import RunModel
 from holdfast.proto.gen import control_pb2 as pb
 from holdfast.proto.lease import Phase
 from holdfast.proto.messages.agent import StopJob

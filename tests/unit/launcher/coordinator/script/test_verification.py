@@ -9,7 +9,7 @@ from holdfast.launcher.coordinator import dispatch
 from holdfast.launcher.coordinator.events import rank_events
 from holdfast.launcher.coordinator.job import Job
 from holdfast.launcher.coordinator.state.actions import Record
-from holdfast.launcher.observe.model import RunModel
+from holdfast.launcher.records.model import RunModel
 from holdfast.proto.messages.agent import Announce, RankExited, StopJob
 from holdfast.proto.messages.fingerprint import Compared
 from holdfast.proto.messages.rank import (
@@ -23,12 +23,12 @@ from holdfast.proto.messages.rank import (
     Restored,
     ScriptJoin,
 )
-from holdfast.runtime.device.backend import CpuDevice
+from holdfast.runtime.base.device.backend import CpuDevice
+from holdfast.runtime.base.snapshot.double_buffer import free_buffer
+from holdfast.runtime.base.snapshot.fingerprints import Fingerprinter, StateSampler
+from holdfast.runtime.base.state.digest import sample
+from holdfast.runtime.base.state.owner import Entry
 from holdfast.runtime.protect.snapshot.quiet_steps import QuietSteps
-from holdfast.runtime.snapshot.double_buffer import free_buffer
-from holdfast.runtime.snapshot.fingerprints import Fingerprinter, StateSampler
-from holdfast.runtime.state.digest import sample
-from holdfast.runtime.state.owner import Entry
 
 RANKS = (0, 1)
 
@@ -416,7 +416,7 @@ def test_samples_read_from_host_memory_equal_those_that_torch_gathers(monkeypatc
     shared = fingerprint(after := sampler.take(entries))
     assert before() != after()
     assert all(tensor.untyped_storage().resizable() for tensor in tensors)
-    monkeypatch.setattr("holdfast.runtime.snapshot.fingerprints.host_memory", lambda tensor: None)
+    monkeypatch.setattr("holdfast.runtime.base.snapshot.fingerprints.host_memory", lambda tensor: None)
     assert fingerprint(entries) == shared
 
 

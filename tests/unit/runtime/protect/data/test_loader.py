@@ -27,7 +27,7 @@ from torch.utils.data import (
 
 from holdfast.ckpt.memory import metadata
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.device import rng
+from holdfast.runtime.base.device import rng
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import Batches
 

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Ra
 
 from holdfast.ckpt.memory import metadata
 from holdfast.proto.errors import ConfigError
-from holdfast.runtime.device import rng
+from holdfast.runtime.base.device import rng
 from holdfast.runtime.protect.data import rng_log as draws
 from holdfast.runtime.protect.data import worker_seeds as workers
 from holdfast.runtime.protect.data.epoch_loader import Epochs

@@ -10,8 +10,8 @@ import torch
 
 import holdfast
 from holdfast.proto.errors import JobFailed
+from holdfast.runtime.base.rank.session import Session
 from holdfast.runtime.protect.guard.skip_count import SkipCount
-from holdfast.runtime.rank.session import Session
 
 pytestmark = pytest.mark.job
 

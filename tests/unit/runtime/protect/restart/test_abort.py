@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from holdfast.runtime.base.rank import abort as aborting
 from holdfast.runtime.protect.restart.groups.registry import ProcessGroups
-from holdfast.runtime.rank import abort as aborting
 
 
 @pytest.fixture

@@ -7,12 +7,12 @@ import torch
 from torch import nn
 
 from holdfast.ckpt.memory import metadata as blob
-from holdfast.runtime.device.backend import CpuDevice
+from holdfast.runtime.base.device.backend import CpuDevice
+from holdfast.runtime.base.snapshot import mutation_check
+from holdfast.runtime.base.snapshot.held_state import HELD_BYTES, StateHolder
+from holdfast.runtime.base.snapshot.replica_shards import LiveState
 from holdfast.runtime.protect.snapshot.holding import ScriptHolder
 from holdfast.runtime.protect.state.script_state import ScriptState
-from holdfast.runtime.snapshot import mutation_check
-from holdfast.runtime.snapshot.held_state import HELD_BYTES, StateHolder
-from holdfast.runtime.snapshot.replica_shards import LiveState
 
 from support.protect_jobs import different
 

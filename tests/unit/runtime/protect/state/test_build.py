@@ -18,11 +18,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 import holdfast
 from holdfast.proto import env
-from holdfast.runtime import startup, torch_compat
+from holdfast.runtime.base import torch_compat
+from holdfast.runtime.base.state.reserved_memory import release_reserved
+from holdfast.runtime.protect import startup
 from holdfast.runtime.protect.restart import precompile
 from holdfast.runtime.protect.restart.groups.registry import ProcessGroups
 from holdfast.runtime.protect.state import build as building
-from holdfast.runtime.state.reserved_memory import release_reserved
 
 
 @pytest.fixture(autouse=True)

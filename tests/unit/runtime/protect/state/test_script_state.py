@@ -23,7 +23,7 @@ from holdfast.ckpt.universal.open import open_checkpoint
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.messages.rank import Keep
 from holdfast.proto.recovery.durability import Holdings
-from holdfast.runtime.device.backend import CpuDevice
+from holdfast.runtime.base.device.backend import CpuDevice
 from holdfast.runtime.protect.snapshot.retention import ScriptRetention
 from holdfast.runtime.protect.state.module_flags import WaitingGradients
 from holdfast.runtime.protect.state.script_state import ScriptState

@@ -23,7 +23,7 @@ from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.proto.recovery.fallback import Mode
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 from holdfast.proto.recovery.resume_step import Impossible, Resume
-from holdfast.runtime.snapshot.replica_shards import capture
+from holdfast.runtime.base.snapshot.replica_shards import capture
 from holdfast.runtime.trainer.recovery.trial import trial_loss
 
 from support import zoo

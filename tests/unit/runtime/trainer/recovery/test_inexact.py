@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from holdfast.proto.recovery.neighbours import NeighbourOptions
-from holdfast.runtime.layers.state import ModelState
+from holdfast.runtime.trainer.layers.state import ModelState
 from holdfast.runtime.trainer.recovery.inexact import Boosts, Lossy
 from holdfast.runtime.trainer.recovery.progress import initial_settings, match_group, merge_progress, progress_of
 

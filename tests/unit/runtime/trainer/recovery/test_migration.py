@@ -20,7 +20,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.rank import Form, Participant, Source
 from holdfast.proto.planning.plan import INITIAL_PARTITION, Partition, Stage
 from holdfast.proto.planning.planner import grid_plan, share
-from holdfast.runtime.comm.tags import MOVES
+from holdfast.runtime.trainer.comm.tags import MOVES
 from holdfast.runtime.trainer.config import TrainerConfig
 from holdfast.runtime.trainer.recovery import migration
 from holdfast.runtime.trainer.worker import Worker

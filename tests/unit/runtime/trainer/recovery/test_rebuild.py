@@ -9,11 +9,11 @@ import pytest
 import torch
 from torch import nn
 
+from holdfast.benchmarks.testing.final_state import differences, put_together
 from holdfast.launcher.coordinator.placement.repartition import Partitioner
 from holdfast.proto.messages.rank import Form, Participant
 from holdfast.proto.recovery.neighbours import NeighbourOptions
 from holdfast.proto.recovery.resume_step import Impossible
-from holdfast.runtime.testing.final_state import differences, put_together
 from holdfast.runtime.trainer.api import _label
 
 from support.threaded_job import ThreadedJob

@@ -1,1 +1,0 @@
-"""The versions of other libraries that Holdfast supports, and the private names that it uses in them."""

@@ -1,0 +1,223 @@
+"""The life cycle of a script's setup, which is the code before protect() or Trainer.steps(), in one process.
+
+    begin() ──▶ the setup ──▶ joining(): the journal is saved ──▶ resumed(): training's files are put back
+                    └──▶ ended_by(): a repeated setup leaves a note for the agent, which reads it with failure_of()
+
+The launcher calls begin() and ended_by(), and the runtime calls the others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sysconfig
+import time
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from holdfast.proto import env
+from holdfast.proto.lost_peer import news_patience_s
+
+from ..compat.import_hooks import after_import
+from . import atomic_save, frameworks
+from .choices import Choices
+from .files.guard import FileGuard, FolderRecorder
+from .files.ownership import Repetition, is_below
+from .files.set_aside import SetAside
+from .journal import SetupJournal
+from .output_folders import OutputFolders
+from .patches import replace_everywhere
+from .stream_seeds import StreamSeeds
+from .trackers import Trackers
+
+NOTE_LIMIT: Final = 400
+
+
+class SetupRun:
+    """The setup of this process. `since` is None in a rank's first process, else when training began."""
+
+    def __init__(self, folder: Path, since: float | None, *, waits: bool) -> None:
+        self._folder, self._repeats, self._pid = folder, since is not None, os.getpid()
+        self._alone = os.environ.get(env.SETUP_ALONE) == "1"
+        self._journal = SetupJournal(
+            folder / f"journal-{os.environ.get('RANK', '0')}", repeats=self._repeats, alone=self._alone
+        )
+        self.joined = self._saves_atomically = False
+        if self._repeats:
+            atomic_save.remove_torn(folder)
+            self._make_saves_atomic()
+        self.choices = Choices(os.environ)
+        self._outputs = OutputFolders(self.choices, folder)
+        self._trackers = Trackers(self.choices, self._outputs, waits=waits)
+        after_import(frameworks.hooks(self.choices.first_value, repeats=self._repeats))
+        after_import(StreamSeeds(self.choices, os.environ).hooks())
+        if os.environ.get(env.SAME_RUN) != "off":
+            after_import(frameworks.folder_hooks(self._outputs) | self._trackers.hooks())
+        self.at_joining: list[Callable[[], None]] = []
+        self.at_success: Callable[[], None] = lambda: None
+        self._in_setup = True
+        self._guard = self._new_guard(since)
+
+    def _new_guard(self, since: float | None) -> FileGuard | FolderRecorder | None:
+        if os.environ.get(env.FILE_GUARD) == "off":
+            return None
+        if since is None:
+            return FolderRecorder(self._journal)
+        named = [os.environ.get(name) for name in (env.RUN_DIR, env.CHECKPOINTS, env.MEMORY)]
+        folders = [os.path.realpath(folder) for folder in (*named, *self._journal.checkpoint_folders) if folder]
+        busy = tuple(folder for folder in folders if not is_below(os.getcwd(), [folder]))
+        repetition = Repetition(training_since=since, began=time.time(), alone=self._alone, busy_folders=busy)
+        return FileGuard(self._journal, SetAside(os.environ), str(self._folder), repetition)
+
+    def joining(self) -> None:
+        """See joining()."""
+        self.joined = True
+        self._trackers.promoted()
+        while self.at_joining:
+            self.at_joining.pop(0)()
+        self._make_saves_atomic()
+        if isinstance(self._guard, FileGuard):
+            self._guard.joining()
+        self.choices.save()
+        self._journal.record_files()
+        self._journal.save()
+
+    def checkpoints_to(self, folder: str) -> None:
+        """See checkpoints_to()."""
+        self._journal.checkpoint_folders.add(folder)
+        self._journal.save()
+
+    def resumed(self) -> None:
+        """See resumed()."""
+        if self._in_setup:
+            self._in_setup = False
+            if self._guard is not None:
+                self._guard.close()
+            self._journal.finish()
+            self._outputs.resumed()
+
+    def ended_by(self, error: BaseException) -> None:
+        """See ended_by()."""
+        if self._repeats and self._in_setup and os.getpid() == self._pid:
+            if not self.joined and not isinstance(error, KeyboardInterrupt):
+                # If another rank is lost, the agent ends this process meanwhile.
+                time.sleep(news_patience_s(error, os.environ))
+            with contextlib.suppress(OSError, ValueError):
+                (self._folder / f"failed-{self._pid}").write_text(describe(error))
+
+    def _make_saves_atomic(self) -> None:
+        def patch(torch: Any) -> None:
+            replace_everywhere({torch.save: atomic_save.atomic(torch.save, self._folder)})
+
+        if not self._saves_atomically and os.environ.get(env.FILE_GUARD) != "off":
+            self._saves_atomically = True
+            after_import({"torch": patch})
+
+
+_exit_codes: list[int] = []
+_current: SetupRun | None = None
+
+
+def begin(*, waits: bool = False) -> None:
+    """Call before the script runs, in the environment of a rank. `waits` is true in a warm standby."""
+    global _current
+    if folder := os.environ.get(env.SETUP_RECORDS):
+        since = os.environ.get(env.TRAINING_SINCE)
+        _current = SetupRun(Path(folder), None if since is None else float(since), waits=waits)
+
+
+def joining() -> None:
+    """The script is about to join the job. From now on, any failure makes another process repeat its setup."""
+    if _current is None:  # The launcher has not run this script itself.
+        begin()
+    if _current is not None:
+        _current.joining()
+
+
+def at_joining(call: Callable[[], None]) -> None:
+    """Have joining() make this call, before the agent hears from the rank."""
+    if _current is not None:
+        _current.at_joining.append(call)
+
+
+def has_joined() -> bool:
+    """Whether joining() has been called in a rank."""
+    return _current is not None and _current.joined
+
+
+def checkpoints_to(folder: str) -> None:
+    """The script has asked for checkpoints in this folder, which the saver also uses during a repeated setup."""
+    if _current is not None:
+        _current.checkpoints_to(folder)
+
+
+def resumed() -> None:
+    """The script has reached the point at which the job continues."""
+    if _current is not None:
+        _current.resumed()
+
+
+def looping(inside: bool) -> None:
+    """The script is inside its training loop, or has left it."""
+    if _current is not None:
+        _current.choices.in_loop = inside
+
+
+def ended_by(error: BaseException) -> None:
+    """The script has exited or failed with this exception."""
+    if _current is not None:
+        _current.ended_by(error)
+
+
+def remember(key: str, value: Any) -> None:
+    """Record a JSON value for this rank's later processes."""
+    if _current is not None:
+        _current.choices.record(key, value)
+
+
+def recalled(key: str) -> Any:
+    """What an earlier process of this rank has passed to remember(), or None."""
+    return None if _current is None else _current.choices.earlier().get(key)
+
+
+def at_success(call: Callable[[], None]) -> None:
+    """Have succeeded() make this call, instead of any earlier one."""
+    if _current is not None:
+        _current.at_success = call
+
+
+def succeeded() -> None:
+    """The script has ended with code 0. Unlike in an exit handler, threads still work and an error fails the rank."""
+    if _current is not None:
+        _current.at_success()
+
+
+def exits_with(code: int) -> None:
+    """The script has ended, and its exit handlers are about to run."""
+    _exit_codes.append(code)
+
+
+def has_succeeded() -> bool:
+    """Whether the script is known to have ended with exit code 0."""
+    return _exit_codes == [0]
+
+
+def failure_of(pid: int, folder: str) -> str:
+    """What has ended the repeated setup of a dead process, and where. Empty if it has left no note."""
+    with contextlib.suppress(OSError, ValueError):
+        return Path(folder, f"failed-{pid}").read_text() if folder else ""
+    return ""
+
+
+def describe(error: BaseException) -> str:
+    """Name an exception and the innermost line of the user's code that led to it, or of a library if there is none."""
+    ours = str(Path(os.path.abspath(__file__)).parents[3])
+    frames = [one for one in traceback.extract_tb(error.__traceback__) if not one.filename.startswith((ours, "<"))]
+    libraries = tuple(sysconfig.get_path(name) for name in ("stdlib", "platstdlib"))
+    users = [one for one in frames if not one.filename.startswith(libraries) and "-packages" not in one.filename]
+    place = "".join(f" at {os.path.basename(one.filename)}:{one.lineno}" for one in (users or frames)[-1:])
+    if isinstance(error, SystemExit):
+        return f"sys.exit(){place}"
+    return ": ".join([type(error).__name__ + place, *str(error).strip().splitlines()[:1]])[:NOTE_LIMIT]

@@ -1,0 +1,254 @@
+"""The data plane over torch.distributed: NCCL between GPUs, or gloo between CPUs.
+
+Two ranks that exchange tensors share one communicator, and so do the replicas of a layer. A transfer between two ranks
+is an all-to-all, which NCCL runs as one group of a send and a receive. Tensors travel as bytes, and the backend sums
+nothing. Invariants:
+
+- The training thread launches every operation, in an order that all ranks share (pipeline/launch_order.py).
+- Streams order the operations, and the host waits only in confirm(). An aborted NCCL kernel leaves garbage without an
+  error, also on its peers. Received data may therefore change the state only once every rank that it depends on has
+  confirmed its own operations.
+- No layer gets garbage for an index, which would be fatal to a healthy rank's CUDA context. Activations carry a
+  checksum, and the device replaces damaged ones with zeros. Collectives carry only floating-point values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import cached_property
+from typing import Final
+
+import torch
+
+from holdfast.proto.errors import ProtocolViolation
+
+from ...base.device.streams import used_here
+from ...base.state.tensor_views import flat_bytes
+from .communicator import Communicator, Communicators
+from .connections import Connections
+from .data_plane import ControlSockets, Route, SocketPlane, route_of
+from .mailbox import Compound, Mailbox, Work
+from .shares import ByRank, Shares, ShareTransport
+from .tags import CONFIRMATIONS, EXCHANGE
+
+_WORD_BYTES: Final = 8
+
+
+class DistributedPlane:
+    """A DataPlane over the communicators of this rank, for one generation."""
+
+    ordered = True
+
+    def __init__(self, control: ControlSockets, mailbox: Mailbox, pool: Communicators) -> None:
+        self._control, self._pool, self.device = control, pool, pool.device
+        self._sockets = SocketPlane(control)
+        self.connections = Connections(control, mailbox, pool)
+        self._unconfirmed: Work | None = None  # the latest operation
+
+    def form(self, ranks: Sequence[int]) -> None:
+        """The generation's ranks are known. Raises ConfigError if the backend keeps failing."""
+        self._pool.check_usable()
+        self._pool.discard(lambda one: not set(one.route) <= set(ranks))
+
+    @cached_property
+    def _damaged(self) -> torch.Tensor:
+        """Whether an activation of this generation has failed its checksum."""
+        return torch.zeros((), dtype=torch.bool, device=self.device)
+
+    def connect(self, routes: Collection[Route]) -> None:
+        """See DataPlane."""
+        self.connections.keep_only(routes)
+
+    def disconnect(self, peer: int) -> None:
+        """See DataPlane."""
+        self.confirm([peer])
+        self.connections.close(route_of(self._control.rank, peer))
+
+    def confirm(self, peers: Collection[int] = ()) -> None:
+        """See DataPlane."""
+        control = self._control
+        if self._unconfirmed is not None:
+            control.wait(self._unconfirmed)
+            if self._damaged.item():
+                self.connections.fail("an activation or its gradient arrived damaged")
+            self.connections.check()
+            self._pool.succeeded()
+            self._unconfirmed = None
+        works = [
+            start(torch.zeros(1), to, CONFIRMATIONS[0]) for start in (control.irecv, control.isend) for to in peers
+        ]
+        control.wait(Compound(works))
+
+    # ---- between two ranks
+
+    def isend(self, tensor: torch.Tensor, dst: int, tag: int) -> Work:
+        """See DataPlane."""
+        if tensor.device != self.device:
+            return self._sockets.isend(tensor, dst, tag)
+        self._control.isend(torch.tensor([tensor.nbytes]), dst, tag)
+        return self._transfer(dst, _bytes(tensor), self._empty(0))
+
+    def irecv(self, tensor: torch.Tensor, src: int, tag: int) -> Work:
+        """See DataPlane."""
+        if tensor.device != self.device:
+            return self._sockets.irecv(tensor, src, tag)
+        size = torch.zeros(1, dtype=torch.int64)
+        self._control.wait(self._control.irecv(size, src, tag))
+        if int(size) != tensor.nbytes:  # NCCL would hang
+            raise ProtocolViolation(
+                f"rank {src} sent {int(size)} bytes where {tensor.nbytes} were expected; check that all ranks build "
+                "the same layers"
+            )
+        return self._transfer(src, self._empty(0), _bytes(tensor))
+
+    def _transfer(self, peer: int, sent: torch.Tensor, received: torch.Tensor) -> Work:
+        if not len(sent) + len(received):
+            return Compound(())
+        sizes = {peer: len(received)}, {peer: len(sent)}
+        return self._submit([peer], lambda link: self._all_to_all(link, received, sent, *sizes), [sent, received])
+
+    def exchange(self, peer: int, outgoing: Sequence[torch.Tensor], incoming: Sequence[torch.Tensor]) -> Work:
+        """Start sending and receiving in one operation, with checksums. The result need not be awaited for a send."""
+        sent, size = self._pack(outgoing, _sealed_size(outgoing)), _sealed_size(incoming)
+        if len(sent):
+            words = sent.view(torch.int64)
+            words[-1] = _checksum(words) + self._damaged  # what is computed from damaged data is damaged too
+        elif not size:
+            return Compound(())
+        arrived: list[torch.Tensor] = []
+
+        def launch(link: Communicator) -> None:
+            arrived.append(self._empty(size))  # memory of the queue's stream, so a receive overlaps the computation
+            self._all_to_all(link, arrived[0], sent, {peer: size}, {peer: len(sent)})
+
+        def finish() -> None:
+            words = used_here(arrived.pop()).view(torch.int64)
+            self._damaged.logical_or_(words[-1] != _checksum(words))
+            _unpack(words.masked_fill_(self._damaged, 0).view(torch.uint8), incoming)
+
+        done = self._submit([peer], launch, [sent] if len(sent) else [])
+        return Compound([done], finish) if size else Compound(())
+
+    # ---- between replicas
+
+    def all_gather(self, outgoing: Sequence[torch.Tensor], incoming: ByRank) -> Work:
+        """See DataPlane."""
+        used = [*outgoing, *_listed(incoming)]
+        return self._submit(incoming, lambda one: self._all_gather(one, outgoing, incoming), used)
+
+    def all_to_all(self, outgoing: ByRank, incoming: ByRank) -> Work:
+        """See DataPlane."""
+        return self._submit(incoming, lambda one: self._scatter(one, outgoing, incoming), _listed(outgoing, incoming))
+
+    def shares(self) -> ShareTransport:
+        """See DataPlane."""
+        return CollectiveShares(self, self._control)
+
+    def reduce(self, shares: Shares, add: Callable[[], object]) -> Work:
+        """Queue the all-to-all, the additions and the all-gather of one reduction."""
+
+        def launch(communicator: Communicator) -> None:
+            self._scatter(communicator, shares.scatter_out, shares.scatter_in)
+            add()
+            self._all_gather(communicator, shares.gather_out, shares.gather_in)
+
+        return self._submit(shares.scatter_in, launch, _listed(shares.scatter_out, shares.scatter_in))
+
+    # ---- entries of the queue
+
+    def _submit(
+        self, peers: Collection[int], launch: Callable[[Communicator], None], used: Sequence[torch.Tensor]
+    ) -> Work:
+        if not peers:
+            return Compound(())
+        communicator = self.connections.get(route_of(self._control.rank, *peers))
+        self._unconfirmed = self.connections.queue.submit(lambda: launch(communicator), used)
+        return self._unconfirmed
+
+    def _all_to_all(
+        self, communicator: Communicator, received: torch.Tensor, sent: torch.Tensor, *sizes: Mapping[int, int]
+    ) -> None:
+        """`sizes` are the bytes from each peer, and those to each peer."""
+        splits = [[table.get(rank, 0) for rank in communicator.route] for table in sizes]
+        self.connections.run(communicator, lambda backend: backend.alltoall_base(received, sent, *splits))
+
+    def _scatter(self, communicator: Communicator, outgoing: ByRank, incoming: ByRank) -> None:
+        sent, targets = _listed(outgoing), _listed(incoming)
+        rows = self._empty(_size(targets))
+        sizes = [{peer: _size(table[peer]) for peer in table} for table in (incoming, outgoing)]
+        self._all_to_all(communicator, rows, self._pack(sent, _size(sent)), *sizes)
+        _unpack(rows, targets)
+
+    def _all_gather(self, communicator: Communicator, outgoing: Sequence[torch.Tensor], incoming: ByRank) -> None:
+        """Each rank's tensors are padded to the size of the largest."""
+        if size := max(map(_size, (outgoing, *incoming.values()))):
+            sent, rows = self._pack(outgoing, size), self._empty(len(communicator.route) * size)
+            self.connections.run(communicator, lambda backend: backend._allgather_base(rows, sent))
+            for rank, row in zip(communicator.route, rows.split(size), strict=True):
+                _unpack(row, incoming.get(rank, ()))
+
+    def _empty(self, nbytes: int) -> torch.Tensor:
+        return torch.empty(nbytes, dtype=torch.uint8, device=self.device)
+
+    def _pack(self, tensors: Sequence[torch.Tensor], nbytes: int) -> torch.Tensor:
+        parts = [_bytes(tensor) for tensor in tensors if tensor.numel()]
+        if len(parts) == 1 and len(parts[0]) == nbytes:
+            return parts[0]
+        return torch.cat([*parts, self._empty(nbytes - _size(parts)).zero_()])
+
+
+class CollectiveShares:
+    """A ShareTransport over all-to-all and all-gather. A step's flags use the sockets, in one message for each peer."""
+
+    ordered = True
+
+    def __init__(self, plane: DistributedPlane, control: ControlSockets) -> None:
+        self._plane, self._control = plane, control
+        self._latest: Work = Compound(())
+        self._started: dict[int, list[Shares]] = {}
+
+    def reduce(self, shares: Shares, add: Callable[[], object]) -> None:
+        """See ShareTransport."""
+        self._latest = self._plane.reduce(shares, add)
+        for peer in shares.scatter_in:
+            self._started.setdefault(peer, []).append(shares)
+
+    def wait(self) -> None:
+        """See ShareTransport."""
+        control, started, self._started = self._control, self._started, {}
+        ours = {peer: torch.cat([shares.flags for shares in common]) for peer, common in started.items()}
+        theirs = {peer: torch.empty_like(row) for peer, row in ours.items()}
+        works = [control.irecv(row, peer, EXCHANGE[2]) for peer, row in theirs.items()]
+        works += [control.isend(row, peer, EXCHANGE[2]) for peer, row in ours.items()]
+        control.wait(Compound([*works, self._latest]))
+        for peer, common in started.items():
+            for shares, flags in zip(common, theirs[peer].split([len(one.flags) for one in common]), strict=True):
+                shares.on_flags(flags)
+
+
+def _bytes(tensor: torch.Tensor) -> torch.Tensor:
+    return flat_bytes(tensor.resolve_conj())
+
+
+def _listed(*tables: ByRank) -> list[torch.Tensor]:
+    return [tensor for table in tables for peer in sorted(table) for tensor in table[peer]]
+
+
+def _size(tensors: Iterable[torch.Tensor]) -> int:
+    return sum(tensor.nbytes for tensor in tensors)
+
+
+def _sealed_size(tensors: Iterable[torch.Tensor]) -> int:
+    """The bytes of a message that is padded to complete words and followed by its checksum; 0 if it is empty."""
+    words = -(-_size(tensors) // _WORD_BYTES)
+    return (words + 1) * _WORD_BYTES if words else 0
+
+
+def _checksum(words: torch.Tensor) -> torch.Tensor:
+    """The value of a message's last word. It is inverted, so that memory that is all zeros does not pass."""
+    return ~words[:-1].sum()
+
+
+def _unpack(row: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
+    if targets := [_bytes(tensor) for tensor in tensors if tensor.numel()]:
+        torch._foreach_copy_(targets, row[: _size(targets)].split([len(target) for target in targets]))

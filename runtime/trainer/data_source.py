@@ -1,0 +1,185 @@
+"""Sources of microbatches: a dataset with random access, or a stream that can only be read forward.
+
+    map-style dataset, or a DataLoader over one   dataset.py: each rank reads its own microbatches, and workers prefetch
+    any other data that has a position            an iterable of microbatches with state_dict() and load_state_dict():
+                                                  every rank reads all of a step, because a stream cannot skip
+
+The order, augmentation and position depend on the job's seed, not on the script's. The step barrier compares digests of
+the microbatches to check that the ranks read the same data (parallel/step_barrier.py). Invariant: a step that is
+recomputed after a failure has the same microbatches, or the recovery is reported as inexact (Position.differs).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any, Protocol
+
+from torch.utils.data import DataLoader, default_collate
+
+from holdfast.proto.errors import ConfigError
+from holdfast.proto.planning.plan import Path, Plan
+
+from ..base.data.anchors.cursor import calls_functions, why_no_cursor
+from ..base.data.anchors.loader import can_anchor
+from ..base.data.anchors.trainer_stream import AnchoredStream
+from ..base.data.dataset import DatasetSource, SampleReader
+from ..base.data.hugging_face import loses_samples
+from ..base.data.loaders import has_state, is_map_style
+from ..base.data.microbatch import Batch, copied, pair, stacked
+from ..base.data.sampler import Counted, order_of
+from ..base.data.stream import Position, Steps
+
+log = logging.getLogger(__name__)
+
+
+class DataSource(Protocol):
+    """The interface through which the executor reads microbatches."""
+
+    names: tuple[str, ...] | None
+    """How dictionary batches are unpacked; see microbatch.pair()."""
+
+    @property
+    def position(self) -> Position:
+        """The part of the source that belongs to the job's state."""
+
+    def resume(self) -> None:
+        """Prepare for a new generation, which may request any step next."""
+
+    def want(self, wanted: Mapping[int, int]) -> None:
+        """Change the microbatches that this rank requests; see wanted()."""
+
+    def begin(self, step: int) -> None:
+        """Prepare for requests for the microbatches of `step`. May be called early, and repeatedly."""
+
+    def microbatch(self, step: int, microbatch: int) -> Batch:
+        """(inputs, targets) of one microbatch of the step passed to begin()."""
+
+    def digests(self, step: int) -> Mapping[int, int]:
+        """The digest of each microbatch of `step` that this rank has read."""
+
+    def rewind(self, wanted: Mapping[int, int] | None = None) -> None:
+        """Prepare for another pass through the current step, and change the requested microbatches if given."""
+
+    def samples(self, step: int, microbatch: int) -> tuple[int, ...]:
+        """The dataset indices of a microbatch of the current step; empty if they are unknown."""
+
+    def close(self) -> None:
+        """Release the source's resources."""
+
+
+class StreamSource:
+    """An iterable of (inputs, targets) microbatches that has state_dict and load_state_dict."""
+
+    def __init__(self, stream: Any, *, microbatches: int, seed: int) -> None:
+        self.position = Steps(stream, count=microbatches, seed=seed, what="the data stream")
+        self.names: tuple[str, ...] | None = ()
+
+    def resume(self) -> None:
+        """Nothing to do, because the items that were read are retained by step."""
+
+    def want(self, wanted: Mapping[int, int]) -> None:
+        """Nothing to do, because every rank reads all microbatches."""
+
+    def begin(self, step: int) -> None:
+        """Read the step's microbatches; every rank reads all, so positions agree."""
+        self.position.read(step)
+
+    def microbatch(self, step: int, microbatch: int) -> Batch:
+        """Return a copy, because a layer may change its input in place and the step may be recomputed."""
+        read = self.position.read(step)[microbatch]
+        return pair(copied(read), "a microbatch of the data stream", self.names)
+
+    def digests(self, step: int) -> dict[int, int]:
+        """The digests of all of the step's microbatches."""
+        return dict(enumerate(self.position.digests(step)))
+
+    def rewind(self, wanted: Mapping[int, int] | None = None) -> None:
+        """Nothing to do, because all microbatches of the step are retained."""
+
+    def samples(self, step: int, microbatch: int) -> tuple[int, ...]:
+        """A stream has no indices."""
+        return ()
+
+    def close(self) -> None:
+        """Nothing to do, because the user owns the stream."""
+
+
+def readers(path: Path, *, every_hop: bool) -> list[int]:
+    """The rank for each read of a microbatch: the first hop (input) and the last (target), or every hop."""
+    return [hop.rank for hop in (path.hops if every_hop else (path.hops[0], path.hops[-1]))]
+
+
+def wanted(plan: Plan, rank: int, *, every_hop: bool = False) -> dict[int, int]:
+    """How often `rank` requests each microbatch in a step."""
+    counts = (readers(path, every_hop=every_hop).count(rank) for path in plan.paths)
+    return {microbatch: count for microbatch, count in enumerate(counts) if count}
+
+
+def make_source(
+    data: Any,
+    *,
+    microbatch_size: int,
+    microbatches: int,
+    seed: int,
+    shuffle: bool = True,
+    wanted: Mapping[int, int] | None = None,
+    once: bool = False,
+) -> DataSource:
+    """Create the source for a user's data.
+
+    Args:
+        data: A map-style dataset, a DataLoader, or an iterable with state_dict() and load_state_dict().
+        microbatch_size: Samples per microbatch.
+        microbatches: Microbatches per step.
+        seed: The job's seed.
+        shuffle: Whether to shuffle a plain dataset. A DataLoader uses its own setting.
+        wanted: The result of wanted(); None for all microbatches.
+        once: Whether only step 1 is read.
+
+    Raises:
+        ConfigError: `data` is of an unsupported kind.
+    """
+    wanted = dict.fromkeys(range(microbatches), 2) if wanted is None else wanted
+    size = microbatch_size
+    if is_map_style(data) and not _positioned(data):
+        collate = stacked if data.collate_fn is default_collate else data.collate_fn
+        reader = SampleReader(data.dataset, collate, seed, batched=data.batch_sampler is None)
+        order = order_of(data, size=size, count=microbatches, seed=seed)
+        return DatasetSource(reader, order, wanted=wanted, loader=data, once=once)
+    if _needs_anchors(data) and not (once and has_state(data)):
+        return StreamSource(AnchoredStream(data), microbatches=microbatches, seed=seed)
+    if has_state(data) and hasattr(data, "__iter__"):
+        if not once and loses_samples(data):
+            log.warning(
+                "the state of this Hugging Face stream may omit samples in its shuffle buffer, map() or filter(), so "
+                "the data may change when all ranks restart: use a map-style dataset to resume exactly"
+            )
+        return StreamSource(data, microbatches=microbatches, seed=seed)
+    if isinstance(data, DataLoader):
+        raise ConfigError(
+            "a DataLoader over an iterable dataset cannot be rewound after a failure: use torchdata's "
+            "StatefulDataLoader, which takes the same arguments"
+        )
+    if hasattr(data, "__getitem__") and hasattr(data, "__len__"):
+        counted = Counted(len(data), size=size, count=microbatches, seed=seed, shuffle=shuffle)
+        return DatasetSource(SampleReader(data, stacked, seed), counted, wanted=wanted, once=once)
+    raise ConfigError(
+        "data must be a map-style dataset (__len__, __getitem__), a DataLoader, or an iterable with state_dict and "
+        f"load_state_dict, got {type(data).__module__}.{type(data).__qualname__}"
+    )
+
+
+def _needs_anchors(data: Any) -> bool:
+    """Whether it is a stream whose own state is missing or incomplete, and whose position can be followed."""
+    is_complete = has_state(data) and not loses_samples(data) and not calls_functions(data)
+    if is_complete or not can_anchor(data) or _positioned(data):
+        return False
+    return not why_no_cursor(data.dataset if isinstance(data, DataLoader) else data)
+
+
+def _positioned(loader: Any) -> bool:
+    """Whether the script has set or advanced the position of a StatefulDataLoader, which then resumes from there."""
+    return getattr(loader, "next_iter_state", None) is not None or (
+        hasattr(loader, "state_dict") and getattr(loader, "_iterator", None) is not None
+    )

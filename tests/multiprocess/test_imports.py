@@ -1,0 +1,47 @@
+"""A job loads only the parts of Holdfast that it uses, and replaces only the names that the table of patches lists."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from holdfast.runtime.base.compat.patch_table import PATCHES
+
+SCRIPT = Path(__file__).parents[1] / "support" / "scripts" / "loaded.py"
+PARTS = (
+    *("runtime.trainer", "runtime.foreign", "benchmarks"),
+    *("ckpt.formats", "ckpt.cli", "ckpt.tensors", "ckpt.universal.mapping", "ckpt.universal.tools"),
+    *("launcher.chaos", "launcher.check", "launcher.doctor", "launcher.observe", "launcher.goodput_model"),
+)
+
+
+def run(folder, *arguments):
+    """What each process of the ranks has loaded, and the modules that any process of the job has imported."""
+    command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--standalone", *map(str, arguments)]
+    variables = {"PYTHONPROFILEIMPORTTIME": "1", "HOLDFAST_REPORT": "0"}
+    ended = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, timeout=600)
+    lines = ended.stderr.splitlines()
+    assert ended.returncode == 0, [line for line in lines if "import time:" not in line]
+    imported = {line.rpartition("|")[2].strip() for line in lines if "import time:" in line}
+    return {path.stem: json.loads(path.read_text()) for path in folder.glob("rank-*.json")}, imported
+
+
+def test_a_protected_loop_needs_only_the_core_to_recover_and_resume(tmp_path):
+    options = ("--nproc-per-node", 2, "--checkpoint-dir", "saved", "--keep-ranks", "--resume", "latest", SCRIPT)
+    _, imported = run(tmp_path, *options, "protect", 2)
+    processes, later = run(tmp_path, "--inject", "rank=1,step=4,at=commit,kind=kill", *options, "protect", 6)
+    assert processes["rank-1-1"]["first step"] > 2
+    imported |= later.union(*(process["modules"] for process in processes.values()))
+    assert "holdfast.launcher.agent.host" in imported
+    assert [name for name in imported if name.startswith(tuple(f"holdfast.{part}" for part in PARTS))] == []
+    listed = {target.rpartition(".")[2] for patch in PATCHES for target in patch.targets.split()}
+    patched = {path for process in processes.values() for path in process["patched"]}
+    assert "torch.distributed.distributed_c10d._new_process_group_helper" in patched
+    assert [path for path in patched if path.rpartition(".")[2] not in listed] == []
+
+
+def test_the_standbys_of_a_trainer_have_its_modules(tmp_path):
+    processes, _ = run(tmp_path, "--nproc-per-node", 2, SCRIPT, "trainer", 6)
+    assert not processes["rank-0-0"]["had Trainer"]
+    assert next(process for name, process in processes.items() if name.startswith("rank-1"))["had Trainer"]

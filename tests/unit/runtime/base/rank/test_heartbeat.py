@@ -1,0 +1,55 @@
+"""What a rank records in its lease page: its longest phase (under a fake clock) and hang findings."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.launcher.agent.ranks.failure_detector import Standing
+from holdfast.proto.lease import PAGE_BYTES, Finding, LeasePage, Phase, Word
+from holdfast.runtime.base.rank import heartbeat as lease_module
+from holdfast.runtime.base.rank.heartbeat import Lease
+
+
+class Clock:
+    now_ns = 0
+
+    def monotonic_ns(self) -> int:
+        return self.now_ns
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    made = Clock()
+    monkeypatch.setattr(lease_module, "time", made)
+    return made
+
+
+def make() -> Lease:
+    return Lease(LeasePage(memoryview(bytearray(PAGE_BYTES))))
+
+
+def test_the_longest_phase_is_remembered_but_not_a_wait_for_peers(clock: Clock) -> None:
+    lease = make()
+    for phase, seconds in [(Phase.FORWARD, 5), (Phase.WAITING, 900), (Phase.OPTIMIZER, 7), (Phase.USER, 2)]:
+        lease.renew(phase)
+        clock.now_ns += seconds * 10**9
+    lease.renew(Phase.FORWARD)
+    assert lease.page.get(Word.LONGEST_NS) == 7 * 10**9
+
+
+def test_a_finding_counts_for_the_action_in_which_it_was_made() -> None:
+    """A monitor thread that is starved of CPU cannot retract a finding in time."""
+    page = make().page
+    page.renew(1, Phase.FORWARD)
+    page.find(Finding.ENDLESS, page.get(Word.ACTION))
+    assert page.finding is Finding.ENDLESS
+    page.renew(2, Phase.FORWARD)
+    assert page.finding is Finding.NOTHING
+
+
+def test_a_stop_does_not_wait_for_a_rank_that_waits_for_its_next_generation() -> None:
+    lease, recovers = make(), []
+    for phase in (Phase.RECOVERING, Phase.WAITING, Phase.WAITING, Phase.USER, Phase.WAITING):
+        lease.renew(phase)
+        recovers.append(Standing.of(lease.page).recovers)
+    assert recovers == [True, True, True, False, False]

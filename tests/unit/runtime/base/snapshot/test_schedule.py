@@ -1,0 +1,74 @@
+"""Which steps get a snapshot, under a virtual clock."""
+
+import pytest
+
+from holdfast.proto.ids import NO_STEP
+from holdfast.proto.recovery.durability import Durability, Holdings, common
+from holdfast.runtime.base.snapshot.schedule import Exposure, Schedule
+
+
+def train(schedule, steps, *, step_s=2.0, charged_s=0.3, hidden_s=0.0, mtbf_s=3600.0, replicated=False, due=NO_STEP):
+    """Return the snapshotted steps. `hidden_s` is a snapshot's cost in other processes, which only slows a step."""
+    taken, now_s, previous = [], 0.0, steps[0] - 1 if steps.step == 1 else 0
+    for step in steps:
+        now_s += step_s * (step - previous) + (charged_s + hidden_s) * (previous in taken)
+        sealed = max((one for one in taken if one < previous), default=NO_STEP)
+        snapshot = schedule.is_due(step, Durability(sealed, due=due), has_snapshot=bool(taken) or steps[0] > 3)
+        schedule.committed(step, now_s, sealed, lambda: Exposure(mtbf_s, 0, 0.0, replicated, False), snapshot=snapshot)
+        if snapshot:
+            taken.append(step)
+            schedule.charge(charged_s)
+        schedule.agree(schedule.proposal)
+        previous = step
+    return taken
+
+
+def test_the_interval_doubles_until_it_is_the_best_one():
+    assert train(Schedule("auto"), range(1, 130)) == [1, 3, 4, 8, 16, 32, 64, 96, 128]
+
+
+def test_a_cost_that_shows_only_in_the_step_time_lengthens_the_interval():
+    train(schedule := Schedule("auto"), range(1, 2000), hidden_s=4.0)
+    assert schedule.every == 64
+
+
+def test_replicas_lengthen_the_interval():
+    train(schedule := Schedule("auto"), range(1, 1000), replicated=True)
+    assert schedule.every == 64
+
+
+def test_accumulation_does_not_stretch_the_interval():
+    taken = train(Schedule("auto"), range(3, 400, 3))
+    assert taken[-3:] == [321, 354, 384]
+
+
+def test_a_due_checkpoint_gets_one_snapshot_of_its_own_step():
+    assert train(Schedule("auto"), range(1, 100), due=50)[-4:] == [32, 50, 64, 96]
+
+
+def test_a_checkpoint_that_is_already_overdue_is_snapshotted_until_all_ranks_have_a_step():
+    (schedule := Schedule("auto")).agree(64)
+    schedule.resumed(70)
+    assert train(schedule, range(71, 90), due=66, mtbf_s=86400.0) == [71, 72]
+
+
+def test_a_restarted_rank_that_learns_no_interval_measures_one():
+    (schedule := Schedule("auto")).resumed(500)
+    assert train(schedule, range(501, 520))[0] == 503
+
+
+def test_the_longest_proposal_survives_the_barriers_reduction():
+    holdings = [Holdings(every=every) for every in (4, 0, 16, 8)]
+    assert Durability.of(common(holdings), 0).every == 16
+
+
+@pytest.mark.parametrize(("every", "charged_s", "steps", "share"), [(1, 0.5, 40, "20%"), (4, 0.8, 80, "9%")])
+def test_an_expensive_fixed_interval_names_the_option(every, charged_s, steps, share):
+    assert train(schedule := Schedule(every), range(1, steps), charged_s=charged_s) == [*range(every, steps, every)]
+    assert schedule.advice().startswith(f"snapshots take {share} of the training time; `holdfast run --snapshot-every")
+
+
+@pytest.mark.parametrize(("every", "charged_s", "steps"), [(1, 0.1, 1000), (1, 0.5, 10), ("auto", 5.0, 1000)])
+def test_nothing_is_said_about_a_cheap_interval_a_short_job_or_auto(every, charged_s, steps):
+    train(schedule := Schedule(every), range(1, steps), charged_s=charged_s)
+    assert schedule.advice() == ""

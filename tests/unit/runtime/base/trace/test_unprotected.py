@@ -1,0 +1,148 @@
+"""State that training changes and no snapshot includes is reported once, by name, and nothing else is."""
+
+import sys
+import types
+
+import pytest
+
+from holdfast.runtime.base.trace import unprotected
+from holdfast.runtime.base.trace.unprotected import UnprotectedState
+
+PRELUDE = """
+import copy, itertools, random, weakref
+from types import SimpleNamespace
+import numpy as np, torch
+from torch import nn
+from torch.optim.lr_scheduler import ConstantLR, SequentialLR, StepLR
+from torch.utils.data import DataLoader
+from holdfast.runtime.protect.data.loader import Batches
+from holdfast.runtime.base.state.owner import Entry
+from holdfast.runtime.base.trace.unprotected import Protection, UnprotectedState
+
+class Holder:
+    def __init__(self, **parts): vars(self).update(parts)
+
+class Saved(Holder):
+    def state_dict(self): raise AssertionError("the search runs no code of the script")
+
+def forever(loader):
+    while True: yield from loader
+
+def protection():
+    entries = [Entry(name, "weight", parameter.detach()) for name, parameter in model.named_parameters()]
+    return Protection(entries=entries, objects=[*given, memory], by_script=True, steps=steps)
+
+model, given, memory, steps, found = nn.GRUCell(2, 2), [], {}, None, []
+data, search = torch.randn(300, 2), UnprotectedState({"model": model})
+"""
+LOOP = """
+for step in range({updates}):
+    model.weight_hh.data += 1
+    {body}
+    found += search.look(protection)
+"""
+AVERAGE = "ema = SimpleNamespace(shadow=copy.deepcopy(model))"
+AVERAGES = "ema.shadow.weight_hh.data.lerp_(model.weight_hh.data, 0.1)"
+SCHEDULES = "optimizer = torch.optim.AdamW(model.parameters()); scaler = torch.amp.GradScaler('cpu')\n"
+SCHEDULES += "scheduler = SequentialLR(optimizer, [ConstantLR(optimizer), StepLR(optimizer, 3)], [5])\n"
+SCHEDULES += "unused = torch.amp.GradScaler('cpu', enabled=False)\n"
+RECURRENT = "hidden = model(data[:1], hx=hidden).detach()"
+POSITION = "the position of the iterator batches"
+
+FORGOTTEN = [
+    (AVERAGE, AVERAGES, "the module ema.shadow (GRUCell)"),
+    (
+        "ema = copy.deepcopy(dict(model.state_dict()))",
+        "ema['weight_hh'] = ema['weight_hh'] + 1",
+        "the copy of the weights ema",
+    ),
+    ("ema = Saved(shadow=[torch.ones(3)])", "ema.shadow[0].data += 1", "the object ema (Saved)"),
+    ("stopper = Saved(patience=3)", "stopper.patience -= step == 40", "the object stopper (Saved)"),
+    ("norm = Holder(mean=np.zeros(2))", "norm.mean = norm.mean + 1", "the tensor norm.mean"),
+    ("queue = torch.zeros(99, 2)", "queue[step] = 1", "the tensor queue"),
+    ("noise = np.random.default_rng(0)", "noise.random()", "the random generator noise"),
+    ("model.noise = torch.Generator()", "torch.rand(1, generator=model.noise)", "model: noise (GRUCell)"),
+    ("model.calls = 0", "model.calls += 1", "model: calls (GRUCell)"),
+    ("batches = iter(DataLoader(data))", "next(batches)", POSITION),
+    ("batches = forever(DataLoader(data))", "next(batches)", POSITION),
+    ("batches = itertools.cycle(zip(list(data), list(data)))", "next(batches)", POSITION),
+    ("batches = (data[at] for at in itertools.count())", "next(batches)", POSITION),
+    ("read = iter(DataLoader(data)).__next__", "read()", "the position of a DataLoader (use run.batches)"),
+    ("hidden = None", RECURRENT, "the variable hidden (use run.memory)"),
+    ("x = [data[:1]]", "model(x[0]); x = [torch.ones(1, 2)]", "the variable x (use run.memory)"),
+    ("steps = (n for n in ()); counted = enumerate(steps)", "pass", "the count of enumerate() (use run.batch)"),
+    (
+        "from holdfast.runtime.protect.data.numbered_batches import NumberedBatches\n"
+        "steps = NumberedBatches((n for n in range(2)), None, 2, bool); counted = enumerate(steps); next(counted)",
+        "pass",
+        "the count of enumerate() (use run.batch)",
+    ),
+    (SCHEDULES + "given = [scheduler, scaler]", "pass", "AdamW"),
+    (SCHEDULES + "given = [optimizer, scaler]", "pass", "ConstantLR, SequentialLR, StepLR"),
+    (SCHEDULES + "given = [optimizer, scheduler]", "pass", "GradScaler"),
+]
+HARMLESS = [
+    (AVERAGE + "; given = [ema.shadow]", AVERAGES),
+    (AVERAGE + "; given = [ema]", AVERAGES),
+    (AVERAGE + "; memory['ema'] = ema.shadow.state_dict()", AVERAGES),
+    ("teacher, wrapper = copy.deepcopy(model), nn.Sequential(model)", "teacher.weight_hh.data += step == 1"),
+    (SCHEDULES + "given = [optimizer, Holder(parts=[scheduler, scaler])]", "pass"),
+    ("hidden = None", "memory['h'] = " + RECURRENT),
+    ("pass", "x = data[step : step + 1]; model(x)"),
+    ("pass", "batch = {'x': torch.randn(9, 2)}; out = Holder(y=model(batch['x']).detach()); model.last = out.y"),
+    ("losses, total, sums = [], 0, torch.zeros(2)", "losses.append(torch.randn(9)); total += 1; sums += 1"),
+    ("holder = Holder()", "holder.parts = iter(range(step)); holder.noise = random.Random(step)"),
+    ("batches = Batches(list(data))", "next(batches)"),
+    ("loader = DataLoader(data); batches = iter(loader); given = [loader.sampler]", "next(batches)"),
+    ("noise = random.Random(0); given = [noise]", "noise.random()"),
+    ("lazy = type('Lazy', (dict,), {'values': None, '__len__': None, '__iter__': None})()", "pass"),
+]
+
+
+@pytest.fixture
+def train(monkeypatch):
+    """Runs a loop as the only code of the user, and returns its variables."""
+    main = types.ModuleType("__main__")
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    monkeypatch.setattr("holdfast.runtime.base.trace.objects._is_own_module", lambda name: name == "__main__")
+    monkeypatch.setattr("holdfast.runtime.base.trace.search.script_frames", tuple)
+
+    def run(setup, body, updates=64):
+        exec(PRELUDE, vars(main))
+        kinds = (unprotected.Optimizer, unprotected.LRScheduler, unprotected.GradScaler)
+        main.memory["of other tests"] = holder = main.Holder()
+        vars(holder).update({str(id(thing)): thing for kind in kinds for thing in unprotected.living(kind)})
+        exec(setup + LOOP.format(body=body, updates=updates), vars(main))
+        return main
+
+    return run
+
+
+@pytest.mark.parametrize(("setup", "body", "names"), FORGOTTEN, ids=[case[2] for case in FORGOTTEN])
+def test_unprotected_state_is_named_once(train, setup, body, names):
+    assert ", ".join(train(setup, body).found) == names
+
+
+@pytest.mark.parametrize(("setup", "body"), HARMLESS, ids=range(len(HARMLESS)))
+def test_protected_state_statistics_and_temporaries_are_not_reported(train, setup, body):
+    assert train(setup, body).found == []
+
+
+def test_an_average_that_starts_late_is_found(train):
+    script = train(AVERAGE, f"step > 20 and {AVERAGES}", updates=256)
+    assert script.found == ["the module ema.shadow (GRUCell)"]
+
+
+def test_the_search_leaves_no_hook_and_keeps_no_tensor_alive(train):
+    script = train("hidden, made = None, []", f"copy.deepcopy(model); {RECURRENT}; made.append(weakref.ref(hidden))", 4)
+    assert not script.model._forward_pre_hooks
+    assert [reference() is None for reference in script.made] == [True, True, True, False]
+
+
+def test_what_a_drill_has_cleared_is_not_reported_by_a_later_process(train):
+    drilled = UnprotectedState({})
+    drilled.on_trial = True
+    drilled.load(train(AVERAGE, AVERAGES).search.stored())
+    later = train(f"{AVERAGE}; search.load({drilled.stored()})", AVERAGES)
+    assert drilled.stored()
+    assert drilled.names == later.search.names == []
