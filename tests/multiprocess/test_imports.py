@@ -6,8 +6,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from holdfast.runtime.base.compat.patch_table import PATCHES
 
+from support import warm
+
+RUN = (sys.executable, "-m", "holdfast.launcher.cli", "run")
 SCRIPT = Path(__file__).parents[1] / "support" / "scripts" / "loaded.py"
 PARTS = (
     *("runtime.trainer", "runtime.foreign", "benchmarks"),
@@ -18,7 +23,7 @@ PARTS = (
 
 def run(folder, *arguments):
     """What each process of the ranks has loaded, and the modules that any process of the job has imported."""
-    command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--standalone", *map(str, arguments)]
+    command = [*RUN, *map(str, arguments)]
     variables = {"PYTHONPROFILEIMPORTTIME": "1", "HOLDFAST_REPORT": "0"}
     ended = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, timeout=600)
     lines = ended.stderr.splitlines()
@@ -27,12 +32,17 @@ def run(folder, *arguments):
     return {path.stem: json.loads(path.read_text()) for path in folder.glob("rank-*.json")}, imported
 
 
+@pytest.mark.slow("starts a job from fresh interpreters")
 def test_a_protected_loop_needs_only_the_core_to_recover_and_resume(tmp_path):
-    options = ("--nproc-per-node", 2, "--checkpoint-dir", "saved", "--keep-ranks", "--resume", "latest", SCRIPT)
-    _, imported = run(tmp_path, *options, "protect", 2)
-    processes, later = run(tmp_path, "--inject", "rank=1,step=4,at=commit,kind=kill", *options, "protect", 6)
+    saving = ("--standalone", "--nproc-per-node", "2", "--checkpoint-dir", "saved")
+    first = warm.Popen([*RUN, *saving, str(SCRIPT), "protect", "2"], cwd=tmp_path)
+    assert first.wait(600) == 0
+    fault = ("--faults", "rank=1,step=4,at=commit,kind=kill")
+    for path in tmp_path.glob("rank-*.json"):
+        path.unlink()
+    processes, imported = run(tmp_path, *saving, *fault, "--keep-ranks", "--resume", "latest", SCRIPT, "protect", 6)
     assert processes["rank-1-1"]["first step"] > 2
-    imported |= later.union(*(process["modules"] for process in processes.values()))
+    imported = imported.union(*(process["modules"] for process in processes.values()))
     assert "holdfast.launcher.agent.host" in imported
     assert [name for name in imported if name.startswith(tuple(f"holdfast.{part}" for part in PARTS))] == []
     listed = {target.rpartition(".")[2] for patch in PATCHES for target in patch.targets.split()}
@@ -41,7 +51,8 @@ def test_a_protected_loop_needs_only_the_core_to_recover_and_resume(tmp_path):
     assert [path for path in patched if path.rpartition(".")[2] not in listed] == []
 
 
+@pytest.mark.slow("starts a job from fresh interpreters")
 def test_the_standbys_of_a_trainer_have_its_modules(tmp_path):
-    processes, _ = run(tmp_path, "--nproc-per-node", 2, SCRIPT, "trainer", 6)
+    processes, _ = run(tmp_path, "--standalone", "--nproc-per-node", 2, SCRIPT, "trainer", 6)
     assert not processes["rank-0-0"]["had Trainer"]
     assert next(process for name, process in processes.items() if name.startswith("rank-1"))["had Trainer"]

@@ -1,0 +1,298 @@
+"""The further test environments and the long campaigns. The Makefile creates the main environment, and calls these.
+
+Each environment is a folder in the main one, and is reused. A session's arguments go to pytest.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import sysconfig
+from collections.abc import Callable
+from pathlib import Path
+
+import nox
+
+VENV = Path(sys.prefix)
+nox.options.envdir = str(VENV)
+nox.options.default_venv_backend = "venv"
+nox.options.reuse_venv = "yes"
+nox.options.sessions = []
+
+DEEPSPEED = "deepspeed==0.19.8"
+WITHOUT_EXTENSIONS = {"DS_BUILD_OPS": "0"}
+TRACKERS = ("wandb==0.32.0", "mlflow-skinny==3.19.0")
+PROGRAMS = {
+    "trl": ("trl==1.20.0", "transformers==5.27.1", "peft==0.22.0"),
+    "llama": ("llamafactory==0.9.5",),
+    "swift": ("ms-swift==4.6.0",),
+}
+PROGRAM_TORCH = {"llama": "torch==2.9.1 torchvision==0.24.1 torchaudio==2.9.1"}
+"""These two packages need a CUDA build of torch, so that environment takes about 8 GB."""
+MICROMAMBA = (
+    os.environ.get("MICROMAMBA", "micromamba"),
+    "create",
+    "-q",
+    "-y",
+    "--override-channels",
+    "-c",
+    "conda-forge",
+)
+INTEROP = {"HOLDFAST_INTEROP": "1"}
+BY_FILE = ("--dist", "loadfile")
+OFFLINE = ("unshare", "--net", "--uts", "sh", "-ec", 'ip link set lo up; hostname localhost; exec "$@"', "sh")
+"""The schedulers' servers run in a network namespace with no route out."""
+TESTS = ("tests/compatibility", "tests/multiprocess", "tests/sim", "tests/unit", "tests/property", "benchmarks/tests")
+
+# ---- environments ---------------------------------------------------------------------------------------
+
+
+def python(environment: str = "") -> str:
+    return str(VENV / environment / "bin" / "python")
+
+
+def pip(session: nox.Session, environment: str, *requirements: str) -> None:
+    command = (python(environment), "-m", "pip", "install", "-q", *requirements)
+    session.run(*command, env=WITHOUT_EXTENSIONS, external=True)
+
+
+def upon_main(session: nox.Session, *requirements: str) -> None:
+    """Let the session's environment see the packages of the main one, and install more."""
+    (packages,) = (VENV / session.name).glob("lib/python3*/site-packages")
+    (packages / "base.pth").write_text(sysconfig.get_path("purelib") + "\n")
+    pip(session, session.name, "setuptools>=77", *requirements)
+
+
+def with_holdfast(session: nox.Session, environment: str, *, extras: bool = False, torch: str = "") -> None:
+    """Install torch and a wheel of Holdfast as in the main environment."""
+    variables = [f"VENV={VENV / environment}", *([f"TORCH={torch}"] if torch else [])]
+    session.run("make", "venv" if extras else "package", *variables, external=True)
+
+
+def pytest(session: nox.Session, environment: str, *arguments: str, **variables: str) -> None:
+    session.run(python(environment), "-m", "pytest", "-q", *arguments, *session.posargs, env=variables, external=True)
+
+
+def files_with(pattern: str, *folders: str) -> list[str]:
+    paths = sorted(path for folder in folders for path in Path(folder).rglob("test_*.py"))
+    return [str(path) for path in paths if re.search(pattern, path.read_text())]
+
+
+@nox.session
+def cuda(session: nox.Session) -> None:
+    """Install torch's CUDA build, for the mock GPUs."""
+    upon_main(session, "torch==2.14.1", "nvidia-ml-py")
+    pip(session, "cuda", "--no-build-isolation", DEEPSPEED)
+
+
+@nox.session
+def smoke(session: nox.Session) -> None:
+    """Run the quick subset of the tests against other frameworks."""
+    upon_main(session, "diffusers==0.43.0", "datasets==5.2.0", *TRACKERS)
+    pip(session, "smoke", "--no-build-isolation", DEEPSPEED)
+    names = "recovery smoke private_names leaving arriving real_folders trackers owners stream_anchors"
+    files = [f"tests/interop/test_{name}.py" for name in names.split()]
+    pytest(session, "smoke", "-n", "2", *BY_FILE, "--durations", "10", *files, HOLDFAST_INTEROP_QUICK="1", **INTEROP)
+
+
+@nox.session
+def interop(session: nox.Session) -> None:
+    """Install the other frameworks."""
+    with_holdfast(session, "interop", extras=True)
+    pip(session, "interop", "--no-build-isolation", DEEPSPEED)
+    libraries = ("sentence-transformers==6.3.0", "torchdata==0.11.0", "diffusers==0.43.0", "torchao==0.18.0")
+    pip(session, "interop", "trl==1.20.0", "datasets", "tyro", "tomli", "einops", *libraries, *TRACKERS)
+    pip(session, "interop", "--no-deps", "torchtitan==0.2.2", "megatron-core==0.16.1")  # Later ones need a newer torch.
+
+
+def owners(session: nox.Session, environment: str, *more: str) -> None:
+    """Test checkpoints against the libraries that own their formats."""
+    files = ("tests/interop/test_owners.py", "tests/unit/ckpt/formats/test_fsdp_ranks.py")
+    pytest(session, environment, *files, *more, HOLDFAST_LONG="1", **INTEROP)
+
+
+@nox.session(name="test-interop", python=False, requires=["interop"])
+def all_interop(session: nox.Session) -> None:
+    """Run all tests against other frameworks."""
+    pytest(session, "interop", "tests/interop", **INTEROP)
+    owners(session, "interop", "-m", "long")
+
+
+@nox.session
+def latest(session: nox.Session) -> None:
+    """Test checkpoints against the newest libraries, without pins."""
+    with_holdfast(session, "latest", torch="torch")
+    libraries = ("torch", "torchtitan", "transformers", "accelerate", "peft")
+    pip(session, "latest", "--upgrade", "pytest", "hypothesis", *libraries)
+    pip(session, "latest", "--upgrade", "--no-build-isolation", "deepspeed")
+    owners(session, "latest", "tests/models/test_converted_names.py")
+
+
+@nox.session
+def cluster(session: nox.Session) -> None:
+    """Install Ray, Kubernetes and Slurm. Slurm is only unpacked: no service, user or configuration appears."""
+    default = "ray==2.60.0 kubernetes-validate==1.37.0 kubeflow-trainer-api==2.3.0 prometheus-client==0.26.0"
+    upon_main(session, *os.environ.get("CLUSTER_PIP", default).split())
+    if not (servers := VENV / "cluster" / "kubernetes").joinpath("bin/kube-apiserver").exists():
+        session.run(*MICROMAMBA, "-p", str(servers), "etcd", "kubernetes-server=1.34", external=True)
+    session.run("tests/cluster/unpack_slurm.sh", str(VENV / "cluster" / "slurm"), external=True)
+
+
+def program(session: nox.Session) -> None:
+    """Fine-tune SmolLM2 with a program's own command. Each program pins its own libraries."""
+    name = session.name.removeprefix("program-")
+    with_holdfast(session, session.name, torch=PROGRAM_TORCH.get(name, ""))
+    pip(session, session.name, *PROGRAMS[name], "pytest", "hypothesis")
+    pytest(session, session.name, "--strict-skips", "tests/interop/test_programs.py", "-k", f"test_{name}", **INTEROP)
+
+
+def end_environment(session: nox.Session) -> None:
+    """Install one end of the supported range, with conda-forge's Python. tests/versions lists its packages."""
+    end = session.name.removeprefix("environment-")
+    conda, requirements = (Path("tests/versions", end + suffix) for suffix in (".conda", ".txt"))
+    installed = VENV / end / ".torch"
+    if not installed.exists() or installed.stat().st_mtime < max(
+        path.stat().st_mtime for path in (conda, requirements)
+    ):
+        session.run(*MICROMAMBA, "-p", str(VENV / end), *conda.read_text().split(), external=True)
+        pins = re.findall(r"^(?!#|deepspeed)\S+", requirements.read_text(), re.MULTILINE)
+        pip(session, end, "setuptools>=77", "pytest", "pytest-xdist", "hypothesis", *pins)
+        pip(session, end, "--no-build-isolation", "-r", str(requirements))
+        installed.touch()
+    with_holdfast(session, end)
+
+
+def versions(session: nox.Session) -> None:
+    """Run the smoke jobs, and the tests that depend on private names, at one end of the supported range."""
+    end = session.name.removeprefix("versions-")
+    pytest(session, end, "-n", "2", *BY_FILE, "-m", "smoke", *files_with(r"mark\.smoke", "tests/multiprocess"))
+    files = (
+        "tests/versions",
+        *(f"tests/interop/test_{name}.py" for name in ("launch_commands", "recovery", "private_names")),
+        *(f"tests/multiprocess/test_{name}.py" for name in ("keep_ranks", "platforms", "rebuildable_groups")),
+        *(f"tests/unit/runtime/base/{name}.py" for name in ("rank/test_hang_probe", "state/test_dtensor")),
+        "tests/unit/runtime/base/test_torch_compat.py",
+        "tests/unit/launcher/agent/test_torch_compat.py",
+        "tests/unit/launcher/check",
+    )
+    pytest(session, end, "-n", "2", *BY_FILE, *files, **INTEROP)
+    owners(session, end)
+
+
+for _name in PROGRAMS:
+    nox.session(program, name=f"program-{_name}")
+for _name in ("oldest", "newest"):
+    nox.session(end_environment, name=f"environment-{_name}", python=False)
+    nox.session(versions, name=f"versions-{_name}", python=False, requires=[f"environment-{_name}"])
+
+# ---- long campaigns -------------------------------------------------------------------------------------
+
+IS_SAMPLE = {"sample": True, "full": False}[os.environ.get("SIZE", "full")]
+CHAOS_TESTS = sorted(map(str, Path("tests/multiprocess").glob("test_*chaos.py")))
+HOLDFAST = str(VENV / "bin" / "holdfast")
+PYTEST = ("-m", "pytest", "-q", "--durations", "10", "-o", "faulthandler_timeout=3600")
+WITH_SUPPORT = f"PYTHONPATH={Path('tests').absolute()}"
+ON_MOCK_GPUS = (WITH_SUPPORT, python("cuda"), "-m", "support.cuda_mock", python("cuda"))
+
+
+def sized(sample: str, full: str = "") -> list[str]:
+    """The words for this size. A tilde stands for a space inside a word."""
+    return [word.replace("~", " ") for word in (sample if IS_SAMPLE else full).split()]
+
+
+def growing(folder: str) -> list[str]:
+    """The files of a folder that have more to run with HOLDFAST_LONG."""
+    return [path for path in files_with(r"\b(HOLDFAST_)?LONG\b|sample_size|@given", folder) if path not in CHAOS_TESTS]
+
+
+def long_tests(*arguments: str, scale: tuple[int, int] = (1, 20), environment: str = "") -> list[str]:
+    return [f"HOLDFAST_LONG={scale[not IS_SAMPLE]}", python(environment), *PYTEST, *arguments]
+
+
+def campaign(module: str, *arguments: str, environment: str = "") -> list[str]:
+    return [WITH_SUPPORT, python(environment), "-m", f"long.{module}", *arguments]
+
+
+def part(name: str, minutes: tuple[int, int], *commands: Callable[[], list[str]], requires: str = "") -> None:
+    """Define `long-NAME`, with the time limits of its sample and its full size. Commands may start with variables."""
+
+    def run(session: nox.Session) -> None:
+        # SIGINT lets the part end its jobs and remove its namespaces.
+        limit = ("--verbose", "--foreground", "--signal", "INT", "--kill-after", "2m", f"{minutes[not IS_SAMPLE]}m")
+        for command in commands:
+            session.run("timeout", *limit, "env", *command(), external=True)
+
+    nox.session(run, name=f"long-{name}", python=False, tags=["long"], requires=requires.split())
+
+
+def seeds() -> list[str]:
+    units = growing("tests/unit") if IS_SAMPLE else ["tests/unit"]
+    return long_tests("-n", "2", "-m", "not long", "tests/sim", "tests/property", *units, scale=(2, 20))
+
+
+def variants() -> list[str]:
+    """Nothing else runs the tests marked `long`, so both sizes run all of them."""
+    return long_tests("-n", "3", *BY_FILE, "-m", "long", *(f"--ignore={path}" for path in CHAOS_TESTS), *TESTS)
+
+
+def jobs() -> list[str]:
+    return long_tests("-m", "not long", *sized("-n 3 --dist loadfile --sample 4"), *growing("tests/multiprocess"))
+
+
+def frameworks() -> list[str]:
+    slow = "test_smoke other_world master_copy tied_models its_universal loads_deepspeeds_state"
+    sample = sized(f"-n 2 --dist loadfile --sample 20 -k not~({'~or~'.join(slow.split())})")
+    return ["HOLDFAST_INTEROP=1", *long_tests(*sample, "tests/interop", scale=(1, 1), environment="interop")]
+
+
+def schedulers() -> list[str]:
+    chosen = "test_defaults schema scancel only_the_shell a_jobset sigterm_to_the_driver"
+    tests = long_tests(*sized(f"-k {'~or~'.join(chosen.split())}"), "tests/cluster", environment="cluster")
+    return [*OFFLINE, "env", "HOLDFAST_CLUSTER=1", *tests]
+
+
+def newest_cuda() -> list[str]:
+    formats = sorted(map(str, Path("tests/unit/ckpt/formats").glob("test_dcp*.py")))
+    return [python("newest"), *PYTEST, "tests/cuda", *formats]
+
+
+part("planted", (15, 60), lambda: [python(), "tests/planted.py", *sized("--sample 4")])
+part("seeds", (20, 180), seeds)
+part("variants", (90, 240), variants)
+part(
+    "devices",
+    (45, 45),
+    lambda: ["HOLDFAST_LONG=1", *ON_MOCK_GPUS, *PYTEST, "-n", "2", "-m", "long", "tests/gpu"],
+    lambda: [*ON_MOCK_GPUS, "tests/planted.py"],
+    requires="cuda",
+)
+part("models", (10, 60), lambda: long_tests("-n", "2", *sized("--sample 4"), "tests/models", scale=(1, 1)))
+part("jobs", (25, 240), jobs)
+part("kills", (5, 30), lambda: [HOLDFAST, "bench", "campaign", *sized("--seeds 1 --layouts DP=2xPP=2~ZeRO-1")])
+part(
+    "checkpoints",
+    (4, 40),
+    lambda: campaign("checkpoint_faults", *sized("--damage 300 --kill 60 --full 30 --hostile 200")),
+)
+part(
+    "resumes",
+    (4, 20),
+    lambda: campaign("resume_matrix", *sized("--sources DP=2~x~PP=2~ZeRO-1 --targets PP=3~uneven DP=3")),
+)
+part("combinations", (30, 180), lambda: campaign("combinations", "--random", *sized("0", "500")))
+part("hosts", (6, 120), lambda: campaign("host_losses", *sized("--codes 2+2 --sample 4")))
+part("chaos", (15, 90), lambda: long_tests(*sized("-n 3"), *CHAOS_TESTS))
+part("soak", (8, 60), lambda: [HOLDFAST, "bench", "soak", *sized("--minutes 1 --layouts 2x2")])
+part("goodput", (10, 20), lambda: [HOLDFAST, "bench", "goodput", *sized("--failures 24 --speedup 16.7")])
+part("patience", (6, 40), lambda: campaign("patience", "--minutes", *sized("0.5", "20")))
+part(
+    "age",
+    (20, 360),
+    lambda: campaign("age", "--steps", *sized("3000 --entries 97000", "100000"), environment="interop"),
+    requires="interop",
+)
+part("interop", (20, 120), frameworks, requires="interop")
+part("cluster", (15, 60), schedulers, requires="cluster")
+part("install", (15, 15), lambda: long_tests("tests/install", scale=(1, 1)))
+part("cuda", (15, 15), newest_cuda, requires="environment-newest")
