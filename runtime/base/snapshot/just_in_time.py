@@ -189,9 +189,12 @@ class JustInTime:
                 held = self._held
                 label = self._label
             if held is None or (awaits_update and not _is_reached(held.mark, deadline_s)):
-                if awaits_update and self.status.is_protected and not self._session.identity.local_rank:
-                    log.warning("the last step cannot be saved just in time: this rank has begun the next update")
-            elif save(held) and label is not None and (own := label()) is not None:
+                if awaits_update and not self._session.identity.local_rank:
+                    self._warn("this rank has begun the next update")
+            elif not save(held):
+                if awaits_update:
+                    self._warn("it has no free buffer, or its state has changed or is not finite")
+            elif label is not None and (own := label()) is not None:
                 self._save_lost(held, own, REMOTE_S + 2 * (time.monotonic() - began_s))
         except (PeerLost, SnapshotError) as error:
             log.info("cannot snapshot the last step of a lost rank: %s", error)
@@ -200,6 +203,10 @@ class JustInTime:
                 self._rescuing = False
                 self._session.lease.page.set(Word.LIVE_STEP, 0)
                 self._changed.notify_all()
+
+    def _warn(self, reason: str) -> None:
+        if self.status.is_protected:
+            log.warning("the last step cannot be saved just in time: %s", reason)
 
     def _save_lost(self, held: HeldState, own: Label, patience_s: float) -> None:
         remote = [rank for rank, rescuer in self._rescuers.items() if rescuer == own.rank]

@@ -161,6 +161,15 @@ def test_in_doubt_only_the_periodic_snapshot_remains(host, dead, doubt):
     assert PERIODIC in held(survivor)[0]
 
 
+def test_a_rescue_without_a_free_buffer_says_so(host, dead, caplog):
+    survivor, _ = trained(host)
+    just_in_time = survivor.snapshots.just_in_time
+    just_in_time.status.protected(covers_hosts=False)
+    assert just_in_time.begin_rescue()
+    just_in_time.rescue(lambda state: False, awaits_update=True)
+    assert "cannot be saved just in time: it has no free buffer" in caplog.text
+
+
 def test_weights_that_were_swapped_through_data_are_not_saved_and_a_stop_waits_for_the_next_step(host):
     (rank,) = trained(host, 1)
     rank.session.lease.renew(Phase.SCRIPT)
