@@ -193,7 +193,7 @@ class Rank:
                 self._next.join.generation = order.fence.generation
                 return self._next
             case "form":
-                self._next, join = self._trained, self._trained.join
+                self._next, join = self._trained, self._trained.join.of_trainer
                 join.last_form = order.form.generation
                 join.address_since = join.address_since or join.last_form
                 self._on_form(self._rank, join.last_form)

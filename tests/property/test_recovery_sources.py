@@ -86,7 +86,7 @@ def test_every_chosen_source_is_available(reports: list[Join], mode: str) -> Non
             case "live":
                 assert mine.live_step == decision.step
             case "ready":
-                assert mine.ready_step == decision.step
+                assert mine.of_trainer.ready_step == decision.step
                 assert any(r.live_step == r.of_trainer.reported_step == decision.step for r in reports), (
                     "some rank must be able to report the step"
                 )

@@ -158,14 +158,12 @@ class Process(Client):
         )
         if not self.world.elastic:
             return found
+        stages = layers.home if self.rank == 0 else ()
         return replace(
-            found,
+            found.with_trainer(stages=stages, costs=layers.costs(partition, self.rank), replicates=not layers.zero),
             partitions=self.partitions,
             held_under=under,
             before=tuple(HeldBefore(number, slots) for number, slots in sorted(held.items())),
-            stages=layers.home if self.rank == 0 else (),
-            costs=layers.costs(partition, self.rank),
-            replicates=not layers.zero,
         )
 
     @property

@@ -135,7 +135,7 @@ def test_a_rank_reports_the_smallest_job_in_which_its_shards_fit(monkeypatch):
     shard_bytes = sum(weight.nbytes * (10 if weight.requires_grad else 3) for weight in Model().parameters()) // 4
     for share, fewest in ((0.1, 4), (0.6, 3), (2, 2), (5, 0)):
         monkeypatch.setattr(shard_room, "room", lambda share=share: Room(int(share * shard_bytes), "host"))
-        assert job.workers[0].report().fewest_ranks == fewest
+        assert job.workers[0].report().of_trainer.fewest_ranks == fewest
 
 
 class Averaging(Block):

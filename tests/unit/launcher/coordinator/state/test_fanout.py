@@ -88,7 +88,7 @@ def test_an_address_is_sent_exactly_if_one_of_the_two_ranks_lists_the_other_and_
         (one.rank, other.rank)
         for one, other in permutations(joined.values(), 2)
         if other.rank in one.of_trainer.links or one.rank in other.of_trainer.links
-        if not other.address_since or other.address_since > one.last_form
+        if not other.of_trainer.address_since or other.of_trainer.address_since > one.of_trainer.last_form
     }
 
 

@@ -106,8 +106,12 @@ def found(busy: Callable[[], None]) -> set[Finding]:
             looks.add(examine(sys._current_frames()[ident]))
             time.sleep(0.001)
         return looks
-    finally:  # A loop would take the processor from the tests that follow.
-        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(ident), ctypes.py_object(SystemExit))
+    finally:
+        # A loop would take the processor from later tests. A blocked thread would never receive the exception, and
+        # while one is pending, Python 3.11 spins at the start of any traced function.
+        if busy.__name__.startswith("loop_"):
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(ident), ctypes.py_object(SystemExit))
+            thread.join()
 
 
 def has_arrived(thread: threading.Thread, busy: Callable[[], None]) -> bool:

@@ -189,7 +189,9 @@ def test_only_the_slices_of_a_lost_member_are_estimated():
 def shrink(job):
     """Continue without the dead ranks, as a coordinator that has just taken over decides."""
     joins = {rank: job.workers[rank].report() for rank in job.present if rank not in job.dead}
-    division = Partitioner(len(job.workers), group_size=joins[0].tensor_parallel).decide(joins, job.generation + 1)
+    division = Partitioner(len(job.workers), group_size=joins[0].of_trainer.tensor_parallel).decide(
+        joins, job.generation + 1
+    )
     if not isinstance(decision := division.decision, Impossible):
         members = tuple(Participant(rank, 0, 0, source) for rank, source in sorted(decision.sources.items()))
         form = Form(job.generation + 1, members, decision.step, inexact_since=decision.step + 1)
