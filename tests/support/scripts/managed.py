@@ -1,6 +1,6 @@
 """Pretends to train: managed.py STEPS SECONDS_PER_STEP [what=rank:incarnation:step ...]
 
-what: exit (code 3), kill, stop, hang (a wake-up that never comes), slow (1.5 s in one phase), config, orphan (leaves a
+what: exit (code 3), kill, stop, hang (an endless loop), slow (1.5 s in one phase), config, orphan (leaves a
 child behind), hear (waits for a message of the agent), wait (for the file "go").
 """
 
@@ -10,7 +10,6 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 import time
 
 from holdfast.proto.lease import Phase
@@ -29,7 +28,8 @@ def fail(what: str, client: Client) -> None:
     if what == "stop":
         os.kill(os.getpid(), signal.SIGSTOP)
     if what == "hang":
-        threading.Event().wait()
+        while True:
+            pass
     if what == "slow":
         time.sleep(1.5)
     while (what == "hear" and not client.told) or (what == "wait" and not os.path.exists("go")):
