@@ -96,7 +96,7 @@ test-long: venv  ## run a sample of every long campaign; SIZE=full takes hours; 
 	SIZE=$(or $(SIZE),sample) $(NOX) $(if $(LONG),-s $(addprefix long-,$(LONG)),-t long)
 
 long-% versions-% program-%: venv
-	$(NOX) -s $@
+	$(NOX) -s $@ -- $(ARGS)
 
 interop cluster: venv
 	$(NOX) -s $@

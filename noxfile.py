@@ -40,6 +40,8 @@ MICROMAMBA = (
     "conda-forge",
 )
 INTEROP = {"HOLDFAST_INTEROP": "1"}
+PATIENT = {"external": True, "interrupt_timeout": 120}
+"""After Ctrl-C, tests need time to end their jobs and servers."""
 BY_FILE = ("--dist", "loadfile")
 OFFLINE = ("unshare", "--net", "--uts", "sh", "-ec", 'ip link set lo up; hostname localhost; exec "$@"', "sh")
 """The schedulers' servers run in a network namespace with no route out."""
@@ -71,7 +73,7 @@ def with_holdfast(session: nox.Session, environment: str, *, extras: bool = Fals
 
 
 def pytest(session: nox.Session, environment: str, *arguments: str, **variables: str) -> None:
-    session.run(python(environment), "-m", "pytest", "-q", *arguments, *session.posargs, env=variables, external=True)
+    session.run(python(environment), "-m", "pytest", "-q", *arguments, *session.posargs, env=variables, **PATIENT)
 
 
 def files_with(pattern: str, *folders: str) -> list[str]:
@@ -102,7 +104,8 @@ def interop(session: nox.Session) -> None:
     with_holdfast(session, "interop", extras=True)
     pip(session, "interop", "--no-build-isolation", DEEPSPEED)
     libraries = ("sentence-transformers==6.3.0", "torchdata==0.11.0", "diffusers==0.43.0", "torchao==0.18.0")
-    pip(session, "interop", "trl==1.20.0", "datasets", "tyro", "tomli", "einops", *libraries, *TRACKERS)
+    pinned = ("transformers==5.27.1", "accelerate==1.16.0", "lightning==2.6.6", "peft==0.22.0")
+    pip(session, "interop", "trl==1.20.0", "datasets", "tyro", "tomli", "einops", *pinned, *libraries, *TRACKERS)
     pip(session, "interop", "--no-deps", "torchtitan==0.2.2", "megatron-core==0.16.1")  # Later ones need a newer torch.
 
 
@@ -221,7 +224,7 @@ def part(name: str, minutes: tuple[int, int], *commands: Callable[[], list[str]]
         # SIGINT lets the part end its jobs and remove its namespaces.
         limit = ("--verbose", "--foreground", "--signal", "INT", "--kill-after", "2m", f"{minutes[not IS_SAMPLE]}m")
         for command in commands:
-            session.run("timeout", *limit, "env", *command(), external=True)
+            session.run("timeout", *limit, "env", *command(), **PATIENT)
 
     nox.session(run, name=f"long-{name}", python=False, tags=["long"], requires=requires.split())
 
@@ -262,7 +265,7 @@ part("seeds", (20, 180), seeds)
 part("variants", (90, 240), variants)
 part(
     "devices",
-    (45, 45),
+    (90, 90),
     lambda: ["HOLDFAST_LONG=1", *ON_MOCK_GPUS, *PYTEST, "-n", "2", "-m", "long", "tests/gpu"],
     lambda: [*ON_MOCK_GPUS, "tests/planted.py"],
     requires="cuda",

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-PACKAGES: Final = ("proto", "ckpt", "runtime", "launcher", "examples")
+PACKAGES: Final = ("proto", "ckpt", "runtime", "launcher", "examples", "benchmarks")
 
 # Each entry has three lines: the description; file ─▶ tests that should fail; unique text ─▶ its replacement.
 # A language model chose all of these bugs. It chose those marked "blind" without having seen the tests.

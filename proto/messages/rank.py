@@ -502,7 +502,7 @@ class Form:
     links: Mapping[int, frozenset[int]] | None = local(None)
     """Rank -> the ranks whose addresses it is sent, if any."""
     by_hand: tuple[str, ...] = ()
-    """`Join.by_hand` of the ranks that have just left."""
+    """`TrainerJoin.by_hand` of the ranks that have just left."""
     fallback_step: int = NO_STEP
     """The step that existing parity covers best. It is retained until this generation has protected a step."""
     superseded_step: int = NO_STEP

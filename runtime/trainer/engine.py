@@ -112,7 +112,7 @@ class Engine:
         self.hosts: dict[int, int] = {}
         """The host of each rank in the current generation."""
         self.all_kinds: dict[int, str] = {}
-        """See Join.all_layers."""
+        """See TrainerJoin.all_layers."""
         self._group: Group | None = None
         # An error in a replacement is not a setup error, because its predecessor ran the same layers.
         self._proven = {LOSS, *self.plan.hosted(self.rank)} if identity.incarnation else set()

@@ -1,7 +1,7 @@
 """Copies data from this host's lease pages into the run's folder, and writes the report at the end.
 
-    rank 0's ring of commits ──▶ steps-N.bin         every rank's state ──▶ host-N.json         (observe/records.py)
-    rank 0's ring of values ───▶ values-N.bin        rank 0's program ────▶ command.json    (observe/replay_record.py)
+    rank 0's ring of commits ──▶ steps-N.bin         every rank's state ──▶ host-N.json         (records/files.py)
+    rank 0's ring of values ───▶ values-N.bin        rank 0's program ────▶ command.json    (records/replay_record.py)
 
 The recorder has its own thread and mappings, and takes no lock. Neither a rank nor the agent's loop ever waits for it,
 so a slow or full disk costs only records.

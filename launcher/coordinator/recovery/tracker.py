@@ -35,7 +35,7 @@ class RecoveryTracker:
         """Number of reported recoveries, without planned changes."""
         self.exactness = Exactness()
         self.by_hand: tuple[str, ...] = ()
-        """`Join.by_hand` of the ranks that have left, until the next commit."""
+        """`TrainerJoin.by_hand` of the ranks that have left, until the next commit."""
         self.redo = ScriptRedo()
         self._ending = 0  # the last generation whose end was announced
         self.epoch_end: int | None = None

@@ -43,7 +43,7 @@ _LIBRARIES: Final = sys.stdlib_module_names | {"torch", "holdfast", "typing_exte
 _WRAPPERS: Final = re.compile(r"_|<|wrap|decorate|inner")
 _COLLECTIVES: Final = re.compile(r"barrier|reduce|gather|scatter|broadcast|all_to_all|send|recv")
 _MAY_WAIT: Final = re.compile(
-    r"torch\.(autograd|nn\.parallel|futures|_ops|distributed(?!\.checkpoint|\.rpc))|holdfast\.runtime\.torch_compat"
+    rf"torch\.(autograd|nn\.parallel|futures|_ops|distributed(?!\.checkpoint|\.rpc))|{re.escape(torch_compat.__name__)}"
 )
 """The modules from which C++ code waits for a collective that was started earlier."""
 _HOST_SERVICES: Final = ("holdfast.ckpt", "holdfast.runtime.base.snapshot")

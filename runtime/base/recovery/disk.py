@@ -6,7 +6,7 @@
 
 A resumed run uses this source in its first generation: no rank has state, so all load the newest checkpoint that all
 can read. proto/recovery/resume_step.py chooses the step, and remap.py maps old ranks to new ones.
-settings.py compares the script with the checkpoint, and foreign.py adapts the checkpoint of another framework.
+settings.py compares the script with the checkpoint, and runtime/foreign adapts that of another framework.
 
 Invariants: only the layers that this rank hosts are read; nothing is loaded until everything has been read and
 verified; a checkpoint found to be bad is not offered again.

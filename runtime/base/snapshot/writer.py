@@ -350,7 +350,6 @@ class Snapshots:
             self.redundancy.stop_reading()  # the script may change the state now
             self._jobs.put(None)
             self.arenas.release()
-            self._tracker = WriteTracker()  # releases the tracked tensors
 
     # ---- just in time -------------------------------------------------------------------------------
 

@@ -1,6 +1,6 @@
 """Interface for capturing and loading a rank's training state.
 
-    entries(), metadata() ──▶ snapshot/writer.py: this host's memory     recovery/peer.py: a replica's memory
+    entries(), metadata() ──▶ snapshot/writer.py: this host's memory     comm/peer.py: a replica's memory
                           ◀── recovery/memory.py, disk.py, peer.py: load(step, tensors, metadata)
 
     name   "3.attn.wq.weight"     the layer's number, then the parameter's path in it

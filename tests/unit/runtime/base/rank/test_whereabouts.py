@@ -7,14 +7,16 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from queue import SimpleQueue
+from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed as dist
 
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase
+from holdfast.runtime.base import torch_compat
 from holdfast.runtime.base.rank import tcp_traffic
-from holdfast.runtime.base.rank.whereabouts import Locator
+from holdfast.runtime.base.rank.whereabouts import Locator, waits_in_torch
 from holdfast.runtime.trainer.comm.mailbox import Mailbox, Message
 
 from support.waiting import wait_for
@@ -117,3 +119,9 @@ def test_whereabouts_apply_only_until_the_next_progress():
     assert page.whereabouts == b"here"
     page.renew(1, Phase.SCRIPT)
     assert page.whereabouts == b""
+
+
+@pytest.mark.parametrize(("module", "waits"), [(torch_compat.__name__, True), ("train", False)])
+def test_a_patch_of_ddp_may_wait_for_a_pending_collective(module, waits):
+    frame = eval("sys._getframe()", {"__name__": module, "sys": sys})
+    assert waits_in_torch(frame, SimpleNamespace(pending=object())) is waits
