@@ -8,7 +8,7 @@ from typing import Final, Literal
 WARM_UP_UPDATES: Final = 4
 """The updates before the snapshot that a drill returns to. They give the script's state time to change."""
 REPEATED_UPDATES: Final = 3
-GUIDE: Final = "docs/guides/exactness.md#rehearse-a-recovery"
+GUIDE: Final = "docs/guides/exactness.md#act-on-a-failed-drill"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -127,7 +127,11 @@ class Drill:
         self.wanted = False
         self.failed = True
         event: dict[str, object] = {"event": "drill", "outcome": "failed", "reason": reason}
-        return [Record(event), StopJob(exit_codes.USAGE, f"drill failed: {reason} (see {GUIDE})")]
+        warning = "Do not resume from a checkpoint that this run saves: it has only the state that was protected"
+        return [
+            Record(event),
+            StopJob(exit_codes.USAGE, f"drill failed: {reason.rstrip('.')}. {warning} (see {GUIDE})"),
+        ]
 
     def _succeed(self) -> list[Action]:
         self.wanted = False

@@ -60,6 +60,7 @@ def test_one_failing_rank_ends_the_job(job):
     form(job, BASE)
     (stop,) = of(StopJob, report(job, "passed", "failed"))
     assert "drill failed: on rank 1" in stop.reason
+    assert "Do not resume from a checkpoint that this run saves" in stop.reason
 
 
 def test_a_kill_in_the_second_pass_starts_the_drill_again(job):
