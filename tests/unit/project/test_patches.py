@@ -42,6 +42,7 @@ def listed_names(source):
     return names | {ANY} if names else names
 
 
+@pytest.mark.slow("parses the entire source")
 def test_every_patch_is_in_the_table():
     trees = sources()
     own = own_attributes(trees.values())
