@@ -220,6 +220,23 @@ def test_a_failed_link_ends_a_wait_for_the_device_while_the_sockets_stay_up(mock
         assert on_all(network.form(), ring) == [2, 1]
 
 
+@pytest.mark.parametrize("backend", ["nccl", "nccl2"])
+def test_a_thread_launches_again_after_a_link_has_failed_in_the_middle_of_its_launch(mock, monkeypatch, backend):
+    if backend == "nccl2":
+        select_second_backend(monkeypatch)
+    with network_on("cuda", 2) as network, ThreadPoolExecutor(1) as thread:
+        first, _ = groups = network.form()
+        on_all(groups, ring)
+        mock.fail_next_collective("refuse")
+        with pytest.raises(PeerLost, match=r"between ranks \[0, 1\]"):
+            thread.submit(exchanged, first, first.tensors.device).result(30)
+
+        def work(group, device):
+            return thread.submit(exchanged, group, device).result(30) if group.rank == 0 else exchanged(group, device)
+
+        assert on_all(network.form(), work) == [{2}, {1}]
+
+
 def test_a_communicator_that_is_connecting_is_abandoned_and_freed_later(mock):
     before = mock.communicators_open()
     with network_on("cuda", 2) as network, ThreadPoolExecutor(1) as thread:

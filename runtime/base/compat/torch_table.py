@@ -179,7 +179,7 @@ _PROCESS_GROUPS: Final = (
     Use((NCCL,), "torch._C:_distributed_c10d", "_dump_nccl_trace_json"),
     Use((NCCL, GLOO, PLUGIN), "torch._C:_distributed_c10d.Backend", "_allgather_base"),
     Use((NCCL,), "torch.distributed:ProcessGroupNCCL.Options", "_timeout"),
-    Use((NCCL,), "torch._C:_distributed_c10d.ProcessGroupNCCL", "_comm_ptr<2.16"),
+    Use((NCCL,), "torch._C:_distributed_c10d.ProcessGroupNCCL", "_comm_ptr<2.16 _group_end<2.16"),
     Use((GLOO,), "torch.distributed:ProcessGroupGloo", "_Options"),
     Use((GLOO,), "torch.distributed:ProcessGroupGloo._Options", "_devices _threads _timeout"),
     Use((TRAINER,), "torch.distributed:Backend", "_plugins"),

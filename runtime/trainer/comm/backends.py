@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from datetime import timedelta
 from typing import Any, Final, Protocol
@@ -67,6 +68,10 @@ class Backends(Protocol):
         """Raise RuntimeError for an error that error_of() has missed. No launch or abort may be in progress."""
         return
 
+    def end_failed_launch(self, backend: Any) -> None:
+        """Let this thread launch on other backends, after a launch on this one has raised."""
+        return
+
 
 def backends_of(name: str, address: str) -> Backends:
     """The backend of this name. `address` is the one at which other hosts reach this one."""
@@ -116,6 +121,12 @@ class NcclBackends(Backends):
         """torch's watchdog stops asking NCCL once it has seen a launch in progress. Getting the handle asks again."""
         if hasattr(backend, "_comm_ptr"):
             backend._comm_ptr()
+
+    def end_failed_launch(self, backend: Any) -> None:
+        """torch leaves NCCL's group open if a send or receive is refused. The thread's later calls would never run."""
+        if hasattr(backend, "_group_end"):
+            with contextlib.suppress(RuntimeError):  # NCCL repeats the refusal, or reports that no group is open.
+                backend._group_end()
 
 
 class GlooBackends(Backends):

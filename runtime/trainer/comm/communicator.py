@@ -39,8 +39,11 @@ Operation = Callable[[Any], dist.Work]
 class Communicator:
     """One backend. One thread at a time launches operations."""
 
-    def __init__(self, backend: Any, route: Route, store: Store, device: torch.device, generation: int) -> None:
+    def __init__(
+        self, backends: Backends, backend: Any, route: Route, store: Store, device: torch.device, generation: int
+    ) -> None:
         self.backend, self.route = backend, route
+        self._backends = backends
         self.launching = threading.Lock()
         self.is_aborted = False
         self._store = store  # the backend does not keep the Python object alive
@@ -63,7 +66,11 @@ class Communicator:
         with self.launching:
             mailbox.check()
             self._in_call = True
-            work = operation(self.backend)
+            try:
+                work = operation(self.backend)
+            except RuntimeError:
+                self._backends.end_failed_launch(self.backend)
+                raise
         work.wait()
         self._last = mark(self._device)
         self._launched += 1
@@ -113,7 +120,7 @@ class Communicators:
         # NCCL connects two ranks at their first transfer, which blocks the host.
         sent, received = (torch.empty(len(route), dtype=torch.uint8, device=self.device) for _ in range(2))
         first = backend.alltoall_base(received, sent, [1] * len(route), [1] * len(route))
-        communicator = Communicator(backend, route, store, self.device, mailbox.generation)
+        communicator = Communicator(self._backends, backend, route, store, self.device, mailbox.generation)
         with self._lock:
             if mailbox.over:  # the next generation may have a communicator for this route already
                 self._abort([communicator])

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import torch
 
-FAULTS = (None, "kill", "drop", "stall", "slow")
+FAULTS = (None, "kill", "drop", "stall", "slow", "refuse")
 _library = ctypes.CDLL(None)
 IS_MOCKED = hasattr(_library, "cuda_mock_set_lag")
 
@@ -63,7 +63,7 @@ def damage(gpu, fault, number=0):
 def fail_next_collective(fault):
     """When the next NCCL kernel starts, "kill" the process, "drop" its link with an error, or "stall" it silently.
 
-    With "slow", its launch stays in progress for a second.
+    With "slow", its launch stays in progress for a second. With "refuse", the link fails in the middle of the launch.
     """
     _call("fail_next_collective", FAULTS.index(fault))
 

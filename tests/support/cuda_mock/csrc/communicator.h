@@ -43,7 +43,7 @@ struct SharedState {
   Ring rings[2][GPUS_MAX][GPUS_MAX];  // [is collective][from][to]
 };
 
-enum class Fault { NONE, KILL, DROP, STALL, SLOW };  // FAULTS in controls.py
+enum class Fault { NONE, KILL, DROP, STALL, SLOW, REFUSE };  // FAULTS in controls.py
 
 }  // namespace mock
 

@@ -160,6 +160,8 @@ ncclResult_t mock::submit(Job job) {
 }
 
 ncclResult_t mock::submit(Operation operation) {
+  Fault refuse = Fault::REFUSE;
+  if (next_fault.compare_exchange_strong(refuse, Fault::NONE)) operation.comm->link_error = ncclRemoteError;
   ncclResult_t state;
   if (auto error = ncclCommGetAsyncError(operation.comm, &state)) return error;
   if (state == ncclInProgress) state = ncclInvalidArgument;
