@@ -35,6 +35,10 @@ _F_SEAL_GROW: Final = 4
 _PIDFD_SEND_SIGNAL: Final = 424
 _PIDFD_OPEN: Final = 434
 _PF_EXITING: Final = 4
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
+_M_ARENA_MAX: Final = -8
+_M_ARENA_MAX: Final = -8
 _POLL_FIRST_S: Final = 0.0002
 _POLL_MOST_S: Final = 0.01
 
@@ -46,6 +50,18 @@ def _call(name: str, *arguments: int | bytes) -> int:
         return -errno.ENOSYS
     result: int = function(*(ctypes.c_long(one) if isinstance(one, int) else one for one in arguments))
     return result if result >= 0 else -ctypes.get_errno()
+
+
+def share_one_heap() -> None:
+    """Let all threads allocate from one heap. glibc gives each its own, which then retains its largest use."""
+    _call("mallopt", _M_ARENA_MAX, 1)
+
+
+def release_freed_memory(above_bytes: int) -> None:
+    """Have malloc unmap larger blocks when they are freed. glibc would retain the largest use of every thread."""
+    _call("mallopt", _M_MMAP_THRESHOLD, above_bytes)
+    _call("mallopt", _M_TRIM_THRESHOLD, 2 * above_bytes)
+    _call("mallopt", _M_ARENA_MAX, 1)
 
 
 @contextlib.contextmanager

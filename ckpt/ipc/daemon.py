@@ -23,6 +23,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Final, NoReturn
 
+from holdfast.proto import linux
 from holdfast.proto.log import terminal
 
 _STOPPING: Final = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
@@ -63,6 +64,7 @@ def begin(arguments: argparse.Namespace, name: str) -> str:
         os.setsid()
     os.chdir("/")
     os.nice(arguments.nice)
+    linux.share_one_heap()  # Each connection has a thread, and each recovery brings new connections.
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # every buffer and connection needs descriptors
     for number in (signal.SIGINT, signal.SIGHUP):

@@ -143,7 +143,7 @@ class Decoded:
         raise ValueError("it has an unknown column")
 
     def _dicts(self, keys: list[Any], columns: list[list[Any]]) -> list[Any]:
-        rows: list[dict[Any, Any]] = [{} for _ in columns[0]]
+        rows: list[dict[Any, Any]] = list(map(dict.copy, repeat(dict.fromkeys(keys), len(columns[0]))))
         for key, values in zip(keys, columns, strict=True):
             for row, value in zip(rows, values, strict=True):
                 row[key] = value

@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any, Final
 
 from holdfast.proto.errors import SnapshotCorrupt, SnapshotError
@@ -25,6 +25,9 @@ HEADER_BYTES: Final = 4096
 """The size of a buffer's header page. The data follows it."""
 ALIGN_BYTES: Final = 64
 _TABLE_STEP_BYTES: Final = 64 << 10
+_BEFORE_METADATA: Final = b'],"metadata":'
+"""The end of the entries. No string has these bytes, because it would escape the quotes."""
+_REPLICATED: Final = b'{"replicated":true'
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +41,26 @@ entry_of = lru_cache(1 << 14, typed=True)(ArenaEntry)
 """Caches entries, because a job has the same ones at every step. Each is constructed and validated once."""
 
 
+@dataclass(frozen=True)
+class Unparsed:
+    """Metadata as JSON. It grows with a script's histories, and most readers only pass it on or need the entries."""
+
+    text: memoryview
+
+    @cached_property
+    def value(self) -> Any:
+        """Raises SnapshotCorrupt if it is not JSON."""
+        try:
+            return json.loads(str(self.text, "utf-8"))
+        except (ValueError, RecursionError) as error:
+            raise SnapshotCorrupt("the snapshot's metadata cannot be read", reason=str(error)) from error
+
+
+def parsed(metadata: Any) -> Any:
+    """Return metadata as a JSON value."""
+    return metadata.value if isinstance(metadata, Unparsed) else metadata
+
+
 @dataclass(frozen=True, slots=True)
 class Table:
     """The description of the snapshot in a buffer.
@@ -48,7 +71,7 @@ class Table:
         plan_digest: The digest of the job's plan.
         incarnation: The incarnation of the rank that wrote the snapshot.
         entries: The tensor pieces and their offsets.
-        metadata: The non-tensor state as a JSON value.
+        stored: The non-tensor state as a JSON value, or Unparsed.
     """
 
     step: int
@@ -56,7 +79,21 @@ class Table:
     plan_digest: bytes
     incarnation: int
     entries: tuple[ArenaEntry, ...]
-    metadata: Any
+    stored: Any
+
+    @property
+    def metadata(self) -> Any:
+        """The non-tensor state as a JSON value. Raises SnapshotCorrupt."""
+        return parsed(self.stored)
+
+    @property
+    def is_replicated(self) -> bool:
+        """Whether the entries are one replica's share of a common state (runtime/base/snapshot/replica_shards.py)."""
+        if isinstance(self.stored, Unparsed) and self.stored.text[: len(_REPLICATED)] == _REPLICATED:
+            return True
+        if isinstance(self.stored, Unparsed) and self.stored.text[:1] != b"{":
+            return False
+        return isinstance(self.metadata, dict) and self.metadata.get("replicated") is True
 
     def encoded(self) -> bytes:
         """Return the table as JSON."""
@@ -69,13 +106,13 @@ class Table:
                 [e.name, e.state, e.dtype, e.shape, e.start, e.stop, e.offset, *to_json(e.selection)]
                 for e in self.entries
             ],
-            "metadata": self.metadata,
         }
-        return dumps(value)
+        head = dumps(value).removesuffix(b"]}")
+        return b"".join([head, _BEFORE_METADATA, *_json_parts(self.stored), b"}"])
 
     @classmethod
     def decoded(cls, raw: bytes, data_start: int, data_stop: int) -> Table:
-        """Parse a table.
+        """Parse a table, except for its metadata.
 
         Args:
             raw: The result of encoded().
@@ -89,7 +126,8 @@ class Table:
             SnapshotCorrupt: An entry is outside the data region.
             ValueError: `raw` is not JSON. JSON of the wrong structure may also raise KeyError or TypeError.
         """
-        value = json.loads(raw)
+        end = raw.index(_BEFORE_METADATA)
+        value = json.loads(raw[:end] + b"]}")
         entries = tuple(
             entry_of(name, state, dtype, tuple(shape), start, stop, offset, selection=from_json(rest))
             for name, state, dtype, shape, start, stop, offset, *rest in value["entries"]
@@ -98,7 +136,8 @@ class Table:
             if entry.offset < data_start or entry.offset + entry.nbytes > data_stop:
                 raise SnapshotCorrupt("an entry is outside the snapshot's data", name=entry.name, state=entry.state)
         plan = bytes.fromhex(value["plan"])
-        return cls(value["step"], value["fill"], plan, value["incarnation"], entries, value["metadata"])
+        metadata = Unparsed(memoryview(raw)[end + len(_BEFORE_METADATA) : -1])
+        return cls(value["step"], value["fill"], plan, value["incarnation"], entries, metadata)
 
 
 def layout(entries: Iterable[Piece]) -> tuple[tuple[int, ...], int]:
@@ -127,7 +166,7 @@ def arena_bytes(entries: Sequence[Piece], metadata: Any) -> int:
 
     Args:
         entries: The tensor pieces.
-        metadata: The non-tensor state as a JSON value.
+        metadata: The non-tensor state as a JSON value, or Unparsed.
 
     Returns:
         The size in bytes, a multiple of the page size.
@@ -162,7 +201,9 @@ def dumps(value: Any) -> bytes:
     return b"".join(_json_parts(value))
 
 
-def _json_parts(value: Any) -> list[bytes]:
+def _json_parts(value: Any) -> Sequence[bytes | memoryview]:
+    if isinstance(value, Unparsed):
+        return [value.text]
     chunks: list[bytes] = []
 
     def set_aside(chunk: object) -> dict[str, int]:

@@ -22,12 +22,13 @@ import sys
 from collections.abc import Sequence
 
 from holdfast.proto import exit_codes as exits
+from holdfast.proto import linux
 from holdfast.proto.errors import HoldfastError, PeerLost
 from holdfast.proto.net.address import join, split
 
 from ..ipc import daemon
 from ..ipc.sockets import listen
-from .options import ParityOptions
+from .options import BLOCK_BYTES, ParityOptions
 from .service import ParityService
 
 log = logging.getLogger("holdfast.protect")
@@ -56,6 +57,7 @@ def main(argv: Sequence[str]) -> int:
     """Run the parity service until its job or its snapshot manager ends."""
     arguments = _arguments(argv)
     token = daemon.begin(arguments, "protect")
+    linux.release_freed_memory(2 * BLOCK_BYTES)  # Each recovery copies the snapshots' tails in new threads.
     control, peers = daemon.own_socket(arguments.control, "protector"), _listen_peers(arguments.bind)
     options = ParityOptions(trainer=arguments.trainer)
     try:

@@ -53,6 +53,7 @@ class LocalBuffer:
     record: SealRecord | None = None
     tail: bytes = b""
     table: Table | None = None
+    """Only that of a parity buffer."""
     frozen: Prefix = NO_PREFIX
     """The frozen blocks of the fill that `record` describes."""
     tried: int = -2
@@ -211,7 +212,9 @@ class Local:
             if not isinstance(error, SnapshotIncomplete):  # being overwritten or replaced is not an error
                 self.error = str(error)
             return
-        held.tail, held.table, held.record = tail, table, record
+        held.tail = tail
+        held.table = table if held.slot == PARITY_SLOT else None
+        held.record = record
         self.error = ""
         self.changes.bump()
 
@@ -258,7 +261,7 @@ class Local:
             data_bytes=data_bytes,
             image_end=image_end,
             data_digest=digest,
-            table_digest=digest_of(tail[len(tail) - length :]).hex(),
+            table_digest=digest_of(memoryview(tail)[len(tail) - length :]).hex(),
             placement=number,
             chunks=found,
         )

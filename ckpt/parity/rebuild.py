@@ -278,12 +278,12 @@ class SlotRebuild:
         record = sealed.record
         table = table_of(sealed)
         buffer = least_needed(self.buffers, [info for info in self.client.list() if info.slot == self.slot])
-        with self.client.arena(self.slot, buffer, arena_bytes(table.entries, table.metadata)) as mapped:
+        with self.client.arena(self.slot, buffer, arena_bytes(table.entries, table.stored)) as mapped:
             number = mapped.memory_number
         local, plan = self.sources.local, bytes.fromhex(record.plan)
         # Use a private Half, which tracks the fill that it may finish: the slot's rank may begin this buffer later.
         mine = ArenaBuffer(local.mapping(self.slot, buffer, number).memory, local.job)
-        placed = mine.begin(table.step, plan, table.incarnation, table.entries, table.metadata)
+        placed = mine.begin(table.step, plan, table.incarnation, table.entries, table.stored)
         if tuple(placed) != table.entries:
             raise SnapshotCorrupt("the mirrored table has unexpected entry offsets", slot=self.slot, step=self.step)
         # Entries between the image and the table are in no stripe and come from the mirrored tail.

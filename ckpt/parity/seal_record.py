@@ -160,7 +160,7 @@ def image_end_of(table: Table, table_offset: int, planned_bytes: int | None = No
     Otherwise only what those entries have grown beyond the planned size of the image is left to the tail.
     """
     first_extra = min((entry.offset for entry in table.entries if entry.state == "extra"), default=table_offset)
-    if isinstance(table.metadata, dict) and table.metadata.get("replicated") is True:
+    if table.is_replicated:
         return first_extra
     if planned_bytes is None:
         return table_offset

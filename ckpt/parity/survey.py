@@ -225,7 +225,7 @@ class SurveyedStripes:
 
 def check_tail(sealed: Sealed) -> None:
     """Raise SnapshotCorrupt unless the table in the tail matches the record's digest."""
-    table = sealed.tail[len(sealed.tail) - sealed.record.table_bytes :]
+    table = memoryview(sealed.tail)[len(sealed.tail) - sealed.record.table_bytes :]
     if digest_of(table).hex() != sealed.record.table_digest:
         raise SnapshotCorrupt("the mirrored table does not match its digest", slot=sealed.record.slot)
 

@@ -176,7 +176,8 @@ def compare_speed(young: AgingJob, old: AgingJob) -> dict[str, bool]:
 
 def own_bytes(process: psutil.Process) -> int:
     """The process's share of anonymous and shared memory. Libraries are left out, since other programs share them."""
-    return sum(region.pss if "memfd:" in region.path else region.anonymous for region in process.memory_maps())
+    rows = map(str.split, Path(f"/proc/{process.pid}/smaps_rollup").read_text().splitlines())
+    return sum(int(row[1]) << 10 for row in rows if row[0] in ("Pss_Anon:", "Pss_Shmem:"))
 
 
 def results(folder: Path) -> set[str]:

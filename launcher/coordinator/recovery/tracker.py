@@ -228,6 +228,8 @@ class RecoveryTracker:
         if self._membership.is_running(report.generation):
             self.redo.record(now_ns, rank, report, len(self._membership.members))
             self._verifier.invalid_from(report.since)
+        elif self._recovery is not None and not self._recovery.formed_ns:  # A survivor was saving its last step.
+            self._verifier.invalid_from(report.since)
 
     def decide_redo(self, now_ns: int) -> tuple[list[Action], str]:
         """Act on those reports if that is due. Also returns why all ranks must restart; empty if they need not."""

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from holdfast.ckpt.memory import metadata as blob
+from holdfast.ckpt.memory.table import parsed
 from holdfast.ckpt.pieces import Piece, cover
 from holdfast.ckpt.selection import shape_of, size_of, tiles_of
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
@@ -42,7 +43,7 @@ class Keeper(ABC):
     def metadata(self, tensor: Callable[[str, str], Any]) -> SnapshotMetadata:
         """Decode the metadata. `tensor(name, state)` returns the value to use for each tensor in it."""
         extra = [tensor(self.name(piece), piece.state) for piece in self.pieces if piece.state == "extra"]
-        decoded: SnapshotMetadata = blob.decode(blob.unmarked(self._encoded), extra, expand=False)
+        decoded: SnapshotMetadata = blob.decode(blob.unmarked(parsed(self._encoded)), extra, expand=False)
         return decoded
 
 

@@ -250,7 +250,7 @@ class Snapshot(Keeper):
     def __init__(self, mapped: MappedBuffer, step: int, client: ManagerClient, *, digests: bool) -> None:
         """With `digests`, this process digests the data as it is read. Otherwise verify() asks the manager."""
         self.mapped, self.table = mapped, mapped.buffer.read(step)
-        super().__init__(mapped.slot, self.table.entries, self.table.metadata)
+        super().__init__(mapped.slot, self.table.entries, self.table.stored)
         self.was_read = False
         self._client = client
         self._running = RunningDigest(mapped.buffer.data()) if digests else None

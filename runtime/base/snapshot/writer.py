@@ -153,6 +153,11 @@ class Snapshots:
         self._session.lease.on_planned_end = self._on_planned_end
         self.submitted = step if not step or step in self.arenas.steps() else NO_STEP
 
+    @property
+    def is_suspect(self) -> bool:
+        """Whether a sample has had a NaN, so that a snapshot must check the state. Once, since it may be by design."""
+        return self.just_in_time.saw_nan and not self._scanned_nan
+
     def committed(self, step: int, *, must: bool = False) -> bool:
         """Note the commit of a step that can be snapshotted, and return whether its snapshot is due."""
         session = self._session
@@ -160,7 +165,7 @@ class Snapshots:
         hold = session.lease.page.get(Word.HOLD)
         if hold == HELD or (hold == LET_GO and session.lease.page.get(Word.OWN_END)):
             self.is_ending = schedule.auto
-        is_suspect = self.just_in_time.saw_nan and not self._scanned_nan  # Once, since it may be there by design.
+        is_suspect = self.is_suspect
         self._scanned_nan |= is_suspect
         due = must or is_suspect or self.is_ending
         due = due or schedule.is_due(step, self.durability, has_snapshot=max(self.arenas.steps()) != NO_STEP)

@@ -119,6 +119,9 @@ class ScriptRetention:
         held = self._hold(step, step + stride, due=due) if snapshots.schedule.auto else None
         if due:
             return
+        if snapshots.is_suspect:
+            self.begin(step, must=True)
+            return
         # The replies to the holds carry the interval and the due checkpoint, and free a buffer for a rescue.
         holds = self._holds(step - 1) if snapshots.schedule.auto else None
         # The coordinator must notice replicas that differ before they save shares of their states.

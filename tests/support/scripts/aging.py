@@ -8,6 +8,7 @@ The middle third of the steps log about ENTRIES further entries.
 
 import json
 import os
+import random
 import sys
 import time
 from pathlib import Path
@@ -59,7 +60,9 @@ def after_step(rank, step):
 
 def further_entries(step, log):
     count = 3 * ENTRIES // STEPS if 3 * step // STEPS == 1 else 0
-    return [{**log[-1], "step": 0, "loss": step / (index + 3)} for index in range(count)]
+    measured = [name for name, value in log[-1].items() if isinstance(value, float)] if count else []
+    draw = random.Random(step).random
+    return [{**log[-1], "step": 0, **{name: draw() for name in measured}} for _ in range(count)]
 
 
 def finish(rank, weights, log):
