@@ -26,9 +26,10 @@ from ..memory.digest import NO_PREFIX, Prefix, digest_of
 from ..memory.table import HEADER_BYTES, Table
 from .change_signal import ChangeCounter
 from .client import PARITY_SLOT
+from .options import BLOCK_BYTES
 from .peers import Inventory
 from .placement.redundancy import Placement
-from .seal_record import SealRecord, cut, image_end_of, measure
+from .seal_record import SealRecord, blocks_of, cut, digest_of_block, image_end_of, measure
 
 log = logging.getLogger("holdfast.protect")
 _BUFFERS: Final = len(BUFFERS) + len(SPARES)
@@ -79,6 +80,18 @@ class LocalBuffer:
                 "the byte range is outside the snapshot buffer", slot=self.slot, start=start, stop=stop
             )
         return self.buffer.memory[HEADER_BYTES + start : HEADER_BYTES + stop]
+
+    def matches(self, record: SealRecord, start: int, stop: int) -> bool:
+        """Whether a byte range of the data is as it was when `record` was created."""
+        for chunk in record.chunks:
+            first = max(start - chunk.start, 0) // BLOCK_BYTES
+            for block in range(first, blocks_of(min(stop, chunk.stop) - chunk.start)) if start < chunk.stop else ():
+                if digest_of_block(self.view(*chunk.span(block))) != chunk.digest(block):
+                    return False
+        start = max(start, record.image_bytes)
+        if start >= stop:
+            return True
+        return self.view(start, stop) == memoryview(self.tail)[start - record.image_bytes : stop - record.image_bytes]
 
 
 @dataclass(slots=True)

@@ -5,6 +5,7 @@
     record / mirrored           the seal record and tail of a local buffer / of a buffer whose parity is here
     placement(number)           the placement under which parity on this host was computed
     read(…) -> bytes, 1 byte    a range of an image, straight from the arena; the last byte is 1 if not overwritten
+    range(…) -> bytes           any range of a snapshot's data with its digest, once the blocks around it are verified
     write, written              parity from the stripe's encoder
     corrupt(…)                  a reader got bytes that do not match the record; verify the buffer again
 
@@ -17,7 +18,7 @@ import json
 from collections.abc import Callable
 from typing import Any, Final
 
-from holdfast.proto.errors import SnapshotError, SnapshotIncomplete
+from holdfast.proto.errors import SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 
 from ..ipc.rpc import WIDE, Call, Operations
 from .change_signal import ChangeCounter
@@ -48,6 +49,7 @@ class PeerService:
             "mirrored": (PEERS, self._mirrored),
             "placement": (PEERS, self._placement),
             "read": (PEERS, self._read),
+            "range": (PEERS, self._range),
             "write": (PEERS, self._write),
             "written": (PEERS, self._written),
             "corrupt": (PEERS, self._corrupt),
@@ -81,6 +83,20 @@ class PeerService:
         call.answer({}, held.view(offset, offset + length))
         call.channel.send_raw(b"\x01" if held.current() else b"\x00")
         self.read_bytes += length
+
+    def _range(self, call: Call) -> None:
+        slot, step, start = call.integer("slot"), call.integer("step"), call.integer("offset")
+        stop = start + call.integer("length", WIDE.payload_bytes)
+        held = self._local.find(slot, step, token=call.integer("token"))
+        if held is None or (record := held.record) is None or stop > record.data_bytes:
+            raise SnapshotIncomplete("the snapshot is not on this host, or was overwritten", slot=slot, step=step)
+        data = held.view(start, stop)
+        digest = digest_of_block(data)
+        if not held.matches(record, start, stop):
+            self._suspect(held)
+            raise SnapshotCorrupt("a block does not match its seal record", slot=slot, step=step, offset=start)
+        call.answer({"digest": digest.hex()}, data)
+        self.read_bytes += stop - start
 
     def _write(self, call: Call) -> dict[str, Any]:
         if digest_of_block(call.payload).hex() != call.header.get("digest"):

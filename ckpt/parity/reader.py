@@ -1,4 +1,4 @@
-"""Reads lost snapshots from parity without storing them, for a process beside the parity service.
+"""Reads other hosts' snapshots, or decodes lost ones, without storing them: for a process beside the parity service.
 
 The reader asks its host's service only for the addresses of all services, and then calls them as a peer does.
 Invariants: every block is verified against its seal record, and a snapshot keeps at most WINDOWS windows in memory.
@@ -7,27 +7,29 @@ Invariants: every block is verified against its seal record, and a snapshot keep
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from typing import Final
 
-from holdfast.proto.errors import PeerLost, SnapshotIncomplete
+from holdfast.proto.errors import PeerLost, SnapshotCorrupt, SnapshotError, SnapshotIncomplete
 from holdfast.proto.recovery.save_duty import HostList, by_seniority
 
 from ..ipc.handshake import Key
+from ..ipc.rpc import WIDE
 from ..memory.client import ManagerClient
+from ..memory.digest import DIGEST_BLOCK_BYTES, block_count, block_term, digest_from
 from .change_signal import ChangeCounter
 from .client import ParityServiceClient
 from .local_snapshots import Local
 from .options import BLOCK_BYTES, ParityOptions
-from .peers import Inventory, Peers
+from .peers import LOST, Inventory, Peers
 from .placement.coverage import Coverage, coverage
 from .placement.redundancy import Chunk, Stripe
 from .rebuild import decoded_part, table_of
-from .seal_record import blocks_of
+from .seal_record import blocks_of, digest_of_block
 from .stripe_reader import Sources
-from .survey import Survey, SurveyedStripes, ask_hosts
+from .survey import Survey, SurveyedStripes, ask_hosts, check_tail
 
 WINDOW_BLOCKS: Final = 4
 WINDOWS: Final = 8
@@ -44,6 +46,21 @@ class LostSnapshot:
         self.table: Final = table_of(self._sealed)
         self._chunks = layout.chunks_of(slot)
         self._window = lru_cache(WINDOWS)(partial(_decode_window, layout))
+        self._is_verified = False
+
+    def verify_tail(self, progress: Callable[[], None]) -> None:
+        """Verify the entries outside the stripes. Only the digest of all data covers them, so all is decoded once."""
+        if self._is_verified:
+            return
+        total = 0
+        for block in range(block_count(self.record.data_bytes)):
+            progress()
+            start = block * DIGEST_BLOCK_BYTES
+            data = b"".join(self.read(start, min(start + DIGEST_BLOCK_BYTES, self.record.data_bytes)))
+            total += block_term(memoryview(data), block)
+        if digest_from(total).hex() != self.record.data_digest:
+            raise SnapshotCorrupt("the decoded snapshot does not match its seal record", slot=self.record.slot)
+        self._is_verified = True
 
     def read(self, start: int, stop: int) -> Iterator[memoryview]:
         """Yield bytes [start, stop) of the snapshot's data, in order."""
@@ -58,6 +75,37 @@ class LostSnapshot:
             raise SnapshotIncomplete("the snapshot is larger than its stripes", slot=self.record.slot)
         if start < stop:
             yield memoryview(self._sealed.tail)[start - image_bytes : stop - image_bytes]
+
+
+class HeldSnapshot:
+    """A snapshot that another host holds. Its methods raise SnapshotError."""
+
+    def __init__(self, peers: Peers, host: int, slot: int, step: int, token: int) -> None:
+        self._peers = peers
+        self._host = host
+        self._place = {"slot": slot, "step": step, "token": token}
+        with self._reaching():
+            sealed = peers.fetch_sealed(host, {"op": "record", **self._place})
+        check_tail(sealed)
+        self.record: Final = sealed.record
+        self.table: Final = table_of(sealed)
+
+    def read(self, start: int, stop: int) -> Iterator[memoryview]:
+        """Yield bytes [start, stop) of the snapshot's data, in order. Its host verifies the blocks around them."""
+        for offset in range(start, stop, WIDE.payload_bytes):
+            request = {"op": "range", **self._place, "offset": offset, "length": min(WIDE.payload_bytes, stop - offset)}
+            with self._reaching(), self._peers.channel(self._host) as channel:
+                answer, data = channel.ask(request)
+            if len(data) != request["length"] or digest_of_block(data).hex() != answer.get("digest"):
+                raise SnapshotIncomplete("a range has changed on its way", host=self._host, **self._place)
+            yield memoryview(data)
+
+    @contextlib.contextmanager
+    def _reaching(self) -> Iterator[None]:
+        try:
+            yield
+        except LOST as error:
+            raise SnapshotIncomplete(f"cannot read from host {self._host}: {error}", **self._place) from error
 
 
 def _decode_window(layout: SurveyedStripes, chunk: Chunk, stripe: Stripe, window: int) -> memoryview:
@@ -136,6 +184,18 @@ class ParityReader:
         covered = coverage(snapshots, parity, [layout.placement for layout in layouts])
         addresses = by_seniority({host: self._hosts[host] for host, inventory in found.items() if inventory.slots})
         return Survivors(tuple(addresses), covered, tuple(layouts), found)
+
+    def open(self, survivors: Survivors, slot: int, step: int, partition: int) -> HeldSnapshot | LostSnapshot:
+        """Open a snapshot on a host that holds it, or else in parity. Raises SnapshotError."""
+        for host, inventory in survivors.inventories.items():
+            if (held := inventory.slots.get((slot, step))) is not None:
+                with contextlib.suppress(SnapshotError):
+                    if (found := HeldSnapshot(self._peers, host, slot, step, held[0])).record.partition == partition:
+                        return found
+        lost = survivors.open(slot, step)
+        if lost.record.partition != partition:
+            raise SnapshotIncomplete("the parity belongs to another partition", slot=slot, step=step)
+        return lost
 
     def close(self) -> None:
         """Close all connections."""

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from dataclasses import replace
+from typing import Any, Self
 
 import torch
 
 from holdfast.ckpt.memory import metadata as blob
-from holdfast.ckpt.memory.table import parsed
+from holdfast.ckpt.memory.table import ArenaEntry, Table, parsed
 from holdfast.ckpt.pieces import Piece, cover
 from holdfast.ckpt.selection import shape_of, size_of, tiles_of
 from holdfast.ckpt.snapshot_metadata import SnapshotMetadata
@@ -45,6 +46,31 @@ class Keeper(ABC):
         extra = [tensor(self.name(piece), piece.state) for piece in self.pieces if piece.state == "extra"]
         decoded: SnapshotMetadata = blob.decode(blob.unmarked(parsed(self._encoded)), extra, expand=False)
         return decoded
+
+
+class StoredKeeper(Keeper):
+    """A snapshot, with its table. Do not train on its tensors before verify() returns."""
+
+    def __init__(self, slot: int, table: Table) -> None:
+        super().__init__(slot, table.entries, table.stored)
+        self.table = table
+        self.was_read = False
+
+    @abstractmethod
+    def view(self, entry: ArenaEntry) -> memoryview:
+        """Return the bytes of one of the table's entries."""
+
+    def with_tied_names(self) -> Self:
+        """List each tied weight under all its names. It is stored once, but another plan may separate its layers."""
+        stored, shared = self.table.entries, self.metadata(Ref)["origin"].get("shared", {})
+        self.pieces = [*stored, *(replace(e, name=name) for name in shared for e in stored if e.name == shared[name])]
+        return self
+
+    def verify(self, since_ns: int | None = None) -> None:
+        """Raise SnapshotCorrupt if data that has been read, and was not verified then, is damaged."""
+
+    def confirm(self) -> None:
+        """Raise SnapshotIncomplete if data that has been read, and was not copied then, has been overwritten."""
 
 
 def old_of(keepers: Iterable[Keeper], where: str) -> Old:
@@ -108,9 +134,12 @@ class Pieces:
         if len(parts) == 1:
             found = parts[0][0].elements(*parts[0][1:])
             return found if found.shape == shape else found.reshape(shape)
-        made = parts[0][0].elements(*parts[0][1:]).new_empty(stop - start)
+        made = None
         for keeper, piece, part in parts:
-            made[part.start - start : part.stop - start].copy_(keeper.elements(piece, part).reshape(-1))
+            found = keeper.elements(piece, part).reshape(-1)
+            made = found.new_empty(stop - start) if made is None else made
+            made[part.start - start : part.stop - start].copy_(found)
+        assert made is not None
         return made.view(shape)
 
     def copy(self, name: str, state: str) -> torch.Tensor:

@@ -1,6 +1,7 @@
 """The "snapshot", "parity" and "stale" recovery sources: load state from this host's memory, under any plan.
 
     from another host   the parity service first rebuilds the snapshot here, from remote snapshots and parity
+    resized shards      the rank fetches only its own elements from the other hosts (distant.py)
     same plan           the buffers of the owner and its peers are read directly from the arenas
     different plan      tensors are picked from all buffers by layer, name and range; remap.py builds the metadata
 
@@ -18,7 +19,6 @@ import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -41,7 +41,8 @@ from ..rank.session import Session
 from ..snapshot.writer import Snapshots
 from ..state.owner import MODEL_STATES, Region, StateOwner, mark_of
 from ..state.tensor_views import tensor_of
-from .assemble import Keeper, Pieces, old_of
+from .assemble import Pieces, StoredKeeper, old_of
+from .distant import DistantSnapshot, open_distant
 from .remap import Ref, compose, wanted
 
 log = logging.getLogger(__name__)
@@ -71,13 +72,17 @@ class Memory:
         if kind not in ("snapshot", "parity", "stale"):
             return []
         kept = source.step if kind == "stale" else step
-        if kind in ("parity", "stale"):
-            made = self._rebuild(kept, formed.kept, owner.keepers(formed.kept))
-            kind = made if kind == "parity" else kind
         with ExitStack() as opened:
+            distant = self._distant(kept, formed.kept, opened) if kind == "parity" else []
+            if kind in ("parity", "stale"):
+                elsewhere = {buffer.slot for buffer in distant}
+                made = self._rebuild(
+                    kept, formed.kept, [one for one in owner.keepers(formed.kept) if one not in elsewhere]
+                )
+                kind = made if kind == "parity" else kind
             try:
                 since_ns = time.monotonic_ns()
-                buffers, tensors, metadata = self._read(kept, formed.kept.number, opened)
+                buffers, tensors, metadata = self._read(kept, formed.kept.number, distant, opened)
                 try:
                     owner.load(step, tensors, over(metadata))
                 finally:  # if load() fails because of damaged data, the damage is the error to report
@@ -85,6 +90,8 @@ class Memory:
             except SnapshotError:
                 owner.forget()  # the state may now mix two steps
                 raise
+        if any(buffer.is_decoded and buffer.was_read for buffer in distant):
+            kind = "parity"
         return [Fetched(kind, tensors.nbytes, len(tensors))]
 
     def discard(self, step: int) -> None:
@@ -131,6 +138,23 @@ class Memory:
             raise SnapshotIncomplete("no complete snapshot", step=step, slot=min(lost))
         return kind, [buffer.with_tied_names() for buffer in buffers]
 
+    def _distant(self, step: int, before: Partition, opened: ExitStack) -> list[DistantSnapshot]:
+        """After a resize of a script with sharded state, open the snapshots that this host lacks where they are."""
+        owner, identity = self._owner, self._session.identity
+        if before.number == owner.partition or not identity.own_loop or not identity.parity_service:
+            return []
+        if all(entry.whole is None for entry in owner.entries()):  # All ranks of the host need all of them.
+            return []
+        return open_distant(
+            identity,
+            self._snapshots.arenas.connect(),
+            sorted({*owner.keepers(before)} - dict(self._where(step, before.number)).keys()),
+            step=step,
+            partition=before.number,
+            waiting=partial(self._session.lease.renew, Phase.WAITING),
+            opened=opened,
+        )
+
     def _rebuild(self, step: int, before: Partition, slots: Iterable[int]) -> str:
         """Bring these ranks' snapshots into this host's memory. Returns "parity" if any was decoded, else "remote"."""
         kind, here = "remote", dict(self._where(step, before.number))
@@ -149,18 +173,19 @@ class Memory:
         return kind
 
     def _read(
-        self, step: int, partition: int, opened: ExitStack
-    ) -> tuple[Sequence[Snapshot], _LazyTensors, SnapshotMetadata]:
+        self, step: int, partition: int, distant: Sequence[DistantSnapshot], opened: ExitStack
+    ) -> tuple[Sequence[StoredKeeper], _LazyTensors, SnapshotMetadata]:
         """Return the buffers used, the tensors and the metadata of `step`. Unsplit tensors are views of the arenas."""
         owner, where = self._owner, dict(self._where(step, partition))
         peers, mark = owner.peers(), mark_of(owner)
-        buffers = [self._open(slot, where[slot], step, opened) for slot in peers if slot in where]
+        buffers: list[StoredKeeper] = [self._open(slot, where[slot], step, opened) for slot in peers if slot in where]
         if len(buffers) == len(peers) and all(buffer.table.plan_digest == mark for buffer in buffers):
             pieces = Pieces(buffers)
             wished = pieces.names()
             metadata = next(buffer for buffer in buffers if buffer.slot == self._slot).metadata(pieces.copy)
         else:
             buffers += [self._open(slot, buffer, step, opened) for slot, buffer in where.items() if slot not in peers]
+            buffers += [buffer for buffer in distant if buffer.slot not in where]
             buffers = [buffer.with_tied_names() for buffer in buffers if buffer.table.plan_digest != mark]
             if not buffers:
                 lost = next(slot for slot in peers if slot not in where)
@@ -190,7 +215,7 @@ class Memory:
         self._session.lease.renew(Phase.RECOVERING)
         return Snapshot(mapped, step, client, digests=slot == self._slot)
 
-    def _verify_loaded(self, buffers: Sequence[Snapshot], since_ns: int) -> None:
+    def _verify_loaded(self, buffers: Sequence[StoredKeeper], since_ns: int) -> None:
         """Verify every snapshot that was read from. This rank's own comes first: other ranks rely on its result."""
         self._session.lease.renew(Phase.WAITING)
         try:
@@ -206,13 +231,13 @@ class Memory:
             buffer.confirm()
 
 
-def _of_same_model(buffers: Mapping[int, Snapshot], own: SnapshotMetadata) -> list[Snapshot]:
+def _of_same_model(buffers: Mapping[int, StoredKeeper], own: SnapshotMetadata) -> list[StoredKeeper]:
     """Return the snapshots whose names mean the tensors of a script's rank with metadata `own`. Raises ConfigError."""
     slots = {slot: buffer.metadata(Ref) for slot, buffer in buffers.items()}
     if same := same_part(slots, own):
         return [buffers[slot] for slot in same]
     entries = {slot: buffer.table.entries for slot, buffer in buffers.items()}
-    if different_parts(slots, entries, lambda slot, entry: digest_of(buffers[slot].mapped.buffer.view(entry))):
+    if different_parts(slots, entries, lambda slot, entry: digest_of(buffers[slot].view(entry))):
         for buffer in buffers.values():
             buffer.verify()  # Damage also makes replicas differ, and another source may then be used.
         raise other_layout("the job's snapshots", slots[min(slots)]["origin"]["world_size"])
@@ -244,23 +269,20 @@ class _LazyTensors(Mapping[tuple[str, str], torch.Tensor]):
         return len(self._regions)
 
 
-class Snapshot(Keeper):
-    """A snapshot buffer that is being read. Do not train on its tensors before verify() returns."""
+class Snapshot(StoredKeeper):
+    """A snapshot buffer on this host that is being read."""
 
     def __init__(self, mapped: MappedBuffer, step: int, client: ManagerClient, *, digests: bool) -> None:
         """With `digests`, this process digests the data as it is read. Otherwise verify() asks the manager."""
-        self.mapped, self.table = mapped, mapped.buffer.read(step)
-        super().__init__(mapped.slot, self.table.entries, self.table.stored)
-        self.was_read = False
+        super().__init__(mapped.slot, mapped.buffer.read(step))
+        self.mapped = mapped
         self._client = client
         self._running = RunningDigest(mapped.buffer.data()) if digests else None
         self._verified = self._extra_verified = False
 
-    def with_tied_names(self) -> Snapshot:
-        """List each tied weight under all its names. It is stored once, but another plan may separate its layers."""
-        stored, shared = self.table.entries, self.metadata(Ref)["origin"].get("shared", {})
-        self.pieces = [*stored, *(replace(e, name=name) for name in shared for e in stored if e.name == shared[name])]
-        return self
+    def view(self, entry: ArenaEntry) -> memoryview:
+        """See StoredKeeper."""
+        return self.mapped.buffer.view(entry)
 
     def verify(self, since_ns: int | None = None) -> None:
         """Raise SnapshotCorrupt unless the data matches its sealed digest.
