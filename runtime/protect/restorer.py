@@ -109,6 +109,8 @@ class Restorer:
         self._keeper.joined()
         if not self._session.identity.incarnation and not is_repeatable(self._device.device):
             self._notify(NOT_DETERMINISTIC)
+        if self.step and self._state.rounding:
+            self._session.inexact(self.step, self._state.rounding)
         if self.step:
             self.generators = rng.capture(self._device.devices)
             if self._loop.announces_start:

@@ -12,7 +12,7 @@ import torch
 from holdfast.ckpt.tensors import load
 
 from support import stacks
-from support.stacks import DEEPSPEED, Stack
+from support.stacks import DEEPSPEED, LIGHTNING, Stack
 
 pytestmark = [
     pytest.mark.usefixtures("deepspeed"),
@@ -34,6 +34,7 @@ def test_a_restored_engine_trains_as_the_original_and_unsupported_ones_are_refus
             assert result["found"] == result["expected"], name
             assert (result["differing"], result["changed"]) == ([], []), name
             assert {"weight", "buffer", "exp_avg", "exp_avg_sq"} <= set(result["states"]), name
+            assert ("momentum_buffer" in result["states"]) == name.startswith("muon"), name
             skipped = [one[2] for one in result["found"]]
             assert (0 < skipped[0] < skipped[-1]) == name.endswith("fp16"), (name, skipped)
     for feature, message in report["refused"].items():
@@ -68,3 +69,37 @@ def test_a_checkpoint_resumes_exactly_and_also_under_another_stage_and_world_siz
     assert "transformer.h.0.attn.c_attn.weight" in before
     distances = [(before[name].float() - after[name].float()).abs().max() for name in before]
     assert 0 < torch.stack(distances).max() < 0.02, "one update moves a weight by about the learning rate"
+
+
+def test_muon_resumes_from_a_checkpoint_and_survives_a_kill(tmp_path: Path) -> None:
+    """Two ranks store the momentum of a matrix that they share."""
+    stack = loop("--zero2", "--muon")
+    original = stacks.original(stack, tmp_path / "original")
+    stacks.protected(loop("--zero2", "--muon", "--steps", "5"), tmp_path / "first", "--checkpoint-dir", str(tmp_path))
+    resumed = stacks.protected(
+        stack, tmp_path / "second", "--resume", str(tmp_path / "step-00000010"), *stacks.kills(16)
+    )
+    assert [one["exact"] for one in resumed.of("recovery")] == [True], resumed.output
+    assert resumed.files == original.files, resumed.output
+
+
+def test_the_cpu_optimizer_is_protected_and_its_recovery_is_reported_as_inexact(tmp_path: Path) -> None:
+    stack = loop("--zero2", "--cpu-adam")
+    original = stacks.original(stack, tmp_path / "original")
+    killed = stacks.protected(stack, tmp_path / "killed", *stacks.kills(16))
+    (recovery,) = killed.of("recovery")
+    assert (recovery["exact"], recovery["resume_step"] >= 12) == (False, True), killed.output
+    assert "DeepSpeedCPUAdam rounds its bias correction differently" in killed.output
+    expected, found = (json.loads(job.files["final.json"]) for job in (original, killed))
+    assert (found["rng"], found["results"][:3]) == (expected["rng"], expected["results"][:3])
+    assert found["results"][3] == pytest.approx(expected["results"][3], rel=0.02), "the last gradient norm"
+
+
+@pytest.mark.parametrize("stage", ["--zero2", "--zero3"])
+def test_lightnings_strategy_passes_the_drill_and_survives_a_kill(stage: str, tmp_path: Path) -> None:
+    stack = Stack("zero_lightning", "", "zero_lightning.py", (*DEEPSPEED, *LIGHTNING), arguments=(stage,))
+    original = stacks.original(stack, tmp_path / "original")
+    killed = stacks.protected(stack, tmp_path / "killed", "--drill", *stacks.kills(8))
+    assert [one["outcome"] for one in killed.of("drill")] == ["passed"], killed.output
+    assert [(one["exact"], one["resume_step"] > 4) for one in killed.of("recovery")] == [(True, True)], killed.output
+    assert killed.files == original.files, killed.output

@@ -64,8 +64,6 @@ def protecting(
     package = _package_of(trainer)
     refuse_unless_supported(features.FRAMEWORK_TRAINER, LIGHTNING_PACKAGES[package.__name__])
     continue_csv_logs()
-    if isinstance(trainer.strategy, package.strategies.DeepSpeedStrategy):
-        refuse("Lightning's DeepSpeedStrategy is not supported: use another strategy, or DeepSpeed without Lightning")
     searches = (package.callbacks.LearningRateFinder, package.callbacks.BatchSizeFinder)
     finders = [one for one in trainer.callbacks if isinstance(one, searches)]
     # The Tuner's fit() exits after its search and resets the state, so a restarted script simply repeats it.
@@ -153,7 +151,9 @@ class _Keeper:
         self._convert = replace_until(self._undo, trainer.precision_plugin, "convert_input", self._on_batch)
         if run.step and trainer.reload_dataloaders_every_n_epochs:
             run.inexact("the position in a loader created by reload_dataloaders_every_n_epochs is not saved")
-        if pl_module.automatic_optimization:  # Forward and backward run inside optimizer.step(), so wait later.
+        self._has_engine = isinstance(trainer.strategy, _package_of(trainer).strategies.DeepSpeedStrategy)
+        if pl_module.automatic_optimization and not self._has_engine:
+            # Forward and backward run inside optimizer.step(), so wait later.
             for hook in run.copy_hooks:
                 hook.remove()
 
@@ -165,7 +165,8 @@ class _Keeper:
 
     def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Any) -> None:
         """Wait for the snapshot copy, now that the gradients have been computed."""
-        self._run.wait_for_copy()
+        if not self._has_engine:  # DeepSpeed gets this call for each batch, and its engine waits before an update.
+            self._run.wait_for_copy()
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Start the epoch, before any of its batches is read."""

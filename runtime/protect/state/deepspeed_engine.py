@@ -70,19 +70,26 @@ def unsupported(engine: Any) -> str:
         "ZenFlow": getattr(zero, "zenflow", None),
         "SuperOffload": getattr(zero.offload_optimizer, "super_offload", False),
         "partial offload (ZeRO-Offload++)": getattr(zero.offload_optimizer, "ratio", 1) < 1,
-        "ZeRO++": zero.zero_hpz_partition_size > 1 or quantized,
+        "quantization (ZeRO++)": quantized,
         "MiCS": getattr(zero, "mics_shard_size", -1) > 0,
         "a 1-bit optimizer": ".onebit." in type(basic).__module__,
-        "Muon": any(group.get("use_muon") for group in getattr(basic, "param_groups", ())),
         "DeepCompile": getattr(engine, "is_deepcompile_enabled", bool)(),
         "curriculum learning": engine.curriculum_learning_enabled(),
         "random layerwise token dropping": engine.random_ltd_enabled(),
-        # Their extension multiplies up the powers of the betas, which a new process computes with other rounding.
-        "DeepSpeedCPUAdam": is_deepspeeds(basic, "DeepSpeedCPUAdam"),
-        "FusedAdam on the CPU": is_deepspeeds(basic, "FusedAdam") and torch.device(engine.device).type == "cpu",
         type(optimizer).__name__: optimizer is not basic and type(optimizer).__name__ not in _WRAPPERS,
     }
     return next((name for name, used in features.items() if used), "")
+
+
+def rounds_differently(engine: Any) -> str:
+    """Why this engine's updates differ in their last bits after a restart, or an empty string."""
+    basic = engine.basic_optimizer
+    for optimizer in (basic, getattr(basic, "aux_optimizer", None)):
+        is_on_cpu = is_deepspeeds(optimizer, "FusedAdam") and torch.device(engine.device).type == "cpu"
+        if is_on_cpu or is_deepspeeds(optimizer, "DeepSpeedCPUAdam"):
+            # The extension multiplies up the powers of the betas, and a new process computes them at once.
+            return f"{type(optimizer).__name__} rounds its bias correction differently in a new process"
+    return ""
 
 
 def call_before(engine: Any, method: str, hook: Callable[[], None]) -> RemovableHandle:

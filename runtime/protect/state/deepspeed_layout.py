@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, Final
 
 import torch
 import torch.distributed as dist
 from torch import nn
+
+MOMENTUM: Final = "momentum_buffer"
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +36,8 @@ class ParameterPart:
     """The tensor that the inner optimizer updates. It has this part at element `offset`. None if nothing trains it."""
     offset: int = 0
     group: int = 0
+    momentum: slice | None = None
+    """Under ZeRO-1 and ZeRO-2, each rank with a part of a matrix has all of Muon's momentum for it, at this place."""
 
     def of(self, tensor: torch.Tensor) -> torch.Tensor:
         """A view of this part in a tensor that is laid out like the master."""
@@ -84,8 +88,20 @@ def parts_of(engine: Any) -> list[ParameterPart]:
     if engine.zero_optimization_stage() == 3:
         return list(_stage_3(optimizer, engine.module))
     if groups := flat_groups(optimizer):
-        return [part for number, group in enumerate(groups) for part in _sliced(group, number)]
+        return [
+            part
+            for number, group in enumerate(groups)
+            for part in _with_momentum(_sliced(group, number), optimizer, number)
+        ]
     return list(_stage_0(optimizer))
+
+
+def _with_momentum(parts: Iterable[ParameterPart], optimizer: Any, number: int) -> Iterable[ParameterPart]:
+    """Locate Muon's momentum. With an offloaded optimizer, it is laid out like the master."""
+    if not optimizer.optimizer.param_groups[number].get("use_muon") or vars(optimizer).get("cpu_offload", True):
+        return parts
+    spans = {id(one): slice(at, at + one.numel()) for one, at in _end_to_end(optimizer.params_in_partition[number])}
+    return [replace(part, momentum=spans.get(id(part.parameter), slice(0, 0))) for part in parts]
 
 
 def _sliced(group: FlatGroup, number: int) -> Iterator[ParameterPart]:

@@ -28,8 +28,8 @@ from holdfast.proto.errors import ConfigError
 
 from ...base.state.optimizer import OptimizerState
 from ...base.state.owner import Entry, Region, Tensors, needed
-from .deepspeed_engine import EngineProgress, call_before, engine_among
-from .deepspeed_layout import ParameterPart, flat_groups, parts_of, stored
+from .deepspeed_engine import EngineProgress, call_before, engine_among, rounds_differently
+from .deepspeed_layout import MOMENTUM, ParameterPart, flat_groups, parts_of, stored
 from .param_names import Named
 from .script_state import ScriptState
 
@@ -62,6 +62,7 @@ class DeepSpeedState(ScriptState):
             own["DeepSpeed optimizer"] = engine.optimizer
         super().__init__(own | {name: one for name, one in objects.items() if id(one) not in inside}, **options)
         self.keep_separately()
+        self.rounding = rounds_differently(engine)
 
     # ---- registering --------------------------------------------------------------------------------
 
@@ -99,6 +100,8 @@ class DeepSpeedState(ScriptState):
         part = self._parts[name]
         if part.whole is None or not tensor.dim():
             return Entry(name, state, tensor.detach())
+        if state == MOMENTUM and part.momentum is not None:
+            return Entry(name, state, tensor.detach()[part.momentum], whole=part.whole)
         if part.master is None or tensor.shape != part.master.shape:
             kind = type(self._inner).__name__
             raise ConfigError(f"DeepSpeed with {kind} is not supported: its state {state} is not one value per weight")
@@ -144,6 +147,8 @@ class DeepSpeedState(ScriptState):
         """See ScriptState."""
         if (part := self._parts.get(name)) is None:
             return super().region(name, state, shape)
+        if state == MOMENTUM and part.momentum is not None:
+            return 0, part.momentum.stop - part.momentum.start
         is_count = state == "step" and not shape  # A parameter may be a scalar too.
         return (part.start, part.start + part.weight.numel()) if part.whole == shape and not is_count else None
 
@@ -202,7 +207,8 @@ class DeepSpeedState(ScriptState):
                 part.of(part.master).copy_(master.reshape(part.weight.shape))
             moments[part.master] |= metadata["scalars"].get(name, {})
             for key in keys[name]:
-                self._load_moment(part, key, tensors[name, key], moments[part.master])
+                load = self._load_momentum if key == MOMENTUM and part.momentum is not None else self._load_moment
+                load(part, key, tensors[name, key], moments[part.master])
         for master, kept in moments.items():
             self._inner.state.pop(master, None)
             if kept:
@@ -227,12 +233,23 @@ class DeepSpeedState(ScriptState):
         target = part.of(kept[key]) if per_weight else kept[key]
         target.copy_(tensor.reshape(target.shape))
 
+    def _load_momentum(self, part: ParameterPart, key: str, tensor: torch.Tensor, kept: dict[str, Any]) -> None:
+        """Like _load_moment(), for the buffer that has the momentum of entire matrices."""
+        assert part.master is not None
+        assert part.momentum is not None
+        if key not in kept:
+            spans = [one.momentum for one in self._parts.values() if one.master is part.master and one.momentum]
+            kept[key] = torch.zeros(max(span.stop for span in spans), dtype=tensor.dtype, device=part.master.device)
+        kept[key][part.momentum].copy_(tensor.reshape(-1))
+
     def gather(self) -> None:
         """See ScriptState."""
         comm = sys.modules["deepspeed.comm"]
         optimizer = self._engine.optimizer
         if self._engine.zero_optimization_stage() == 3:  # It keeps complete copies of small parameters.
             optimizer.checkpoint_event_prologue()
+            for part in self._parts.values():  # Hierarchical partitions are copies, also of frozen parameters.
+                vars(part.parameter)["ds_secondary_tensor"] = None
             optimizer.checkpoint_event_epilogue()
         for group in flat_groups(optimizer):
             weights = group.weights.detach()

@@ -171,6 +171,8 @@ class ScriptState:
 
     # ---- capture ------------------------------------------------------------------------------------
 
+    rounding = ""
+    """Why the steps after a restore differ in their last bits, although the state is exact; empty if they do not."""
     partition = 0
     """The partition number. It changes when the job restarts with a different number of ranks."""
 

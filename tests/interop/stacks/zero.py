@@ -6,13 +6,21 @@ from accelerate.utils import set_seed
 from common import gpt2, texts
 from zero_common import arguments, config, save
 
-given = arguments("--report-loss")
+given = arguments("--report-loss", "--muon", "--cpu-adam")
 set_seed(0)
 model = gpt2()
 model.transformer.wpe.requires_grad_(False)
 optimizer = torch.optim.AdamW([one for one in model.parameters() if one.requires_grad], lr=1e-2)
 schedule = {"type": "WarmupDecayLR", "params": {"total_num_steps": 40, "warmup_max_lr": 1e-2, "warmup_num_steps": 3}}
 settings = {**config(given), "scheduler": schedule}
+if given.muon:
+    torch.compiler.set_stance("force_eager")
+    optimizer = None
+    settings["optimizer"] = {"type": "Muon", "params": {"lr": 1e-2, "torch_adam": True}}
+if given.cpu_adam:
+    optimizer = None
+    settings["optimizer"] = {"type": "AdamW", "params": {"lr": 1e-2}}
+    settings["zero_optimization"]["offload_optimizer"] = {"device": "cpu"}
 engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=settings)
 loader = torch.utils.data.DataLoader(texts(40), 2, sampler=torch.utils.data.DistributedSampler(texts(40)))
 
