@@ -23,6 +23,7 @@ BENCHMARKS: Final = {
     "recovery": ("recovery.rank_failure", "time from a killed rank to the next committed step, against torchrun"),
     "protect": ("recovery.protect", "recovery time of a DDP loop under protect(), against torchrun with DCP"),
     "startup": ("recovery.startup", "recovery of a transformers Trainer and of a compiled model, against torchrun"),
+    "sharded": ("recovery.sharded", "recovery of transformers with FSDP2, against torchrun with its checkpoint"),
     "host_failure": ("recovery.host_failure", "time from a killed host to the next committed step (needs root)"),
     "tls": ("recovery.tls", "recovery time and step time with TLS, against plain connections (needs root)"),
     "parity_rebuild": ("recovery.parity_rebuild", "rate at which a lost host's snapshot is rebuilt from parity"),

@@ -77,6 +77,8 @@ class ProtectedLoop:
         self.copy_hooks: list[RemovableHandle] = []
         """Optimizer hooks that wait for the snapshot copy. Code that removes them must wait before each update itself.
         """
+        self.readers: list[Any] = []
+        """A framework's iterators over protected objects, which have no position of their own."""
         refuse_unless_supported(features.PROTECT, TORCH)
         given = objects.values()
         objects = without_containers(objects)
@@ -163,7 +165,14 @@ class ProtectedLoop:
         state = self._state
         return Protection(
             entries=state.entries(),
-            objects=[*self._objects, *self._given, *self._turn.trained_with, *state.others.values(), self],
+            objects=[
+                *self._objects,
+                *self._given,
+                *self._turn.trained_with,
+                *state.others.values(),
+                *self.readers,
+                self,
+            ],
             restores=state.restores,
             by_script=bool(self._given),
             reads=lambda dataset: self.progress.batches is not None and self.progress.batches.may_read(dataset),

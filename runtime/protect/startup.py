@@ -32,7 +32,7 @@ from ..base.state.optimizer import reserve_state
 from ..base.state.reserved_memory import reserve_heap
 from .frameworks.automatic import AutomaticProtection
 from .frameworks.lightning_files import continue_csv_logs
-from .restart import precompile
+from .restart import deferred_load, precompile
 from .restart.groups.registry import ProcessGroups
 from .restart.groups.setup_record import NotRecorded, SetupRecord
 from .state.adapters import bare
@@ -63,6 +63,7 @@ def end_setup(objects: Collection[Any] = (), prepare: Callable[[], Prepared | No
 
     A warm standby calls `prepare` before it waits, and returns the result. Any other process returns None.
     """
+    deferred_load.finish()
     continue_csv_logs()  # A repeated setup gives Lightning's loggers their previous folder.
     groups = ProcessGroups.installed
     if groups is None or not groups.in_setup:

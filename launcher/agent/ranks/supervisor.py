@@ -22,6 +22,7 @@ import traceback
 from collections.abc import Callable
 from typing import Any, Final
 
+from holdfast.ckpt.memory.memfd import room
 from holdfast.proto.errors import ConfigError, HoldfastError, JobFailed
 from holdfast.proto.faults import FaultKind
 from holdfast.proto.lease import LET_GO, Word
@@ -43,6 +44,7 @@ from .job_status import JobStatus, JobView
 from .process_table import ProcessTable
 from .rank_socket import AgentSocket, Welcome
 from .replacer import Replacer
+from .setup_memory import SETTLED_STEPS, SetupMemory, anonymous_bytes
 from .spawner import Program, Spawner
 from .watcher import TICK_S, Slot, SlotState, Watcher
 
@@ -92,6 +94,7 @@ class Supervisor:
         self._link = AgentSocket(loop, on_hello=self._on_hello, on_message=self._on_message)
         self.status = JobStatus(self.watcher)
         self._stalls = Stalls()  # as last reported
+        self._setup_memory = SetupMemory()
         self._processes = ProcessTable(
             self.watcher, self.spawner, self._link, session, lambda slot, program: self.on_process(slot, program)
         )
@@ -254,6 +257,8 @@ class Supervisor:
             self.on_checkpoints(*message["checkpoints"])
         if "rejoining" in message:
             self.replacer.on_rejoining(slot, bool(message["rejoining"]))
+        if "skips_weights" in message:
+            self._setup_memory.is_settled = True
         if "own_loop" in message:
             self.replacer.policy = RestartPolicy.RESTART_ALL
         if "imports" in message:
@@ -410,6 +415,19 @@ class Supervisor:
             self._follow_other_hosts()
         self.status.fail_if_unkillable()
         self._report_stalls()
+        if not self._setup_memory.is_settled:
+            self._follow_setup_memory()
+
+    def _follow_setup_memory(self) -> None:
+        ranks_bytes = anonymous_bytes(self.rank_pids())
+        with self.lock:
+            steps = [slot.page.lease.get(Word.STEP) for slot in self.watcher.running()]
+        if self.spawner.training_since is None:
+            self._setup_memory.observe(ranks_bytes)
+        elif min(steps, default=0) >= SETTLED_STEPS:
+            beside_ranks = self.spawner.warm is not None
+            if line := self._setup_memory.warning(ranks_bytes, room().available_bytes, beside_ranks=beside_ranks):
+                job_log.warning(line)
 
     def _report_stalls(self) -> None:
         for line in self.watcher.slow():

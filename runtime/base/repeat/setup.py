@@ -171,10 +171,12 @@ def ended_by(error: BaseException) -> None:
         _current.ended_by(error)
 
 
-def remember(key: str, value: Any) -> None:
-    """Record a JSON value for this rank's later processes."""
+def remember(key: str, value: Any, *, at_once: bool = False) -> None:
+    """Record a JSON value for this rank's later processes. Unless `at_once`, that waits until this one has joined."""
     if _current is not None:
         _current.choices.record(key, value)
+        if at_once:
+            _current.choices.save()
 
 
 def recalled(key: str) -> Any:

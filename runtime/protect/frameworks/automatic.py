@@ -33,7 +33,9 @@ from ...base.rank.excepthook import FENCE_S
 from ...base.rank.session import Session
 from ...base.requirements import require
 from .lightning_files import continue_csv_logs
+from .pretrained import defer_loading
 
+FRAMEWORKS: Final = "transformers, Lightning or torchtitan (0.4 or later)"
 WAY_OUT: Final = "For a loop of your own, call holdfast.protect(), or holdfast.accelerate.protect() with Accelerate"
 SEARCH: Final = (
     "Trainer.hyperparameter_search() cannot be protected, because a restarted script would draw other trials: "
@@ -61,9 +63,9 @@ class AutomaticProtection:
     def install(self) -> None:
         """Wrap the frameworks' trainers, now or when the script imports them."""
         lightnings = (f"{package}.trainer.trainer" for package in ("lightning.pytorch", "pytorch_lightning"))
-        after_import(
-            {"transformers.trainer": self._wrap_transformers} | dict.fromkeys(lightnings, self._wrap_lightning)
-        )
+        trainers = {"transformers.trainer": self._wrap_transformers, "torchtitan.trainer": self._wrap_torchtitan}
+        after_import(trainers | dict.fromkeys(lightnings, self._wrap_lightning))
+        defer_loading()
         continue_csv_logs()
         after_import({children.TORCHRUN: children.wrap_torchrun})
         register_optimizer_step_pre_hook(self._before_update)
@@ -72,6 +74,10 @@ class AutomaticProtection:
     def _wrap_transformers(self, module: ModuleType) -> None:
         module.Trainer.train = self._wrapped(module.Trainer.train, "holdfast.transformers")
         module.Trainer.hyperparameter_search = lambda *_, **__: refuse(SEARCH)
+
+    def _wrap_torchtitan(self, module: ModuleType) -> None:
+        if hasattr(module, "TrainingEngine"):  # Releases before 0.4 have another loop.
+            module.Trainer.train = self._wrapped(module.Trainer.train, f"{__package__}.torchtitan_trainer")
 
     def _wrap_lightning(self, module: ModuleType) -> None:
         create, fit = module.Trainer.__init__, self._wrapped(module.Trainer.fit, "holdfast.lightning")
@@ -124,13 +130,13 @@ class AutomaticProtection:
             print(children.UNPROTECTED.format(optimizer=type(optimizer).__name__, pid=os.getpid()), file=sys.stderr)
         else:
             self._warn(
-                f"{type(optimizer).__name__}.step() was called outside the Trainer of transformers or Lightning, so "
+                f"{type(optimizer).__name__}.step() was called outside the Trainer of {FRAMEWORKS}, so "
                 "this training is NOT protected and starts over after a failure"
             )
 
     def _at_exit(self) -> None:
         if Session.latest is None and not self._warned and not hasattr(sys, "last_value"):
-            self._warn("the script ran no Trainer of transformers or Lightning, so nothing was protected")
+            self._warn(f"the script ran no Trainer of {FRAMEWORKS}, so nothing was protected")
 
     def _warn(self, text: str) -> None:
         self._warned = True
@@ -162,9 +168,9 @@ def refuse_unless_supported(feature: str, *libraries: Library) -> None:
         refuse(str(error))
 
 
-def announcement(trainer: object, model: torch.nn.Module, optimizers: list[Any]) -> str:
-    """The line that says what --protect has found."""
-    count = sum(getattr(one, "ds_numel", one.numel()) for one in model.parameters())  # ZeRO-3 leaves them empty.
+def announcement(trainer: object, model: torch.nn.Module, optimizers: list[Any], count: int = 0) -> str:
+    """The line that says what --protect has found. `count` is the number of parameters, if `model` is a part."""
+    count = count or sum(getattr(one, "ds_numel", one.numel()) for one in model.parameters())  # ZeRO-3 empties them.
     names = "".join(f"{name}, " for name in dict.fromkeys(type(one).__name__ for one in optimizers))
     package = type(trainer).__module__.partition(".")[0].replace("__main__", "the script")
     return (

@@ -44,6 +44,7 @@ from ..state.adapters import FrameworkRecord
 from ..state.objects import labelled
 from .automatic import SEARCH, announcement, refuse, refuse_unless_supported
 from .framework_state import Extra, named_extra, replace_until, with_held
+from .pretrained import InitialWeights
 from .trl_metrics import restore_sums, unlogged_sums
 from .trl_rollouts import Rollouts, has_rollouts
 
@@ -55,13 +56,16 @@ _COUNTS: Final = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos
 
 
 def checked_options(trainer: Trainer, options: dict[str, Any]) -> dict[str, Any]:
-    """The arguments of train(), without a checkpoint that a lost process has left partial."""
+    """The arguments of a protected train(), without a checkpoint that is partial or not needed."""
     if options.get("trial") is not None:
         refuse(SEARCH)
-    if not (asked := options.get("resume_from_checkpoint")) or not repeats_script():
-        return options
-    named = get_last_checkpoint(trainer.args.output_dir) if asked is True else asked
-    return options | {"resume_from_checkpoint": _newest_complete(Path(named)) if named else None}
+    weights = next(one.weights for one in trainer.callback_handler.callbacks if isinstance(one, _Keeper))
+    asked = None if weights.are_skipped else options.get("resume_from_checkpoint")
+    if asked and repeats_script():
+        named = get_last_checkpoint(trainer.args.output_dir) if asked is True else asked
+        asked = _newest_complete(Path(named)) if named else None
+    weights.loads_checkpoint = bool(asked)
+    return options | {"resume_from_checkpoint": asked} if "resume_from_checkpoint" in options else options
 
 
 def _newest_complete(checkpoint: Path) -> str | None:
@@ -118,6 +122,7 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
         self._announce, self._undo = announce, undo
         self._trainer, self._every, self._extra, self._skip = trainer, every, extra, skip
         self._histories = Histories(convert=_as_saved)
+        self.weights = InitialWeights(trainer, undo)
         self._original_run_epoch = replace_until(undo, trainer, "_run_epoch", self._run_epoch)
         if TRANSFORMERS.at_least("5.25"):
             replace_until(undo, trainer, "get_resumed_dataloader", self._skip_batches)
@@ -138,6 +143,7 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
         if self._begun:
             refuse("auto_find_batch_size cannot change the batch size of a protected training: set a smaller one")
         trainer, self._begun = self._trainer, True
+        self.weights.pause()
         kept = {"model": trainer.model_wrapped, "optimizer": trainer.optimizer.optimizer, "trainer": self}
         kept["scheduler"] = trainer.lr_scheduler
         kept["framework record"] = self._record = _record_of(trainer, self._callbacks())
@@ -147,6 +153,7 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
             kept["scaler"] = trainer.accelerator.scaler
         objects = with_held(kept, self._extra, self._owners, elsewhere=[trainer.optimizer])
         self._run = run = ProtectedLoop(objects, every=self._every, skip=self._skip)
+        self.weights.restored(run)
         if self._announce and run.is_first_process:
             run.notify(announcement(trainer, trainer.model, [kept["optimizer"]]))
         run.other_loaders.cached = True
@@ -187,6 +194,7 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
             numbers = {name: float(value) for one in logged for name, value in one.items() if isinstance(value, Real)}
             self._run.commit(numbers.get("loss", math.nan), numbers if scored else None)
             self._record.values["epoch_rng"] = None
+            self.weights.committed(self._run)
 
     # ---- replacements for the Trainer's own methods ---------------------------------------------------
 
@@ -246,8 +254,10 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
 
     def _on_train_begin(self, *given: Any, **named: Any) -> Any:
         """Make a warm standby wait before the callbacks, which start experiment trackers and open logs."""
+        self.weights.pause()
         if not os.environ.get(env.KEEP_RANKS):  # Ranks that keep running would not repeat the callbacks' collectives.
             startup.end_setup([self._trainer.model_wrapped, self._trainer.optimizer.optimizer])
+        self.weights.watch()
         return self._original_begin(*given, **named)
 
     def _on_train_end(self, *given: Any, **named: Any) -> Any:

@@ -26,7 +26,7 @@ from torch.utils import _pytree as pytree
 
 from ...base.device import rng
 from ...base.device.backend import device_of
-from ..state.build import guard_of
+from ..state.value_guard import guard_of
 
 log = logging.getLogger(__name__)
 ARGUMENT_BYTES: Final = 256 << 20

@@ -12,13 +12,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
-from typing import Any, Final, TypeVar, cast
+from typing import TypeVar, cast
 
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.overrides import TorchFunctionMode
-from torch.utils import _pytree as pytree
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
@@ -28,30 +26,10 @@ from ...base.device import rng
 from ...base.device.backend import Devices, generators, visible_devices
 from ...base.state.skip_init import deferred
 from . import differences
+from .value_guard import ValueGuard, stop_watching_constructors
 
 AnyModule = TypeVar("AnyModule", bound=nn.Module)
-_READ_NO_VALUES: Final = frozenset(
-    {
-        *("__get__", "__hash__", "__len__", "size", "dim", "numel", "nelement", "element_size", "stride"),
-        *("is_floating_point", "is_complex", "is_contiguous", "requires_grad_", "detach", "full_like", "zeros_like"),
-        *("register_hook", "register_post_accumulate_grad_hook"),
-    }
-)
-"""Operations that read no values. At most they return a view of the tensor, which is then guarded too."""
-_CONSTRUCTORS: Final = frozenset({"tensor", "as_tensor", "asarray", "new_tensor", "new", "sparse_coo_tensor"})
-"""Functions that copy a tensor argument without calling its class's __torch_function__."""
 _guarded: list[Built] = []
-
-
-class _Constructors(TorchFunctionMode):
-    """Detects uses of guarded tensors by _CONSTRUCTORS. Active from the first build() until protect()."""
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if getattr(func, "__name__", "") in _CONSTRUCTORS:
-            kinds = set(map(type, pytree.tree_leaves((args, kwargs))))
-            for built in [built for built in _guarded if not kinds.isdisjoint(built.guarding_classes)]:
-                built.use()
-        return func(*args, **(kwargs or {}))
 
 
 class Built:
@@ -60,55 +38,11 @@ class Built:
     def __init__(self, module: nn.Module, draw: Callable[[], None], device: Devices) -> None:
         self._name, self._draw, self._device = type(module).__name__, draw, device
         self._versions: dict[torch.Tensor, int] = {one: one._version for one in module.parameters()}
-        self._tensors: list[tuple[torch.Tensor, type]] = []
-        self._classes: dict[type, type] = {kind: self._guarding(kind) for kind in (torch.Tensor, nn.Parameter)}
         self._broadcast: set[torch.Tensor] = set()
+        self._guard = ValueGuard(self.use)
         for parameter in list(self._versions):
-            self._guard(parameter)
+            self._guard.add(parameter)
         _guarded.append(self)
-        torch_compat.set_outermost_mode(_Constructors, on=True)
-
-    @property
-    def guarding_classes(self) -> Iterable[type]:
-        """The classes of the guarded tensors."""
-        return self._classes.values()
-
-    def _guard(self, tensor: torch.Tensor) -> None:
-        if (kind := type(tensor)) in self._classes:
-            self._tensors.append((tensor, kind))
-            tensor.__class__ = self._classes[kind]
-
-    def _guarding(self, kind: type) -> type:
-        """A subclass of `kind` whose instances call use() before anything reads or writes their values."""
-
-        def intercept(_: type, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-            name, named = getattr(func, "__name__", ""), kwargs or {}
-            sets_flag = name == "__set__" and func.__self__ is torch.Tensor.requires_grad
-            if self not in _guarded:  # The script made these instances itself, with type(parameter)(...).
-                for one in pytree.tree_leaves((args, named)):
-                    if type(one) is self._classes[kind]:
-                        one.__class__ = kind
-                return func(*args, **named)
-            if name not in _READ_NO_VALUES and not sets_flag:
-                self.use()
-                return func(*args, **named)
-            with torch._C.DisableTorchFunctionSubclass():
-                result = func(*args, **named)
-                if isinstance(result, torch.Tensor) and any(
-                    _same_storage(result, one) for one in pytree.tree_leaves(args)
-                ):
-                    self._guard(result)
-            return result
-
-        def after_use(name: str) -> Callable[..., Any]:
-            def method(tensor: torch.Tensor, *args: Any) -> Any:
-                self.use()
-                return getattr(kind, name)(tensor, *args)
-
-            return method
-
-        copying = {name: after_use(name) for name in ("__deepcopy__", "__reduce_ex__")}  # These copy the class.
-        return type(kind.__name__, (kind,), {"__torch_function__": classmethod(intercept), **copying})
 
     def release(self, restorable: set[torch.Tensor], wrapped: set[torch.Tensor]) -> bool:
         """Remove the guard.
@@ -134,8 +68,7 @@ class Built:
                 "weights before wrapping or after protect()"
             )
         _guarded.remove(self)
-        for tensor, kind in self._tensors:
-            tensor.__class__ = kind
+        self._guard.release()
         if not can_wait:
             self.initialize([])
         return can_wait
@@ -155,29 +88,18 @@ class Built:
             torch_compat.broadcast_as_ddp(wrapper, tensors)
 
 
-def guard_of(tensor: torch.Tensor) -> Built | None:
-    """The built model that still guards this tensor, if any. Until protect(), the tensor has a class of that guard."""
-    return next((built for built in _guarded if type(tensor) in built.guarding_classes), None)
-
-
-def _same_storage(tensor: torch.Tensor, other: object) -> bool:
-    return (
-        isinstance(other, torch.Tensor)
-        and tensor.layout is torch.strided
-        and tensor.untyped_storage() is other.untyped_storage()
-    )
-
-
 def claim(modules: Iterable[nn.Module]) -> list[Built]:
     """Remove all guards, and return the built models in `modules`. The caller must restore or initialize them."""
-    torch_compat.set_outermost_mode(_Constructors, on=False)
     if not _guarded:
+        stop_watching_constructors()
         return []
     parts = [part for module in modules for part in module.modules()]
     restorable: set[torch.Tensor] = {one for part in parts for one in part.parameters(recurse=False)}
     wrappers = [part for part in parts if isinstance(part, DistributedDataParallel)]
     wrapped: set[torch.Tensor] = {one for wrapper in wrappers for one in wrapper.parameters()}
-    return [built for built in list(_guarded) if built.release(restorable, wrapped)]
+    claimed = [built for built in list(_guarded) if built.release(restorable, wrapped)]
+    stop_watching_constructors()
+    return claimed
 
 
 def _may_restore() -> bool:

@@ -10,7 +10,8 @@ Every rank creates its groups in the same order, so connecting them in that orde
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -80,6 +81,32 @@ class ProcessGroups:
         if self.alone:
             record.check_answered()
         return record
+
+    @contextmanager
+    def loading_weights(self, *, skips: bool) -> Iterator[None]:
+        """A part of the setup whose collectives only load weights. A process that `skips` them runs none."""
+        if (record := self._record) is None:
+            yield
+            return
+        part = self._record = record.weights() if self.alone else SetupRecord()
+        try:
+            yield
+        finally:
+            self._record = record
+        if not self.alone:
+            record.extend(part)
+        elif not skips:
+            part.check_answered()
+
+    @contextmanager
+    def unrecorded(self) -> Iterator[None]:
+        """A part of the setup that a process leaves out if it runs alone."""
+        record = self._record
+        self._record = record and SetupRecord()
+        try:
+            yield
+        finally:
+            self._record = record
 
     def connect(self, store: Store) -> None:
         """Give every group new connections through a store that is new to all ranks. Collective."""

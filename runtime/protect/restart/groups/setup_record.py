@@ -30,6 +30,9 @@ RECORD_BYTES: Final = 64 << 20
 _WEIGHT_BROADCASTS: Final = frozenset({"_sync_module_states", "_sync_params_and_buffers"})
 """The functions in which torch gives all replicas the weights of rank 0."""
 _WITHOUT_RESULT: Final = frozenset({"barrier", "monitored_barrier", "send"})
+_WEIGHTS_BEGIN: Final = "weights begin"
+_WEIGHTS_END: Final = "weights end"
+_UNRECORDED: Final = "unrecorded weights"
 _LENGTH: Final = struct.Struct("<Q")
 
 
@@ -89,6 +92,20 @@ class SetupRecord:
             work.wait()
         self._results.append(_Result(group, operation, _copies(outputs)))
 
+    def extend(self, weights: SetupRecord) -> None:
+        """Add the record of a part of the setup that only loads weights, and that a later process may leave out."""
+        results = [_Result("", _UNRECORDED, None)] if weights.unusable else weights._results
+        if not self.unusable:
+            self._results += [_Result("", _WEIGHTS_BEGIN, None), *results, _Result("", _WEIGHTS_END, None)]
+
+    def weights(self) -> SetupRecord:
+        """Remove and return the part that extend() has added at this point. Raises NotRecorded."""
+        if not self._results or self._results.popleft().operation != _WEIGHTS_BEGIN:
+            raise NotRecorded("the setup loads weights where it first did not")
+        part = SetupRecord()
+        part._results += iter(self._results.popleft, _Result("", _WEIGHTS_END, None))
+        return part
+
     def give_up(self, reason: str) -> None:
         """Mark the record as unusable."""
         self.unusable = self.unusable or reason
@@ -99,6 +116,10 @@ class SetupRecord:
         if not self._results:
             raise NotRecorded(f"the setup calls {operation} after the last recorded collective")
         result = self._results.popleft()
+        if result.operation == _UNRECORDED:
+            raise NotRecorded(
+                f"the setup needs its weights, and their broadcast has more than {RECORD_BYTES >> 20} MiB"
+            )
         if (result.group, result.operation) != (group, operation):
             raise NotRecorded(f"the setup calls {operation} where it first called {result.operation}")
         if result.tensors is None:

@@ -1,0 +1,75 @@
+"""FSDP1 and FSDP2 inside transformers and Lightning end as under torchrun, also where a recovery skips the weights."""
+
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from support import jobs, warm
+from support.gpus import TRANSFORMERS, require_gpus
+
+SCRIPT = Path(jobs.__file__).parent / "scripts" / "sharded_frameworks.py"
+KILLS = ["rank=1,step=8,at=commit", "rank=0,step=11,at=commit"]
+pytestmark = pytest.mark.slow("real jobs with two kills")
+long = pytest.mark.long
+
+
+@pytest.fixture(autouse=True)
+def pretrained(tmp_path, monkeypatch):
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    require_gpus(2)
+    monkeypatch.setenv(warm.MODULES, TRANSFORMERS)
+    monkeypatch.setenv(warm.RANKS, "2")
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 65, "hidden_size": 16, "intermediate_size": 17, "num_attention_heads": 2}
+    config = LlamaConfig(**sizes, num_hidden_layers=1, tie_word_embeddings=True)
+    LlamaForCausalLM(config).bfloat16().save_pretrained(tmp_path / "pretrained")
+
+
+def weights(folder):
+    return [(folder / f"weights-{rank}").read_text() for rank in range(2)]
+
+
+def recovers_as_under_torchrun(folder, framework, version, *use, options=()):
+    """Returns the protected job."""
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(SCRIPT)]
+    original = jobs.execute(folder / "original", [*command, framework, version, str(folder / "original"), *use])
+    assert original.code == 0, original.err
+    arguments = (framework, version, str(folder / "killed"), *use)
+    ended = jobs.job(folder / "killed", 2, SCRIPT, *arguments, faults=KILLS, options=("--protect", *options))
+    assert ended.code == 0, ended.err
+    assert [event["exact"] for event in ended.events if event["event"] == "recovery"][-2:] == [True, True], ended.err
+    assert [event["rank"] for event in ended.events if event["event"] == "rank_lost"] == [1, 0], ended.err
+    assert weights(ended.folder) == weights(original.folder), ended.err
+    return ended
+
+
+@pytest.mark.parametrize(
+    ("use", "broadcasts"),
+    [("view", 1), pytest.param("callback", 3, marks=long), pytest.param("reference", 0, marks=long)],
+)
+def test_a_recovery_broadcasts_no_weights_unless_a_callback_reads_them_and_other_uses_get_their_values(
+    use, broadcasts, tmp_path
+):
+    counted = recovers_as_under_torchrun(tmp_path, "transformers", "2", use).folder / "broadcasts"
+    assert (counted.read_text().count("once") if counted.exists() else 0) == broadcasts
+
+
+@long
+@pytest.mark.parametrize("option", ["--drill", "--warm-standbys", "--keep-ranks"])
+def test_skipped_weights_combine_with_the_other_ways_to_restart(option, tmp_path):
+    ended = recovers_as_under_torchrun(tmp_path, "transformers", "2", options=(option,))
+    if option == "--drill":
+        assert [event["outcome"] for event in ended.events if event["event"] == "drill"] == ["passed"]
+    elif option == "--warm-standbys":
+        assert "warm" in [event["source"] for event in ended.events if event["event"] == "rank_started"], ended.err
+    else:
+        assert next(event["kept_ranks"] for event in ended.events if event["event"] == "recovery") == [0], ended.err
+
+
+@long
+@pytest.mark.parametrize(("framework", "version"), [("transformers", "1"), ("lightning", "1"), ("lightning", "2")])
+def test_the_frameworks_other_kinds_of_fsdp_recover(framework, version, tmp_path):
+    recovers_as_under_torchrun(tmp_path, framework, version)

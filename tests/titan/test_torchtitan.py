@@ -1,0 +1,115 @@
+"""Unmodified torchtitan under --protect, on mock GPUs, against itself under torchrun. Run `make test-torchtitan`."""
+
+import json
+import os
+import random
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from tokenizers import Tokenizer, models, pre_tokenizers
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+from torch.utils import _pytree as pytree
+
+from support import jobs, warm
+from support.gpus import gpus_of_host
+from support.hosts import wait_for
+from support.loopback import LoopbackJob
+
+pytestmark = pytest.mark.slow("real jobs on mock GPUs")
+STEPS = 12
+WORDS = 200
+DEADLINE_S = 1200.0
+
+
+@pytest.fixture(autouse=True)
+def assets(tmp_path, monkeypatch):
+    folder = tmp_path / "assets"
+    folder.mkdir()
+    tokenizer = Tokenizer(models.WordLevel({str(word): word for word in range(WORDS)}, "0"))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer.save(str(folder / "tokenizer.json"))
+    (folder / "tokenizer_config.json").write_text(json.dumps({"bos_token": "1", "eos_token": "2"}))
+    draw = random.Random(0).randrange
+    for shard in range(4):
+        texts = (" ".join(str(draw(3, WORDS)) for _ in range(draw(3, 30))) for _ in range(20))
+        (folder / f"{shard}.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+    monkeypatch.setenv("TITAN_ASSETS", str(folder))
+    monkeypatch.setenv("TITAN_STEPS", str(STEPS))
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    monkeypatch.setenv("CUDA_MOCK_NETWORK", "1")
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent), prepend=os.pathsep)
+    monkeypatch.setattr(warm, "Popen", subprocess.Popen)  # torchtitan's imports decide what a fork server may preload.
+    return folder
+
+
+def command(recipe, output):
+    return ["-m", "torchtitan.train", "--module", "recipes", "--config", recipe, "--output-dir", str(output)]
+
+
+def under_torchrun(folder, recipe, ranks):
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(ranks)]
+    ended = jobs.execute(folder, [*torchrun, *command(recipe, folder / "out")], deadline_s=DEADLINE_S)
+    assert ended.code == 0, ended.err[-4000:]
+    return folder / "out"
+
+
+def checkpoints(output):
+    """Every value of each of torchtitan's own checkpoints: weights, optimizer state, averages, counters and loaders."""
+    found = {}
+    for folder in output.glob("checkpoint/step-*"):
+        dcp_to_torch_save(folder, output / "flat.pt")
+        for path, value in pytree.tree_flatten_with_path(torch.load(output / "flat.pt", weights_only=False))[0]:
+            found[folder.name, pytree.keystr(path)] = (
+                value.numpy().tobytes() if hasattr(value, "numpy") else repr(value)
+            )
+    assert {name for name, _ in found} == {"step-5", "step-10", f"step-{STEPS}"}
+    return found
+
+
+def differences(output, reference):
+    found, expected = checkpoints(output), checkpoints(reference)
+    return sorted(key for key in found.keys() | expected.keys() if found.get(key) != expected.get(key))
+
+
+@pytest.mark.parametrize("recipe", ["hsdp", "pipeline"])
+def test_it_passes_the_drill_and_keeps_its_bits_through_a_kill_and_a_lost_host(recipe, tmp_path, assets):
+    output, gate = tmp_path / "out", assets / "wait-after"
+    gate.write_text(str(output / "checkpoint" / "step-10"))
+    options = ("--nproc-per-node", "2", "--protect", "--drill", "--host-lease", "30", "--faults", "rank=1,step=8")
+    with LoopbackJob(tmp_path, 2) as job:
+        for host in range(2):
+            job.start(host, *options, *command(recipe, output), variables=gpus_of_host(host, 2, 2))
+        saved = output / "checkpoint" / "step-10" / ".metadata"
+        wait_for(lambda: saved.exists() or job.agents[0].poll() is not None, DEADLINE_S, "the checkpoint of step 10")
+        job.send(job.processes(1, "host"), signal.SIGKILL)
+        gate.unlink()
+        assert job.wait([0], DEADLINE_S) == [0], job.output()[-6000:]
+        assert [event["outcome"] for event in job.events("drill")] == ["passed"], job.output()[-6000:]
+        *_, killed, lost = job.events("recovery")
+        assert (killed["exact"], lost["exact"]) == (True, True), job.output()[-6000:]
+        assert (killed["resume_step"] >= 6, lost["resume_step"] >= 7) == (True, True)
+        assert len(job.events("host_lost")) == 1
+        assert "protecting Trainer of torchtitan" in job.output(0)
+    assert differences(output, under_torchrun(tmp_path / "torchrun", recipe, 4)) == []
+
+
+def test_averages_and_an_interrupted_asynchronous_checkpoint_survive_a_kill(tmp_path, assets):
+    output, gate = tmp_path / "out", assets / "wait-after"
+    gate.write_text(str(output / "checkpoint" / "step-10"))
+    with LoopbackJob(tmp_path, 1) as job:
+        options = ("--nproc-per-node", "2", "--protect")
+        job.start(0, *options, *command("fsdp", output), meet=False, variables={"HOLDFAST_VERIFY": "passive"})
+        saved = output / "checkpoint" / "step-10" / ".metadata"
+        wait_for(lambda: saved.exists() or job.agents[0].poll() is not None, DEADLINE_S, "the checkpoint of step 10")
+        saved.unlink()
+        os.kill(job.events("rank_started")[0]["pid"], signal.SIGKILL)
+        wait_for(lambda: job.events("formed")[1:], DEADLINE_S, "the recovery")
+        gate.unlink()
+        assert job.wait([0], DEADLINE_S) == [0], job.output()[-6000:]
+        assert [(event["exact"], event["resume_step"] > 5) for event in job.events("recovery")] == [(True, True)]
+        assert "Loading the checkpoint" not in job.output()
+    assert differences(output, under_torchrun(tmp_path / "torchrun", "fsdp", 2)) == []
