@@ -122,6 +122,9 @@ test-versions: venv  ## run the smoke jobs on the oldest and newest versions; ne
 test-latest: venv  ## test checkpoints against the newest DeepSpeed, torchtitan, transformers and PEFT, without pins
 	$(NOX) -s latest -- $(ARGS)
 
+test-torchtitan: venv  ## run unmodified torchtitan on the mock GPUs, through a drill, a kill and a lost host
+	$(NOX) -s titan -- $(ARGS)
+
 test-cluster: cluster  ## test the Slurm, Ray and Kubernetes recipes; needs micromamba, and root on Debian
 	HOLDFAST_CLUSTER=1 unshare --net --uts sh -ec 'ip link set lo up; hostname localhost; exec "$$@"' sh \
 		$(VENV)/cluster/bin/python -m pytest -q -rfEsP $(or $(ARGS),tests/cluster)

@@ -89,6 +89,14 @@ def cuda(session: nox.Session) -> None:
 
 
 @nox.session
+def titan(session: nox.Session) -> None:
+    """Run torchtitan on the mock GPUs. It needs a newer torch than the other tests."""
+    upon_main(session, "torch==2.15.0", "torchtitan==0.4.0", "tokenizers==0.22.2", "nvidia-ml-py")
+    tests = ("-m", "support.cuda_mock", python("titan"), *PYTEST, "tests/titan", *session.posargs)
+    session.run("env", WITH_SUPPORT, python("titan"), *tests, **PATIENT)
+
+
+@nox.session
 def smoke(session: nox.Session) -> None:
     """Run the quick subset of the tests against other frameworks."""
     upon_main(session, "diffusers==0.43.0", "datasets==5.2.0", *TRACKERS)

@@ -97,7 +97,7 @@ GROUPS: Final = {
         Option(
             "--protect",
             "",
-            "protect an unmodified script that trains with the Trainer of transformers or Lightning",
+            "protect an unmodified script that trains with the Trainer of transformers, Lightning or torchtitan",
             variable=env.PROTECT,
         ),
         Option(

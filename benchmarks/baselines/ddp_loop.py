@@ -7,6 +7,7 @@ time in this process: process group, model and data.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import sys
@@ -33,7 +34,9 @@ def protected(arguments: argparse.Namespace, model: Any, optimizer: Any, loader:
     """Return the remaining steps, with a snapshot after each."""
     import holdfast
 
-    return holdfast.protect(model, optimizer).batches(loader, until=arguments.steps)
+    run = holdfast.protect(model, optimizer)
+    arguments.guard = run.guard
+    return run.batches(loader, until=arguments.steps)
 
 
 def replicated(arguments: argparse.Namespace, model: Any, optimizer: Any, loader: Any) -> Iterator[tuple[int, Any]]:
@@ -103,6 +106,7 @@ def main() -> None:
     parser.add_argument("--every", type=int, default=5, help="steps between DCP or lm-resiliency saves (5)")
     parser.add_argument("--packages", help="folder in which lm-resiliency is installed")
     parser.add_argument("--compile", action="store_true")
+    parser.set_defaults(guard=contextlib.nullcontext)
     arguments = parser.parse_args()
     began = time.monotonic()
     torch.set_num_threads(1)
@@ -114,11 +118,12 @@ def main() -> None:
     steps = KEEPERS[arguments.keeper](arguments, model, optimizer, loader)
     with (arguments.dir / f"steps-{rank}.jsonl").open("a", buffering=1) as log:
         for step, (tokens, targets) in steps:
-            loss(model(tokens), targets).backward()
-            optimizer.step()
-            optimizer.zero_grad()
-            done = {"step": step, "ns": time.monotonic_ns(), "pid": os.getpid(), "start_s": start_s}
-            log.write(json.dumps(done) + "\n")
+            with arguments.guard():
+                loss(model(tokens), targets).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                done = {"step": step, "ns": time.monotonic_ns(), "pid": os.getpid(), "start_s": start_s}
+                log.write(json.dumps(done) + "\n")
     dist.destroy_process_group()
 
 

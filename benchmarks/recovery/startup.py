@@ -46,6 +46,8 @@ SIDES = {
     "holdfast": Side("Holdfast", HOLDFAST_RUN),
     "warm": Side("Holdfast, --warm-standbys", WARM_RUN),
     "passive": Side("Holdfast, --warm-standbys, HOLDFAST_VERIFY=passive", WARM_RUN, {env.VERIFY: "passive"}),
+    "keep": Side("Holdfast, --keep-ranks", (*HOLDFAST_RUN, "--keep-ranks")),
+    "both": Side("Holdfast, --keep-ranks --warm-standbys", (*WARM_RUN, "--keep-ranks")),
 }
 CONTESTS = ("trainer", "compiled")
 

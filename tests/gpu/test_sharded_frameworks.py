@@ -22,6 +22,7 @@ def pretrained(tmp_path, monkeypatch):
     require_gpus(2)
     monkeypatch.setenv(warm.MODULES, TRANSFORMERS)
     monkeypatch.setenv(warm.RANKS, "2")
+    monkeypatch.setenv("USE_HUB_KERNELS", "0")  # On a GPU, transformers would download compiled kernels.
     torch.manual_seed(0)
     sizes = {"vocab_size": 65, "hidden_size": 16, "intermediate_size": 17, "num_attention_heads": 2}
     config = LlamaConfig(**sizes, num_hidden_layers=1, tie_word_embeddings=True)

@@ -1,7 +1,9 @@
-"""When a sharded script continues on fewer hosts, each fetches only the elements that it will own."""
+"""A sharded script on several hosts: a shrink fetches only the new shares, and warm standbys take over."""
 
 import json
+import os
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -35,3 +37,23 @@ def test_fsdp2_shrinks_from_four_hosts_to_three_with_little_more_traffic_than_th
         assert report["rebuilt"] + report["ranges"] <= 1.2 * report["share"], reports
     assert any(report["parity"] for report in reports)
     assert any(report["ranges"] > report["share"] / 5 for report in reports)
+
+
+@pytest.mark.slow("two hosts, and torchrun")
+def test_warm_standbys_replace_the_ranks_of_all_hosts(tmp_path):
+    (tmp_path / "pause").touch()
+    options = ("--warm-standbys", "--host-lease", "30")
+    with LoopbackJob(tmp_path, 2) as job:
+        for host in range(2):
+            job.start(host, *options, str(SCRIPT), str(tmp_path))
+        wait_for(lambda: len([*tmp_path.glob("waiting-*")]) == 2, jobs.DEADLINE_S, "step 4")
+        wait_for(lambda: job.events("warm_standbys")[1:], jobs.DEADLINE_S, "the standbys of both hosts")
+        os.kill(job.events("rank_started")[-1]["pid"], signal.SIGKILL)
+        (tmp_path / "pause").unlink()
+        assert job.wait([0, 1], jobs.DEADLINE_S) == [0, 0], job.output()
+        assert [event["source"] for event in job.events("rank_started")[2:]] == ["warm", "warm"], job.output()
+        assert [event["exact"] for event in job.events("recovery")] == [True]
+    plain = tmp_path / "plain"
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    assert jobs.execute(plain, [*command, str(SCRIPT), str(plain)]).code == 0
+    assert (tmp_path / "state-6-of-2").read_text() == (plain / "state-6-of-2").read_text()

@@ -19,6 +19,7 @@ from holdfast.proto.messages.rank import (
     Holds,
     Join,
     Keep,
+    NonFinite,
     RestartPolicy,
     Restored,
     ScriptJoin,
@@ -121,6 +122,18 @@ def test_the_job_resumes_one_snapshot_earlier_and_reports_when_every_rank_has_re
     assert (event["outcome"], event["exact"], event["verified_steps"]) == ("verified", True, [6])
     assert job.line.endswith("verified: step 6 was recomputed with the same result")
     assert dispatch.status(job.coordinator)["exactness"]["verified_recoveries"] == 1
+
+
+def test_a_step_that_a_survivor_finds_non_finite_after_the_failure_is_not_compared():
+    job = Script()
+    job.train(4, 5, 6)
+    fenced = job.coordinator.membership.generation
+    job.actions += rank_events.on_rank_exited(job.coordinator, 1, RankExited(1, 0, "SIGKILL"))
+    job.coordinator.recoveries.on_nonfinite(1, 0, NonFinite(fenced, 6, "0.weight", since=6))
+    assert job.join((4, 5)) == 5
+    job.step(6, weights=-1)
+    job.train(7)
+    assert [(event["outcome"], event["exact"]) for event in job.events()] == [("restored", True)]
 
 
 def test_no_step_is_given_up_if_a_recorded_one_is_recomputed_anyway():

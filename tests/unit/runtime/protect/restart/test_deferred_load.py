@@ -1,0 +1,61 @@
+"""A deferred load reads no weight by itself, and every use of one gets the value of an ordinary load."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+
+from holdfast.runtime.protect.restart import deferred_load
+
+STORED = torch.arange(12, dtype=torch.bfloat16).view(3, 4)
+EXPECTED = STORED.float()
+USES = {
+    "arithmetic": lambda model: model.weight * 1,
+    "deepcopy": lambda model: copy.deepcopy(model).weight,
+    "state_dict": lambda model: model.state_dict()["weight"].clone(),
+    "data": lambda model: model.weight.data.clone(),
+    "numpy": lambda model: torch.from_numpy(model.weight.detach().numpy().copy()),
+    "forward": lambda model: model(torch.eye(4)).T,
+    "conversion": lambda model: model.double().weight.float(),
+    "constructor": lambda model: nn.Parameter(model.weight.detach()).clone(),
+}
+
+
+@pytest.fixture
+def mapped(tmp_path):
+    """The stored weight, as a view of its file. Writing to it shows when the file is read."""
+    (tmp_path / "weights").write_bytes(STORED.view(torch.uint8).numpy().tobytes())
+    yield torch.from_file(str(tmp_path / "weights"), shared=True, size=12, dtype=torch.bfloat16).view(3, 4)
+    deferred_load.finish()
+
+
+def load(source, change=lambda weight: weight):
+    def make():
+        model = nn.Linear(4, 3, bias=False, device="meta")
+        model.weight = nn.Parameter(change(source.float()))
+        return model
+
+    return deferred_load.load(make)
+
+
+def test_the_file_is_not_read_until_the_end_of_the_setup(mapped):
+    model = load(mapped)
+    assert (model.weight.shape, model.weight.dtype) == ((3, 4), torch.float32)
+    mapped += 1
+    deferred_load.finish()
+    assert type(model.weight) is nn.Parameter
+    assert torch.equal(model.weight, EXPECTED + 1)
+
+
+@pytest.mark.parametrize("use", USES)
+def test_a_use_in_the_setup_gets_the_stored_values(use, mapped):
+    assert torch.equal(USES[use](load(mapped)), EXPECTED)
+
+
+def test_a_weight_that_the_load_changes_keeps_the_change(mapped):
+    assert torch.equal(load(mapped, lambda weight: weight.mul_(2)).weight, EXPECTED * 2)
+
+
+def test_a_write_to_the_source_during_the_load_comes_after_its_conversion(mapped):
+    assert torch.equal(load(mapped, lambda weight: (mapped.zero_(), weight)[1]).weight, EXPECTED)
