@@ -9,10 +9,10 @@ from typing import Any, Literal
 from transformers import Trainer
 
 from holdfast.runtime.protect.frameworks.framework_state import Extra, named_extra
-from holdfast.runtime.protect.frameworks.pretrained import defer_loading
+from holdfast.runtime.protect.frameworks.pretrained import watch_loading
 from holdfast.runtime.protect.frameworks.transformers_callback import checked_options, protecting
 
-defer_loading()
+watch_loading()
 
 
 def train(

@@ -103,3 +103,19 @@ def test_lightnings_strategy_passes_the_drill_and_survives_a_kill(stage: str, tm
     assert [one["outcome"] for one in killed.of("drill")] == ["passed"], killed.output
     assert [(one["exact"], one["resume_step"] > 4) for one in killed.of("recovery")] == [(True, True)], killed.output
     assert killed.files == original.files, killed.output
+
+
+@pytest.mark.parametrize(("flags", "loads"), [((), 1), (("--reads-weights",), 3)])
+def test_a_recovery_under_zero3_loads_the_pretrained_weights_only_if_the_script_reads_them(
+    flags: tuple[str, ...], loads: int, tmp_path: Path
+) -> None:
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    sizes = {"vocab_size": 66, "n_positions": 16, "n_embd": 16, "n_layer": 2, "n_head": 2}
+    GPT2LMHeadModel(GPT2Config(**sizes)).save_pretrained(tmp_path / "pretrained")
+    stack = Stack("zero_trainer", "", "zero_trainer.py", DEEPSPEED, arguments=("--zero3", "--pretrained", *flags))
+    original = stacks.original(stack, tmp_path / "original")
+    killed = stacks.protected(stack, tmp_path / "killed", *stacks.kills(7, 11))
+    assert [one["exact"] for one in killed.of("recovery")] == [True, True], killed.output
+    assert killed.files == original.files, killed.output
+    assert (tmp_path / "killed" / "loads").read_text().count("once") == loads, killed.output

@@ -6,7 +6,7 @@ A caller may test for a name with hasattr() or getattr() only if it is listed he
 from dataclasses import replace
 from typing import Final
 
-from .features import FRAMEWORK_LOOP, FRAMEWORK_TRAINER, LAUNCH_COMMAND, SAVED_NAMES, STREAMS, TRAINER
+from .features import FRAMEWORK_LOOP, FRAMEWORK_TRAINER, LAUNCH_COMMAND, SAVED_NAMES, SKIPPED_WEIGHTS, STREAMS, TRAINER
 from .library import Library, Use
 
 _TRAINER: Final = (FRAMEWORK_TRAINER,)
@@ -25,6 +25,7 @@ TRANSFORMERS: Final = Library(
             "self._initial_num_input_tokens_seen",
         ),
         Use(_TRAINER, "transformers.trainer", "skip_first_batches<5.25"),
+        Use((SKIPPED_WEIGHTS,), "transformers.modeling_utils", "_load_state_dict_into_zero3_model"),
         Use((TRAINER,), "transformers.modeling_utils:PreTrainedModel", "_init_weights"),
         Use((SAVED_NAMES,), "transformers.conversion_mapping", "get_model_conversion_mapping"),
         Use(

@@ -227,7 +227,7 @@ _TORCH: Final = (
         "unit/runtime/protect/state/test_model_parts.py",
     ),
     Patch(
-        "runtime/protect/state/build.py",
+        "runtime/protect/state/value_guard.py",
         "Parameter.__class__",
         "Notice when a script uses a weight whose initialization build() has deferred.",
         "unit/runtime/protect/state/test_build.py",
@@ -257,9 +257,28 @@ _FRAMEWORKS: Final = (
     Patch(
         "runtime/protect/frameworks/automatic.py",
         "transformers.Trainer.train transformers.Trainer.hyperparameter_search lightning.Trainer.__init__ "
-        "lightning.Trainer.fit",
+        "lightning.Trainer.fit torchtitan.Trainer.train",
         "Protect an unmodified script, or refuse it.",
         "interop/test_automatic.py",
+    ),
+    Patch(
+        "runtime/protect/frameworks/torchtitan_trainer.py",
+        "Trainer.should_continue_training Trainer.microbatch_generator TrainingEngine.load_checkpoint "
+        "TrainingEngine.save_checkpoint",
+        "Restore instead of loading, commit between steps, and notice asynchronous saves.",
+        "titan/test_torchtitan.py",
+    ),
+    Patch(
+        "runtime/protect/frameworks/pretrained.py",
+        "PreTrainedModel.from_pretrained modeling_utils._load_state_dict_into_zero3_model Parameter._is_hf_initialized",
+        "Do not read the weights that a recovery restores.",
+        "interop/test_protect_deepspeed.py",
+    ),
+    Patch(
+        "runtime/protect/frameworks/initial_weights.py",
+        "Accelerator.prepare FullyShardedDataParallelPlugin.cpu_ram_efficient_loading",
+        "Do not convert or broadcast the weights that a recovery restores.",
+        "gpu/test_sharded_frameworks.py",
     ),
     Patch(
         "runtime/protect/frameworks/transformers_callback.py",

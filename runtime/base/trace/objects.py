@@ -19,11 +19,13 @@ ZERO_COUNTERS: Final = ("applied_pre_backward_ref_cnt", "ds_grads_remaining")
 _MODULE_INTERNALS: Final = frozenset((*vars(torch.nn.Module()), *ZERO_COUNTERS))
 _OPTIMIZER_INTERNALS: Final = frozenset({"state", "param_groups", "defaults", "_opt_called"})
 _DESCRIPTORS: Final = (types.GetSetDescriptorType, types.MemberDescriptorType)
+_LOGGING: Final = "torchtitan.observability."
+"""torchtitan is the program itself, but this part only logs. It counts the steps of each process on purpose."""
 
 
 def is_own(name: object) -> bool:
     """Whether a module is part of the user's program, and not of Python, Holdfast or an installed package."""
-    return type(name) is str and _is_own_module(name)
+    return type(name) is str and not name.startswith(_LOGGING) and _is_own_module(name)
 
 
 @functools.cache

@@ -33,7 +33,7 @@ from ...base.rank.excepthook import FENCE_S
 from ...base.rank.session import Session
 from ...base.requirements import require
 from .lightning_files import continue_csv_logs
-from .pretrained import defer_loading
+from .pretrained import watch_loading
 
 FRAMEWORKS: Final = "transformers, Lightning or torchtitan (0.4 or later)"
 WAY_OUT: Final = "For a loop of your own, call holdfast.protect(), or holdfast.accelerate.protect() with Accelerate"
@@ -65,7 +65,7 @@ class AutomaticProtection:
         lightnings = (f"{package}.trainer.trainer" for package in ("lightning.pytorch", "pytorch_lightning"))
         trainers = {"transformers.trainer": self._wrap_transformers, "torchtitan.trainer": self._wrap_torchtitan}
         after_import(trainers | dict.fromkeys(lightnings, self._wrap_lightning))
-        defer_loading()
+        watch_loading()
         continue_csv_logs()
         after_import({children.TORCHRUN: children.wrap_torchrun})
         register_optimizer_step_pre_hook(self._before_update)

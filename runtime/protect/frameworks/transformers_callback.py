@@ -44,7 +44,7 @@ from ..state.adapters import FrameworkRecord
 from ..state.objects import labelled
 from .automatic import SEARCH, announcement, refuse, refuse_unless_supported
 from .framework_state import Extra, named_extra, replace_until, with_held
-from .pretrained import InitialWeights
+from .initial_weights import InitialWeights
 from .trl_metrics import restore_sums, unlogged_sums
 from .trl_rollouts import Rollouts, has_rollouts
 

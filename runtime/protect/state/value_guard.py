@@ -43,12 +43,14 @@ class _Constructors(TorchFunctionMode):
 class ValueGuard:
     """Guards plain tensors and parameters. `use` must give them their values, and call release()."""
 
-    def __init__(self, use: Callable[[], None]) -> None:
+    def __init__(self, use: Callable[[], None], *, sees_constructors: bool = True) -> None:
+        """With `sees_constructors`, a function mode slows all of torch's calls a little, until protect()."""
         self.use = use
         self.classes: dict[type, type] = {kind: self._guarding(kind) for kind in (torch.Tensor, nn.Parameter)}
         self._tensors: list[tuple[weakref.ref[torch.Tensor], type]] = []
         _guards.append(self)
-        torch_compat.set_outermost_mode(_Constructors, on=True)
+        if sees_constructors:
+            torch_compat.set_outermost_mode(_Constructors, on=True)
 
     @property
     def is_active(self) -> bool:
@@ -110,7 +112,8 @@ def guard_of(value: object) -> ValueGuard | None:
 
 def stop_watching_constructors() -> None:
     """Remove the function mode, unless a guard is left."""
-    torch_compat.set_outermost_mode(_Constructors, on=bool(_guards))
+    if not _guards:
+        torch_compat.set_outermost_mode(_Constructors, on=False)
 
 
 def _same_storage(tensor: torch.Tensor, other: object) -> bool:

@@ -1,5 +1,6 @@
 """Lightning's Trainer with its DeepSpeedStrategy, which is made to accept CPUs."""
 
+import deepspeed as library
 import lightning
 from autoencoder import module_and_loaders, trainer_arguments
 from lightning.pytorch.accelerators import CPUAccelerator
@@ -8,6 +9,8 @@ from zero_common import arguments, save
 
 deepspeed.CUDAAccelerator = CPUAccelerator
 deepspeed._validate_device_index_selection = lambda devices: None
+initialize = library.initialize
+library.initialize = lambda args, **options: initialize(**options)  # `args` has the index of the GPU.
 given = arguments()
 lightning.seed_everything(0)
 module, loaders = module_and_loaders(lightning.LightningModule)

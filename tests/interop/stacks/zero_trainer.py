@@ -1,17 +1,37 @@
 """transformers' Trainer with DeepSpeed on a tiny GPT-2, with dropout, shuffling, accumulation and evaluation."""
 
+import deepspeed
+import torch
 from common import gpt2, texts, training_arguments
-from transformers import Trainer, TrainingArguments, set_seed
+from transformers import GPT2LMHeadModel, Trainer, TrainingArguments, set_seed
 from zero_common import arguments, config, save
 
-given = arguments("--scheduler")
+
+def pretrained():
+    """The model in ../pretrained. Each time that rank 0 copies its weights, it adds a line to the file `loads`."""
+    load = torch.nn.LayerNorm._load_from_state_dict
+
+    def logged(module, state, prefix, *rest):
+        with open("loads", "a") as file:
+            file.write("once\n" * ("ln_f" in prefix))
+        load(module, state, prefix, *rest)
+
+    torch.nn.LayerNorm._load_from_state_dict = logged
+    return GPT2LMHeadModel.from_pretrained("../pretrained")
+
+
+given = arguments("--scheduler", "--pretrained", "--reads-weights")
 settings = {**config(given), "bf16": {"enabled": False}}
 if given.scheduler:
     settings["scheduler"] = {"type": "WarmupLR", "params": {"warmup_max_lr": "auto", "warmup_num_steps": "auto"}}
 options = {**training_arguments(given), "use_cpu": False, "optim": "adamw_torch", "warmup_steps": 10}
 options = TrainingArguments(**options, deepspeed=settings, eval_strategy="steps", eval_steps=3)
 set_seed(0)
-trainer = Trainer(model=gpt2(), args=options, train_dataset=texts(40), eval_dataset=texts(4))
+model = pretrained() if given.pretrained else gpt2()
+if given.reads_weights:
+    with deepspeed.zero.GatheredParameters(model.lm_head.weight):
+        options.learning_rate *= 1 + model.lm_head.weight.std().item()
+trainer = Trainer(model=model, args=options, train_dataset=texts(40), eval_dataset=texts(4))
 result = trainer.train()
 assert trainer.deepspeed.dp_world_size == options.world_size > 1
 save(given, trainer.deepspeed, result.training_loss, [one.get("grad_norm") for one in trainer.state.log_history])

@@ -1,0 +1,168 @@
+"""Lets a restarted transformers Trainer with FSDP2 or ZeRO-3 prepare its model without the weights that it restores.
+
+from_pretrained()    reads no weights (pretrained.py)
+train()              the ranks agree to skip them (skip_permission.py), and the script's own checkpoint with them
+prepare()            FSDP2 or DeepSpeed shards parameters without values, which the snapshot then fills
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils import _pytree as pytree
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from holdfast.proto import env
+
+from ...base.compat.framework_tables import ACCELERATE
+from ...base.rank.session import Session
+from ...base.state.dtensor import local_of
+from ..loop import ProtectedLoop
+from ..restart import deferred_load
+from ..state.deepspeed_layout import stored
+from ..state.value_guard import guard_of
+from . import pretrained
+from .framework_state import replace_until
+from .skip_permission import SkipPermission
+
+
+class _UseWatch(TorchDispatchMode):
+    """Calls `on_use` before any operation on a model's weights."""
+
+    def __init__(self, model: nn.Module, on_use: Callable[[], None]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._on_use = on_use
+        with torch.no_grad():
+            self._addresses = {_address(stored(parameter)) for parameter in model.parameters()} - {0}
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if not self._addresses.isdisjoint(map(_address, pytree.tree_leaves((args, kwargs)))):
+            self._on_use()
+        return func(*args, **(kwargs or {}))
+
+
+def _address(value: object) -> int:
+    storage = deferred_load.storage_of(local_of(value)) if isinstance(value, torch.Tensor) else None
+    return 0 if storage is None else storage.data_ptr()
+
+
+class InitialWeights:
+    """Skips the weights of one call of train() if it may, and observes whether the next process may."""
+
+    def __init__(self, trainer: Any, undo: ExitStack) -> None:
+        self._trainer = trainer
+        self._awaits_snapshot = False
+        self._watching = undo.enter_context(ExitStack())
+        self.loads_checkpoint = True
+        """Whether the Trainer may load a checkpoint of its own after prepare(), which does not count as a use."""
+        self._shards = _is_sharded_by_fsdp2(trainer)
+        self._permission = pretrained.permission_of(trainer.model) if trainer.is_deepspeed_enabled else None
+        if self._shards:
+            self._permission = SkipPermission(f"weights of loop {Session.latest.trainer + 1 if Session.latest else 1}")
+        if self._permission is None:
+            pretrained.stop_guarding(None)
+        else:
+            self._original_prepare = replace_until(undo, trainer.accelerator, "prepare", self._prepare)
+        self.are_skipped = self._permission is not None and self._permission.skips
+
+    def _prepare(self, *objects: Any, **options: Any) -> Any:
+        model = self._trainer.model
+        if self._permission is None or not any(one is model for one in objects):
+            return self._original_prepare(*objects, **options)
+        pretrained.stop_guarding(self._permission)
+        with ExitStack() as stack:
+            if self._shards:
+                stack.enter_context(self._permission.loading())
+            if self._shards and self.are_skipped:
+                stack.enter_context(_without_values(model, objects, self._trainer.accelerator))
+            prepared = self._original_prepare(*objects, **options)
+        deferred_load.finish()
+        if not self.loads_checkpoint:
+            self.watch()
+        return prepared
+
+    def watch(self) -> None:
+        """Notice any use of the weights, until pause()."""
+        if (permission := self._permission) is None or permission.are_used:
+            return
+
+        def on_forward(*_: Any) -> None:
+            self.pause()  # A compiled model must not run under the mode.
+            permission.on_use()
+
+        self._watching.enter_context(_UseWatch(self._trainer.model, permission.on_use))
+        self._watching.callback(self._trainer.model.register_forward_pre_hook(on_forward, prepend=True).remove)
+
+    def pause(self) -> None:
+        """Stop watching, because Holdfast itself is about to touch the weights."""
+        self._watching.close()
+
+    def restored(self, run: ProtectedLoop) -> None:
+        """Call when the loop has joined the job."""
+        if (permission := self._permission) is None:
+            return
+        if permission.skips and not run.step:
+            permission.fail("there is no snapshot to resume from")
+        permission.leave(has_snapshot=run.step > 0)
+        self._awaits_snapshot = not run.step
+        if self._shards and not permission.are_used and Session.latest is not None:
+            pretrained.defer_later(self._trainer.model)
+            Session.latest.notify_agent(skips_weights=True)
+
+    def committed(self, run: ProtectedLoop) -> None:
+        """Let later processes skip the weights, once a recovery would have a step to restore."""
+        if self._awaits_snapshot and self._permission is not None and run.safe_step > 0:
+            self._awaits_snapshot = False
+            self._permission.leave(has_snapshot=True)
+
+
+def _is_sharded_by_fsdp2(trainer: Any) -> bool:
+    """Whether FSDP2 is about to replace all parameters. It is the same on all ranks."""
+    accelerator = trainer.accelerator
+    if not accelerator.is_fsdp2 or not dist.is_initialized() or env.AGENT not in os.environ:
+        return False
+    # Earlier releases of Accelerate tell parameters apart by their addresses, which are all 0 without values.
+    if not ACCELERATE.at_least("1.16") or accelerator.state.fsdp_plugin.ignored_modules is not None:
+        return False
+    if trainer.model_init is not None or any(hasattr(part, "hf_quantizer") for part in trainer.model.modules()):
+        return False
+    if getattr(accelerator.parallelism_config, "tp_enabled", False) or accelerator.mixed_precision == "fp8":
+        return False
+    return all(type(one) is nn.Parameter or guard_of(one) for one in trainer.model.parameters())
+
+
+@contextlib.contextmanager
+def _without_values(model: nn.Module, objects: tuple[Any, ...], accelerator: Any) -> Iterator[None]:
+    """Have the model sharded on the meta device. Its former parameters stay valid for whatever else holds them."""
+    from torch.distributed.fsdp import CPUOffloadPolicy
+
+    _replace_parameters(model, [one for one in objects if isinstance(one, torch.optim.Optimizer)])
+    plugin = accelerator.state.fsdp_plugin
+    with ExitStack() as undo:
+        replace_until(undo, plugin, "cpu_ram_efficient_loading", False)
+        yield
+    buffers = [(part, *named) for part in model.modules() for named in part.named_buffers(recurse=False)]
+    model.to_empty(device="cpu" if isinstance(plugin.cpu_offload, CPUOffloadPolicy) else accelerator.device)
+    for part, name, buffer in buffers:
+        setattr(part, name, buffer)
+
+
+def _replace_parameters(model: nn.Module, optimizers: list[torch.optim.Optimizer]) -> None:
+    former = list(model.parameters())  # It keeps their ids unique.
+    new = {}
+    for parameter in former:
+        empty = torch.empty(parameter.shape, dtype=parameter.dtype, device="meta")
+        new[id(parameter)] = nn.Parameter(empty, parameter.requires_grad)
+        vars(new[id(parameter)]).update(vars(parameter))
+    for part in model.modules():
+        for name, parameter in list(part.named_parameters(recurse=False, remove_duplicate=False)):
+            part.register_parameter(name, new[id(parameter)])
+    for group in (group for optimizer in optimizers for group in optimizer.param_groups):
+        group["params"] = [new.get(id(parameter), parameter) for parameter in group["params"]]
