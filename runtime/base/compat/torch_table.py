@@ -5,7 +5,19 @@ A caller may test for a name with hasattr() or getattr() only if it is listed he
 
 from typing import Final
 
-from .features import CUDA, GLOO, KEEP_RANKS, NCCL, NUMA_BINDING, PLUGIN, PROTECT, REBUILDABLE_GROUPS, RUN, TRAINER
+from .features import (
+    CUDA,
+    GLOO,
+    KEEP_RANKS,
+    NCCL,
+    NUMA_BINDING,
+    PLUGIN,
+    PROTECT,
+    REBUILDABLE_GROUPS,
+    RUN,
+    SKIPPED_WEIGHTS,
+    TRAINER,
+)
 from .library import Library, Use
 
 _ELASTIC: Final = "torch.distributed.elastic"
@@ -60,6 +72,8 @@ _TENSORS_AND_MODULES: Final = (
         "_pop_torch_function_stack _push_on_torch_function_stack",
     ),
     Use((PROTECT,), "torch.autograd", "backward"),  # wrapped in the steps of --drill, to see the loss
+    Use((SKIPPED_WEIGHTS,), "torch.utils._python_dispatch", "TorchDispatchMode _get_current_dispatch_mode"),
+    Use((SKIPPED_WEIGHTS,), "torch._ops:OpOverload", "self._schema"),
     Use(_BOTH, "torch.autograd.grad_mode", "_unsafe_preserve_version_counter"),
     Use(
         _BOTH,

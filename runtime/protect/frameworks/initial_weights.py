@@ -9,20 +9,22 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule
 from torch.utils import _pytree as pytree
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode
 
 from holdfast.proto import env
 
 from ...base.compat.framework_tables import ACCELERATE
 from ...base.rank.session import Session
+from ...base.repeat import setup
 from ...base.state.dtensor import local_of
 from ..loop import ProtectedLoop
 from ..restart import deferred_load
@@ -34,13 +36,15 @@ from .skip_permission import SkipPermission
 
 
 class _UseWatch(TorchDispatchMode):
-    """Calls `on_use` before any operation on a model's weights."""
+    """Calls `on_use` before any operation on these weights."""
 
-    def __init__(self, model: nn.Module, on_use: Callable[[], None]) -> None:
+    supports_higher_order_operators = True
+
+    def __init__(self, weights: Iterable[torch.Tensor], on_use: Callable[[], None]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._on_use = on_use
         with torch.no_grad():
-            self._addresses = {_address(stored(parameter)) for parameter in model.parameters()} - {0}
+            self._addresses = set(map(_address, weights)) - {0}
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if not self._addresses.isdisjoint(map(_address, pytree.tree_leaves((args, kwargs)))):
@@ -59,6 +63,7 @@ class InitialWeights:
     def __init__(self, trainer: Any, undo: ExitStack) -> None:
         self._trainer = trainer
         self._awaits_snapshot = False
+        self._masters: list[torch.Tensor] = []
         self._watching = undo.enter_context(ExitStack())
         self.loads_checkpoint = True
         """Whether the Trainer may load a checkpoint of its own after prepare(), which does not count as a use."""
@@ -67,7 +72,7 @@ class InitialWeights:
         if self._shards:
             self._permission = SkipPermission(f"weights of loop {Session.latest.trainer + 1 if Session.latest else 1}")
         if self._permission is None:
-            pretrained.stop_guarding(None)
+            pretrained.stop_guarding(trainer.model, None)
         else:
             self._original_prepare = replace_until(undo, trainer.accelerator, "prepare", self._prepare)
         self.are_skipped = self._permission is not None and self._permission.skips
@@ -76,7 +81,7 @@ class InitialWeights:
         model = self._trainer.model
         if self._permission is None or not any(one is model for one in objects):
             return self._original_prepare(*objects, **options)
-        pretrained.stop_guarding(self._permission)
+        pretrained.stop_guarding(model, self._permission)
         with ExitStack() as stack:
             if self._shards:
                 stack.enter_context(self._permission.loading())
@@ -84,6 +89,9 @@ class InitialWeights:
                 stack.enter_context(_without_values(model, objects, self._trainer.accelerator))
             prepared = self._original_prepare(*objects, **options)
         deferred_load.finish()
+        if not self._shards:
+            optimizer = self._trainer.accelerator.deepspeed_engine_wrapped.engine.optimizer
+            self._masters = getattr(optimizer, "fp32_partitioned_groups_flat", [])
         if not self.loads_checkpoint:
             self.watch()
         return prepared
@@ -94,10 +102,13 @@ class InitialWeights:
             return
 
         def on_forward(*_: Any) -> None:
-            self.pause()  # A compiled model must not run under the mode.
+            # A compiled model must not run under the mode. One of the script's own may be above it.
+            if _get_current_dispatch_mode() is mode:
+                self.pause()
             permission.on_use()
 
-        self._watching.enter_context(_UseWatch(self._trainer.model, permission.on_use))
+        mode = _UseWatch([*map(stored, self._trainer.model.parameters()), *self._masters], permission.on_use)
+        self._watching.enter_context(mode)
         self._watching.callback(self._trainer.model.register_forward_pre_hook(on_forward, prepend=True).remove)
 
     def pause(self) -> None:
@@ -128,6 +139,10 @@ def _is_sharded_by_fsdp2(trainer: Any) -> bool:
     accelerator = trainer.accelerator
     if not accelerator.is_fsdp2 or not dist.is_initialized() or env.AGENT not in os.environ:
         return False
+    if os.environ.get(env.KEEP_RANKS) and setup.has_joined():  # Kept ranks would not take part in a vote.
+        return False
+    if any(isinstance(part, FSDPModule) for part in trainer.model.modules()):  # evaluate() has sharded it.
+        return False
     # Earlier releases of Accelerate tell parameters apart by their addresses, which are all 0 without values.
     if not ACCELERATE.at_least("1.16") or accelerator.state.fsdp_plugin.ignored_modules is not None:
         return False
@@ -141,8 +156,6 @@ def _is_sharded_by_fsdp2(trainer: Any) -> bool:
 @contextlib.contextmanager
 def _without_values(model: nn.Module, objects: tuple[Any, ...], accelerator: Any) -> Iterator[None]:
     """Have the model sharded on the meta device. Its former parameters stay valid for whatever else holds them."""
-    from torch.distributed.fsdp import CPUOffloadPolicy
-
     _replace_parameters(model, [one for one in objects if isinstance(one, torch.optim.Optimizer)])
     plugin = accelerator.state.fsdp_plugin
     with ExitStack() as undo:

@@ -7,6 +7,7 @@ ZeRO-3, all ranks load it together, so they leave it out only with a permission 
 from __future__ import annotations
 
 import functools
+import gc
 import itertools
 import os
 from collections.abc import Callable, Iterator
@@ -106,11 +107,15 @@ def permission_of(model: nn.Module) -> SkipPermission | None:
     return found[0] if len(found) == 1 else None
 
 
-def stop_guarding(permission: SkipPermission | None) -> None:
-    """Let DeepSpeed take the weights that have this permission. Those of other loads count as used."""
+def stop_guarding(model: nn.Module, permission: SkipPermission | None) -> None:
+    """Let DeepSpeed take the model's weights that have this permission. All others count as used, if they exist."""
+    restored = {id(stored(parameter)) for parameter in model.parameters()}
+    if _partitioned:
+        gc.collect()  # A parameter that tying has replaced refers to itself.
     while _partitioned:
         other, guard = _partitioned.popitem()[1]
+        leaves_some = any(id(tensor) not in restored for tensor in guard.tensors())
         if guard.is_active:
             guard.release()
-        if other is not permission:
+        if other is not permission or leaves_some:
             other.on_use()

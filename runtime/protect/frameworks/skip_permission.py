@@ -18,6 +18,7 @@ from holdfast.proto.errors import HoldfastError
 from ...base.repeat import setup
 from ..restart.groups.registry import ProcessGroups
 from ..snapshot.sequence import repeats_script
+from ..state.script_state import KEEPS_INITIAL_WEIGHTS
 
 
 class WeightsSkipped(HoldfastError):
@@ -46,6 +47,8 @@ class SkipPermission:
     def _agree(self) -> bool:
         recalled = setup.recalled(self._key)
         vote = Vote.UNKNOWN if recalled is None else Vote(recalled)
+        if setup.recalled(KEEPS_INITIAL_WEIGHTS):
+            vote = Vote.LOAD
         groups = ProcessGroups.installed
         if groups is not None and groups.alone:
             return vote in (Vote.NO_SNAPSHOT, Vote.SKIP)  # A warm standby never starts from step 0.

@@ -50,7 +50,8 @@ from .trl_rollouts import Rollouts, has_rollouts
 
 _STATE: Final = ("epoch", "global_step", "num_input_tokens_seen", "total_flos")
 _BEST: Final = ("best_metric", "best_global_step", "best_model_checkpoint")
-_SETTINGS: Final = ("max_steps", "num_train_epochs", "train_batch_size", "logging_steps", "eval_steps", "save_steps")
+_INTERVALS: Final = ("logging_steps", "eval_steps", "save_steps")
+_SETTINGS: Final = ("max_steps", "num_train_epochs", "train_batch_size", *_INTERVALS)
 _BEGAN: Final = ("_initial_global_step", "_initial_num_input_tokens_seen")
 _COUNTS: Final = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos", "_total_train_tokens", *_BEGAN)
 
@@ -294,6 +295,7 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
         self._histories.sweep()
         return {
             "state": _JSON.encode({name: getattr(state, name) for name in (*_STATE, *_BEST)}),
+            "intervals": json.dumps({name: getattr(state, name) for name in _INTERVALS}),
             "log": log,
             "counts": json.dumps({name: getattr(trainer, name) for name in _COUNTS if name in vars(trainer)}),
             "loss": trainer._tr_loss,
@@ -316,6 +318,8 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
         trainer = self._trainer
         history = log_entries(self._histories.restored(state["log"]))
         vars(trainer.state).update(json.loads(state["state"]), log_history=history)
+        if self.weights.are_skipped:  # So is the Trainer's own checkpoint, from which it would have taken these.
+            vars(trainer.state).update(json.loads(state.get("intervals", "{}")))
         vars(trainer).update(json.loads(state["counts"]), _tr_loss=state["loss"].to(trainer.args.device))
         for callback, attributes in zip(self._callbacks(), json.loads(state["callbacks"]), strict=True):
             vars(callback).update(attributes)

@@ -37,6 +37,7 @@ from ...base import torch_compat
 from ...base.device import rng
 from ...base.device.backend import Devices, numerics_identity
 from ...base.device.placement import on_devices, with_devices
+from ...base.repeat.setup import remember
 from ...base.snapshot.mutation_check import Watch
 from ...base.state.dtensor import local_of, placement_of
 from ...base.state.optimizer import is_frozen, local_optimizer
@@ -51,6 +52,9 @@ from .module_flags import Attributes, Flags, WaitingGradients, probed
 from .objects import ScriptObjects
 from .param_names import Named, Registered, named
 from .parameters import Parameters
+
+KEEPS_INITIAL_WEIGHTS: Final = "the resumed checkpoint lacks weights"
+"""Remembered for later processes. They may have to resume from it too, so they must load the initial weights."""
 
 MIRRORED_BYTES: Final = 3 << 20
 """Ranks that share a snapshot mirror their other tensors to other hosts. Above this size, parity costs less."""
@@ -393,10 +397,18 @@ class ScriptState:
         found = list(filter(self.objects.is_implicit, self.others))
         groups = {name: len(optimizer.param_groups) for name, optimizer in self.objects.optimizers.items()}
         is_complete = len(groups) == len(self.optimizers)  # An engine's optimizer is not among the objects.
+
+        def initial_weight(entry: Entry) -> torch.Tensor | None:
+            if not kept:
+                remember(KEEPS_INITIAL_WEIGHTS, True, at_once=True)
+            kept.append(entry.name)
+            return entry.tensor if initialized else None
+
+        kept: list[str] = []
         return ScriptSetup(
             self._initial,
             self.others,
-            lambda entry: entry.tensor if initialized else None,
+            initial_weight,
             unset,
             found,
             modules=self.objects.modules,

@@ -5,6 +5,8 @@ A guarded tensor gets a subclass of its class, and so do its views. Invariant: t
 
 from __future__ import annotations
 
+import sys
+import traceback
 import weakref
 from collections.abc import Callable
 from typing import Any, Final
@@ -63,6 +65,10 @@ class ValueGuard:
             self._tensors.append((weakref.ref(tensor), kind))
             tensor.__class__ = self.classes[kind]
 
+    def tensors(self) -> list[torch.Tensor]:
+        """The guarded tensors that still exist."""
+        return [tensor for reference, _ in self._tensors if (tensor := reference()) is not None]
+
     def release(self) -> None:
         """Give all tensors their classes back."""
         _guards.remove(self)
@@ -87,7 +93,10 @@ class ValueGuard:
                 return func(*args, **named)
             with torch._C.DisableTorchFunctionSubclass():
                 result = func(*args, **named)
-                if isinstance(result, torch.Tensor) and any(
+                if name == "detach" and _is_creating_parameter():  # It demands the class of its argument.
+                    self._tensors.append((weakref.ref(result), nn.Parameter))
+                    result.__class__ = type(args[0])
+                elif isinstance(result, torch.Tensor) and any(
                     _same_storage(result, leaf) for leaf in pytree.tree_leaves(args)
                 ):
                     self.add(result)
@@ -114,6 +123,10 @@ def stop_watching_constructors() -> None:
     """Remove the function mode, unless a guard is left."""
     if not _guards:
         torch_compat.set_outermost_mode(_Constructors, on=False)
+
+
+def _is_creating_parameter() -> bool:
+    return any(frame.f_code is nn.Parameter.__new__.__code__ for frame, _ in traceback.walk_stack(sys._getframe()))
 
 
 def _same_storage(tensor: torch.Tensor, other: object) -> bool:

@@ -130,10 +130,11 @@ def test_a_step_that_a_survivor_finds_non_finite_after_the_failure_is_not_compar
     fenced = job.coordinator.membership.generation
     job.actions += rank_events.on_rank_exited(job.coordinator, 1, RankExited(1, 0, "SIGKILL"))
     job.coordinator.recoveries.on_nonfinite(1, 0, NonFinite(fenced, 6, "0.weight", since=6))
-    assert job.join((4, 5)) == 5
+    assert job.join((4, 5)) == 4
+    job.train(5)
     job.step(6, weights=-1)
-    job.train(7)
-    assert [(event["outcome"], event["exact"]) for event in job.events()] == [("restored", True)]
+    assert [(event["outcome"], event["verified_steps"]) for event in job.events()] == [("verified", [5])]
+    assert "NOT exact" not in job.line
 
 
 def test_no_step_is_given_up_if_a_recorded_one_is_recomputed_anyway():

@@ -18,7 +18,6 @@ USES = {
     "numpy": lambda model: torch.from_numpy(model.weight.detach().numpy().copy()),
     "forward": lambda model: model(torch.eye(4)).T,
     "conversion": lambda model: model.double().weight.float(),
-    "constructor": lambda model: nn.Parameter(model.weight.detach()).clone(),
 }
 
 
@@ -51,6 +50,13 @@ def test_the_file_is_not_read_until_the_end_of_the_setup(mapped):
 @pytest.mark.parametrize("use", USES)
 def test_a_use_in_the_setup_gets_the_stored_values(use, mapped):
     assert torch.equal(USES[use](load(mapped)), EXPECTED)
+
+
+@pytest.mark.parametrize("view", [lambda weight: weight, lambda weight: weight.data])
+def test_a_new_parameter_that_shares_a_weight_is_an_ordinary_one(view, mapped):
+    shared = nn.Parameter(view(load(mapped).weight))
+    assert torch.equal(shared, EXPECTED)
+    assert (type(shared), shared.requires_grad) == (nn.Parameter, True)
 
 
 def test_a_weight_that_the_load_changes_keeps_the_change(mapped):
