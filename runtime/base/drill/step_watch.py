@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Iterable, Iterator
+from typing import Any, ClassVar
 
 import torch
 
@@ -21,6 +22,18 @@ class StepWatch:
     torch has no hook for the start of a backward pass, so torch.autograd.backward() is wrapped until its next call.
     """
 
+    _is_looking: ClassVar[bool] = True
+
+    @classmethod
+    @contextlib.contextmanager
+    def looking_away(cls) -> Iterator[None]:
+        """Ignore the backward passes of code that only a process's first step runs."""
+        cls._is_looking = False
+        try:
+            yield
+        finally:
+            cls._is_looking = True
+
     def __init__(self, models: Iterable[Any]) -> None:
         self._batches: list[int] = []
         self._loss: torch.Tensor | None = None
@@ -29,7 +42,7 @@ class StepWatch:
 
         @functools.wraps(self._backward)
         def backward(tensors: Any, *given: Any, **named: Any) -> None:
-            if not torch.compiler.is_compiling():
+            if not torch.compiler.is_compiling() and self._is_looking:
                 self._unwrap()
                 self._loss = plain_tensor(tensors)
             self._backward(tensors, *given, **named)

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from ...base.device import rng
 from ...base.device.backend import Devices
+from ...base.drill.step_watch import StepWatch
 from ...base.state.inspection import living
 from ...base.state.owner import StateOwner
 
@@ -31,7 +32,7 @@ def hide_shape_inference(owner: StateOwner, devices: Devices) -> None:
     def once(schedule: Any, method: str, *args: Any, **kwargs: Any) -> None:
         delattr(schedule, method)
         before = {one.name: one.tensor.clone() for one in owner.entries() if one.state == "buffer"}
-        with rng.preserved(devices):
+        with rng.preserved(devices), StepWatch.looking_away():  # A chunked loss calls backward() itself.
             getattr(schedule, method)(*args, **kwargs)
         for one in owner.entries():
             if one.name in before and one.tensor.shape == before[one.name].shape:
