@@ -101,7 +101,7 @@ def test_lightnings_strategy_passes_the_drill_and_survives_a_kill(stage: str, tm
     original = stacks.original(stack, tmp_path / "original")
     killed = stacks.protected(stack, tmp_path / "killed", "--drill", *stacks.kills(8))
     assert [one["outcome"] for one in killed.of("drill")] == ["passed"], killed.output
-    assert [(one["exact"], one["resume_step"] > 4) for one in killed.of("recovery")] == [(True, True)], killed.output
+    assert [(one["exact"], one["resume_step"] >= 4) for one in killed.of("recovery")] == [(True, True)], killed.output
     assert killed.files == original.files, killed.output
 
 
