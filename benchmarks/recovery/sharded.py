@@ -2,9 +2,9 @@
 
 The systems take turns. In each turn, a job of two ranks has a seeded rank killed at several seeded times. The figure is
 the time from SIGKILL until all ranks have begun a forward pass again. Before each kill the job trains for two steps,
-and waits for its standbys. The copy of the weight file is evicted from the page cache, so that mincore() shows
-afterwards how much of it the recovery has read. The peak memory of a recovered rank is compared with that of the
-unbroken job's ranks.
+and waits for its standbys. Before the first kill the weight file is evicted from the page cache, so that mincore()
+shows how much of it all recoveries and standbys have read since. The peak memory of the recovered ranks is compared
+with that of the unbroken job's.
 
 Goals: a quarter of torchrun's time, and one step with warm standbys; under 1% of the file; 1.1 of the peak memory.
 """
@@ -108,7 +108,6 @@ class Job:
 
         (self._folder / "pause").touch()
         self.wait(is_idle)
-        evict(self._weights)
         (self._folder / "pause").unlink()
 
     def kill(self, chance: random.Random, step_s: float) -> dict[str, float]:
@@ -148,6 +147,7 @@ def turn(side: str, model: Path, arguments: argparse.Namespace, chance: random.R
             job.train(3)
             step_s = statistics.mean(b["ns"] - a["ns"] for a, b in pairwise(job.passes(0, began_ns))) / 1e9
             unbroken_bytes = job.peak_bytes()
+            evict(model / "model.safetensors")
             found = []
             for _ in range(arguments.kills):
                 result = job.kill(chance, step_s)

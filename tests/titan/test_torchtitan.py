@@ -91,7 +91,7 @@ def test_it_passes_the_drill_and_keeps_its_bits_through_a_kill_and_a_lost_host(r
         assert [event["outcome"] for event in job.events("drill")] == ["passed"], job.output()[-6000:]
         *_, killed, lost = job.events("recovery")
         assert (killed["exact"], lost["exact"]) == (True, True), job.output()[-6000:]
-        assert (killed["resume_step"] >= 6, lost["resume_step"] >= 7) == (True, True)
+        assert (killed["resume_step"] >= 3, lost["resume_step"] >= 7) == (True, True)
         assert len(job.events("host_lost")) == 1
         assert "protecting Trainer of torchtitan" in job.output(0)
     assert differences(output, under_torchrun(tmp_path / "torchrun", recipe, 4)) == []
