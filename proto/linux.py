@@ -38,7 +38,6 @@ _PF_EXITING: Final = 4
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
-_M_ARENA_MAX: Final = -8
 _POLL_FIRST_S: Final = 0.0002
 _POLL_MOST_S: Final = 0.01
 

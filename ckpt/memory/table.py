@@ -89,9 +89,9 @@ class Table:
     @property
     def is_replicated(self) -> bool:
         """Whether the entries are one replica's share of a common state (runtime/base/snapshot/replica_shards.py)."""
-        if isinstance(self.stored, Unparsed) and self.stored.text[: len(_REPLICATED)] == _REPLICATED:
+        if isinstance(self.stored, Unparsed) and bytes(self.stored.text[: len(_REPLICATED)]) == _REPLICATED:
             return True
-        if isinstance(self.stored, Unparsed) and self.stored.text[:1] != b"{":
+        if isinstance(self.stored, Unparsed) and bytes(self.stored.text[:1]) != b"{":
             return False
         return isinstance(self.metadata, dict) and self.metadata.get("replicated") is True
 

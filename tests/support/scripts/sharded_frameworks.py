@@ -2,8 +2,8 @@
 
     sharded_frameworks.py transformers|lightning 1|2 FOLDER [USE]
 
-FOLDER/../pretrained is a bfloat16 Llama. USE names a further use of its initial weights, which the loss then depends on.
-Each rank writes its final weights to FOLDER, and a line to FOLDER/broadcasts whenever Accelerate broadcasts the weights.
+FOLDER/../pretrained is a bfloat16 Llama. USE names a further use of its initial weights, on which the loss depends.
+Each rank writes its final weights to FOLDER, and a line to FOLDER/broadcasts whenever Accelerate broadcasts weights.
 """
 
 import copy

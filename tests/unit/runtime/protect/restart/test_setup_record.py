@@ -1,4 +1,4 @@
-"""The collectives that load weights are recorded apart, so that their size does not make the setup's record unusable."""
+"""The collectives that load weights are recorded apart, so that their size cannot spoil the setup's record."""
 
 import pytest
 import torch
