@@ -74,6 +74,7 @@ _TENSORS_AND_MODULES: Final = (
     Use((PROTECT,), "torch.autograd", "backward"),  # wrapped in the steps of --drill, to see the loss
     Use((SKIPPED_WEIGHTS,), "torch.utils._python_dispatch", "TorchDispatchMode _get_current_dispatch_mode"),
     Use((SKIPPED_WEIGHTS,), "torch._ops:OpOverload", "self._schema"),
+    Use((SKIPPED_WEIGHTS,), "torch.ops:aten", "_to_copy"),
     Use(_BOTH, "torch.autograd.grad_mode", "_unsafe_preserve_version_counter"),
     Use(
         _BOTH,
