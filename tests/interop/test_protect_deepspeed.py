@@ -105,7 +105,7 @@ def test_lightnings_strategy_passes_the_drill_and_survives_a_kill(stage: str, tm
     assert killed.files == original.files, killed.output
 
 
-@pytest.mark.parametrize(("flags", "loads"), [((), 1), (("--reads-weights",), 3)])
+@pytest.mark.parametrize(("flags", "loads"), [((), 1), (("--reference",), 1), (("--reads-weights",), 3)])
 def test_a_recovery_under_zero3_loads_the_pretrained_weights_only_if_the_script_reads_them(
     flags: tuple[str, ...], loads: int, tmp_path: Path
 ) -> None:
@@ -119,3 +119,4 @@ def test_a_recovery_under_zero3_loads_the_pretrained_weights_only_if_the_script_
     assert [one["exact"] for one in killed.of("recovery")] == [True, True], killed.output
     assert killed.files == original.files, killed.output
     assert (tmp_path / "killed" / "loads").read_text().count("once") == loads, killed.output
+    assert killed.output.count("the initial weights were restored without being loaded first") == 3 - loads

@@ -25,6 +25,7 @@ from ...base.state.digest import MIN_SAMPLES, sample
 from ...base.state.dtensor import local_of
 from ...base.state.inspection import CONTAINERS, few_items
 from ..state.adapters import Implicit, bare, parameters_of, trained_bytes
+from ..state.deepspeed_layout import stored
 from ..state.objects import labelled
 from ..state.values import Packer, Unpacker, is_empty, is_storable
 from .attributes import ProgramAttributes
@@ -188,7 +189,7 @@ class _HeldModule:
 
     def _tensors(self) -> dict[str, torch.Tensor]:
         there = {name: getattr(part, key, None) for name, (part, key) in self._places.items()}
-        found = {name: local_of(one) for name, one in there.items() if one is not None and not is_lazy(one)}
+        found = {name: local_of(stored(one)) for name, one in there.items() if one is not None and not is_lazy(one)}
         return {name: one.detach() for name, one in found.items() if is_storable(one)}
 
     def unstored_bytes(self) -> int:
@@ -216,4 +217,4 @@ class _HeldModule:
             if key in part._buffers and (there is None or local_of(there).shape != kept.shape):
                 setattr(part, key, kept)  # A buffer may start as None, or grow.
             else:
-                local_of(there).detach().copy_(kept)
+                local_of(stored(there)).detach().copy_(kept)

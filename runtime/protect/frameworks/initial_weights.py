@@ -121,6 +121,8 @@ class InitialWeights:
             return
         if permission.skips and not run.step:
             permission.fail("there is no snapshot to resume from")
+        if permission.skips:
+            run.notify("the initial weights were restored without being loaded first")
         permission.leave(has_snapshot=run.step > 0)
         self._awaits_snapshot = not run.step
         if self._shards and not permission.are_used and Session.latest is not None:

@@ -20,7 +20,23 @@ def pretrained():
     return GPT2LMHeadModel.from_pretrained("../pretrained")
 
 
-given = arguments("--scheduler", "--pretrained", "--reads-weights")
+class WithReference(Trainer):
+    """Keeps a frozen model in an engine of its own, as TRL's DPOTrainer does."""
+
+    def __init__(self, **given):
+        super().__init__(**given)
+        frozen = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": {"stage": 3}}
+        self.ref_model = deepspeed.initialize(model=gpt2(), config=frozen)[0].eval()
+
+    def compute_loss(self, model, inputs, return_outputs=False, **_):
+        outputs = model(**inputs)
+        with torch.no_grad():
+            anchor = self.ref_model(**inputs).logits
+        loss = outputs.loss + (outputs.logits - anchor).square().mean()
+        return (loss, outputs) if return_outputs else loss
+
+
+given = arguments("--scheduler", "--pretrained", "--reads-weights", "--reference")
 settings = {**config(given), "bf16": {"enabled": False}}
 if given.scheduler:
     settings["scheduler"] = {"type": "WarmupLR", "params": {"warmup_max_lr": "auto", "warmup_num_steps": "auto"}}
@@ -31,7 +47,8 @@ model = pretrained() if given.pretrained else gpt2()
 if given.reads_weights:
     with deepspeed.zero.GatheredParameters(model.lm_head.weight):
         options.learning_rate *= 1 + model.lm_head.weight.std().item()
-trainer = Trainer(model=model, args=options, train_dataset=texts(40), eval_dataset=texts(4))
+kind = WithReference if given.reference else Trainer
+trainer = kind(model=model, args=options, train_dataset=texts(40), eval_dataset=texts(4))
 result = trainer.train()
 assert trainer.deepspeed.dp_world_size == options.world_size > 1
 save(given, trainer.deepspeed, result.training_loss, [one.get("grad_norm") for one in trainer.state.log_history])

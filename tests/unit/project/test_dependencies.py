@@ -23,7 +23,7 @@ INSTALLED_BY = {
 }
 """Top-level modules that come with a distribution of another name."""
 LOOKUPS = ("importlib.import_module", "importlib.util.find_spec", "importlib.metadata.files")
-FRAMEWORKS = {"accelerate", "lightning", "transformers"}
+FRAMEWORKS = {"accelerate", "lightning", "torchtitan", "transformers"}
 """The user brings these, and only their integrations and examples import them."""
 BASELINES = {"deepspeed", "lm_resiliency", "matplotlib", "torchft", "zfec"}
 """A benchmark installs these into an environment of their own, or reports that they are missing."""
