@@ -1,8 +1,8 @@
 """Measure recoveries of SmolLM2 under transformers' Trainer with FSDP2, against torchrun with its own checkpoint.
 
 The systems take turns. In each turn, a job of two ranks has a seeded rank killed at several seeded times. The figure is
-the time from SIGKILL until all ranks have begun a forward pass again. Before each kill the job trains for two steps,
-and waits for its standbys. Before the first kill the weight file is evicted from the page cache, so that mincore()
+the time from SIGKILL until all ranks have begun a forward pass again. Before each kill the job waits for its
+standbys. Before the first kill the weight file is evicted from the page cache, so that mincore()
 shows how much of it all recoveries and standbys have read since. The peak memory of the recovered ranks is compared
 with that of the unbroken job's.
 
@@ -48,6 +48,8 @@ SIDES = {
     "keep": ("`--protect --keep-ranks`", (*PROTECTED, "--keep-ranks")),
     "both": ("`--protect --keep-ranks --warm-standbys`", (*PROTECTED, "--keep-ranks", "--warm-standbys")),
 }
+STEPS_BETWEEN = {"torchrun": 0, "holdfast": 1, "keep": 1}
+"""Further steps between a recovery's first one and the next kill. New warm standbys are only prepared after three."""
 
 
 def evict(path: Path) -> None:
@@ -76,6 +78,8 @@ class Job:
         arguments = ["--dir", folder, "--model", model, "--tokens", tokens, *["--saves"] * (side == "torchrun")]
         command = job_command("benchmarks.baselines.hf_fsdp", *arguments, ranks=RANKS, launcher=SIDES[side][1])
         environment = {**os.environ, **TORCHRUN_ENVIRONMENT, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+        environment["THP_MEM_ALLOC_ENABLE"] = "1"  # Otherwise page faults take half of a step on a CPU.
+        self._steps_between = STEPS_BETWEEN.get(side, 2)
         with (folder / "log").open("wb") as log:
             self._process = subprocess.Popen(command, cwd=folder, stdout=log, stderr=log, env=environment)
 
@@ -121,7 +125,7 @@ class Job:
         self.wait(lambda: all(self.passes(rank, killed_ns) for rank in range(RANKS)))
         resumed_ns = max(self.passes(rank, killed_ns)[0]["ns"] for rank in range(RANKS))
         read = cached_fraction(self._weights)
-        self.train(2)
+        self.train(self._steps_between)
         return {"recovery_s": (resumed_ns - killed_ns) / 1e9, "read": read, "peak_bytes": self.peak_bytes()}
 
     def peak_bytes(self) -> int:
