@@ -40,7 +40,7 @@ from holdfast.benchmarks.testing.report import BenchmarkReport, add_output_optio
 RANKS = 2
 DEADLINE_S = 900.0
 BUSY_PERCENT = 10
-PROTECTED = (*HOLDFAST_RUN, "--protect", "--max-restarts", "100")
+PROTECTED = (*HOLDFAST_RUN, "--protect", "--max-restarts", "100", "--events", "events.jsonl")
 SIDES = {
     "torchrun": ("torchrun, the Trainer's checkpoint", (*TORCHRUN, "--standalone", "--max-restarts", "100")),
     "holdfast": ("`--protect`", PROTECTED),
@@ -48,8 +48,6 @@ SIDES = {
     "keep": ("`--protect --keep-ranks`", (*PROTECTED, "--keep-ranks")),
     "both": ("`--protect --keep-ranks --warm-standbys`", (*PROTECTED, "--keep-ranks", "--warm-standbys")),
 }
-STEPS_BETWEEN = {"torchrun": 0, "holdfast": 1, "keep": 1}
-"""Further steps between a recovery's first one and the next kill. New warm standbys are only prepared after three."""
 
 
 def evict(path: Path) -> None:
@@ -78,8 +76,8 @@ class Job:
         arguments = ["--dir", folder, "--model", model, "--tokens", tokens, *["--saves"] * (side == "torchrun")]
         command = job_command("benchmarks.baselines.hf_fsdp", *arguments, ranks=RANKS, launcher=SIDES[side][1])
         environment = {**os.environ, **TORCHRUN_ENVIRONMENT, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
-        environment["THP_MEM_ALLOC_ENABLE"] = "1"  # Otherwise page faults take half of a step on a CPU.
-        self._steps_between = STEPS_BETWEEN.get(side, 2)
+        self._is_warm = "--warm-standbys" in command
+        self._kills = 0
         with (folder / "log").open("wb") as log:
             self._process = subprocess.Popen(command, cwd=folder, stdout=log, stderr=log, env=environment)
 
@@ -118,6 +116,10 @@ class Job:
         """Kill a rank within a step, and measure the recovery."""
         self.settle()
         self.train(1)
+        while self._is_warm and self._preparations() <= self._kills:  # They begin a few steps after a recovery.
+            self.settle()
+            self.train(1)
+        self._kills += 1
         time.sleep(chance.uniform(0.1, 0.7) * step_s)  # A later survivor could begin the next pass by itself.
         victim = self.passes(chance.randrange(RANKS))[-1]["pid"]
         killed_ns = time.monotonic_ns()
@@ -125,8 +127,11 @@ class Job:
         self.wait(lambda: all(self.passes(rank, killed_ns) for rank in range(RANKS)))
         resumed_ns = max(self.passes(rank, killed_ns)[0]["ns"] for rank in range(RANKS))
         read = cached_fraction(self._weights)
-        self.train(self._steps_between)
+        self.train((self._folder / "events.jsonl").exists())  # Holdfast verifies its recovery with the first step.
         return {"recovery_s": (resumed_ns - killed_ns) / 1e9, "read": read, "peak_bytes": self.peak_bytes()}
+
+    def _preparations(self) -> int:
+        return sum(event["event"] == "warm_standbys" for event in lines(self._folder / "events.jsonl"))
 
     def peak_bytes(self) -> int:
         return sum(self.passes(rank)[-1]["peak_bytes"] for rank in range(RANKS))
@@ -170,7 +175,7 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--kills", type=int, default=5, help="in each round")
     parser.add_argument("--sides", nargs="+", choices=SIDES, default=["torchrun", "holdfast", "warm"])
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
-    parser.add_argument("--tokens", type=int, default=128, help="in each rank's batch")
+    parser.add_argument("--tokens", type=int, default=32, help="in each rank's batch")
     add_output_options(parser)
     arguments = parser.parse_args(argv)
     require("transformers", "this benchmark")

@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 
 import torch
 from torch import nn
+from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -101,6 +102,18 @@ class _Conversions(TorchDispatchMode):
                 self._pending.popitem()[1].run()
 
 
+class _UnreadViews(TorchFunctionMode):
+    """safetensors views a mapping through asarray(), which reads its first byte. The kernel then reads ahead."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        named = kwargs or {}
+        if func is torch.asarray and len(args) == 1 and type(args[0]) is torch.UntypedStorage:
+            is_view = named.keys() <= {"dtype", "device"} and str(named.get("device", "cpu")) == "cpu"
+            if is_view and named.get("dtype") is torch.uint8 and _is_mapped(args[0]):
+                return torch.empty(0, dtype=torch.uint8, device="cpu").set_(args[0])
+        return func(*args, **named)
+
+
 def _is_mapped(storage: torch.UntypedStorage) -> bool:
     """Whether torch has not allocated this host memory itself. During a load, it is that of a file."""
     return storage.device.type == "cpu" and not storage.resizable()
@@ -117,7 +130,7 @@ def _can_defer(source: torch.Tensor, options: dict[str, Any]) -> bool:
 def load(make: Callable[[], Loaded]) -> Loaded:
     """Call `make`, which loads a model in this thread, and defer its conversions."""
     conversions = _Conversions()
-    with conversions:
+    with conversions, _UnreadViews():
         loaded = make()
     if isinstance(loaded, nn.Module):
         conversions.guard(loaded)

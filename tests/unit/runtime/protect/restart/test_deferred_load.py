@@ -1,9 +1,12 @@
 """A deferred load reads no weight by itself, and every use of one gets the value of an ordinary load."""
 
 import copy
+from pathlib import Path
 
 import pytest
 import torch
+from safetensors import safe_open
+from safetensors.torch import save_file
 from torch import nn
 
 from holdfast.runtime.protect.restart import deferred_load
@@ -65,3 +68,18 @@ def test_a_weight_that_the_load_changes_keeps_the_change(mapped):
 
 def test_a_write_to_the_source_during_the_load_comes_after_its_conversion(mapped):
     assert torch.equal(load(mapped, lambda weight: (mapped.zero_(), weight)[1]).weight, EXPECTED)
+
+
+def test_the_tensors_of_a_safetensors_file_are_viewed_without_touching_a_page(tmp_path):
+    path = tmp_path / "model.safetensors"
+    save_file({f"w{number}": torch.full((1 << 18,), float(number)) for number in range(8)}, path)
+
+    def resident_kib():
+        mappings = Path("/proc/self/smaps").read_text().split(str(path))[1:]
+        return sum(int(text.partition("Rss:")[2].split()[0]) for text in mappings)
+
+    with safe_open(path, "pt") as file:
+        before = resident_kib()
+        views = deferred_load.load(lambda: [file.get_slice(f"w{number}")[...] for number in range(8)])
+        assert resident_kib() == before
+    assert [view[-1].item() for view in views] == list(range(8))
