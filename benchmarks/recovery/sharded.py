@@ -77,6 +77,7 @@ class Job:
         command = job_command("benchmarks.baselines.hf_fsdp", *arguments, ranks=RANKS, launcher=SIDES[side][1])
         environment = {**os.environ, **TORCHRUN_ENVIRONMENT, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
         self._is_warm = "--warm-standbys" in command
+        self._is_protected = "--protect" in command
         self._kills = 0
         with (folder / "log").open("wb") as log:
             self._process = subprocess.Popen(command, cwd=folder, stdout=log, stderr=log, env=environment)
@@ -127,7 +128,8 @@ class Job:
         self.wait(lambda: all(self.passes(rank, killed_ns) for rank in range(RANKS)))
         resumed_ns = max(self.passes(rank, killed_ns)[0]["ns"] for rank in range(RANKS))
         read = cached_fraction(self._weights)
-        self.train((self._folder / "events.jsonl").exists())  # Holdfast verifies its recovery with the first step.
+        if self._is_protected:  # Its first step verifies the recovery.
+            self.train(1)
         return {"recovery_s": (resumed_ns - killed_ns) / 1e9, "read": read, "peak_bytes": self.peak_bytes()}
 
     def _preparations(self) -> int:
@@ -162,6 +164,8 @@ def turn(side: str, model: Path, arguments: argparse.Namespace, chance: random.R
                 result = job.kill(chance, step_s)
                 found.append({**result, "step_s": step_s, "peak": result["peak_bytes"] / unbroken_bytes})
                 print(f"{side}: {found[-1]}", file=sys.stderr, flush=True)
+            job.train(3)  # The last processes become as old as the unbroken ones were.
+            found[-1]["peak"] = job.peak_bytes() / unbroken_bytes
         for line in Path(folder, "log").read_text(errors="replace").splitlines():
             if line.startswith("[holdfast]"):
                 print(f"  {line[:200]}", file=sys.stderr)

@@ -26,7 +26,8 @@ class WithReference(Trainer):
     def __init__(self, **given):
         super().__init__(**given)
         frozen = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": {"stage": 3}}
-        self.ref_model = deepspeed.initialize(model=gpt2(), config=frozen)[0].eval()
+        self.ref_model = deepspeed.initialize(model=gpt2(), config=frozen)[0]
+        self.ref_model.eval()
 
     def compute_loss(self, model, inputs, return_outputs=False, **_):
         outputs = model(**inputs)
