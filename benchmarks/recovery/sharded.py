@@ -183,15 +183,12 @@ def main(argv: list[str] | None = None) -> int:
     add_output_options(parser)
     arguments = parser.parse_args(argv)
     require("transformers", "this benchmark")
-    from huggingface_hub import snapshot_download
+    from transformers.utils import cached_file
 
-    source = arguments.model
-    if not Path(source).is_dir():
-        source = snapshot_download(source, allow_patterns=["config.json", "model.safetensors"])
     found: dict[str, list[dict[str, float]]] = defaultdict(list)
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as model:
         for name in ("config.json", "model.safetensors"):
-            shutil.copyfile(Path(source, name), Path(model, name))
+            shutil.copyfile(cached_file(arguments.model, name), Path(model, name))
         for number in range(arguments.rounds):
             for side in arguments.sides:
                 found[side] += turn(side, Path(model), arguments, random.Random(number))

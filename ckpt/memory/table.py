@@ -61,7 +61,19 @@ def parsed(metadata: Any) -> Any:
     return metadata.value if isinstance(metadata, Unparsed) else metadata
 
 
-@dataclass(frozen=True, slots=True)
+class _ParsedOnUse:
+    """A required field of Table, which keeps what it is given in `stored`."""
+
+    def __get__(self, table: Table | None, kind: type) -> Any:
+        if table is None:
+            raise AttributeError("the field has no default")
+        return parsed(table.stored)
+
+    def __set__(self, table: Table, value: Any) -> None:
+        vars(table)["stored"] = value
+
+
+@dataclass(frozen=True)
 class Table:
     """The description of the snapshot in a buffer.
 
@@ -71,7 +83,7 @@ class Table:
         plan_digest: The digest of the job's plan.
         incarnation: The incarnation of the rank that wrote the snapshot.
         entries: The tensor pieces and their offsets.
-        stored: The non-tensor state as a JSON value, or Unparsed.
+        metadata: The non-tensor state as a JSON value. If given as Unparsed, reading it may raise SnapshotCorrupt.
     """
 
     step: int
@@ -79,12 +91,12 @@ class Table:
     plan_digest: bytes
     incarnation: int
     entries: tuple[ArenaEntry, ...]
-    stored: Any
+    metadata: Any = _ParsedOnUse()
 
     @property
-    def metadata(self) -> Any:
-        """The non-tensor state as a JSON value. Raises SnapshotCorrupt."""
-        return parsed(self.stored)
+    def stored(self) -> Any:
+        """The metadata as it was given, for passing it on."""
+        return vars(self)["stored"]
 
     @property
     def is_replicated(self) -> bool:

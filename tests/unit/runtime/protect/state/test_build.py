@@ -24,13 +24,15 @@ from holdfast.runtime.protect import startup
 from holdfast.runtime.protect.restart import precompile
 from holdfast.runtime.protect.restart.groups.registry import ProcessGroups
 from holdfast.runtime.protect.state import build as building
+from holdfast.runtime.protect.state import value_guard
 
 
 @pytest.fixture(autouse=True)
 def _isolated(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(building, "_guarded", [])
+    monkeypatch.setattr(value_guard, "_guards", [])
     yield
-    torch_compat.set_outermost_mode(building._Constructors, on=False)
+    torch_compat.set_outermost_mode(value_guard._Constructors, on=False)
 
 
 @pytest.fixture
