@@ -160,11 +160,11 @@ def turn(side: str, model: Path, arguments: argparse.Namespace, chance: random.R
             unbroken_bytes = job.peak_bytes()
             evict(model / "model.safetensors")
             found = []
-            for _ in range(arguments.kills):
+            for _ in range(arguments.torchrun_kills or arguments.kills if side == "torchrun" else arguments.kills):
                 result = job.kill(chance, step_s)
                 found.append({**result, "step_s": step_s, "peak": result["peak_bytes"] / unbroken_bytes})
                 print(f"{side}: {found[-1]}", file=sys.stderr, flush=True)
-            job.train(3)  # The last processes become as old as the unbroken ones were.
+            job.train(3)  # The last processes have then used all of their snapshot buffers.
             found[-1]["peak"] = job.peak_bytes() / unbroken_bytes
         for line in Path(folder, "log").read_text(errors="replace").splitlines():
             if line.startswith("[holdfast]"):
@@ -177,6 +177,7 @@ def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--kills", type=int, default=5, help="in each round")
+    parser.add_argument("--torchrun-kills", type=int, help="fewer than --kills shorten the slowest turns")
     parser.add_argument("--sides", nargs="+", choices=SIDES, default=["torchrun", "holdfast", "warm"])
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--tokens", type=int, default=32, help="in each rank's batch")
