@@ -27,7 +27,7 @@ COMMANDS = (
     "startup --only trainer --rounds 3 --sides torchrun warm passive",
     "startup --only compiled --rounds 1 --sides torchrun warm passive",
     "startup --only compiled --rounds 2 --sides holdfast keep warm both",
-    "sharded --rounds 1 --kills 10",
+    "sharded --rounds 1 --kills 10 --torchrun-kills 5",
     "real_size --only growth",
     "tls --rounds 2 --kills 6 --preset tiny",
     "real_size --only model_replicas",
