@@ -26,7 +26,6 @@ COMMANDS = (
     "compare --only ddp --rounds 3",
     "startup --only trainer --rounds 3 --sides torchrun warm passive",
     "startup --only compiled --rounds 1 --sides torchrun warm passive",
-    "startup --only compiled --rounds 2 --sides holdfast keep warm both",
     "sharded --rounds 1 --kills 10 --torchrun-kills 5",
     "real_size --only growth",
     "tls --rounds 2 --kills 6 --preset tiny",
