@@ -21,7 +21,7 @@ import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import Final
 
 from holdfast.proto.linux import ProcessHandle
 
@@ -210,9 +210,6 @@ class RankHandler:
     def __init__(self, local_rank: int, proc: subprocess.Popen[bytes] | AdoptedProcess) -> None:
         self.local_rank_id = local_rank
         self.proc = proc
-        # torch closes these at the end. Holdfast closes its log files as soon as the child has them.
-        self._stdout: IO[Any] | None = None
-        self._stderr: IO[Any] | None = None
 
     def close(self, death_sig: signal.Signals | None = None) -> None:
         """Signal the rank's process group."""

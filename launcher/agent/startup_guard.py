@@ -10,7 +10,8 @@ import contextlib
 import threading
 import time
 from collections.abc import Iterator
-from typing import Any, Final
+from datetime import timedelta
+from typing import Final
 
 from torch.distributed import DistError
 from torch.distributed.elastic.rendezvous import RendezvousError
@@ -24,7 +25,6 @@ from .control.startup_deadlines import ARRIVAL_NS, StartupDeadlines
 from .host import HostServices
 from .ranks.activity import BUSY, processor_ns
 from .rendezvous.store_deadlines import disconnect_from
-from .torch_compat import join_timeout
 
 POLL_S: Final = 0.25
 STOPPED_S: Final = 5.0
@@ -72,9 +72,8 @@ class StartupGuard:
         finally:
             self._ended.set()
 
-    def rendezvous(self, handler: Any) -> contextlib.AbstractContextManager[None]:
-        """Set a deadline for torch's rendezvous, which consists of two waits that its own timeout should end."""
-        timeout = join_timeout(handler)
+    def rendezvous(self, timeout: timedelta | None) -> contextlib.AbstractContextManager[None]:
+        """Set a deadline for torch's rendezvous, which consists of two waits that its own `timeout` should end."""
         if timeout is None:
             return contextlib.nullcontext()
         return self._waiting_for("the host of the rendezvous", 2 * timeout.total_seconds() + RENDEZVOUS_SLACK_S)

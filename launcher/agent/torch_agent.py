@@ -21,11 +21,12 @@ import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, WorkerState
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.api import SignalException, SubprocessContext
+from torch.distributed.elastic.rendezvous import RendezvousHandler
 
 from . import torch_compat
 from .forkserver.fresh import fresh_start
@@ -45,6 +46,7 @@ from .rendezvous.bootstrap import (
     publish,
     receive,
 )
+from .rendezvous.handler import AgentRendezvous
 from .rendezvous.loopback import LOOPBACK, UNSHARED_STORE, bound_store
 from .restarts import Restarts
 from .run_context import LocalRun
@@ -64,14 +66,15 @@ class HoldfastAgent(LocalElasticAgent):
         self._left_rendezvous = False
         self._stopped = False  # by a signal
         self._restarting = False
-        spec = self._worker_group.spec
+        spec = self.get_worker_group().spec
         # The store that c10d would open for the ranks, or that rank 0 opens otherwise, listens on all addresses.
         self._opens_rank_store = run.local and not run.ranks_open_store and spec.rdzv_handler.get_backend() == "c10d"
         self._guard = StartupGuard(run.options, protects=run.options.protect)
         # torch restarts all ranks when a host is waiting, but a managed job keeps its surviving ranks.
-        torch_compat.wrap_nodes_waiting(
+        self._handler = AgentRendezvous(
             spec.rdzv_handler, lambda waiting: 0 if self._managed() else waiting() or self._awaited()
         )
+        spec.rdzv_handler = cast("RendezvousHandler", self._handler)
 
     def _invoke_run(self, *args: Any, **kwargs: Any) -> RunResult:
         with self._guard.running():
@@ -83,7 +86,7 @@ class HoldfastAgent(LocalElasticAgent):
     def _rendezvous(self, worker_group: WorkerGroup) -> None:
         self._guard.watch(None)
         unshared = {UNSHARED_STORE: "1"} if self._opens_rank_store else {}
-        with self._guard.rendezvous(worker_group.spec.rdzv_handler), torch_compat.extra_environment(unshared):
+        with self._guard.rendezvous(self._handler.join_timeout), torch_compat.extra_environment(unshared):
             super()._rendezvous(worker_group)
         if self._opens_rank_store:  # a new one for each start, so that ranks do not read the addresses of dead ranks
             self._rank_store = bound_store(LOOPBACK, 0, is_master=True, wait_for_workers=False)
@@ -160,9 +163,9 @@ class HoldfastAgent(LocalElasticAgent):
     def _leave_rendezvous(self) -> None:
         """Stop using torch's rendezvous, which would log an error every few seconds once the first host is lost."""
         assert self._host is not None
-        admit_spares(self._worker_group.store, self._host.bootstrap(), self._local_run.admission)
+        admit_spares(self.get_worker_group().store, self._host.bootstrap(), self._local_run.admission)
         self._restarts.close()
-        torch_compat.detach_rendezvous(self._worker_group.spec.rdzv_handler)
+        self._handler.detach()
 
     def _exit_barrier(self) -> None:
         if not self._managed():  # a managed job ends on all hosts at once
@@ -178,8 +181,8 @@ class HoldfastAgent(LocalElasticAgent):
             stderr=context.stderrs[local_rank],
             error_file=context.error_files[local_rank],
             python=python_argv(context.entrypoint, arguments),
-            numa_options=self._worker_group.spec.numa_options,
-            virtual_local_rank=torch_compat.has_virtual_local_rank(self._worker_group.spec),
+            numa_options=self.get_worker_group().spec.numa_options,
+            virtual_local_rank=torch_compat.has_virtual_local_rank(self.get_worker_group().spec),
         )
 
     def _monitor_workers(self, worker_group: WorkerGroup) -> RunResult:

@@ -10,11 +10,11 @@ from __future__ import annotations
 import argparse
 import contextlib
 import importlib
+import io
 import logging
 import os
 import signal
 from collections.abc import Callable, Iterator
-from datetime import timedelta
 from types import FrameType
 from typing import Any, Final
 
@@ -135,8 +135,9 @@ def before_close(context: Any, prepare: Callable[[signal.Signals, int], int]) ->
 
 def close_logs(handler: Any) -> None:
     """Close the log files of a subprocess handler without signalling its process, as its `close()` would."""
-    for log in filter(None, (handler._stdout, handler._stderr)):
-        log.close()
+    for value in vars(handler).values():
+        if isinstance(value, io.IOBase):
+            value.close()
 
 
 @contextlib.contextmanager
@@ -180,24 +181,10 @@ def use_store(factory: Callable[..., object]) -> None:
         backend.TCPStore = factory
 
 
-def wrap_nodes_waiting(handler: Any, count: Callable[[Callable[[], int]], int]) -> None:
-    """Make the handler report `count(original)` waiting hosts. torch restarts all ranks when that is above 0."""
-    original = handler.num_nodes_waiting
-    handler.num_nodes_waiting = lambda: count(original)
-
-
-def detach_rendezvous(handler: Any) -> None:
-    """Stop the handler from contacting its store, both for heartbeats and when torchrun exits."""
+def stop_heartbeats(handler: Any) -> None:
+    """Stop the heartbeats that a rendezvous handler sends to its store, if it sends any."""
     if hasattr(handler, "_stop_heartbeats"):
         handler._stop_heartbeats()
-    handler.shutdown = lambda: True
-
-
-def join_timeout(handler: Any) -> timedelta | None:
-    """The join timeout of a c10d or static rendezvous handler, or None for another backend."""
-    limits = getattr(getattr(handler, "_settings", None), "timeout", None)
-    timeout = getattr(limits, "join", getattr(handler, "timeout", None))
-    return timeout if isinstance(timeout, timedelta) else None
 
 
 def guesses_store_is_local(host: str) -> bool:

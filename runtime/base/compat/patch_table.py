@@ -29,9 +29,8 @@ _LAUNCHER: Final = (
     ),
     Patch(
         "launcher/agent/torch_compat.py",
-        "c10d_rendezvous_backend.TCPStore static_tcp_rendezvous.TCPStore RendezvousHandler.num_nodes_waiting "
-        "RendezvousHandler.shutdown",
-        "Bind the store to one address, admit hosts without a restart, and outlive the store's host.",
+        "c10d_rendezvous_backend.TCPStore static_tcp_rendezvous.TCPStore",
+        "Bind the store to one address.",
         "unit/launcher/agent/test_torch_compat.py",
     ),
     Patch(

@@ -39,16 +39,13 @@ _LAUNCHER: Final = (
         (RUN,),
         f"{_ELASTIC}.agent.server.local_elastic_agent:LocalElasticAgent",
         "_invoke_run _rendezvous _start_workers _monitor_workers _restart_workers _stop_workers _shutdown "
-        "_exit_barrier self._pcontext self._worker_group self._remaining_restarts",
+        "_exit_barrier self._pcontext self._remaining_restarts",
     ),
     Use((RUN,), f"{_ELASTIC}.multiprocessing.api", "get_subprocess_handler _terminate_process_handler"),
-    Use((RUN,), f"{_ELASTIC}.multiprocessing.api:SubprocessContext", "_start _poll _close close pids"),
-    Use((RUN,), f"{_ELASTIC}.multiprocessing.subprocess_handler:SubprocessHandler", "self._stdout self._stderr"),
+    Use((RUN,), f"{_ELASTIC}.multiprocessing.api:SubprocessContext", "close"),
     Use((RUN,), f"{_ELASTIC}.rendezvous.c10d_rendezvous_backend", "TCPStore"),
     Use((RUN,), f"{_ELASTIC}.rendezvous.static_tcp_rendezvous", "TCPStore"),
-    Use(
-        (RUN,), f"{_ELASTIC}.rendezvous.dynamic_rendezvous:DynamicRendezvousHandler", "_stop_heartbeats self._settings"
-    ),
+    Use((RUN,), f"{_ELASTIC}.rendezvous.dynamic_rendezvous:DynamicRendezvousHandler", "_stop_heartbeats"),
     Use((RUN,), f"{_ELASTIC}.rendezvous.utils", "_matches_machine_hostname"),
     Use((RUN,), "torch.distributed.rendezvous", "_create_c10d_store"),
     Use((RUN,), "torch.cuda", "_device_count_nvml _device_count_amdsmi _raw_device_uuid_nvml"),

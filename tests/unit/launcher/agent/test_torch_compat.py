@@ -24,6 +24,7 @@ from torch.distributed.launcher.api import LaunchConfig, launch_agent
 from torch.numa import binding
 
 from holdfast.launcher.agent import torch_compat
+from holdfast.launcher.agent.rendezvous.handler import AgentRendezvous
 from holdfast.runtime.base.compat.torch_table import TORCH
 
 
@@ -162,8 +163,7 @@ def test_both_rendezvous_backends_open_the_replacement_store(monkeypatch: pytest
 
 
 def test_torch_restarts_the_ranks_when_the_wrapper_reports_a_waiting_host() -> None:
-    handler = static_tcp_rendezvous.create_rdzv_handler(static_parameters())
-    torch_compat.wrap_nodes_waiting(handler, lambda original: original() + 1)
+    handler = AgentRendezvous(static_tcp_rendezvous.create_rdzv_handler(static_parameters()), lambda own: own() + 1)
     spec = SimpleNamespace(role="", monitor_interval=0, rdzv_handler=handler, get_entrypoint_name=str)
     results = [RunResult(WorkerState.HEALTHY)]
     agent: Any = SimpleNamespace(
@@ -181,17 +181,20 @@ def test_a_detached_handler_sends_no_heartbeats_and_leaves_the_rendezvous_open()
     handler = c10d_handler()
     handler._start_heartbeats()
     heartbeats = handler._keep_alive_timer._thread
-    torch_compat.detach_rendezvous(handler)
+    wrapped = AgentRendezvous(handler, reached)
+    wrapped.detach()
     assert not heartbeats.is_alive()
-    assert handler.shutdown()
+    assert wrapped.shutdown()
     assert not handler.is_closed()
+    assert AgentRendezvous(handler, reached).shutdown()
+    assert handler.is_closed()
 
 
 def test_the_join_timeout_is_found_in_both_handlers() -> None:
     static = static_tcp_rendezvous.create_rdzv_handler(static_parameters(timeout=7))
-    assert torch_compat.join_timeout(static) == timedelta(seconds=7)
-    assert torch_compat.join_timeout(c10d_handler(join_timeout=5)) == timedelta(seconds=5)
-    assert torch_compat.join_timeout(object()) is None
+    assert AgentRendezvous(static, reached).join_timeout == timedelta(seconds=7)
+    assert AgentRendezvous(c10d_handler(join_timeout=5), reached).join_timeout == timedelta(seconds=5)
+    assert AgentRendezvous(object(), reached).join_timeout is None
 
 
 def test_torch_guesses_that_a_store_on_localhost_is_local() -> None:
