@@ -282,9 +282,8 @@ _FRAMEWORKS: Final = (
     Patch(
         "runtime/protect/frameworks/transformers_callback.py",
         "Trainer._run_epoch Trainer._init_training_state Trainer._finalize_training Trainer.get_resumed_dataloader "
-        "Trainer.log trainer.skip_first_batches CallbackHandler.on_train_begin CallbackHandler.on_step_begin "
-        "CallbackHandler.on_train_end",
-        "Commit between steps, and continue at the restored batch.",
+        "Trainer.log trainer.skip_first_batches",
+        "Continue at the restored batch, and return the first result of a finished training again.",
         "interop/test_transformers.py",
     ),
     Patch(
@@ -300,6 +299,6 @@ _FRAMEWORKS: Final = (
         "interop/test_protect_deepspeed.py",
     ),
 )
-"""Their callbacks cannot continue in the middle of an epoch, or run in a fixed order among the script's own."""
+"""Their callbacks cannot continue in the middle of an epoch."""
 
 PATCHES: Final = (*_LAUNCHER, *_PYTHON, *_REPEATED_SETUP, *_TORCH, *_FRAMEWORKS)

@@ -111,7 +111,35 @@ def protecting(
     with ExitStack() as undo:
         trainer.add_callback(keeper := _Keeper(trainer, every, named_extra((), extra), skip, announce, undo))
         undo.callback(trainer.remove_callback, keeper)
+        undo.callback(trainer.remove_callback, keeper.first)
+        keeper.first.lead()
         yield
+
+
+class _FirstCallback(TrainerCallback):  # type: ignore[misc]
+    """Calls the keeper before the script's callbacks see an event. The keeper's own events come after theirs."""
+
+    def __init__(self, trainer: Trainer, keeper: _Keeper) -> None:
+        self._trainer = trainer
+        self._keeper = keeper
+
+    def lead(self) -> None:
+        """Move to the front, where the script may have inserted a callback. An event in progress keeps its list."""
+        handler = self._trainer.callback_handler
+        if handler.callbacks[0] is not self:
+            handler.callbacks = [self, *(one for one in handler.callbacks if one is not self)]
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """See _Keeper.before_training()."""
+        self._keeper.before_training()
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """See _Keeper.before_step()."""
+        self._keeper.before_step()
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """See _Keeper.after_training()."""
+        self._keeper.after_training()
 
 
 class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
@@ -123,15 +151,13 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
         self._announce, self._undo = announce, undo
         self._trainer, self._every, self._extra, self._skip = trainer, every, extra, skip
         self._histories = Histories(convert=_as_saved)
+        self.first = _FirstCallback(trainer, self)
         self.weights = InitialWeights(trainer, undo)
         self._original_run_epoch = replace_until(undo, trainer, "_run_epoch", self._run_epoch)
         if TRANSFORMERS.at_least("5.25"):
             replace_until(undo, trainer, "get_resumed_dataloader", self._skip_batches)
         else:  # The Trainer calls Accelerate's function directly.
             replace_until(undo, sys.modules[Trainer.__module__], "skip_first_batches", self._skip_batches)
-        self._original_begin = replace_until(undo, trainer.callback_handler, "on_train_begin", self._on_train_begin)
-        self._original_step_begin = replace_until(undo, trainer.callback_handler, "on_step_begin", self._on_step_begin)
-        self._original_train_end = replace_until(undo, trainer.callback_handler, "on_train_end", self._on_train_end)
         self._original_finalize = replace_until(undo, trainer, "_finalize_training", self._finalize)
         self._original_init_state = replace_until(undo, trainer, "_init_training_state", self._init_state)
         self._first_epoch = 0  # Of the checkpoint that the script resumes from.
@@ -169,7 +195,9 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
 
     def _owners(self) -> dict[str, Any]:
         trainer, accelerator = self._trainer, self._trainer.accelerator
-        callbacks = labelled(one for one in trainer.callback_handler.callbacks if one is not self)
+        callbacks = labelled(
+            one for one in trainer.callback_handler.callbacks if one is not self and one is not self.first
+        )
         prepared = {name: getattr(accelerator, f"_{name}") for name in ("models", "optimizers", "custom_objects")}
         return {
             "trainer": trainer,
@@ -185,6 +213,32 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Count the last batch of the step as used."""
         self._epochs.used += 1
+        self.first.lead()
+
+    def before_training(self) -> None:
+        """Make a warm standby wait before the callbacks, which start experiment trackers and open logs."""
+        self.weights.pause()
+        if not os.environ.get(env.KEEP_RANKS):  # Ranks that keep running would not repeat the callbacks' collectives.
+            startup.end_setup([self._trainer.model_wrapped, self._trainer.optimizer.optimizer])
+        self.weights.watch()
+
+    def after_training(self) -> None:
+        """Commit the last step once the best model is loaded, and before callbacks may take the model apart."""
+        if self._final is not None:
+            self.load_state_dict(self._final)
+        if not self._in_epoch:
+            self._run.restore_rng()
+        state = self._trainer.state  # The last step's scores do not describe the weights of an earlier, better one.
+        self._commit(
+            scored=not self._trainer.args.load_best_model_at_end or state.best_global_step == state.global_step
+        )
+        self._run.end()
+
+    def before_step(self) -> None:
+        """Commit the previous step after it is logged, evaluated and saved, and before callbacks see the next one."""
+        if not self._in_epoch:
+            refuse(f"{type(self._trainer).__name__} is not supported, because it has its own training loop")
+        self._commit()
 
     def _commit(self, *, scored: bool = True) -> None:
         if self._trainer.state.global_step != self._committed:
@@ -252,34 +306,6 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
         with ExitStack() as undo:
             replace_until(undo, trainer, "log", logged)
             return self._original_finalize(*given, **named)
-
-    def _on_train_begin(self, *given: Any, **named: Any) -> Any:
-        """Make a warm standby wait before the callbacks, which start experiment trackers and open logs."""
-        self.weights.pause()
-        if not os.environ.get(env.KEEP_RANKS):  # Ranks that keep running would not repeat the callbacks' collectives.
-            startup.end_setup([self._trainer.model_wrapped, self._trainer.optimizer.optimizer])
-        self.weights.watch()
-        return self._original_begin(*given, **named)
-
-    def _on_train_end(self, *given: Any, **named: Any) -> Any:
-        """Commit the last step once the best model is loaded, and before callbacks may take the model apart."""
-        if self._final is not None:
-            self.load_state_dict(self._final)
-        if not self._in_epoch:
-            self._run.restore_rng()
-        state = self._trainer.state  # The last step's scores do not describe the weights of an earlier, better one.
-        self._commit(
-            scored=not self._trainer.args.load_best_model_at_end or state.best_global_step == state.global_step
-        )
-        self._run.end()
-        return self._original_train_end(*given, **named)
-
-    def _on_step_begin(self, *given: Any, **named: Any) -> Any:
-        """Commit the previous step after it is logged, evaluated and saved, and before callbacks see the next one."""
-        if not self._in_epoch:
-            refuse(f"{type(self._trainer).__name__} is not supported, because it has its own training loop")
-        self._commit()
-        return self._original_step_begin(*given, **named)
 
     def _skip_batches(self, dataloader: Any, num_batches: int) -> Any:
         """Skip `num_batches` batches without reading them."""
