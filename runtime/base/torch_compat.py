@@ -56,7 +56,10 @@ def has_fused_optimizer(ddp: Any) -> bool:
 
 def broadcast_as_ddp(ddp: Any, tensors: list[torch.Tensor]) -> None:
     """Overwrite `tensors` with rank 0's, as DDP's constructor does with the parameters. Collective."""
-    ddp._distributed_broadcast_coalesced(tensors, ddp.broadcast_bucket_size)
+    for tensor in tensors:
+        received = tensor.clone(memory_format=torch.contiguous_format)
+        torch.distributed.broadcast(received, group=ddp.process_group, group_src=0)
+        tensor.copy_(received)  # A collective itself does not count as a write.
 
 
 class _NoRebuild:
@@ -115,12 +118,13 @@ def _replace_reducer(ddp: Any) -> None:
     buffers = ddp.modules_buffers, ddp.named_module_buffers
     with _original_requires_grad(ddp):
         parameters, sparse = (values[::-1] for values in ddp._build_params_for_reducer())
-        names = ddp._build_debug_param_to_name_mapping(parameters)
+        name_of = {parameter: name for name, parameter in ddp.module.named_parameters()}
+        names = {index: name_of[parameter] for index, parameter in enumerate(parameters)}  # for torch's errors
         ddp._remove_autograd_hooks()
         ddp.reducer = ddp.logger = None  # Free the old buckets before the new ones are allocated.
         ddp._ddp_init_helper(parameters, sparse, names, ddp.static_graph)
     ddp.modules_buffers, ddp.named_module_buffers = buffers
-    _copy_settings(ddp, logged.get("comm_hook", ""))
+    _copy_settings(ddp, parameters, logged.get("comm_hook", ""))
     ddp.reducer._push_all_rebuilt_params()
     ddp._has_rebuilt_buckets = ddp.reducer._rebuild_buckets()
 
@@ -156,12 +160,11 @@ def _reduced_parameters(ddp: Any) -> set[torch.Tensor]:
     return trainable
 
 
-def _copy_settings(ddp: Any, hook_name: str) -> None:
+def _copy_settings(ddp: Any, parameters: list[torch.Tensor], hook_name: str) -> None:
     """Repeat on the new reducer what DDP had configured on the old one after constructing it."""
     if ddp.static_graph:
         ddp._static_graph_delay_allreduce_enqueued = False
         ddp.reducer._set_static_graph()
-        ddp.logger._set_static_graph()
     hooks, ddp._comm_hooks = ddp._comm_hooks, []
     for hook, state in hooks:
         ddp.register_comm_hook(state, hook)
@@ -170,7 +173,7 @@ def _copy_settings(ddp: Any, hook_name: str) -> None:
             ddp._register_builtin_comm_hook(builtin)
     if ddp.mixed_precision is not None:
         ddp.reducer._set_mixed_precision_param_dtype(ddp.mixed_precision.param_dtype)
-    if ddp._lazy_init_ran and any(hasattr(one, "_in_backward_optimizers") for one in ddp._module_parameters):
+    if any(hasattr(one, "_in_backward_optimizers") for one in parameters):
         ddp.reducer._set_optimizer_in_backward()
 
 
@@ -262,8 +265,8 @@ def scale_writes(scaler: Any) -> int | None:
 
 def reset_scaler(scaler: Any) -> None:
     """Make a GradScaler forget that it has unscaled gradients or stepped since its last update()."""
-    if scaler.is_enabled():
-        scaler._per_optimizer_states.clear()
+    if scaler.is_enabled() and scaler._scale is not None:
+        scaler.update(scaler._scale)  # With a given scale, it neither reads the gradients' flags nor waits.
 
 
 # ---- DataLoader ---------------------------------------------------------------------------------------------
@@ -383,13 +386,17 @@ def set_outermost_mode(kind: type[TorchFunctionMode], *, on: bool) -> None:
 
     The new mode goes below the modes of those blocks, but above the default device, which torch requires to be first.
     """
-    modes = [torch._C._pop_torch_function_stack() for _ in range(torch._C._len_torch_function_stack())][::-1]
-    modes = [mode for mode in modes if not isinstance(mode, kind)]
+    overrides: Any = torch.overrides
+    before = overrides._get_current_function_mode_stack()
+    modes = [mode for mode in before if not isinstance(mode, kind)]
     if on:
         default = getattr(torch._GLOBAL_DEVICE_CONTEXT, "device_context", None)
         modes.insert(int(default in modes[:1]), kind())
+    # The base class only pops and pushes. A mode's own methods may do more.
+    for mode in reversed(before):
+        TorchFunctionMode.__exit__(mode, None, None, None)  # type: ignore[no-untyped-call]
     for mode in modes:
-        torch._C._push_on_torch_function_stack(mode)
+        TorchFunctionMode.__enter__(mode)  # type: ignore[no-untyped-call]
 
 
 def versions_preserved(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[None]:
@@ -512,8 +519,11 @@ def keep_batches_coalesced(inner_of: Callable[[Any], Any]) -> None:
 
     @wraps(original)
     def batch_isend_irecv(p2p_op_list: list[Any]) -> Any:
-        _c10d._check_p2p_op_list(p2p_op_list)
-        inner, device = inner_of(p2p_op_list[0].group), p2p_op_list[0].tensor.device
+        first = p2p_op_list[0] if isinstance(p2p_op_list, list) and p2p_op_list else None
+        if not isinstance(first, torch.distributed.P2POp):
+            return original(p2p_op_list)  # It raises torch's own error.
+        inner = inner_of(first.group)
+        device = first.tensor.device
         if inner is None or not inner._get_backend(device).supports_coalescing:
             return original(p2p_op_list)
         inner._start_coalescing(device)

@@ -89,7 +89,7 @@ LIGHTNING: Final = Library(
     "2.5",
     "2.6",
     (
-        Use(_TRAINER, f"{_PYTORCH}:Trainer", "self._logger_connector self._checkpoint_connector"),
+        Use(_TRAINER, f"{_PYTORCH}:Trainer", "self._logger_connector"),
         Use(
             _TRAINER,
             f"{_PYTORCH}.loops.fit_loop:_FitLoop",
@@ -100,7 +100,7 @@ LIGHTNING: Final = Library(
         Use(
             _TRAINER,
             f"{_CONNECTORS}.checkpoint_connector:_CheckpointConnector",
-            "_get_loops_state_dict self._hparams_name",
+            "self._hparams_name",
         ),
         Use(
             _TRAINER,
@@ -109,7 +109,6 @@ LIGHTNING: Final = Library(
         ),
         Use(_TRAINER, f"{_PYTORCH}.strategies.launchers", "_MultiProcessingLauncher"),
         Use(_TRAINER, _RESULT, "_Metadata _Sync _ResultMetric"),
-        Use(_TRAINER, f"{_RESULT}:_Metadata", "_sync"),
         Use(_TRAINER, f"{_RESULT}:_Sync", "_should"),
         Use(
             _TRAINER,

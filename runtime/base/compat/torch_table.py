@@ -65,8 +65,7 @@ _TENSORS_AND_MODULES: Final = (
     Use(
         _BOTH,
         "torch._C",
-        "_has_storage _storage_Use_Count _is_fwd_grad_enabled DisableTorchFunctionSubclass _len_torch_function_stack "
-        "_pop_torch_function_stack _push_on_torch_function_stack",
+        "_has_storage _storage_Use_Count _is_fwd_grad_enabled DisableTorchFunctionSubclass",
     ),
     Use((PROTECT,), "torch.autograd", "backward"),  # wrapped in the steps of --drill, to see the loss
     Use((SKIPPED_WEIGHTS,), "torch.utils._python_dispatch", "TorchDispatchMode _get_current_dispatch_mode"),
@@ -89,7 +88,8 @@ _TENSORS_AND_MODULES: Final = (
     Use((TRAINER,), "torch:UntypedStorage", "_cdata"),
     Use((TRAINER,), "torch._C:_autograd", "_get_sequence_nr _top_saved_tensors_default_hooks"),
     Use((TRAINER,), "torch._C:_FunctionBase", "_sequence_nr"),
-    Use((TRAINER,), "torch.overrides", "_get_current_function_mode_stack _pop_mode_temporarily"),
+    Use(_BOTH, "torch.overrides", "_get_current_function_mode_stack"),
+    Use((TRAINER,), "torch.overrides", "_pop_mode_temporarily"),
     Use((TRAINER,), "torch.utils.checkpoint", "_checkpoint_hook"),
     Use((TRAINER,), "torch:Tensor", "_backward_hooks _post_accumulate_grad_hooks"),
     Use((TRAINER,), "torch.optim.optimizer", "_global_optimizer_pre_hooks _global_optimizer_post_hooks"),
@@ -124,10 +124,10 @@ _DATA_PARALLEL: Final = (
     Use(
         (PROTECT,),
         _DDP,
-        "_pre_forward _distributed_broadcast_coalesced _get_ddp_logging_data _build_params_for_reducer "
-        "_ddp_init_helper _build_debug_param_to_name_mapping _remove_autograd_hooks _register_builtin_comm_hook "
+        "_pre_forward _get_ddp_logging_data _build_params_for_reducer "
+        "_ddp_init_helper _remove_autograd_hooks _register_builtin_comm_hook "
         "self._use_python_reducer self._delay_all_reduce_all_params self._static_graph_delay_allreduce_enqueued "
-        "self._has_rebuilt_buckets self._lazy_init_ran self._module_parameters self._comm_hooks",
+        "self._has_rebuilt_buckets self._comm_hooks",
     ),
     Use(
         (PROTECT,),
@@ -135,14 +135,11 @@ _DATA_PARALLEL: Final = (
         "_push_all_rebuilt_params _rebuild_buckets _get_zeros_like_grad_buckets _set_static_graph "
         "_set_mixed_precision_param_dtype _set_optimizer_in_backward",
     ),
-    Use((PROTECT,), "torch.distributed:Logger", "_set_static_graph"),
-    Use((PROTECT,), _C10D, "_get_default_store"),
 )
 
 _INTERRUPTED_STEP: Final = (
     Use((KEEP_RANKS,), "torch.distributed:Reducer", "_reset_state _get_local_used_map"),
     Use((PROTECT,), "torch.amp:GradScaler", "self._scale"),
-    Use((KEEP_RANKS,), "torch.amp:GradScaler", "self._per_optimizer_states"),
     Use((KEEP_RANKS,), "torch.distributed._composable_state", "_module_state_mapping"),
     *(
         Use((KEEP_RANKS,), f"{_FSDP2}.{owner}", names, if_imported=_FSDP)
@@ -168,8 +165,8 @@ _PROCESS_GROUPS: Final = (
         (REBUILDABLE_GROUPS,),
         _C10D,
         "_new_process_group_helper _unregister_process_group _add_ephemeral_timeout_for_all_pgs "
-        "_check_p2p_op_list<2.14 batch_isend_irecv<2.14 _tensor_to_object rendezvous"
-        " _remove_flight_recorder_hook>=2.16",
+        "batch_isend_irecv<2.14 _tensor_to_object rendezvous "
+        "_remove_flight_recorder_hook>=2.16",
     ),
     Use(
         (REBUILDABLE_GROUPS,),
@@ -182,7 +179,7 @@ _PROCESS_GROUPS: Final = (
         "_start_coalescing _end_coalescing _allgather_base _reduce_scatter_base",
     ),
     Use((REBUILDABLE_GROUPS,), "torch._C:_distributed_c10d", "_create_work_from_future"),
-    Use((REBUILDABLE_GROUPS,), "torch.distributed.utils", "_sync_module_states _sync_params_and_buffers"),
+    Use((REBUILDABLE_GROUPS,), "torch.distributed.utils", "_sync_params_and_buffers"),
     Use(_BOTH, _C10D, "_world"),
     Use(_BOTH, f"{_C10D}:_World", "pg_map"),
     Use(_BOTH, "torch.distributed:ProcessGroup", "_get_backend _device_types"),

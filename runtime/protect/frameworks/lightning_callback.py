@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 _PUBLIC_MODULE: Final = "holdfast.lightning"
 _MODULE_ATTRIBUTES: Final = frozenset(vars(torch.nn.Module()))
 _TENSORS: Final = (torch.Tensor, torch.nn.Parameter)
+_LOOPS: Final = ("fit_loop", "validate_loop", "test_loop", "predict_loop")
 _RESTART_FLAGS: Final = ("_restarting", "_loaded_from_state_dict", "_resuming_from_checkpoint", "_restart_stage")
 """The fit loop has these set for one epoch after it loads a checkpoint. It then skips hooks and plateau schedulers."""
 
@@ -362,7 +363,7 @@ class _CheckpointHooks(Implicit):
             "global_step": trainer.global_step,
             "pytorch-lightning_version": _package_of(trainer).__version__,
             "state_dict": module.state_dict(),
-            "loops": trainer._checkpoint_connector._get_loops_state_dict(),
+            "loops": {name: getattr(trainer, name).state_dict() for name in _LOOPS},
             "callbacks": {one.state_key: one.state_dict() for one in self._callbacks},
             "optimizer_states": [one.state_dict() for one in trainer.optimizers],
             "lr_schedulers": [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs],

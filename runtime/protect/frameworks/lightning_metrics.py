@@ -86,8 +86,9 @@ class EpochMetrics(Implicit):
 
     @staticmethod
     def _packed_result(result: Any) -> dict[str, Any] | None:
-        meta = dict(vars(result.meta))
-        sync, reduce = meta.pop("_sync"), meta.pop("reduce_fx")
+        sync = result.meta.sync
+        meta = {name: value for name, value in vars(result.meta).items() if value is not sync}
+        reduce = meta.pop("reduce_fx")
         if sync.group is not None:
             return None
         return {

@@ -120,7 +120,8 @@ class ExternalLauncher:
         self._launcher, self._name = ProcessHandle(launcher), name
         grouped = dist.is_initialized()
         self._rank, self._world_size = (dist.get_rank(), dist.get_world_size()) if grouped else (0, 1)
-        store: Any = dist.distributed_c10d._get_default_store() if grouped else _own_store()
+        world: Any = dist.group.WORLD
+        store: Any = world.get_group_store() if grouped else _own_store()
         if store.add(f"holdfast {name} {os.getpid()}", 1) > 1:
             raise ConfigError(
                 "protect() was already called: pass all modules, optimizers and other objects in one call"

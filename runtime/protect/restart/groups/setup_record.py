@@ -12,7 +12,7 @@ import json
 import struct
 import sys
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass
 from types import FrameType
 from typing import Any, Final
@@ -27,8 +27,8 @@ from ....base import torch_compat
 
 RECORD_BYTES: Final = 64 << 20
 """A setup whose collectives return more than this is not recorded."""
-_WEIGHT_BROADCASTS: Final = frozenset({"_sync_module_states", "_sync_params_and_buffers"})
-"""The functions in which torch gives all replicas the weights of rank 0."""
+_WEIGHT_BROADCAST: Final = "_sync_params_and_buffers"
+"""The function in which torch gives all replicas the weights of rank 0."""
 _WITHOUT_RESULT: Final = frozenset({"barrier", "monitored_barrier", "send"})
 _WEIGHTS_BEGIN: Final = "weights begin"
 _WEIGHTS_END: Final = "weights end"
@@ -126,7 +126,7 @@ class SetupRecord:
             if not _broadcasts_weights():
                 raise NotRecorded("the setup calls broadcast where it first broadcast the weights")
             return
-        call = _caller({"broadcast_object_list"}) if operation == "broadcast" else None
+        call = _caller("broadcast_object_list") if operation == "broadcast" else None
         if call is not None and torch_compat.replace_sent_objects(call.f_locals, outputs[0], result.tensors[0]):
             return  # The source must use the recorded time stamp or seed too, as the other ranks do.
         if [(one.shape, one.dtype) for one in outputs] != [(one.shape, one.dtype) for one in result.tensors]:
@@ -164,12 +164,12 @@ def _copies(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
 
 
 def _broadcasts_weights() -> bool:
-    return _caller(_WEIGHT_BROADCASTS) is not None
+    return _caller(_WEIGHT_BROADCAST) is not None
 
 
-def _caller(names: Collection[str]) -> FrameType | None:
-    """The innermost running function that has one of these names."""
+def _caller(name: str) -> FrameType | None:
+    """The innermost running function of this name."""
     frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_code.co_name not in names:
+    while frame is not None and frame.f_code.co_name != name:
         frame = frame.f_back
     return frame

@@ -109,7 +109,7 @@ def test_a_rebuild_keeps_a_built_in_communication_hook(wrap):
 
 
 def test_the_broadcast_writes_to_the_tensors(wrap):
-    tensors = [torch.ones(2), torch.ones(3)]
+    tensors = [torch.ones(2), torch.ones(3, 2).t(), torch.ones((), dtype=torch.bool)]
     torch_compat.broadcast_as_ddp(wrap(), tensors)
     assert all(one._version > 0 and one.eq(1).all() for one in tensors)
 
@@ -264,3 +264,4 @@ def test_a_scaler_can_unscale_again_after_an_interrupted_step():
         scaler.unscale_(optimizer)
         torch_compat.reset_scaler(scaler)
     assert weight.grad.item() == 1
+    assert scaler.get_scale() == 65536
