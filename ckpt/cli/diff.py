@@ -18,7 +18,7 @@ from ..formats.configs import adapter_config, is_adapter, is_peft_model
 from ..formats.frameworks.adapters import AdapterView
 from ..universal.accounting import some, strange
 from ..universal.errors import UsageError
-from ..universal.file_kinds import kinds_of
+from ..universal.file_kinds import kinds_of, weight_files
 from ..universal.model import Checkpoint
 from ..universal.model_names import has_layer_numbers
 from ..universal.read import Reader
@@ -120,9 +120,7 @@ def _comparable(reader: Reader, other: Checkpoint, console: Console) -> Reader:
 
 def _unread_weights(reader: Reader) -> set[str]:
     """Return the files that may hold weights which the reader does not present."""
-    return {name for name, kind in kinds_of(reader.checkpoint.opaque).items() if kind == "tensors"} - second_copies(
-        reader
-    )
+    return weight_files(reader.checkpoint.opaque) - second_copies(reader)
 
 
 def _unchecked(a: Checkpoint, b: Checkpoint, arguments: argparse.Namespace) -> dict[str, str]:

@@ -42,6 +42,18 @@ def kinds_of(names: Iterable[str]) -> dict[str, FileKind]:
     return {name: "tensors" if name.partition("/")[0] in models else kind for name, kind in kinds.items()}
 
 
+def weight_files(names: Iterable[str]) -> set[str]:
+    """The files that may hold weights. Another model's subfolder also has others, such as its optimizer's state."""
+    candidates = [name for name, kind in kinds_of(names).items() if kind == "tensors"]
+    return {name for name in candidates if _holds_weights(name)}
+
+
+def _holds_weights(name: str) -> bool:
+    parts = name.split("/")
+    kinds = {_own_kind("/".join(parts[depth:])) for depth in range(len(parts))}
+    return "tensors" in kinds and kinds <= {"tensors", "companion"}
+
+
 def _own_kind(name: str) -> FileKind:
     for kind, pattern in _TRAINING:
         if re.fullmatch(pattern, name):

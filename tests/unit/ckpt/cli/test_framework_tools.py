@@ -414,6 +414,20 @@ def test_diff_compares_every_file_or_names_it(saved, tmp_path, ckpt):
     assert unchecked(ckpt("diff", source, folder, "--weights-only")) == set(os.listdir(folder)) - {"model.safetensors"}
 
 
+def test_diff_of_weights_ignores_the_other_files_of_a_checkpoint_in_a_subfolder(tmp_path, ckpt):
+    for run in ("a", "b"):
+        (tmp_path / run / "checkpoint-5").mkdir(parents=True)
+        (tmp_path / run / "config.json").write_text("{}")
+        for folder in (tmp_path / run, tmp_path / run / "checkpoint-5"):
+            save_file({"w": torch.ones(2)}, folder / "model.safetensors")
+        for name in ("training_args.bin", "trainer_state.json", "optimizer.pt"):
+            (tmp_path / run / "checkpoint-5" / name).write_text(run)
+    assert "checkpoint-5/optimizer.pt" in unchecked(ckpt("diff", tmp_path / "a", tmp_path / "b", "--weights-only"))
+    save_file({"w": torch.zeros(2)}, tmp_path / "b" / "checkpoint-5" / "model.safetensors")
+    found = ckpt("diff", tmp_path / "a", tmp_path / "b", "--weights-only", code=1)
+    assert found["other"] == ["file checkpoint-5/model.safetensors: the bytes differ"]
+
+
 @pytest.mark.parametrize("target", ["hf", "torch", "dcp:dp=2", "deepspeed:zero2,dp=2", "deepspeed:zero3,dp=2"])
 def test_the_weights_of_any_conversion_equal_those_of_its_source(saved, tmp_path, ckpt, target):
     source = series(saved / "lightning")[0]
