@@ -1362,14 +1362,16 @@ class InjectOrder(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class StopJob(_message.Message):
-    __slots__ = ("exit_code", "reason", "interrupted")
+    __slots__ = ("exit_code", "reason", "interrupted", "discards")
     EXIT_CODE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
+    DISCARDS_FIELD_NUMBER: _ClassVar[int]
     exit_code: int
     reason: str
     interrupted: bool
-    def __init__(self, exit_code: _Optional[int] = ..., reason: _Optional[str] = ..., interrupted: bool = ...) -> None: ...
+    discards: bool
+    def __init__(self, exit_code: _Optional[int] = ..., reason: _Optional[str] = ..., interrupted: bool = ..., discards: bool = ...) -> None: ...
 
 class Retire(_message.Message):
     __slots__ = ("host", "rank", "incarnation")

@@ -172,6 +172,8 @@ class StopJob:
     """The host that reported the failure, which is not sent the order."""
     interrupted: bool = False
     """Hosts or their state were lost, and the script is not at fault: a job with checkpoints can be run again."""
+    discards: bool = False
+    """The hosts must not save their snapshots, because the next run would resume from an incomplete state."""
 
 
 @dataclass(frozen=True, slots=True)

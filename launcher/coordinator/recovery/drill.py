@@ -51,6 +51,7 @@ class Drill:
         self.failed = False
         self.flawless = False
         """Whether it has passed with everything equal, and nothing lost."""
+        self._first_step: int | None = None
         self._pass = 0
         self._reports: dict[int, DrillReport] = {}
         self._expected: tuple[int, dict[int, int]] | None = None  # while ranks are replaced: the step, and their hosts
@@ -61,6 +62,8 @@ class Drill:
 
     def on_formed(self, step: int) -> int:
         """Return the pass of a generation that resumes from `step`, or 0 if it only trains."""
+        if self._first_step is None:
+            self._first_step = step
         repeats = self._expected == (step, self._hosts())
         self._missed += self._expected is not None and not repeats
         self._pass = self._pass + 1 if repeats else int(self.wanted)
@@ -127,11 +130,10 @@ class Drill:
         self.wanted = False
         self.failed = True
         event: dict[str, object] = {"event": "drill", "outcome": "failed", "reason": reason}
-        warning = "Do not resume from a checkpoint that this run saves: it has only the state that was protected"
-        return [
-            Record(event),
-            StopJob(exit_codes.USAGE, f"drill failed: {reason.rstrip('.')}. {warning} (see {GUIDE})"),
-        ]
+        # A job that has resumed keeps its steps: the checkpoint that it came from has no more state than a new one.
+        is_new = not self._first_step
+        line = f"drill failed: {reason.rstrip('.')} (see {GUIDE})"
+        return [Record(event), StopJob(exit_codes.USAGE, line, discards=is_new)]
 
     def _succeed(self) -> list[Action]:
         self.wanted = False
