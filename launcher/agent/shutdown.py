@@ -164,8 +164,12 @@ class HostShutdown:
             timeout_s = END_S + allowance_s(sum(buffer.nbytes for buffer in manager.buffers()))
         else:
             timeout_s = max(1.0, self._deadline - time.monotonic())
-        if self._handed_over or (supervisor is not None and supervisor.status.discards):
-            run.saved = True  # the other hosts have the state, or it is not wanted
+        if supervisor is not None and supervisor.status.discards and (saver is None or saver.is_new):
+            run.saved = True  # The state is not wanted.
+            if saver is not None:
+                saver.discard()
+        elif self._handed_over:
+            run.saved = True  # the other hosts have the state
             if saver is not None:
                 saver.child.end(0.0)
         elif saver is not None:

@@ -173,7 +173,7 @@ class StopJob:
     interrupted: bool = False
     """Hosts or their state were lost, and the script is not at fault: a job with checkpoints can be run again."""
     discards: bool = False
-    """The hosts must not save their snapshots, because the next run would resume from an incomplete state."""
+    """The hosts keep no checkpoint of this run, because the next run would resume from an incomplete state."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,9 +65,10 @@ def torchruns_weights(tmp_path_factory):
 @pytest.mark.parametrize("kind", in_ci(LOST_IN_DRILL, "ema", "stream", "late_counter", "decay"))
 @pytest.mark.parametrize("mode", in_ci(["--every=1", "--noisy", "--commit"], "--every=1"))
 def test_lost_state_is_named_with_its_remedy(tmp_path, kind, mode):
-    ended = drilled(tmp_path, kind, mode, options=("--checkpoint-dir", "saved", "--resume", "latest"))
+    periodic = ("--checkpoint-every", "2") if kind == "ema" else ()
+    ended = drilled(tmp_path, kind, mode, options=("--checkpoint-dir", "saved", "--resume", "latest", *periodic))
     assert ended.code == 2, ended.err
-    assert not list(tmp_path.glob("saved/step-*")), "the corrected script would resume without the lost state"
+    assert not list(tmp_path.glob("saved/[!.]*")), "the corrected script would resume without the lost state"
     (error,) = ended.errors
     assert f"drill failed: a restart of rank 0 lost {LOST_IN_DRILL[kind]} in main()" in error
     assert "run.memory" in error

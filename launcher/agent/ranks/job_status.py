@@ -40,7 +40,7 @@ class JobStatus:
         self.refusal: ConfigError | None = None
         """Why this host cannot run the job. It is reported in place of the coordinator's reason for stopping."""
         self.discards = False
-        """The coordinator has ordered that the snapshots are not saved."""
+        """The coordinator has ordered that no checkpoint of this run is kept."""
         self.done = False
         """The coordinator has reported that every rank finished."""
         self.decided_by_coordinator = False

@@ -26,8 +26,10 @@ from holdfast.ckpt.parity.client import PARITY_SLOT, ParityServiceClient
 from holdfast.ckpt.parity.placement.redundancy import Placement
 from holdfast.ckpt.saver.interval import NEVER, interval_text
 from holdfast.ckpt.saver.shared_page import SaverPage, published_checkpoints
-from holdfast.ckpt.saver.step_selection import folder_of
+from holdfast.ckpt.saver.step_selection import committed_steps, folder_of
 from holdfast.ckpt.saver.store import store_at
+from holdfast.ckpt.universal.errors import CheckpointError
+from holdfast.ckpt.universal.retention import POINTER, prune
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.log import job_log
@@ -451,6 +453,32 @@ class SaverProcess(Service):
             self._next_trainer(code)
         self._saved = code == 0
         return self._saved
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the job has started from step 0, so that its folder had no later step, and is in its first loop."""
+        return self._trainer == 1 and self._saving.start <= 0
+
+    def discard(self) -> None:
+        """Stop the saver of a new job without a final checkpoint, and remove those that it has written."""
+        folder = self._saving.folder
+        assert folder is not None
+        self.child.end(0.0)
+        try:
+            names = [path.name for step, path in committed_steps(folder).items() if step > 0]
+            for name in names:
+                with contextlib.suppress(CheckpointError):  # The other hosts remove the same files.
+                    prune(folder, [name])
+            if names and not committed_steps(folder):
+                with contextlib.suppress(FileNotFoundError):
+                    (folder / POINTER).unlink()
+            is_empty = max(committed_steps(folder), default=0) == 0
+        except (HoldfastError, OSError):
+            is_empty = False
+        if not is_empty:
+            job_log.warning(f"this run's checkpoints in {folder} lack unprotected state: remove them")
+        elif names:
+            job_log.info(f"removed {', '.join(names)}, so that the corrected script starts from step 0")
 
     def on_disk(self, trained: int) -> OnDisk:
         """Describe the folder's contents after finish(). `trained` is the last step of this host's ranks."""
