@@ -35,6 +35,7 @@ from ..state.adapters import Implicit
 from ..state.objects import labelled
 from ..state.values import Packer, Unpacker
 from .automatic import announcement, refuse, refuse_unless_supported
+from .callback_roster import CallbackRoster
 from .framework_state import Extra, named_extra, replace_until, with_held
 from .lightning_files import CheckpointFiles, continue_csv_logs
 from .lightning_metrics import EpochMetrics
@@ -127,6 +128,7 @@ class _Keeper:
         """Protect and restore the state. By now everything is wrapped and on its device, and no step has run."""
         loop, scaler = trainer.fit_loop, getattr(trainer.precision_plugin, "scaler", None)
         self.begun = True
+        self._roster = CallbackRoster(lambda: trainer.callbacks, _is_ours)
         others = [config.scheduler for config in trainer.lr_scheduler_configs]
         others += [one for one in (scaler, trainer.datamodule) if one is not None]
         kept = labelled([trainer.strategy.model, *trainer.optimizers, *others])
@@ -160,7 +162,7 @@ class _Keeper:
 
     def _owners(self) -> dict[str, Any]:
         """The objects to search for state. state_dict() and _averages() cover Lightning's own callbacks."""
-        callbacks = [one for one in self._trainer.callbacks if not _is_ours(one) and not _is_lightnings(type(one))]
+        callbacks = [one for one in self._roster.known() if not _is_lightnings(type(one))]
         data = {} if self._trainer.datamodule is None else {"data module": self._trainer.datamodule}
         return {"module": self._trainer.lightning_module, **labelled(callbacks), **data}
 
@@ -197,9 +199,14 @@ class _Keeper:
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Commit the last step and finish the run."""
         if self._waits:  # The restored step was the last one.
-            self._run.restore_rng()
+            self._resume()
         self._commit()
         self._run.end()
+
+    def _resume(self) -> None:
+        """Call before the first batch after a restore is read."""
+        self._run.restore_rng()
+        self._run.restorer.report_unprotected(self._roster.apply())
 
     def _commit(self) -> None:
         if self._trainer.global_step != self._committed:
@@ -231,7 +238,7 @@ class _Keeper:
         loaders = self._trainer.fit_loop._combined_loader
         if len(loaders.flattened) != 1:
             raise ConfigError(f"only one training loader is supported, got {len(loaders.flattened)}")
-        epochs = Epochs(loaders.flattened[0], lambda: self._run.restore_rng(), self._trainer.strategy.root_device)
+        epochs = Epochs(loaders.flattened[0], self._resume, self._trainer.strategy.root_device)
         loaders.flattened = [epochs.loader]
         return epochs
 
@@ -256,7 +263,8 @@ class _Keeper:
             "loops": loop.epoch_loop.state_dict(),
             "restart": {name: getattr(loop, name) for name in _RESTART_FLAGS if hasattr(loop, name)},
             "starts_twice": self._starts_twice,
-            "callbacks": {one.state_key: one.state_dict() for one in trainer.callbacks if not _is_ours(one)},
+            "callbacks": {one.state_key: one.state_dict() for one in self._roster.known()},
+            "roster": self._roster.state(),
             "files": {key: one.state_dict() for key, one in self._files.items()},
             "averages": [module.state_dict() for module in self._averages()],
             "metrics": dict(trainer._logger_connector._callback_metrics),  # Schedulers monitor these.
@@ -272,7 +280,7 @@ class _Keeper:
         else:
             loops["manual_optimization.optim_step_progress"]["total"].update(counts)
         loops["state_dict"]["_batches_that_stepped"] = progress.step
-        return state
+        return state | {"roster": None}
 
     def _follow_position(self) -> None:
         """Set the counters of epochs and batches, if the position comes from a loader with other batches."""
@@ -285,7 +293,7 @@ class _Keeper:
 
     def _averages(self) -> list[AveragedModel]:
         """The averaged models of callbacks, which leave them out of their state_dict()."""
-        return [m for one in self._trainer.callbacks for m in vars(one).values() if isinstance(m, AveragedModel)]
+        return [m for one in self._roster.known() for m in vars(one).values() if isinstance(m, AveragedModel)]
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of state_dict()."""
@@ -296,7 +304,8 @@ class _Keeper:
         self._starts_twice = state.get("starts_twice", self._starts_twice)
         for key in self._files.keys() & state.get("files", {}).keys():
             self._files[key].load_state_dict(state["files"][key])
-        for callback in trainer.callbacks:
+        self._roster.restore(state.get("roster"))
+        for callback in self._roster.known():
             if kept := state["callbacks"].get(callback.state_key):
                 callback.load_state_dict(kept)
         for module, kept in zip(self._averages(), state.get("averages", ()), strict=False):

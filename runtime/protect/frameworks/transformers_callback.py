@@ -43,6 +43,7 @@ from ..snapshot.sequence import repeats_script
 from ..state.adapters import FrameworkRecord
 from ..state.objects import labelled
 from .automatic import SEARCH, announcement, refuse, refuse_unless_supported
+from .callback_roster import CallbackRoster
 from .framework_state import Extra, named_extra, replace_until, with_held
 from .initial_weights import InitialWeights
 from .trl_metrics import restore_sums, unlogged_sums
@@ -117,17 +118,20 @@ def protecting(
 
 
 class _FirstCallback(TrainerCallback):  # type: ignore[misc]
-    """Calls the keeper before the script's callbacks see an event. The keeper's own events come after theirs."""
+    """Calls the keeper before the script's callbacks see an event.
+
+    A callback that removes itself makes the Trainer skip the next one, so only the first is sure to get every event.
+    """
 
     def __init__(self, trainer: Trainer, keeper: _Keeper) -> None:
         self._trainer = trainer
         self._keeper = keeper
 
     def lead(self) -> None:
-        """Move to the front, where the script may have inserted a callback. An event in progress keeps its list."""
-        handler = self._trainer.callback_handler
-        if handler.callbacks[0] is not self:
-            handler.callbacks = [self, *(one for one in handler.callbacks if one is not self)]
+        """Move to the front, where the script may have inserted a callback. Those behind this one keep their places."""
+        callbacks = self._trainer.callback_handler.callbacks
+        if callbacks[0] is not self:
+            callbacks[:] = [self, *(one for one in callbacks if one is not self)]
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """See _Keeper.before_training()."""
@@ -136,6 +140,15 @@ class _FirstCallback(TrainerCallback):  # type: ignore[misc]
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """See _Keeper.before_step()."""
         self._keeper.before_step()
+
+    def on_substep_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """See _Keeper.count_batch()."""
+        self._keeper.count_batch()
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """See _Keeper.count_batch()."""
+        self._keeper.count_batch()
+        self.lead()
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """See _Keeper.after_training()."""
@@ -166,10 +179,19 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
         self._final: dict[str, Any] | None = None  # The restored state, if train() had ended.
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """The keeper is the last callback, so that it undoes what the others change in this event."""
+        self._begin()
+
+    def _begin(self) -> None:
         """Protect and restore the state. By now everything is wrapped and on its device, and no step has run."""
         if self._begun:
-            refuse("auto_find_batch_size cannot change the batch size of a protected training: set a smaller one")
-        trainer, self._begun = self._trainer, True
+            return
+        self._begun = True
+        trainer = self._trainer
+        args = trainer.args
+        self._roster = CallbackRoster(
+            lambda: trainer.callback_handler.callbacks, lambda one: one is self or one is self.first
+        )
         self.weights.pause()
         kept = {"model": trainer.model_wrapped, "optimizer": trainer.optimizer.optimizer, "trainer": self}
         kept["scheduler"] = trainer.lr_scheduler
@@ -187,17 +209,20 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
         loader = trainer.callback_handler.train_dataloader
         per_step = args.gradient_accumulation_steps
         track = follow if is_prepared(loader) else Epochs
-        self._epochs = run.track_position(lambda: track(loader, run.restore_rng, args.device), per_step)
-        self._committed = state.global_step
+        self._epochs = run.track_position(lambda: track(loader, self._resume, args.device), per_step)
+        self._committed = trainer.state.global_step
         if run.step:
             for name in ("eval_on_start", "ignore_data_skip"):
                 replace_until(self._undo, args, name, False)
 
+    def _resume(self) -> None:
+        """Call before the first batch after a restore is read."""
+        self._run.restore_rng()
+        self._run.restorer.report_unprotected(self._roster.apply())
+
     def _owners(self) -> dict[str, Any]:
         trainer, accelerator = self._trainer, self._trainer.accelerator
-        callbacks = labelled(
-            one for one in trainer.callback_handler.callbacks if one is not self and one is not self.first
-        )
+        callbacks = labelled(self._roster.known())
         prepared = {name: getattr(accelerator, f"_{name}") for name in ("models", "optimizers", "custom_objects")}
         return {
             "trainer": trainer,
@@ -206,17 +231,14 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
             "accelerator": SimpleNamespace(**prepared),
         }
 
-    def on_substep_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Count the batch as used."""
+    def count_batch(self) -> None:
+        """Count a batch as used."""
         self._epochs.used += 1
-
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Count the last batch of the step as used."""
-        self._epochs.used += 1
-        self.first.lead()
 
     def before_training(self) -> None:
         """Make a warm standby wait before the callbacks, which start experiment trackers and open logs."""
+        if self._begun:
+            refuse("auto_find_batch_size cannot change the batch size of a protected training: set a smaller one")
         self.weights.pause()
         if not os.environ.get(env.KEEP_RANKS):  # Ranks that keep running would not repeat the callbacks' collectives.
             startup.end_setup([self._trainer.model_wrapped, self._trainer.optimizer.optimizer])
@@ -224,10 +246,11 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
 
     def after_training(self) -> None:
         """Commit the last step once the best model is loaded, and before callbacks may take the model apart."""
+        self._begin()
         if self._final is not None:
             self.load_state_dict(self._final)
         if not self._in_epoch:
-            self._run.restore_rng()
+            self._resume()
         state = self._trainer.state  # The last step's scores do not describe the weights of an earlier, better one.
         self._commit(
             scored=not self._trainer.args.load_best_model_at_end or state.best_global_step == state.global_step
@@ -261,6 +284,7 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
 
     def _run_epoch(self, *, epoch: int, **named: Any) -> None:
         """Under --keep-ranks, an epoch that another rank's loss interrupts continues from the restored step."""
+        self._begin()  # The keeper may have been skipped in on_train_begin.
         if self._trainer.is_deepspeed_enabled:
             self._run.keeper.refuse("uses DeepSpeed, which cannot discard an interrupted step")
         self._run.keeper.repeat(lambda: self._rest_of_epoch(epoch, dict(named)), lambda: self._recover(epoch))
@@ -327,6 +351,7 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
             "loss": trainer._tr_loss,
             "unlogged": json.dumps(unlogged_sums(trainer)),
             "callbacks": json.dumps([callback.state()["attributes"] for callback in self._callbacks()]),
+            "roster": self._roster.state(),
             "stops": trainer.control.should_training_stop,
             "metrics": _JSON.encode(self._metrics),
         }
@@ -337,7 +362,7 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
         counts = json.loads(state["counts"])
         counts |= dict.fromkeys(counts.keys() & {"_globalstep_last_logged", "_initial_global_step"}, step)
         position = json.loads(state["state"]) | {"global_step": step}
-        return state | {"state": json.dumps(position), "counts": json.dumps(counts)}
+        return state | {"state": json.dumps(position), "counts": json.dumps(counts), "roster": None}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of state_dict()."""
@@ -349,6 +374,7 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
         vars(trainer).update(json.loads(state["counts"]), _tr_loss=state["loss"].to(trainer.args.device))
         for callback, attributes in zip(self._callbacks(), json.loads(state["callbacks"]), strict=True):
             vars(callback).update(attributes)
+        self._roster.restore(state.get("roster"))
         restore_sums(trainer, json.loads(state.get("unlogged", "{}")))
         trainer.control.should_training_stop = state["stops"]
         self._metrics = json.loads(state.get("metrics", "null"))
@@ -357,4 +383,4 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
 
     def _callbacks(self) -> list[Any]:
         """The callbacks that have state."""
-        return [one for one in self._trainer.callback_handler.callbacks if isinstance(one, ExportableState)]
+        return [one for one in self._roster.initial if isinstance(one, ExportableState)]

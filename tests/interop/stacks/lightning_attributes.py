@@ -41,8 +41,17 @@ class Average(lightning.Callback):
             self.weights[name].lerp_(weight.detach(), 0.1)
 
 
+class Damping(lightning.Callback):
+    def on_before_optimizer_step(self, trainer, module, optimizer):
+        next(module.parameters()).grad.mul_(0.25)
+        if trainer.global_step == 2:
+            trainer.callbacks.remove(self)
+
+
 module = Counting()
 average = Average()
-trainer = lightning.Trainer(max_epochs=3, enable_checkpointing=False, callbacks=[average], **trainer_arguments())
+trainer = lightning.Trainer(
+    max_epochs=3, enable_checkpointing=False, callbacks=[average, Damping()], **trainer_arguments()
+)
 trainer.fit(module, *loaders)
 save(given, module, module.means, [weight.tolist() for weight in average.weights.values()])

@@ -29,6 +29,17 @@ class Ramp(TrainerCallback):
             die_once(given, state.global_step)
 
 
+class Damping(TrainerCallback):
+    """The last callback. When it removes itself, the Trainer skips the one behind it."""
+
+    def on_pre_optimizer_step(self, args, state, control, model, **_):
+        next(model.parameters()).grad.mul_(0.25)
+
+    def on_step_end(self, args, state, control, **_):
+        if state.global_step == 7:
+            trainer.remove_callback(self)
+
+
 class BatchSamplerShard(torch.utils.data.BatchSampler):
     """Named like Accelerate's, as ms-swift's is."""
 
@@ -70,5 +81,6 @@ settings = TrainingArguments(**training_arguments(given), eval_strategy="epoch")
 ramp = Ramp()
 trainer = Subclass(gpt2(), settings, train_dataset=texts(40), eval_dataset=texts(4), callbacks=[ramp])
 trainer.penalty = Penalty()
+trainer.add_callback(Damping())
 trainer.train()
 save(given, trainer.model, ramp.epochs, [entry.get("eval_loss") for entry in trainer.state.log_history])
