@@ -7,6 +7,7 @@ the script's setup continues ──▶ undo_setup(): restore again what it has c
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from holdfast.ckpt.step_evidence import epoch_conflict
@@ -233,8 +234,12 @@ class Restorer:
         session.guarded(lambda: batches.load_state_dict(position))
         self._checkpoints.report.add(batches.report)
         if (doubt := batches.doubt).reason and "foreign" not in position:
-            report = session.doubt if doubt.verifiable else session.inexact
-            report(step, f"the data may differ after step {step}: {doubt.reason}")
+            why = f"the data may differ after step {step}: {doubt.reason}"
+            report = partial(session.doubt if doubt.verifiable else session.inexact, step, why)
+            if doubt.watch is None:
+                report()
+            else:
+                doubt.watch(report)
 
     def undo_setup(self) -> None:
         """Undo changes made by the setup code after a restart: the restored state already includes their effect."""

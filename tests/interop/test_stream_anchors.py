@@ -476,6 +476,27 @@ def test_another_stream_is_read_from_its_start(other: Any, capfd: Any) -> None:
     assert OTHER_BATCHES in printed
 
 
+@pytest.mark.parametrize(
+    ("workers", "later_workers", "buffer", "doubts"),
+    [(0, 0, 7, 0), (2, 2, 7, 0), (0, 0, 9, 1), (2, 2, 9, 1), (0, 2, 7, 1)],
+)
+def test_a_resume_is_doubted_only_if_it_cannot_reproduce_the_recorded_batch(
+    workers: int, later_workers: int, buffer: int, doubts: int
+) -> None:
+    first = Batches(DataLoader(shuffled(tables()), 2, num_workers=workers))
+    for _ in range(9):
+        next(first)
+    second = Batches(DataLoader(shuffled(tables(), buffer), 2, num_workers=later_workers))
+    second.load_state_dict(first.state_dict())
+    first.close()
+    reports = []
+    second.doubt.watch(lambda: reports.append("doubt"))
+    for _ in range(6):
+        next(second)
+    second.close()
+    assert len(reports) == doubts
+
+
 def test_batches_that_were_read_ahead_keep_their_random_numbers() -> None:
     loaders = (DataLoader(augmented(shuffled(tables())), 3, collate_fn=masking) for _ in range(2))
     first, second = (Epochs(loader, lambda: None) for loader in loaders)

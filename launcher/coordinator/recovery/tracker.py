@@ -137,12 +137,16 @@ class RecoveryTracker:
         else:
             self.exactness.carried(restored.inexact_since)
         recovery = self._unreported
+        lines = []
         if restored.generation == self._membership.generation and recovery is not None:
             recovery.record(rank, restored)
         else:
+            if restored.doubt and LOADER not in self.exactness.doubts:  # No recovery's line gives the reason.
+                lines.append(Announce(f"NOT exact until a comparison agrees: {restored.doubt}"))
             self.exactness.doubt([LOADER] if restored.doubt else restored.unprotected, restored.step + 1)
         since = self.exactness.since  # a checkpoint or a data loader may change it outside any recovery
-        return [Record({"event": "inexact", "since": since})] if since != before else []
+        events = [Record({"event": "inexact", "since": since})] if since != before else []
+        return [*events, *lines]
 
     def on_resumed(self, step: int | None, committed_ns: int) -> list[Action]:
         """End the recovery in progress. `step` is its first committed step, or None if no step was left."""

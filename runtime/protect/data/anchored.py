@@ -26,11 +26,27 @@ class AnchoredPosition:
         self._log = log
         self.anchor: Any = None
         self._after: dict[int, Any] = {}  # The anchor after each batch that is read but not used.
+        self._on_doubt: Callable[[], None] | None = None
 
     @property
     def is_followed(self) -> bool:
         """Whether the batches of this pass come with notes. Those of an iterator that was already running do not."""
         return self._anchors.tally.latest is not None
+
+    @property
+    def checks_itself(self) -> bool:
+        """Whether each reader that has begun will compare a batch with that of its mark when it resumes."""
+        pairs = zip(self.anchor["marks"], self.anchor["counts"], strict=True)
+        return all(mark is not None or not count for mark, count in pairs)
+
+    def watch(self, on_doubt: Callable[[], None]) -> None:
+        """Call `on_doubt` once if the restored anchor cannot be used, or if one of those batches differs."""
+        self._on_doubt = on_doubt
+
+    def _doubt(self) -> None:
+        if (on_doubt := self._on_doubt) is not None:
+            self._on_doubt = None
+            on_doubt()
 
     def new_epoch(self) -> None:
         """See BatchSource."""
@@ -42,6 +58,7 @@ class AnchoredPosition:
         """Drop the anchor unless it is that of this loader after `taken` batches."""
         if self.anchor is not None and not (self._anchors.fits(self.anchor) and sum(self.anchor["counts"]) == taken):
             self.anchor = None
+            self._doubt()
 
     def open(self) -> Iterator[Any]:
         """Call iter()."""
@@ -72,6 +89,8 @@ class AnchoredPosition:
 
     def use(self, taken: int) -> None:
         """See BatchSource."""
+        if self._anchors.tally.differs:
+            self._doubt()
         self.anchor = self._after.get(taken - 1, self.anchor)
         self._after = {number: anchor for number, anchor in self._after.items() if number >= taken}
         if self.anchor is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
@@ -41,6 +41,8 @@ class DataDoubt:
     verifiable: bool = False
     """Whether an identical recomputed batch settles the doubt. It does not for a lost generator, which may change only
     one sample in a thousand."""
+    watch: Callable[[Callable[[], None]], None] | None = None
+    """Set if the loader checks its batches itself. It takes a function to call if the doubt turns out to apply."""
 
 
 def epoch_receivers(loader: Any) -> list[Any]:

@@ -12,6 +12,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from itertools import chain, count
 from typing import Any, Final
 
@@ -135,7 +136,7 @@ class Streamed:
         """See BatchSource."""
         keeper = self._stream.keeper
         if self._anchored is not None and self._anchored.anchor is not None:
-            return ANCHORED
+            return replace(ANCHORED, watch=self._anchored.watch) if self._anchored.checks_itself else ANCHORED
         if keeper is not None or not (self._indexed and self._started) or has_history(self._inner):
             doubt = unsure(self._loader, keeper) if self._draws else DataDoubt()
             return NOT_KEPT if self._lost and not doubt.reason else doubt

@@ -42,6 +42,8 @@ class Tally:
         self.final_states: dict[int, States] = {}
         self.repeats = False
         """Whether the next batch is already counted."""
+        self.differs = False
+        """Whether a reader could not reproduce the batch of the mark from which it resumed."""
         self._cost = RereadCost(loader)
 
     def next_batch(self, next_item: Callable[[], Any]) -> Any:
@@ -53,6 +55,7 @@ class Tally:
 
     def receive(self, note: Note) -> bool:
         """Update the anchor, and return whether the note comes with a batch."""
+        self.differs |= note.differs
         if not note.has_batch:
             if note.final_states:
                 self.final_states[note.worker] = note.final_states

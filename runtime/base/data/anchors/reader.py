@@ -62,6 +62,8 @@ class Note:
     """Why the reader makes no more marks in this epoch."""
     read_s: float = 0.0
     rereads_files: bool = False
+    differs: bool = False
+    """Whether a resume could not reproduce the batch of its mark."""
     final_states: States = field(default_factory=dict)
     """After the last batch: the generators that this process has advanced, LAST_MARK and BEGINNING."""
 
@@ -88,6 +90,7 @@ class _Epoch:
         self._watching = True
         self._samples: Iterator[Any] = iter(())
         self._last_mark: bytes | None = None
+        self.differs = False
         self.problem = "yields another batch"
         """What the dataset does at a mark for which go_to() has returned None."""
 
@@ -152,7 +155,14 @@ class _Epoch:
         self._count += 1
         read_s = time.perf_counter() - began
         rereads_files = self._cursor is not None and self._cursor.rereads_files
-        return batch, Note(self.worker, mark=mark, reason=self._reason, read_s=read_s, rereads_files=rereads_files)
+        return batch, Note(
+            self.worker,
+            mark=mark,
+            reason=self._reason,
+            read_s=read_s,
+            rereads_files=rereads_files,
+            differs=self.differs,
+        )
 
     def _mark(self, position: Any, before: States, batch: Any) -> bytes | None:
         assert self._cursor is not None
@@ -223,6 +233,7 @@ class _Epoch:
         count, _, _, expected = encoding.decode(mark)
         marked = self.read_to(count + 1, None)
         if marked is None or batch_digest(marked[0]) != expected:
+            self.differs = True
             terminal.warning(
                 "the data stream also yields other batches from the start of the epoch, so samples may be repeated "
                 "or skipped: its files, its seed or its division among the ranks have changed"
@@ -297,8 +308,8 @@ class MarkingReader(IterableDataset[Any]):
                 elif worker == anchor["last"] and last is not None:
                     yield last
             yield from iter(epoch.read, None)
-            if states := epoch.final_states:
-                yield 0, Note(worker, has_batch=False, final_states=states)
+            if (states := epoch.final_states) or epoch.differs:
+                yield 0, Note(worker, has_batch=False, final_states=states, differs=epoch.differs)
         finally:
             epoch.close()
 

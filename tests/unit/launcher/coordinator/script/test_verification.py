@@ -316,6 +316,17 @@ def test_clearing_all_doubts_leaves_a_known_difference(different, since):
     assert record.event == {"event": "doubts_cleared", "cleared": ["it"], "since": since}
 
 
+def test_a_doubt_about_the_data_outside_a_recovery_is_announced_once():
+    job = Script()
+    job.train(5, 6)
+    doubt = Restored(job.coordinator.membership.generation, 6, doubt="other data may come")
+    actions = [action for rank in (0, 1) for action in job.coordinator.recoveries.on_restored(rank, doubt)]
+    assert actions == [
+        Record({"event": "inexact", "since": 7}),
+        Announce("NOT exact until a comparison agrees: other data may come"),
+    ]
+
+
 def test_replicas_that_differ_stop_sharing_and_their_mixed_snapshot_is_never_called_exact():
     job = Script()
     job.step(5, peers=True)
