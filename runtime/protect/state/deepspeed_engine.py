@@ -131,12 +131,17 @@ class EngineProgress(Implicit):
     def _attributes(self) -> dict[str, tuple[Any, tuple[str, ...]]]:
         engine, optimizer = self._engine, self._engine.optimizer
         scaler = vars(optimizer).get("loss_scaler") or vars(optimizer).get("loss_scale_config") or optimizer
+        # Only some releases have gas_boundary_ctr.
         return {
-            "engine": (engine, (*_COUNTERS, "_global_grad_norm")),
+            "engine": (engine, (*_COUNTERS, "_global_grad_norm", "gas_boundary_ctr")),
             "optimizer": (optimizer, ("overflow",)),
             "scale": (scaler, _SCALE),
             "rate": (engine.lr_scheduler, ("_last_lr",)),  # DeepSpeed's schedulers leave it out of their state_dict().
         }
+
+    def restores(self, thing: Any, attribute: str) -> bool:
+        """See Implicit."""
+        return any(thing is owner and attribute in names for owner, names in self._attributes().values())
 
     def _objects(self) -> dict[str, Any]:
         engine = self._engine
