@@ -394,9 +394,9 @@ def set_outermost_mode(kind: type[TorchFunctionMode], *, on: bool) -> None:
         modes.insert(int(default in modes[:1]), kind())
     # The base class only pops and pushes. A mode's own methods may do more.
     for mode in reversed(before):
-        TorchFunctionMode.__exit__(mode, None, None, None)  # type: ignore[no-untyped-call]
+        TorchFunctionMode.__exit__(mode, None, None, None)
     for mode in modes:
-        TorchFunctionMode.__enter__(mode)  # type: ignore[no-untyped-call]
+        TorchFunctionMode.__enter__(mode)
 
 
 def versions_preserved(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[None]:
