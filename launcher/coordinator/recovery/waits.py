@@ -111,7 +111,7 @@ class WaitReporter:
         excused = {*membership.joins, *membership.finished(), *self._assignment.absent()}
         late = [rank for rank, record in membership.ranks.items() if rank not in excused and not record.ended]
         if unstarted := [rank for rank in late if not membership.ranks[rank].alive]:
-            then = "it starts once the old process has exited and its device has passed any check"
+            then = "it starts once the old one has exited, its device has passed any check and imports are loaded"
             return Wait("process", f"a process for {_listed('rank', unstarted)}; {then}")
         if late:
             then = "a rank that makes no progress is replaced (--lease-start, --lease-user)"
