@@ -164,7 +164,7 @@ class HostShutdown:
             timeout_s = END_S + allowance_s(sum(buffer.nbytes for buffer in manager.buffers()))
         else:
             timeout_s = max(1.0, self._deadline - time.monotonic())
-        if supervisor is not None and supervisor.status.discards and (saver is None or saver.is_new):
+        if self._discards():
             run.saved = True  # The state is not wanted.
             if saver is not None:
                 saver.discard()
@@ -189,6 +189,13 @@ class HostShutdown:
                 saver = daemons.make_saver(saving.into(run.folder))
                 saver.child.start()
                 run.saved = saver.finish(timeout_s)
+
+    def _discards(self) -> bool:
+        supervisor = self._parts.supervisor
+        saver = self._parts.daemons.saver
+        if supervisor is None or not (steps := supervisor.status.discarded_steps):
+            return False
+        return saver is None or saver.is_new(steps)
 
     def _has_other_hosts(self) -> bool:
         session = self._parts.session

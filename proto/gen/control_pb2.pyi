@@ -1362,16 +1362,16 @@ class InjectOrder(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class StopJob(_message.Message):
-    __slots__ = ("exit_code", "reason", "interrupted", "discards")
+    __slots__ = ("exit_code", "reason", "interrupted", "discarded_steps")
     EXIT_CODE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
-    DISCARDS_FIELD_NUMBER: _ClassVar[int]
+    DISCARDED_STEPS_FIELD_NUMBER: _ClassVar[int]
     exit_code: int
     reason: str
     interrupted: bool
-    discards: bool
-    def __init__(self, exit_code: _Optional[int] = ..., reason: _Optional[str] = ..., interrupted: bool = ..., discards: bool = ...) -> None: ...
+    discarded_steps: int
+    def __init__(self, exit_code: _Optional[int] = ..., reason: _Optional[str] = ..., interrupted: bool = ..., discarded_steps: _Optional[int] = ...) -> None: ...
 
 class Retire(_message.Message):
     __slots__ = ("host", "rank", "incarnation")

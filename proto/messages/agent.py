@@ -172,8 +172,8 @@ class StopJob:
     """The host that reported the failure, which is not sent the order."""
     interrupted: bool = False
     """Hosts or their state were lost, and the script is not at fault: a job with checkpoints can be run again."""
-    discards: bool = False
-    """The hosts keep no checkpoint of this run, because the next run would resume from an incomplete state."""
+    discarded_steps: int = 0
+    """If not 0, the steps that a new job has made. The hosts keep no checkpoint of them: it would lack state."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -454,10 +454,14 @@ class SaverProcess(Service):
         self._saved = code == 0
         return self._saved
 
-    @property
-    def is_new(self) -> bool:
-        """Whether the job has started from step 0, so that its folder had no later step, and is in its first loop."""
-        return self._trainer == 1 and self._saving.start <= 0
+    def is_new(self, trained: int) -> bool:
+        """Whether this run has started from step 0, is in its first loop, and has made every step in the folder."""
+        assert self._saving.folder is not None
+        try:
+            newest = max(committed_steps(self._saving.folder), default=0)
+        except HoldfastError:
+            return False
+        return self._trainer == 1 and self._saving.start <= 0 and newest <= trained
 
     def discard(self) -> None:
         """Stop the saver of a new job without a final checkpoint, and remove those that it has written."""

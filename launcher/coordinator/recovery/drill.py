@@ -52,6 +52,7 @@ class Drill:
         self.flawless = False
         """Whether it has passed with everything equal, and nothing lost."""
         self._first_step: int | None = None
+        self._last_step = 0
         self._pass = 0
         self._reports: dict[int, DrillReport] = {}
         self._expected: tuple[int, dict[int, int]] | None = None  # while ranks are replaced: the step, and their hosts
@@ -85,6 +86,7 @@ class Drill:
         if not self.wanted:
             return [DrillOrder(report.generation, proceed=True, ranks=(rank,)), *self._abandon()], False
         self._reports[rank] = report
+        self._last_step = max(self._last_step, report.last_step)
         if self._reports.keys() < membership.members.keys():
             return [], False
         outcomes = {report.outcome for report in self._reports.values()}
@@ -131,9 +133,9 @@ class Drill:
         self.failed = True
         event: dict[str, object] = {"event": "drill", "outcome": "failed", "reason": reason}
         # A job that has resumed keeps its steps: the checkpoint that it came from has no more state than a new one.
-        is_new = not self._first_step
+        discarded = 0 if self._first_step else self._last_step
         line = f"drill failed: {reason.rstrip('.')} (see {GUIDE})"
-        return [Record(event), StopJob(exit_codes.USAGE, line, discards=is_new)]
+        return [Record(event), StopJob(exit_codes.USAGE, line, discarded_steps=discarded)]
 
     def _succeed(self) -> list[Action]:
         self.wanted = False

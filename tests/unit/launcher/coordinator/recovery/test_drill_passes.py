@@ -60,7 +60,7 @@ def test_one_failing_rank_ends_the_job(job):
     form(job, BASE)
     (stop,) = of(StopJob, report(job, "passed", "failed"))
     assert "drill failed: on rank 1" in stop.reason
-    assert stop.discards
+    assert stop.discarded_steps == 7
 
 
 def test_a_failed_drill_keeps_the_steps_of_a_job_that_has_resumed():
@@ -70,7 +70,7 @@ def test_a_failed_drill_keeps_the_steps_of_a_job_that_has_resumed():
     report(job, "repeat", "repeat")
     form(job, BASE)
     (stop,) = of(StopJob, report(job, "passed", "failed"))
-    assert not stop.discards
+    assert stop.discarded_steps == 0
 
 
 def test_a_kill_in_the_second_pass_starts_the_drill_again(job):
