@@ -34,6 +34,7 @@ from holdfast.proto.messages.agent import (
     Term,
 )
 from holdfast.proto.messages.bad_device import PLACE, BadDevice
+from holdfast.proto.messages.drill import DrillState
 from holdfast.proto.messages.rank import HeldBefore, PlannedEnd, RestartPolicy, local
 from holdfast.proto.messages.stalls import CheckDevice, KillRank, Stalls
 from holdfast.proto.net.codec import of_proto, to_proto
@@ -124,6 +125,7 @@ class ClusterState:
     policy: RestartPolicy = RestartPolicy.REPLACE_ONE
     partitions: tuple[Partition, ...] = ()  # partitions under which snapshots may exist
     tie_epoch: int = 0  # grows when a leader gives up the casting vote; 0 if no rendezvous file breaks ties
+    drill: DrillState = field(default_factory=DrillState)
 
 
 GONE: Final = -1
@@ -241,6 +243,8 @@ AgentOrder = (
     | StopJob
     | JobDone
 )
+HostOrder = AgentOrder | DrillState
+"""What a host acts on. It learns of a drill's new phase from the cluster state."""
 
 
 # ---- placements --------------------------------------------------------------------------------

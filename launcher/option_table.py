@@ -340,6 +340,7 @@ GROUPS: Final = {
             "--drill",
             "",
             "rehearse a recovery in the first steps, and exit with code 2 if the script does not recover correctly",
+            variable=env.DRILL,
         ),
         Option("--faults", "SPEC", "faults to inject, separated by ';', such as rank=2,step=5,at=backward:3,kind=kill"),
     ),

@@ -29,6 +29,8 @@ SNAPSHOT_EVERY: Final = "HOLDFAST_SNAPSHOT_EVERY"  # steps between snapshots, or
 MTBF: Final = "HOLDFAST_MTBF"  # --mtbf, in seconds
 MEMORY: Final = "HOLDFAST_MEMORY"  # folder in memory for a script's own checkpoints; unset: there is no room
 PROTECT: Final = "HOLDFAST_PROTECT"  # "1": --protect
+DRILL: Final = "HOLDFAST_DRILL"  # "1": --drill
+STARTS_OVER: Final = "over"  # a value of DRILL: the drill is over, and this process begins where the launch began
 HANDOVER: Final = "HOLDFAST_HANDOVER"  # abstract unix socket for a program that would start its own ranks
 WARM_STANDBYS: Final = "HOLDFAST_WARM_STANDBYS"  # "1": --warm-standbys
 KEEP_RANKS: Final = "HOLDFAST_KEEP_RANKS"  # "1": --keep-ranks
@@ -63,6 +65,6 @@ OF_RANK: Final = (
     *(JOB, TOKEN, AGENT, SNAPSHOT_MANAGER, PARITY_SERVICE, SAVER, COORDINATOR, RUN_DIR, ADDRESS, HOST, HOST_LEASE),
     *(INCARNATION, FAULTS, PRELOADED, MIN_RANKS, MAX_RANKS, CHECKPOINTS, RESUME, TRANSPORT, ZERO, RECOVERY, MEMORY),
     *(SNAPSHOT_EVERY, SNAPSHOTS, PROTECT, HANDOVER, WARM_STANDBYS, KEEP_RANKS, SETUP_RECORDS, SETUP_ALONE),
-    *(SEED, TRAINING_SINCE, OWNER, TRACE, MTBF, RESUME_STEP, RESUME_MAP),
+    *(SEED, TRAINING_SINCE, OWNER, TRACE, MTBF, RESUME_STEP, RESUME_MAP, DRILL),
 )
 """The variables that describe one rank of one job. A program that the rank starts must not act on them."""

@@ -48,6 +48,7 @@ class Variable(NamedTuple):
     tensors: int = 0
     magnitude: float = 0.0
     """The number of its tensors, and the sum of the absolute values of their sampled elements."""
+    is_module: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

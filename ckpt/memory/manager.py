@@ -135,6 +135,7 @@ class Manager:
             "admit": (("rank", "protector"), self._admit),
             "adopt": (ROLES, self._adopt),
             "drop": (("rank",), self._drop),
+            "drop_all": (("agent",), self._drop_all),
             **RecordStore().operations(("rank",)),
             "stats": (ROLES, self._stats),
             "bye": (("agent", "admin"), self._bye),
@@ -209,6 +210,12 @@ class Manager:
 
     def _drop(self, call: Call) -> dict[str, Any]:
         self._store(call).drop(*_place(call))
+        return {}
+
+    def _drop_all(self, call: Call) -> dict[str, Any]:
+        store = self._store(call)
+        for row in store.listing():
+            store.drop(row["slot"], row["half"])
         return {}
 
     def _stats(self, call: Call) -> dict[str, Any]:

@@ -136,6 +136,7 @@ class Saver:
                 quiet = time.monotonic() - changed_s > QUIET_S
                 if quiet and self._stopping.wait(self.rest_s):
                     break
+                was_paused = self._page.paused
                 try:
                     version, buffers = self._need_client().watch(since, 0.0 if quiet else WATCH_S)
                 except PeerLost:
@@ -145,6 +146,10 @@ class Saver:
                     continue
                 if version != since:
                     since, changed_s = version, time.monotonic()
+                if was_paused or self._page.paused:
+                    self._page.due = NO_STEP
+                    changed_s = time.monotonic()
+                    continue
                 self._schedule(buffers)
                 if self._turn(buffers):
                     since = 0  # changes during the save have not been seen

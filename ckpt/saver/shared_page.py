@@ -9,6 +9,7 @@
     saver   WRITE_MS             how long the last checkpoint took, by which the agent stops before a time limit
     agent   TRAINER              number of the script's current trainer
     agent   DUTY                 whether to save now, because hosts are missing
+    agent   PAUSED               whether to write only a final checkpoint, because a drill may discard the steps
 
 The agent creates the one-page file before the saver and the ranks start. Each word has one writer and is stored
 atomically. Invariants: an unset due step reads as NO_STEP, and a loss is always read together with its step.
@@ -48,6 +49,7 @@ class SaverWord(IntEnum):
     FAILED = 6
     LISTED = 7  # the trainer whose checkpoints follow; 0 until the store has answered
     CHECKPOINTS = 8  # LISTED_STEPS words, newest first: step + 1, or 0
+    PAUSED = 14
     WRITE_MS = 15  # 0 until a checkpoint is written
     LOSSES = 16  # a ring of VALIDATIONS pairs: the key of a trainer's step, or 0, and the bits of a double
 
@@ -120,6 +122,15 @@ class SaverPage:
     @duty.setter
     def duty(self, duty: SaveDuty) -> None:
         self._words[SaverWord.DUTY] = duty
+
+    @property
+    def paused(self) -> bool:
+        """Whether the agent has asked the saver to write nothing until it is stopped."""
+        return bool(self._words[SaverWord.PAUSED])
+
+    @paused.setter
+    def paused(self, paused: bool) -> None:
+        self._words[SaverWord.PAUSED] = int(paused)
 
     @property
     def failed(self) -> bool:

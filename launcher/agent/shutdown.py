@@ -13,9 +13,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.ckpt.memory.deadlines import allowance_s
+from holdfast.proto import env
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.log import job_log
+from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import PlannedEnd
+from holdfast.runtime.base.repeat.files.rehearsed import RehearsedFiles
 from holdfast.runtime.base.repeat.output_folders import remove_links
 
 from .. import job_registry
@@ -127,6 +130,10 @@ class HostShutdown:
             stack.callback(self._kill_untracked_ranks)
             stack.callback(daemons.manager.close)
             stack.callback(self._save_memory_folder)
+            if self._run.options.drill and session is not None:
+                # A host that is cut off may not have heard that the drill is over, and that the files are training's.
+                is_informed = not self._site.several or session.silence_s < self._run.options.host_lease_s
+                stack.callback(self._settle_rehearsed_files, undoes=is_informed and self._discards())
             if daemons.parity_service is not None:  # the last checkpoint may need parity
                 stack.callback(daemons.parity_service.close)
             # A stopped host leaves the job only after it has saved. The other hosts, which may be stopped later or not
@@ -167,7 +174,8 @@ class HostShutdown:
         if self._discards():
             run.saved = True  # The state is not wanted.
             if saver is not None:
-                saver.discard()
+                saver.child.end(0.0)
+                run.disk = saver.on_disk(NO_STEP)
         elif self._handed_over:
             run.saved = True  # the other hosts have the state
             if saver is not None:
@@ -191,11 +199,19 @@ class HostShutdown:
                 run.saved = saver.finish(timeout_s)
 
     def _discards(self) -> bool:
+        """Whether the job ends in the middle of a drill, with a state that the drill's restart may have damaged."""
+        session = self._parts.session
         supervisor = self._parts.supervisor
-        saver = self._parts.daemons.saver
-        if supervisor is None or not (steps := supervisor.status.discarded_steps):
+        if session is None or supervisor is None or supervisor.status.finished:
             return False
-        return saver is None or saver.is_new(steps)
+        return session.cluster.drill.phase in (DrillPhase.REPEATING, DrillPhase.STARTING_OVER)
+
+    def _settle_rehearsed_files(self, *, undoes: bool) -> None:
+        private = self._parts.daemons.local.directory
+        files = RehearsedFiles({env.SETUP_RECORDS: str(private), env.RUN_DIR: str(self._run.folder or "")})
+        if undoes:
+            files.undo()
+        files.keep()
 
     def _has_other_hosts(self) -> bool:
         session = self._parts.session

@@ -172,7 +172,8 @@ def on_agent_hello(
     for rank, incarnation, pid in ranks:
         running[rank] = incarnation
         actions += rank_events.on_rank_started(job, now_ns, rank, incarnation, pid, host.index, "")
-    return [*actions, *host_events.on_connected(job, now_ns, host, running, published or {})]
+    actions += host_events.on_connected(job, now_ns, host, running, published or {})
+    return [*actions, *rank_events.continue_drill(job, now_ns)]
 
 
 def on_tick(job: Job, now_ns: int) -> list[Action]:

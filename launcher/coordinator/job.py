@@ -110,6 +110,7 @@ class Job:
         """Restore hosts and ranks from the previous coordinator's cluster state. Its event log has only the members."""
         self.membership.policy = max(self.membership.policy, cluster.policy)
         self.managed |= cluster.policy.coordinated  # restarted ranks cannot connect until all of them have started
+        self.drill.recall(cluster.drill)
         # Parity services ignore a topology with a lower number than the one that they have.
         self.publisher.number = max(self.publisher.number, cluster.number)
         if self.book.all or not cluster.number:

@@ -408,8 +408,8 @@ class RunModel:
             self.inexact.setdefault(trainer, int(event["differs"]["step"]) if only_found else outage.resume_step + 1)
 
     def _drilled(self, time: float, event: Fields) -> None:
-        if event["outcome"] != "skipped":
-            is_verified = event["outcome"] == "passed" and not event["unrepeatable"]
+        is_verified = event["outcome"] == "passed" and not (event["unrepeatable"] or event["lost"])
+        if is_verified or not (event["outcome"] == "skipped" or event.get("starts_over")):
             self.outcomes.add("verified" if is_verified else "restored")
         self.log.append(LogLine(time, "drill", str(event["outcome"])))
 

@@ -104,7 +104,7 @@ class Hello(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., incarnation: _Optional[int] = ..., pid: _Optional[int] = ..., host: _Optional[int] = ..., world_size: _Optional[int] = ..., generation: _Optional[int] = ..., live_step: _Optional[int] = ..., inexact_since: _Optional[int] = ..., trainer: _Optional[int] = ..., policy: _Optional[int] = ...) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("rank", "live_step", "peers", "held", "disk", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "trainer", "inexact_since", "partitions", "held_under", "before", "holds_steps", "of_trainer", "of_script")
+    __slots__ = ("rank", "live_step", "peers", "held", "disk", "generation", "incarnation", "plan", "compute", "until", "image_bytes", "parity", "trainer", "inexact_since", "partitions", "held_under", "before", "holds_steps", "of_trainer", "of_script", "drill")
     RANK_FIELD_NUMBER: _ClassVar[int]
     LIVE_STEP_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
@@ -125,6 +125,7 @@ class Join(_message.Message):
     HOLDS_STEPS_FIELD_NUMBER: _ClassVar[int]
     OF_TRAINER_FIELD_NUMBER: _ClassVar[int]
     OF_SCRIPT_FIELD_NUMBER: _ClassVar[int]
+    DRILL_FIELD_NUMBER: _ClassVar[int]
     rank: int
     live_step: int
     peers: Ranks
@@ -145,7 +146,8 @@ class Join(_message.Message):
     holds_steps: bool
     of_trainer: TrainerJoin
     of_script: ScriptJoin
-    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., holds_steps: bool = ..., of_trainer: _Optional[_Union[TrainerJoin, _Mapping]] = ..., of_script: _Optional[_Union[ScriptJoin, _Mapping]] = ...) -> None: ...
+    drill: DrillState
+    def __init__(self, rank: _Optional[int] = ..., live_step: _Optional[int] = ..., peers: _Optional[_Union[Ranks, _Mapping]] = ..., held: _Optional[_Union[Slots, _Mapping]] = ..., disk: _Optional[_Iterable[int]] = ..., generation: _Optional[int] = ..., incarnation: _Optional[int] = ..., plan: _Optional[str] = ..., compute: _Optional[str] = ..., until: _Optional[int] = ..., image_bytes: _Optional[int] = ..., parity: _Optional[_Union[Chunks, _Mapping]] = ..., trainer: _Optional[int] = ..., inexact_since: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., held_under: _Optional[int] = ..., before: _Optional[_Union[Earlier, _Mapping]] = ..., holds_steps: bool = ..., of_trainer: _Optional[_Union[TrainerJoin, _Mapping]] = ..., of_script: _Optional[_Union[ScriptJoin, _Mapping]] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ...) -> None: ...
 
 class TrainerJoin(_message.Message):
     __slots__ = ("ready_step", "partial_step", "reported_step", "layers", "all_layers", "recovery", "stages", "costs", "replicates", "sharded", "by_hand", "has_initial", "rejected", "tensor_parallel", "one_stage", "loop_step", "left_step", "passed_step", "can_start", "fewest_ranks", "address", "links", "address_since", "last_form")
@@ -464,7 +466,7 @@ class NonFinite(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., step: _Optional[int] = ..., tensor: _Optional[str] = ..., since: _Optional[int] = ..., epoch: _Optional[int] = ..., batch: _Optional[int] = ..., computed: bool = ..., sharded: bool = ..., can_redo: bool = ..., may_skip: bool = ...) -> None: ...
 
 class DrillReport(_message.Message):
-    __slots__ = ("generation", "base_step", "last_step", "outcome", "difference", "lost", "equal", "unrepeatable")
+    __slots__ = ("generation", "base_step", "last_step", "outcome", "difference", "lost", "equal", "unrepeatable", "api", "is_intact", "starts_alike")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     BASE_STEP_FIELD_NUMBER: _ClassVar[int]
     LAST_STEP_FIELD_NUMBER: _ClassVar[int]
@@ -473,6 +475,9 @@ class DrillReport(_message.Message):
     LOST_FIELD_NUMBER: _ClassVar[int]
     EQUAL_FIELD_NUMBER: _ClassVar[int]
     UNREPEATABLE_FIELD_NUMBER: _ClassVar[int]
+    API_FIELD_NUMBER: _ClassVar[int]
+    IS_INTACT_FIELD_NUMBER: _ClassVar[int]
+    STARTS_ALIKE_FIELD_NUMBER: _ClassVar[int]
     generation: int
     base_step: int
     last_step: int
@@ -481,7 +486,28 @@ class DrillReport(_message.Message):
     lost: _containers.RepeatedScalarFieldContainer[str]
     equal: _containers.RepeatedScalarFieldContainer[str]
     unrepeatable: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, generation: _Optional[int] = ..., base_step: _Optional[int] = ..., last_step: _Optional[int] = ..., outcome: _Optional[str] = ..., difference: _Optional[str] = ..., lost: _Optional[_Iterable[str]] = ..., equal: _Optional[_Iterable[str]] = ..., unrepeatable: _Optional[_Iterable[str]] = ...) -> None: ...
+    api: str
+    is_intact: bool
+    starts_alike: bool
+    def __init__(self, generation: _Optional[int] = ..., base_step: _Optional[int] = ..., last_step: _Optional[int] = ..., outcome: _Optional[str] = ..., difference: _Optional[str] = ..., lost: _Optional[_Iterable[str]] = ..., equal: _Optional[_Iterable[str]] = ..., unrepeatable: _Optional[_Iterable[str]] = ..., api: _Optional[str] = ..., is_intact: bool = ..., starts_alike: bool = ...) -> None: ...
+
+class DrillState(_message.Message):
+    __slots__ = ("phase", "version", "number", "base_step", "hosts", "passed", "lost")
+    PHASE_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    BASE_STEP_FIELD_NUMBER: _ClassVar[int]
+    HOSTS_FIELD_NUMBER: _ClassVar[int]
+    PASSED_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    phase: int
+    version: int
+    number: int
+    base_step: int
+    hosts: int
+    passed: bool
+    lost: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, phase: _Optional[int] = ..., version: _Optional[int] = ..., number: _Optional[int] = ..., base_step: _Optional[int] = ..., hosts: _Optional[int] = ..., passed: bool = ..., lost: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class EpochEnd(_message.Message):
     __slots__ = ("generation", "step")
@@ -664,7 +690,7 @@ class Fence(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Form(_message.Message):
-    __slots__ = ("generation", "members", "resume_step", "fresh", "solo", "placement", "inexact", "inexact_since", "overtaken", "partition", "kept", "spans", "addresses", "by_hand", "fallback_step", "superseded_step", "suspect_step", "skipped_steps", "store", "drill_pass", "host_spans", "replays", "last_step")
+    __slots__ = ("generation", "members", "resume_step", "fresh", "solo", "placement", "inexact", "inexact_since", "overtaken", "partition", "kept", "spans", "addresses", "by_hand", "fallback_step", "superseded_step", "suspect_step", "skipped_steps", "store", "drill", "host_spans", "replays", "last_step")
     class AddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -698,7 +724,7 @@ class Form(_message.Message):
     SUSPECT_STEP_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_STEPS_FIELD_NUMBER: _ClassVar[int]
     STORE_FIELD_NUMBER: _ClassVar[int]
-    DRILL_PASS_FIELD_NUMBER: _ClassVar[int]
+    DRILL_FIELD_NUMBER: _ClassVar[int]
     HOST_SPANS_FIELD_NUMBER: _ClassVar[int]
     REPLAYS_FIELD_NUMBER: _ClassVar[int]
     LAST_STEP_FIELD_NUMBER: _ClassVar[int]
@@ -721,11 +747,11 @@ class Form(_message.Message):
     suspect_step: int
     skipped_steps: _containers.RepeatedScalarFieldContainer[int]
     store: str
-    drill_pass: int
+    drill: DrillState
     host_spans: _containers.ScalarMap[int, int]
     replays: bool
     last_step: int
-    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: bool = ..., solo: bool = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: bool = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., superseded_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., store: _Optional[str] = ..., drill_pass: _Optional[int] = ..., host_spans: _Optional[_Mapping[int, int]] = ..., replays: bool = ..., last_step: _Optional[int] = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Participant, _Mapping]]] = ..., resume_step: _Optional[int] = ..., fresh: bool = ..., solo: bool = ..., placement: _Optional[int] = ..., inexact: _Optional[str] = ..., inexact_since: _Optional[int] = ..., overtaken: bool = ..., partition: _Optional[_Union[Partition, _Mapping]] = ..., kept: _Optional[_Union[Partition, _Mapping]] = ..., spans: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, bytes]] = ..., by_hand: _Optional[_Iterable[str]] = ..., fallback_step: _Optional[int] = ..., superseded_step: _Optional[int] = ..., suspect_step: _Optional[int] = ..., skipped_steps: _Optional[_Iterable[int]] = ..., store: _Optional[str] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ..., host_spans: _Optional[_Mapping[int, int]] = ..., replays: bool = ..., last_step: _Optional[int] = ...) -> None: ...
 
 class Participant(_message.Message):
     __slots__ = ("rank", "incarnation", "host", "source")
@@ -1185,7 +1211,7 @@ class Promise(_message.Message):
     def __init__(self, term: _Optional[_Union[Term, _Mapping]] = ...) -> None: ...
 
 class ClusterState(_message.Message):
-    __slots__ = ("number", "generation", "step", "members", "incarnations", "holders", "hosts", "placements", "before", "term", "policy", "partitions", "tie_epoch")
+    __slots__ = ("number", "generation", "step", "members", "incarnations", "holders", "hosts", "placements", "before", "term", "policy", "partitions", "tie_epoch", "drill")
     class MembersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1220,6 +1246,7 @@ class ClusterState(_message.Message):
     POLICY_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     TIE_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    DRILL_FIELD_NUMBER: _ClassVar[int]
     number: int
     generation: int
     step: int
@@ -1233,7 +1260,8 @@ class ClusterState(_message.Message):
     policy: int
     partitions: _containers.RepeatedCompositeFieldContainer[Partition]
     tie_epoch: int
-    def __init__(self, number: _Optional[int] = ..., generation: _Optional[int] = ..., step: _Optional[int] = ..., members: _Optional[_Mapping[int, int]] = ..., incarnations: _Optional[_Mapping[int, int]] = ..., holders: _Optional[_Mapping[int, int]] = ..., hosts: _Optional[_Iterable[_Union[Host, _Mapping]]] = ..., placements: _Optional[_Iterable[_Union[Placement, _Mapping]]] = ..., before: _Optional[_Iterable[_Union[Voters, _Mapping]]] = ..., term: _Optional[_Union[Term, _Mapping]] = ..., policy: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., tie_epoch: _Optional[int] = ...) -> None: ...
+    drill: DrillState
+    def __init__(self, number: _Optional[int] = ..., generation: _Optional[int] = ..., step: _Optional[int] = ..., members: _Optional[_Mapping[int, int]] = ..., incarnations: _Optional[_Mapping[int, int]] = ..., holders: _Optional[_Mapping[int, int]] = ..., hosts: _Optional[_Iterable[_Union[Host, _Mapping]]] = ..., placements: _Optional[_Iterable[_Union[Placement, _Mapping]]] = ..., before: _Optional[_Iterable[_Union[Voters, _Mapping]]] = ..., term: _Optional[_Union[Term, _Mapping]] = ..., policy: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., tie_epoch: _Optional[int] = ..., drill: _Optional[_Union[DrillState, _Mapping]] = ...) -> None: ...
 
 class ClusterChange(_message.Message):
     __slots__ = ("since", "news", "placements", "before")
@@ -1362,16 +1390,14 @@ class InjectOrder(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class StopJob(_message.Message):
-    __slots__ = ("exit_code", "reason", "interrupted", "discarded_steps")
+    __slots__ = ("exit_code", "reason", "interrupted")
     EXIT_CODE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
-    DISCARDED_STEPS_FIELD_NUMBER: _ClassVar[int]
     exit_code: int
     reason: str
     interrupted: bool
-    discarded_steps: int
-    def __init__(self, exit_code: _Optional[int] = ..., reason: _Optional[str] = ..., interrupted: bool = ..., discarded_steps: _Optional[int] = ...) -> None: ...
+    def __init__(self, exit_code: _Optional[int] = ..., reason: _Optional[str] = ..., interrupted: bool = ...) -> None: ...
 
 class Retire(_message.Message):
     __slots__ = ("host", "rank", "incarnation")

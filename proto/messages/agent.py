@@ -110,7 +110,7 @@ class RankExited:
     step: int = 0  # the last step that it committed
     in_loop: bool = False  # whether it had state, and had not reported the end of its training loop
     raised: str = ""  # its uncaught exception, with the line of the script
-    from_outside: bool = False  # whether a signal or an injected fault has ended it, and not its own code
+    from_outside: bool = False  # whether a signal, its device or an injected fault has ended it, and not its own code
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,8 +172,6 @@ class StopJob:
     """The host that reported the failure, which is not sent the order."""
     interrupted: bool = False
     """Hosts or their state were lost, and the script is not at fault: a job with checkpoints can be run again."""
-    discarded_steps: int = 0
-    """If not 0, the steps that a new job has made. The hosts keep no checkpoint of them: it would lack state."""
 
 
 @dataclass(frozen=True, slots=True)

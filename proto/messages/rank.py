@@ -11,7 +11,7 @@ from ..ids import NO_STEP
 from ..planning.plan import INITIAL_PARTITION, Partition, Stage
 from ..recovery.choice import RebuildChoice
 from .bad_steps import StepRedone
-from .drill import DrillReport
+from .drill import DrillReport, DrillState
 from .fingerprint import Compared, Fingerprint
 
 SourceKind = Literal["live", "peer", "snapshot", "parity", "disk", "ready", "stale", "neighbours"]
@@ -189,6 +189,7 @@ class Join:
     holds_steps: bool = False  # whether it snapshots steps just in time
     of_trainer: TrainerJoin = TrainerJoin()
     of_script: ScriptJoin = ScriptJoin()
+    drill: DrillState | None = None  # from rank 0: the pass of an earlier launch, if it still applies
 
     def with_trainer(self, **changes: Any) -> Join:
         """A copy with other values in the Trainer's part."""
@@ -512,7 +513,7 @@ class Form:
     skipped_steps: tuple[int, ...] = ()
     """The steps whose update that script must skip."""
     store: str = ""  # CanStay.store, if that script's ranks have kept running
-    drill_pass: int = 0  # which pass of --drill this generation makes; 0 for none
+    drill: DrillState | None = None  # if this generation makes a pass of --drill, or starts over after it
     host_spans: Mapping[int, int] = field(default_factory=dict)
     """If the ranks hold steps: the first rank of each run of members on one host -> that host."""
     replays: bool = False

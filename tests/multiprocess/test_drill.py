@@ -3,6 +3,7 @@
 import re
 import sys
 import time
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from support import jobs
 from support.scripts.forgetful import LOST_IN_DRILL
 
 FORGETFUL = Path(__file__).resolve().parents[1] / "support" / "scripts" / "forgetful.py"
+HABITS = FORGETFUL.with_name("habits.py")
 WEIGHTS = "the updated weights and optimizer state"
 TRAINER = """
 import sys, holdfast, torch
@@ -31,6 +33,22 @@ for step in trainer.steps(until=16):
     trainer.memory["losses"].append(smoothed if "forgets" in sys.argv else loss)
 if trainer.rank == 0:
     print(trainer.memory["losses"])
+"""
+COMPILED = """
+import os, holdfast, torch
+
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+if os.environ.get("HOLDFAST_INCARNATION", "0") == "0":
+    torch.nn.init.ones_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+loss_of = torch.compile(lambda x: model(x).square().mean(), backend=lambda graph, inputs: print("compiled") or graph)
+for step in holdfast.protect(model, optimizer).steps(12) if "RANK" in os.environ else range(12):
+    batch = torch.randn(8, 4)
+    loss_of(batch).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+print(model.weight.tolist())
 """
 
 
@@ -53,18 +71,75 @@ def in_ci(cases, *chosen):
     return [pytest.param(case, marks=() if case in chosen else pytest.mark.long) for case in cases]
 
 
-@pytest.fixture(scope="module")
-def torchruns_weights(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("torchrun")
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(FORGETFUL)]
-    ended = jobs.execute(folder, [*command, "--kind", "nothing", "--steps", "16"])
+def under_torchrun(folder, kind, ranks):
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"]
+    ended = jobs.execute(folder, [*command, str(FORGETFUL), "--kind", kind, "--steps", "16"])
     assert ended.code == 0, ended.err
     return (folder / "final.txt").read_text()
 
 
-@pytest.mark.parametrize("kind", in_ci(LOST_IN_DRILL, "ema", "stream", "late_counter", "decay"))
-@pytest.mark.parametrize("mode", in_ci(["--every=1", "--noisy", "--commit"], "--every=1"))
-def test_lost_state_is_named_with_its_remedy(tmp_path, kind, mode):
+@pytest.fixture(scope="module")
+def torchruns_weights(tmp_path_factory):
+    return under_torchrun(tmp_path_factory.mktemp("torchrun"), "nothing", 2)
+
+
+WITHOUT_EVIDENCE = [("late_counter", "--every=1"), ("late_counter", "--commit"), ("late_counter", "--noisy")]
+"""The kinds and modes in which the repeated steps show no difference."""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("kind", "mode"), WITHOUT_EVIDENCE)
+def test_lost_state_without_a_visible_effect_is_named_and_changes_nothing(tmp_path, kind, mode):
+    ended = drilled(tmp_path, kind, mode)
+    assert (ended.code, verdict(ended)["starts_over"]) == (0, True), ended.err
+    assert f"warning: a restart loses {LOST_IN_DRILL[kind]} in main()" in ended.err
+    if mode != "--noisy":
+        assert (tmp_path / "final.txt").read_text() == under_torchrun(tmp_path / "torchrun", kind, 1)
+
+
+def test_logging_habits_pass_with_plain_pytorchs_results_and_a_requeue_has_no_second_drill(tmp_path):
+    jobs.reference(tmp_path / "plain", HABITS, "16")
+    options = ("--drill", "--checkpoint-dir", "saved", "--checkpoint-every", "2", "--resume", "latest")
+    ended = jobs.job(tmp_path, 1, HABITS, "16", options=options)
+    assert ended.code == 0, ended.err
+    for name in ("final.txt", "history.json", "own/latest.pt"):
+        assert (tmp_path / name).read_bytes() == (tmp_path / "plain" / name).read_bytes()
+    assert (tmp_path / "losses.csv").read_text().endswith((tmp_path / "plain" / "losses.csv").read_text())
+    lost = verdict(ended)["lost"]
+    assert {"running_loss", "tokens_since_log", "meter", "saved_meter", "sums", "sampler", "window"} <= set(lost)
+    assert summary(ended) == (0, "exact")
+
+    requeued = jobs.job(tmp_path, 1, HABITS, "30", options=options, faults=["rank=0,step=22"])
+    assert (requeued.code, requeued.started()) == (0, {0: 2}), requeued.err
+    assert [event["lost"] for event in requeued.events if event["event"] == "recovery"] == [lost]
+
+
+def test_a_resumed_job_starts_over_from_its_checkpoint(tmp_path, torchruns_weights):
+    options = ("--checkpoint-dir", "saved", "--checkpoint-every", "1", "--checkpoint-keep", "1", "--resume", "latest")
+    jobs.job(tmp_path, 2, FORGETFUL, "--kind", "clock", "--steps", "3", options=options)
+    ended = drilled(tmp_path, "clock", ranks=2, options=options)
+    assert [event["resume_step"] for event in ended.events if event["event"] == "formed"] == [3, 7, 3], ended.err
+    assert (tmp_path / "final.txt").read_text() == torchruns_weights
+
+
+def test_a_script_that_loads_its_weights_only_at_first_keeps_them_and_is_compiled_once_in_each_process(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(COMPILED)
+    ended = jobs.job(tmp_path / "job", 1, script, options=("--drill",))
+    assert (ended.code, verdict(ended)["starts_over"]) == (0, False), ended.err
+    assert ended.out == "compiled\n" + jobs.reference(tmp_path / "plain", script).out
+
+
+@pytest.mark.parametrize(
+    "case",
+    in_ci(
+        [case for case in product(LOST_IN_DRILL, ("--every=1", "--noisy", "--commit")) if case not in WITHOUT_EVIDENCE],
+        *product(("ema", "stream", "decay"), ["--every=1"]),
+    ),
+    ids="".join,
+)
+def test_lost_state_is_named_with_its_remedy(tmp_path, case):
+    kind, mode = case
     periodic = ("--checkpoint-every", "2") if kind == "ema" else ()
     ended = drilled(tmp_path, kind, mode, options=("--checkpoint-dir", "saved", "--resume", "latest", *periodic))
     assert ended.code == 2, ended.err
@@ -102,6 +177,8 @@ def test_a_drill_survives_real_failures_and_changes_no_bit(tmp_path, torchruns_w
     assert (verdict(ended)["lost"], verdict(ended)["unrepeatable"]) == (["printed_loss in main()"], [])
     assert len(re.findall(r"drill passed: a recovery took [\d.]+ s", ended.err)) == 1
     assert [event["exact"] for event in ended.events if event["event"] == "recovery"] == [True, True]
+    assert [event["outcome"] for event in ended.events if event["event"] == "recovery"][-1] == "restored"
+    assert "restored: the protected state is back, but a restart loses printed_loss in main()" in ended.err
 
 
 def test_a_kill_just_after_the_verdict_repeats_the_drills_steps_without_a_false_alarm(tmp_path, torchruns_weights):
@@ -115,7 +192,7 @@ def test_with_a_noisy_backward_pass_the_drill_says_what_it_has_compared(tmp_path
     assert ended.code == 0, ended.err
     assert {"the restored state", "the batches", "the first loss"} <= set(verdict(ended)["equal"])
     assert f"not deterministic, so not compared: {WEIGHTS}" in ended.err
-    assert summary(ended) == (0, "restored, not compared")
+    assert summary(ended) == (0, "exact"), "the job has started over, and nothing was restored since"
 
 
 def test_a_script_that_protects_nothing_is_told_that_it_had_no_drill(tmp_path):
@@ -144,9 +221,9 @@ def test_a_trainer_is_drilled_with_unchanged_losses_and_a_variable_that_it_loses
     script = tmp_path / "train.py"
     script.write_text(TRAINER)
     ended = jobs.job(tmp_path / "right", 2, script, options=("--drill", "--snapshot-every", "auto"))
-    assert (ended.code, ended.started()) == (0, {0: 2, 1: 2}), ended.err
+    assert (ended.code, ended.started()) == (0, {0: 3, 1: 3}), ended.err
     assert WEIGHTS in verdict(ended)["equal"]
-    assert summary(ended) == (0, "verified")
+    assert (verdict(ended)["lost"], summary(ended)) == (["smoothed"], (0, "exact"))
     assert ended.out == jobs.reference(tmp_path / "plain", script).out != ""
     ended = jobs.job(tmp_path / "forgets", 2, script, "forgets", options=("--drill",))
     assert ended.code == 2, ended.err

@@ -51,6 +51,7 @@ from ...messages import (
     ClusterChange,
     ClusterState,
     Host,
+    HostOrder,
     Notice,
     Topology,
     WarmRanks,
@@ -128,7 +129,7 @@ class HangUp:
     """Close the stream, because that coordinator must not be followed."""
 
 
-Deed = Promised | Acknowledged | Leaving | AgentOrder | Led | HangUp | Ping
+Deed = Promised | Acknowledged | Leaving | HostOrder | Led | HangUp | Ping
 """A message to send or an action to take on this host. Most are the coordinator's orders."""
 
 Walk = Generator[Pause | Knock | PingAll | Dial, tuple[int, bool], None]
@@ -378,16 +379,14 @@ class AgentProtocol:
             case ClusterState():
                 if order.term < self.cluster.term:
                     return []
-                self._learn(order)  # one coordinator's messages arrive in order
-                return [Acknowledged(order.term, order.number)]
+                return self._learn(order)  # one coordinator's messages arrive in order
             case ClusterChange(since, news):
                 if news.term < self.cluster.term:
                     return []
                 assert (news.term, since) == (self.cluster.term, self.cluster.number), (
                     "each stream begins with a complete cluster state"
                 )
-                self._learn(order.after(self.cluster))
-                return [Acknowledged(news.term, news.number)]
+                return self._learn(order.after(self.cluster))
             case Retire(_, rank, incarnation) if rank in self._live and self._live[rank].incarnation <= incarnation:
                 del self._live[rank]  # the next coordinator must not count on this rank
             case Topology():
@@ -402,12 +401,14 @@ class AgentProtocol:
                 return [self.own_beat] if self.rests() else []  # A new leader resumes a restart at a heartbeat.
         return [order]
 
-    def _learn(self, cluster: ClusterState) -> None:
+    def _learn(self, cluster: ClusterState) -> list[Deed]:
         """Store a cluster state. The host's bad devices go into its next hello, in case it gets a new number."""
+        news = [cluster.drill] if cluster.drill.phase > self.cluster.drill.phase else []
         self.cluster = cluster
         for host in cluster.hosts:
             if host.index == self.me.index and host.bad_devices != self.me.bad_devices:
                 self.me = replace(self.me, bad_devices=host.bad_devices)
+        return [Acknowledged(cluster.term, cluster.number), *news]
 
     def rests(self) -> bool:
         """Whether it only answers the leader's heartbeats: the job runs on this host alone, and there is no news."""

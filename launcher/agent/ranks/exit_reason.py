@@ -62,6 +62,10 @@ class Raised:
         """Where the process that just exited raised its fatal exception, or an empty string if it reported none."""
         return self._last.pop(rank, "")
 
+    def blames_device(self, rank: int) -> bool:
+        """Whether the device may have caused the exception that `take` will return."""
+        return self._last.get(rank) in self._of_device
+
     def is_device_error(self, where: str) -> bool:
         """Whether the device may have caused the exception that `take` has returned."""
         return where in self._of_device

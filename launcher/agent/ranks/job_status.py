@@ -39,8 +39,6 @@ class JobStatus:
         """Clear only while all ranks train normally."""
         self.refusal: ConfigError | None = None
         """Why this host cannot run the job. It is reported in place of the coordinator's reason for stopping."""
-        self.discarded_steps = 0
-        """See StopJob."""
         self.done = False
         """The coordinator has reported that every rank finished."""
         self.decided_by_coordinator = False
@@ -72,7 +70,6 @@ class JobStatus:
         """End the job with the error that matches the coordinator's order."""
         kinds = {exits.USAGE: ConfigError, exits.AGAIN: TryAgain}
         kind = JobInterrupted if order.interrupted else kinds.get(order.exit_code, JobFailed)
-        self.discarded_steps = self.discarded_steps or order.discarded_steps
         self.fail(self.refusal or kind(order.reason))
 
     def give_up(self, slot: Slot) -> None:

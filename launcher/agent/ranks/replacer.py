@@ -18,6 +18,7 @@ from holdfast.proto.lease import Word
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.agent import Adopt, AgentFailed, Retire, Retired
 from holdfast.proto.messages.bad_device import BadDevice, contradicted_by
+from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import HeldBefore, RestartPolicy
 from holdfast.proto.messages.stalls import GPU_HUNG, CheckDevice
 
@@ -29,6 +30,7 @@ from .devices import DeviceChecks, HostDevices
 from .exit_reason import OUT_OF_MEMORY, OomKills, Raised
 from .failure_detector import (
     FROM_OUTSIDE,
+    SAME_ERRORS,
     Death,
     Health,
     Milestone,
@@ -116,10 +118,20 @@ class Replacer:
         """If a rank has reached a new Trainer of the script, forget the steps and deaths so far and return True."""
         if number <= self._trainer:
             return False
-        self._trainer, self.best_step = number, -1
+        self._trainer = number
+        self._forget_progress()
+        return True
+
+    def follow_drill(self, phase: DrillPhase) -> None:
+        """The drill has reached a new phase, in which the ranks may go back to an earlier step."""
+        if phase is DrillPhase.REPEATING or self.spawner.drill is DrillPhase.STARTING_OVER:
+            self._forget_progress()
+        self.spawner.drill = phase
+
+    def _forget_progress(self) -> None:
+        self.best_step = -1
         for slot in self.watcher.slots.values():
             slot.deaths.clear()
-        return True
 
     # ---- lost ranks -----------------------------------------------------------------------------------
 
@@ -154,8 +166,9 @@ class Replacer:
         slot.deaths.append(Death(self.best_step, verdict.reason, slot.injected, raised))
         refusal = why_not_replace(slot.rank, slot.deaths, self._used, self.options.budget)
         refusal = refusal and refusal + self._circumstances(slot, in_setup)
-        may_end_drill = self.options.drill and len(slot.deaths) == 1  # The coordinator then gives the verdict.
-        if verdict.reason == EARLY_EXIT and not may_end_drill:
+        if not device_error and self._awaits_drills_verdict(slot):
+            refusal = ""
+        elif verdict.reason == EARLY_EXIT:
             early = f"rank {slot.rank} exited with code 0 before it resumed training, so the job is unfinished"
             self._give_up(slot, early + self._circumstances(slot, in_setup), raised=True)
             return
@@ -166,6 +179,12 @@ class Replacer:
             return
         self._used += 1
         self._vacate(slot)
+
+    def _awaits_drills_verdict(self, slot: Slot) -> bool:
+        """Whether to leave it to the coordinator to end the job, which it does if a drill's error happens twice."""
+        own = [death for death in slot.deaths if not death.injected and death.reason not in FROM_OUTSIDE]
+        is_early = slot.deaths[-1] in own and len(own) <= SAME_ERRORS and self._used < self.options.budget
+        return self.spawner.drill is DrillPhase.REPEATING and is_early
 
     def _is_consequence(self, slot: Slot, verdict: Verdict, raised: str) -> bool:
         """Whether the process has ended because of another loss, which has been counted."""
@@ -204,10 +223,12 @@ class Replacer:
         if verdict.reason == "SIGKILL" and not slot.injected and self._oom.one_more():
             verdict = Verdict(verdict.health, OUT_OF_MEMORY)
             job_log.warning(f"rank {slot.rank} was {OUT_OF_MEMORY}")
+        may_be_device = self._raised.blames_device(slot.rank) or verdict.reason in (DEVICE_GONE, GPU_HUNG)
+        may_be_device |= verdict.reason == "SIGABRT" and slot.gpu is not None
         exited = replace(
             exit_of(slot, verdict, now_ns),
             raised=self._raised.describe(slot.rank) or self.spawner.setup_failure(slot),
-            from_outside=slot.injected or verdict.reason in FROM_OUTSIDE,
+            from_outside=slot.injected or verdict.reason in FROM_OUTSIDE or may_be_device,
         )
         if verdict.proof:
             job_log.warning(describe_end(verdict, exited))

@@ -26,10 +26,8 @@ from holdfast.ckpt.parity.client import PARITY_SLOT, ParityServiceClient
 from holdfast.ckpt.parity.placement.redundancy import Placement
 from holdfast.ckpt.saver.interval import NEVER, interval_text
 from holdfast.ckpt.saver.shared_page import SaverPage, published_checkpoints
-from holdfast.ckpt.saver.step_selection import committed_steps, folder_of
+from holdfast.ckpt.saver.step_selection import folder_of
 from holdfast.ckpt.saver.store import store_at
-from holdfast.ckpt.universal.errors import CheckpointError
-from holdfast.ckpt.universal.retention import POINTER, prune
 from holdfast.proto.errors import ConfigError, HoldfastError, PeerLost, SnapshotError
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.log import job_log
@@ -163,6 +161,14 @@ class SnapshotManager(Service):
         except (HoldfastError, OSError):
             return ()
 
+    def drop_all(self) -> None:
+        """Free the current trainer's snapshots and parity. If it does not answer, ending it has the same effect."""
+        try:
+            if self._client is not None:
+                self._client.drop_all()
+        except (HoldfastError, OSError):
+            self.child.kill()
+
     def held(self) -> tuple[HeldBefore, ...]:
         """Return its complete snapshots of rank state, by partition."""
         found: dict[int, dict[int, frozenset[int]]] = {}
@@ -215,15 +221,15 @@ class Protection(Service):
         self._sent: Topology | None = None
         self._reserved = False
         self._closed = False
-        self._trainer = self._running = 1
-        """Numbers of the script's current trainer and of the trainer that the running process protects."""
+        self._trainer = 1
+        self._restarts = False
         threading.Thread(target=self._send, name="holdfast-topology", daemon=True).start()
 
     def arguments(self) -> Sequence[str]:
         """See ckpt/parity/__main__.py. A restart takes the same port."""
-        self._running = self._trainer
+        self._restarts = False
         fixed = ["--manager-socket", self._manager_socket, "--control", self.name, "--bind", self.address]
-        return [*fixed, "--trainer", str(self._running)]
+        return [*fixed, "--trainer", str(self._trainer)]
 
     def on_news(self, news: dict[str, Any]) -> None:
         """Record the listening address, and send the topology to the new process."""
@@ -233,8 +239,8 @@ class Protection(Service):
             self._changed.notify_all()
 
     def on_end(self, code: int) -> bool:
-        """Whether the process was killed to make way for the next trainer's."""
-        return self._running != self._trainer
+        """Whether the process was killed by restart()."""
+        return self._restarts
 
     def answers(self) -> bool:
         """Whether it accepts a client."""
@@ -249,6 +255,11 @@ class Protection(Service):
     def follow(self, trainer: int) -> None:
         """Restart the process for the script's next trainer, whose step count starts over."""
         self._trainer = trainer
+        self.restart()
+
+    def restart(self) -> None:
+        """Replace the process by one that knows nothing of the steps so far."""
+        self._restarts = True
         self.child.kill()  # it blocks SIGTERM and owns nothing
 
     def topology(self, topology: Topology) -> None:
@@ -453,36 +464,6 @@ class SaverProcess(Service):
             self._next_trainer(code)
         self._saved = code == 0
         return self._saved
-
-    def is_new(self, trained: int) -> bool:
-        """Whether this run has started from step 0, is in its first loop, and has made every step in the folder."""
-        assert self._saving.folder is not None
-        try:
-            newest = max(committed_steps(self._saving.folder), default=0)
-        except HoldfastError:
-            return False
-        return self._trainer == 1 and self._saving.start <= 0 and newest <= trained
-
-    def discard(self) -> None:
-        """Stop the saver of a new job without a final checkpoint, and remove those that it has written."""
-        folder = self._saving.folder
-        assert folder is not None
-        self.child.end(0.0)
-        try:
-            names = [path.name for step, path in committed_steps(folder).items() if step > 0]
-            for name in names:
-                with contextlib.suppress(CheckpointError):  # The other hosts remove the same files.
-                    prune(folder, [name])
-            if names and not committed_steps(folder):
-                with contextlib.suppress(FileNotFoundError):
-                    (folder / POINTER).unlink()
-            is_empty = max(committed_steps(folder), default=0) == 0
-        except (HoldfastError, OSError):
-            is_empty = False
-        if not is_empty:
-            job_log.warning(f"this run's checkpoints in {folder} lack unprotected state: remove them")
-        elif names:
-            job_log.info(f"removed {', '.join(names)}, so that the corrected script starts from step 0")
 
     def on_disk(self, trained: int) -> OnDisk:
         """Describe the folder's contents after finish(). `trained` is the last step of this host's ranks."""

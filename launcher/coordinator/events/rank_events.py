@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from holdfast.proto.messages.agent import Announce, JobDone, RankExited, StopJob
 from holdfast.proto.messages.bad_steps import StepRedone
-from holdfast.proto.messages.drill import DrillReport
+from holdfast.proto.messages.drill import DrillPhase, DrillReport
 from holdfast.proto.messages.rank import CannotStay, CanStay, Fence, Hello, Holds, Join, Restored
 
 from ..generation import forming, start
@@ -220,12 +220,20 @@ def on_keep_report(job: Job, now_ns: int, rank: int, incarnation: int, message: 
 
 
 def on_drill_report(job: Job, now_ns: int, rank: int, report: DrillReport) -> list[Action]:
-    """A rank has finished a pass of the drill. A flawless one also settles the doubts of earlier recoveries."""
-    actions, replaces = job.drill.on_report(now_ns, rank, report)
-    if replaces:
+    """A rank has finished a pass of the drill."""
+    job.drill.on_report(rank, report)
+    return continue_drill(job, now_ns)
+
+
+def continue_drill(job: Job, now_ns: int) -> list[Action]:
+    """Act on the ranks' reports. A restarted coordinator first hears from an agent how far the drill is."""
+    if job.publisher.awaits_founders() or (decision := job.drill.decide(now_ns)) is None:
+        return []
+    actions = [job.publisher.publish(), *decision.actions]
+    if job.drill.state.phase is DrillPhase.STARTING_OVER:
+        job.restart.standbys.clear()  # Warm standbys have run the setup for a restore.
+    if decision.replaces_ranks:
         return [*actions, *start.replace_all(job, now_ns)]
-    if job.drill.flawless:
-        return [*actions, *job.recoveries.exactness.clear_doubts(), *job.recoveries.amended_keep()]
     return actions
 
 

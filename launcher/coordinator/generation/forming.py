@@ -15,6 +15,7 @@ from typing import Final
 from holdfast.proto import exit_codes
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.messages.agent import StopJob
+from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import LIVE, Form, HeldBefore, Participant
 from holdfast.proto.recovery.resume_step import Impossible, Resume
 
@@ -134,6 +135,8 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:
         return [StopJob(1, why)]
     if different := mismatch(joins):
         return [StopJob(2, different)]
+    if job.drill.state.phase is DrillPhase.STARTING_OVER:
+        _forget_rehearsal(job)
     reachable = partial(job.parity.reachable, joins)
     solo = bool(finished)
     better, job.planned.better = job.planned.better, None
@@ -160,6 +163,15 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:
     if not membership.policy.owns_step:
         division = replace(division, decision=job.recoveries.prepare_verification(division, reachable))
     return _form(job, now_ns, division, solo=solo)
+
+
+def _forget_rehearsal(job: Job) -> None:
+    """The drill's steps never happened. Each agent has dropped their snapshots before it started a rank."""
+    job.membership.step = NO_STEP
+    job.parity.begin_trainer()
+    job.recoveries.start_over()
+    for host in job.book.all.values():
+        host.held = ()
 
 
 def _last_step(job: Job) -> int:
@@ -191,6 +203,9 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
     job.parity.choose_fallback(joins, division.partition.number, decision.step)
     left = job.parity.reachable(joins, division.partition.number) if job.restart.kept.wanted else {}
     later = [step for steps in left.values() for step in steps if step > decision.step]
+    starts_over = job.drill.state.phase is DrillPhase.STARTING_OVER
+    if not solo:
+        actions += job.drill.on_formed(decision.step, joins[min(joins)].drill)
     form = Form(
         membership.generation,
         members,
@@ -210,7 +225,7 @@ def _form(job: Job, now_ns: int, division: Division, *, solo: bool) -> list[Acti
         suspect_step=job.recoveries.redo.suspect_step,
         skipped_steps=job.recoveries.redo.skipped,
         store=job.restart.kept.store,
-        drill_pass=0 if solo else job.drill.on_formed(decision.step),
+        drill=job.drill.state if starts_over or (job.drill.state.number and not solo) else None,
         host_spans=host_spans(members) if any(joined.holds_steps for joined in joins.values()) else {},
         last_step=max(joined.of_trainer.left_step for joined in joins.values()),
         replays=any(joined.of_trainer.loop_step > decision.step + LAG_STEPS for joined in joins.values()),

@@ -79,6 +79,7 @@ class ClusterPublisher:
             term=self.term,
             tie_epoch=self.quorum.tie_epoch,
             policy=membership.policy,
+            drill=membership.drill,
             partitions=tuple(self.partitioner.known.values()),
         )
         committed = self._message(self._committed) if self._committed is not None else None

@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.messages.drill import listed
 from holdfast.proto.messages.rank import Restored
 from holdfast.proto.recovery.resume_step import Resume
 
@@ -58,13 +59,19 @@ class Recovery:
     """The ranks of a script whose processes kept running; None for a Trainer."""
     why_not_kept: str = ""
     """Why all ranks restarted in spite of --keep-ranks."""
+    lost: tuple[str, ...] = ()
+    """The variables that the drill has shown a new process to lose."""
 
     @property
     def outcome(self) -> str:
         """One of "exact" (only with a Trainer), "verified", "restored" and "differs"."""
         if self.why_not_exact:
             return "differs"
-        return "exact" if self.recomputed is None else "verified" if self.recomputed else "restored"
+        if self.lost:
+            return "restored"
+        if self.recomputed is None:
+            return "exact"
+        return "verified" if self.recomputed else "restored"
 
     @property
     def why_not_exact(self) -> str:
@@ -73,6 +80,14 @@ class Recovery:
         return "; ".join(filter(None, (self.inexact.description, str(self.difference or earlier))))
 
     def _verdict(self) -> str:
+        if not self.lost:
+            return self._comparison()
+        loss = f"a restart loses {listed(self.lost)}"
+        if self.why_not_exact:
+            return f"{self._comparison()}; {loss}"
+        return f"restored: the protected state is back, but {loss}"
+
+    def _comparison(self) -> str:
         if self.outcome == "restored" and not self.resume_step:
             return "restored: there was no snapshot yet, so the script started again"
         if self.outcome == "restored" and (equal := self.evidence.equal):
@@ -190,6 +205,8 @@ class Recovery:
             }
         if self.recomputed is not None:
             event["verified_steps"] = self.recomputed
+        if self.lost:
+            event["lost"] = list(self.lost)
         if self.evidence.equal:
             event["equal"] = dict(sorted(self.evidence.equal.items()))
         if self.difference is not None:

@@ -100,6 +100,14 @@ class RecoveryTracker:
         self.exactness = self.exactness.next_trainer()
         return reported
 
+    def start_over(self) -> None:
+        """Forget what the steps of this launch have shown, because they are discarded."""
+        self._verifier = Verifier()
+        self.redo = ScriptRedo()
+        self.exactness = Exactness()
+        self.epoch_end = None
+        self.by_hand = ()
+
     def prepare_verification(self, division: Division, reachable: Callable[[int], Reachable]) -> Resume:
         """Choose the step that a `protect()` script resumes from, and expect the steps that it will recompute.
 
@@ -253,13 +261,16 @@ class RecoveryTracker:
         if resumed is None:
             return []
         recovery = resumed.recovery
+        is_drills = [cause["reason"] for cause in recovery.causes] == [DRILL]
+        if recovery.resume_step and not is_drills:
+            recovery.lost = self._membership.drill.lost
         cleared = self._weigh(recovery)
         self.count += not recovery.planned
         self.exactness.recovered(recovery.inexact, recovery.outcome, recovery.why_not_exact)
         event, line = recovery.ended(resumed.generation, resumed.step, resumed.committed_ns)
         if not self._membership.policy.owns_step:
             event["verify_ms"] = span_ms(resumed.committed_ns, now_ns)
-        if [cause["reason"] for cause in recovery.causes] == [DRILL]:  # It has its own line.
+        if is_drills:  # It has its own line.
             return [Record(event), *cleared]
         return [Record(event), Announce(line), *cleared]
 

@@ -92,9 +92,9 @@ class Exactness:
             self.doubts[subject] = min(self.doubts.get(subject, since), since)
             self._doubted_steps.add(since)
 
-    def clear_doubts(self, subjects: Collection[str] | None = None) -> list[Action]:
-        """Withdraw the doubts about `subjects`, or all of them. Returns the event and the line that report it."""
-        cleared = sorted(subject for subject in self.doubts if subjects is None or subject in subjects)
+    def clear_doubts(self, subjects: Collection[str]) -> list[Action]:
+        """Withdraw the doubts about `subjects`. Returns the event and the line that report it."""
+        cleared = sorted(subject for subject in self.doubts if subject in subjects)
         for subject in cleared:
             del self.doubts[subject]
         event = {"event": "doubts_cleared", "cleared": cleared, "since": self.since}

@@ -20,6 +20,7 @@ from enum import Enum
 from itertools import chain
 
 from holdfast.proto.ids import NO_STEP
+from holdfast.proto.messages.drill import DrillState
 from holdfast.proto.messages.rank import Address, Fence, Hello, Join, RestartPolicy, WhereAre
 
 from .actions import Action, Record
@@ -61,6 +62,8 @@ class Membership:
         self.fenced_ns = 0
         """When the previous generation was ended."""
         self.policy = RestartPolicy.REPLACE_ONE
+        self.drill = DrillState()
+        """Only recovery/drill.py changes it."""
         self.trainer = 1
         """Number of the newest trainer that any rank has joined."""
         self.trained = 0

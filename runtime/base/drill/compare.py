@@ -5,7 +5,8 @@
                                                                                └─ differs again: nondeterministic
 
 A variable is *lost* if training had changed it, and the new process begins with another value. That fails the drill if
-the repeated steps differ, or if the variable is of a kind that matters later. Other lost variables are only listed.
+the repeated steps differ, or if it is a module, an optimizer or a scheduler. Other lost variables are only named,
+because nothing shows whether they feed the training or a log.
 """
 
 from __future__ import annotations
@@ -15,7 +16,6 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
 from typing import Any, Final
 
 from holdfast.proto.messages.drill import REPEATED_UPDATES, DrillReport
@@ -30,7 +30,6 @@ CARRIED: Final = 0.1
 """A tensor that keeps this fraction of its difference through a step accumulates. Otherwise the step overwrites it."""
 FIRST_LOSS: Final = "the first loss"
 WEIGHTS: Final = "the updated weights and optimizer state"
-_STATE_KINDS: Final = ("weights", "optimizer", "scheduler", "stateful", "generator", "iterator", "tensor")
 Steps = Sequence[TraceRecord]
 
 
@@ -69,6 +68,7 @@ class _Lost:
     lasting: bool
     """Whether it differs after every repeated step."""
     matters: bool
+    """Whether its loss alone fails the drill."""
 
 
 def judge(passes: Sequence[Pass], *, deterministic: bool, by_script: bool) -> DrillReport:
@@ -104,9 +104,17 @@ def judge(passes: Sequence[Pass], *, deterministic: bool, by_script: bool) -> Dr
     return DrillReport(
         outcome="passed",
         lost=_by_holder([variable.key for variable in lost if variable.own and variable.lasting]),
+        is_intact=not any(variable.lasting for variable in lost),
         equal=("the restored state", *(part for part in observed if part not in differing)),
         unrepeatable=tuple(differing),
     )
+
+
+def loses_only_values(first: Pass, second: Pass) -> bool:
+    """Whether every tensor, generator, iterator and stateful object has come back."""
+    lost = _lost(first, second, exact=WEIGHTS not in _differing(first.steps, second.steps), by_script=False)
+    kinds = {first.base.variables[variable.key].kind for variable in lost if variable.own and variable.lasting}
+    return kinds <= {"value", "container"}
 
 
 def _failed(difference: str, lost: Sequence[_Lost]) -> DrillReport:
@@ -205,15 +213,6 @@ class _History:
         is_reset = _digest(self.resumed) == _digest(self.initial)
         return is_reset or self.base.kind not in ("value", "container", "generator")
 
-    @property
-    def is_counter(self) -> bool:
-        """Whether it is an integer that every update moves by the same amount."""
-        digests = [self.base.digest, *(_digest(before) or "" for before, _ in self.later)]
-        if not all(digest.removeprefix("-").isdecimal() for digest in digests):
-            return False
-        strides = {int(after) - int(before) for before, after in pairwise(digests)}
-        return len(strides) == 1 and strides != {0}
-
     def lasts(self, *, exact: bool) -> bool:
         """Unless the steps were `exact`, a tensor that they overwrite differs too, though only slightly."""
         if not self.later or any(_digest(before) == _digest(after) for before, after in self.later):
@@ -230,7 +229,7 @@ def _digest(variable: Variable | None) -> str | None:
 
 
 def _lost(first: Pass, second: Pass, *, exact: bool, by_script: bool) -> list[_Lost]:
-    """The lost variables, most likely cause first. The parts of one that matters are left out."""
+    """The lost variables, most likely cause first. The parts of a lost object are left out."""
     outer = set(first.outer)
     found: list[_Lost] = []
     inside: tuple[str, ...] = ()
@@ -242,11 +241,11 @@ def _lost(first: Pass, second: Pass, *, exact: bool, by_script: bool) -> list[_L
         if key.startswith(inside) or is_summary or not history.is_lost:
             continue
         lasting = history.lasts(exact=exact)
-        may_hide = by_script and base.covered and base.own and not exact  # Noise could mask its effect on the update.
-        matters = lasting and (may_hide or _matters(key, history, outer, by_script=by_script))
+        matters = lasting and _is_trained_object(key, history, outer)
         if history.resumed is not None or matters or _is_inside(key, second.start.variables):
             found.append(_Lost(key, _described(key, history), own=base.own, lasting=lasting, matters=matters))
-            inside += (f"{key}.", f"{key}[") if matters else ()
+            if lasting and base.kind != "container":
+                inside += (f"{key}.", f"{key}[")
     return sorted(found, key=lambda lost: (not lost.matters, not lost.lasting))
 
 
@@ -269,18 +268,12 @@ def _histories(first: Pass, second: Pass) -> Iterator[tuple[str, _History]]:
         yield key, _History(initial=initial, base=base, resumed=second.start.variables.get(key), later=later)
 
 
-def _matters(key: str, history: _History, outer: Collection[str], *, by_script: bool) -> bool:
-    """Whether the loss of a variable is likely to change the job's result, even if the repeated steps are equal."""
+def _is_trained_object(key: str, history: _History, outer: Collection[str]) -> bool:
+    """Whether it is a module, an optimizer or a scheduler, other than a copy that the loop makes for a while."""
     base = history.base
     if key not in outer and _holder(key) not in outer:
-        return base.own and base.kind in ("generator", "iterator", "scheduler") and history.resumed is not None
-    if base.kind == "weights":
-        return True
-    if not base.own:
-        return False
-    if base.kind == "tensor":  # A list that grows is a log.
-        return all(before is not None and before.tensors == base.tensors for before, _ in history.later)
-    return base.kind in _STATE_KINDS or (history.is_counter and (by_script or not base.covered))
+        return base.own and base.kind == "scheduler" and history.resumed is not None
+    return base.is_module or (base.own and base.kind in ("optimizer", "scheduler"))
 
 
 def _holder(key: str) -> str:

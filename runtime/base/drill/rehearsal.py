@@ -1,7 +1,8 @@
 """Takes one rank through the drill. launcher/coordinator/recovery/drill.py replaces the processes.
 
     first process    warm up ▸ snapshot the base step on all ranks ▸ record a few steps ▸ report ▸ wait to be killed
-    its replacement  restore the base step ▸ record the same steps ▸ compare ▸ report ▸ continue training
+    its replacement  restore the base step ▸ record the same steps ▸ compare ▸ report ▸ wait to be killed
+    the next one     undo the changes to files ▸ train from where the launch began
 
 Invariants:
 
@@ -12,30 +13,46 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import torch
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
-from holdfast.proto.messages.drill import REPEATED_UPDATES, WARM_UP_UPDATES
+from holdfast.proto.lease import Word
+from holdfast.proto.log import terminal
+from holdfast.proto.messages.drill import REPEATED_UPDATES, WARM_UP_UPDATES, Api, DrillReport, DrillState
 from holdfast.proto.messages.rank import Form
 from holdfast.proto.trace import TraceRecord
 
 from ..device.determinism import is_repeatable
 from ..rank.session import Session
+from ..repeat import setup
+from ..repeat.files.rehearsed import RehearsedFiles
 from ..snapshot.writer import Snapshots
 from ..state.model_inputs import ModelInputs
+from ..state.owner import MODEL_STATES
 from ..trace.unprotected import Protection, UnprotectedState
+from ..trace.values import combined, simple_digest
 from ..trace.variables import script_variables
 from ..trace.writer import entry_digests, leaf_digests, object_tensors, split_metadata
-from .compare import BATCH, LOSS, Pass, judge
+from .compare import BATCH, LOSS, Pass, judge, loses_only_values
+from .file_watch import FileWatch
+from .pass_record import read_pass, write_pass
 from .step_watch import StepWatch
+
+INITIAL: Final = 0
+"""The number of the file with a digest of the weights that the launch began with."""
+OTHER_WEIGHTS: Final = (
+    "warning: training starts over with other initial weights than before the drill. That is expected if they are "
+    "random and have no seed. Otherwise stop the job, and make its setup build the same weights in every process"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,25 +86,47 @@ class Rehearsal:
         self._updates = 0  # since the pass began, then since the base step
         self._first_forward: ModelInputs | None = None
         self._watch: StepWatch | None = None
+        self._files: FileWatch | None = None
+        self._steady_hooks: ModelInputs | None = None
+        self._starts_alike = True
+        self._passed: DrillState | None = None  # in the first steps after starting over
+        identity = session.identity
+        self._layout = f"{identity.world_size} ranks on {loop.device.type}: {loop.snapshots.owner.plan_digest.hex()}"
+        self._keeps_record = env.DRILL in os.environ and bool(identity.checkpoints) and not identity.rank
+        session.on_joined = self._watch_files
+        if self._keeps_record and identity.resume and not setup.starts_over() and not self._path(1).exists():
+            session.recorded_drill = read_pass(identity.checkpoints, self._layout)
 
     def entering(self, formed: Form) -> None:
         """Call before the state of a new generation is restored."""
         self._leave()
-        self._number = formed.drill_pass
+        if formed.drill is None:
+            return
+        self._number = formed.drill.number
         if self._number > 1:
-            self._earlier = [Pass.decode(self._path(number).read_text()) for number in range(1, self._number)]
+            self._earlier = [self._read(number) for number in range(1, self._number)]
+            self._starts_alike = self._has_initial_weights()
             self._loop.outside().on_trial = True
             self._session.withheld_notes = []
+        elif not self._number:
+            self._session.lease.page.set(Word.NOTES, 0)
+            self._passed = formed.drill if formed.drill.passed else None
 
     def restored(self) -> None:
         """Call when the state is complete."""
+        if self._passed is not None and not self._has_stepped:
+            self._start_over()
         if not self._number or self._has_stepped:
             return
+        if not self._loop.snapshots.owner.step and not self._path(INITIAL).exists():
+            self._write(INITIAL, self._weights())
         self._start = self._variables()
         if self._number > 1:
             self._begin_recording(self._start)
+        models = self._loop.models or ()
+        self._steady_hooks = self._steady_hooks or ModelInputs(models, lambda inputs: None)
         # A loop that does not announce its start has created its variables by its first forward pass.
-        self._first_forward = ModelInputs(self._loop.models or (), lambda inputs: self.loop_begins())
+        self._first_forward = ModelInputs(models, lambda inputs: self.loop_begins())
 
     def epochs_begin(self) -> None:
         """Call before a loop over epochs."""
@@ -113,6 +152,8 @@ class Rehearsal:
 
     def committed(self, *, updated: bool = True, ends_epoch: Callable[[], bool] = bool, loss: float = math.nan) -> None:
         """Call after each commit. After the last step of a pass, this returns only if training continues."""
+        if self._passed is not None:
+            self._after_start(self._passed)
         self._has_stepped = True
         if not self._number:
             return
@@ -133,8 +174,41 @@ class Rehearsal:
         """Call when training ends, before its last snapshot. A pass then has fewer steps than usual."""
         if self._pass is not None and (self._pass.steps or self._earlier):
             self._conclude(self._pass)
-        elif self._pass is not None:
-            self._leave()
+        elif self._number:
+            self._report(DrillReport(outcome="skipped"))
+        if self._steady_hooks is not None:
+            self._steady_hooks.close()
+
+    # ---- starting over ------------------------------------------------------------------------------
+
+    def _weights(self) -> str:
+        weights = [entry.tensor for entry in self._loop.snapshots.owner.entries() if entry.state in MODEL_STATES]
+        return combined(simple_digest(weight, sampled=True) or "" for weight in weights)
+
+    def _has_initial_weights(self) -> bool:
+        """A launch that began with a checkpoint has stored none, and gets the same weights from there."""
+        return not self._path(INITIAL).exists() or self._path(INITIAL).read_text() == self._weights()
+
+    def _start_over(self) -> None:
+        if not self._session.identity.rank and not self._has_initial_weights():
+            terminal.warning(OTHER_WEIGHTS)
+        with contextlib.suppress(FileNotFoundError):  # The rank may have moved to another host.
+            self._loop.outside().on_trial = loses_only_values(self._read(1), self._read(2))
+
+    def _after_start(self, passed: DrillState) -> None:
+        if not self._has_stepped:  # By now the script has imported the modules of its step.
+            self._record_pass(passed.lost)
+        if self._loop.outside().updates >= WARM_UP_UPDATES:
+            self._loop.outside().on_trial = False
+            self._passed = None
+
+    def _record_pass(self, lost: Sequence[str]) -> None:
+        if self._keeps_record:
+            write_pass(self._session.identity.checkpoints, self._layout, lost)
+
+    def _watch_files(self) -> None:
+        if self._number and self._files is None and os.environ.get(env.FILE_GUARD) != "off":
+            self._files = FileWatch(RehearsedFiles(os.environ))
 
     # ---- recording ----------------------------------------------------------------------------------
 
@@ -190,17 +264,28 @@ class Rehearsal:
         current.outer = self._outer or list(current.start.variables)
         passes = [*self._earlier, current]
         report = judge(passes, deterministic=is_repeatable(loop.device), by_script=loop.protection().by_script)
-        try:
-            self._path(self._number).write_text(current.encode())
-        except OSError as error:
-            session.refuse(ConfigError(f"--drill cannot store its record in {error.filename}: {error.strerror}"))
+        self._write(self._number, current.encode())
         lost = (*(session.withheld_notes or ()), *report.lost)
-        self._leave()
-        session.report_drill(
-            replace(report, base_step=current.base.step, last_step=passes[0].steps[-1].step, lost=lost)
-        )
+        report = replace(report, lost=lost, is_intact=report.is_intact and not lost, starts_alike=self._starts_alike)
+        self._report(replace(report, base_step=current.base.step, last_step=passes[0].steps[-1].step))
         if not session.fenced and current.steps and current.steps[-1].tensors:
             loop.snapshot()
+
+    def _report(self, report: DrillReport) -> None:
+        """Returns only if this process is not replaced."""
+        self._leave()
+        if not self._session.report_drill(replace(report, api=self._api())):
+            return
+        if self._files is not None:
+            self._files.close()
+            RehearsedFiles(os.environ).keep()
+        if report.outcome == "passed":
+            self._record_pass(())
+
+    def _api(self) -> Api:
+        if self._loop.models is None:
+            return "trainer"
+        return "loop" if self._loop.protection().by_script else "framework"
 
     def _leave(self) -> None:
         if not self._number:
@@ -213,6 +298,15 @@ class Rehearsal:
         self._number = self._updates = 0
         self._earlier = []
         self._pass = None
+
+    def _read(self, number: int) -> Pass:
+        return Pass.decode(self._path(number).read_text())
+
+    def _write(self, number: int, text: str) -> None:
+        try:
+            self._path(number).write_text(text)
+        except OSError as error:
+            self._session.refuse(ConfigError(f"--drill cannot store its record in {error.filename}: {error.strerror}"))
 
     def _path(self, number: int) -> Path:
         return Path(os.environ[env.SETUP_RECORDS], f"drill-{self._session.identity.rank}-{number}")

@@ -35,6 +35,7 @@ from holdfast.proto.messages.drill import DrillReport
 from holdfast.proto.messages.rank import (
     Addresses,
     Committed,
+    DrillOrder,
     Fence,
     Form,
     Goodbye,
@@ -207,14 +208,13 @@ class Member:
         with self._lock:
             return self._lock.wait_for(lambda: self._protocol.target > self._protocol.current, patience_s)
 
-    def report_drill(self, report: DrillReport) -> bool:
-        """Report a pass of the drill, and wait for the answer. Returns whether this process is about to be ended."""
+    def report_drill(self, report: DrillReport) -> DrillOrder | None:
+        """Report a pass of the drill, and wait for the answer. None if a fence or a stop comes first."""
         with self._lock:
             self.send(report)
             while not (self._protocol.drill_order or self.fenced or self.agent.page.get(Word.HOLD) == HELD):
                 self._lock.wait(STOP_POLL_S)  # If another rank never reports, the job's hang detection ends this wait.
-            order = self._protocol.drill_order
-            return order is not None and not order.proceed
+            return self._protocol.drill_order
 
     def goodbye(self, step: int, ledger: int = 0) -> None:
         """Leave the job. The state after `step` is fully snapshotted."""

@@ -102,7 +102,8 @@ class RankProtocol:
                 self._hello = replace(self._hello, inexact_since=since)
                 return order
             case DrillOrder(generation) if generation == self.current:
-                self._holds.pop(DrillReport, None)
+                if order.proceed:  # Otherwise the next leader may have to order the replacement.
+                    self._holds.pop(DrillReport, None)
                 self.drill_order = order
             case Form(generation) if isinstance(join, Join) and join.generation == generation == self.target:
                 del self._holds[Join]

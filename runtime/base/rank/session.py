@@ -29,7 +29,7 @@ from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
 from holdfast.proto.log import apply_level
 from holdfast.proto.messages.bad_steps import StepRedone
-from holdfast.proto.messages.drill import DrillReport
+from holdfast.proto.messages.drill import DrillReport, DrillState
 from holdfast.proto.messages.rank import (
     Committed,
     Form,
@@ -157,7 +157,7 @@ class Seat:
         self.on_uncaught: Callable[[BaseException], None] = lambda error: None
         self.made = 0
         """Number of trainers created so far."""
-        self.late = identity.incarnation > 0
+        self.late = identity.incarnation > 0 and not setup.starts_over()
         """Whether other ranks may already have trained with the next trainer."""
         self.training: Session | None = None
 
@@ -204,6 +204,10 @@ class Session:
         """Why the newest generation is not exact. Empty if it is exact."""
         self.withheld_notes: list[str] | None = None
         """While a drill repeats steps, the reasons why they may be inexact. The drill shows whether they are."""
+        self.recorded_drill: DrillState | None = None
+        """See Join.drill."""
+        self.on_joined: Callable[[], None] = lambda: None
+        """Called when a generation's state is restored, and the setup has ended."""
         self.obstacle = ""
         """What keeps this rank's snapshots or its host's parity from completing."""
         self._reported_obstacle = ""
@@ -358,16 +362,17 @@ class Session:
         elif not (self.identity.own_loop and self.identity.rank):
             log.warning("%s", line)
 
-    def report_drill(self, report: DrillReport) -> None:
-        """Report a pass of the drill. Returns if training continues, the job is stopped or another rank is lost."""
+    def report_drill(self, report: DrillReport) -> bool:
+        """Report a pass. Returns True if the drill is over, and False if the job is stopped or another rank is lost."""
         assert self._member is not None
         sys.stdout.flush()
         phase = self.lease.page.phase
         self.lease.renew(Phase.WAITING)
-        if not self._member.report_drill(replace(report, generation=self.generation)):
-            self.lease.renew(phase)
-            return
-        self.await_end()
+        order = self._member.report_drill(replace(report, generation=self.generation))
+        if order is not None and not order.proceed:
+            self.await_end()
+        self.lease.renew(phase)
+        return order is not None
 
     def await_end(self) -> NoReturn:
         """Wait for the agent to replace this process, as the coordinator has been asked to order."""
@@ -475,7 +480,7 @@ class Session:
         self.generation, self.reason = generation, member.reason
         self._prepare_generation(member)
         join = replace(rank.report(), generation=generation, incarnation=member.identity.incarnation)
-        formed = member.join(self._with_address(join))
+        formed = member.join(self._with_address(replace(join, drill=self.recorded_drill)))
         self.lease.renew(Phase.RECOVERING)
         self.solo, self._overtaken = formed.solo, formed.overtaken
         self.hosts = formed.hosts
@@ -485,6 +490,7 @@ class Session:
         member.restored(rank.enter(formed, group))
         if not (formed.solo and formed.overtaken):  # Otherwise the code up to the next trainer is repeated too.
             setup.resumed()
+            self.on_joined()
             if not self.identity.own_loop and not formed.solo:
                 setup.looping(True)
 

@@ -17,9 +17,11 @@ import shutil
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from holdfast.proto.log import terminal
+
+PARTIAL: Final = ".holdfast-partial-"
 
 
 def atomic(save: Callable[..., None], markers: Path) -> Callable[..., None]:
@@ -31,7 +33,7 @@ def atomic(save: Callable[..., None], markers: Path) -> Callable[..., None]:
             with _marked(markers, _new_file_of(f)):
                 return save(obj, f, *given, **named)
         target = Path(os.path.realpath(f))
-        folder = target.with_name(f".holdfast-partial-{os.environ.get('RANK', '0')}-{_writer()}")
+        folder = target.with_name(f"{PARTIAL}{os.environ.get('RANK', '0')}-{_writer()}")
         if not _may_replace(target):
             return save(obj, f, *given, **named)
         with _marked(markers, str(folder)):

@@ -15,6 +15,7 @@ from typing import Any, Final
 NAMES: Final = frozenset(
     {"mkdir", "remove", "unlink", "rmdir", "rename", "replace", "truncate", "open", "save"}
     | {"stat", "lstat", "chmod", "utime", "access", "listdir", "scandir", "interleave_datasets"}
+    | {"link", "symlink", "serialize_file"}
 )
 """The names of the functions that Holdfast replaces."""
 _unrelated: Final[set[str]] = set()  # the modules that have none of them

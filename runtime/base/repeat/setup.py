@@ -25,6 +25,7 @@ from . import atomic_save, frameworks
 from .choices import Choices
 from .files.guard import FileGuard, FolderRecorder
 from .files.ownership import Repetition, is_below
+from .files.rehearsed import RehearsedFiles
 from .files.set_aside import SetAside
 from .journal import SetupJournal
 from .output_folders import OutputFolders
@@ -124,6 +125,8 @@ def begin(*, waits: bool = False) -> None:
     """Call before the script runs, in the environment of a rank. `waits` is true in a warm standby."""
     global _current
     if folder := os.environ.get(env.SETUP_RECORDS):
+        if starts_over():
+            RehearsedFiles(os.environ).undo()
         since = os.environ.get(env.TRAINING_SINCE)
         _current = SetupRun(Path(folder), None if since is None else float(since), waits=waits)
 
@@ -140,6 +143,11 @@ def at_joining(call: Callable[[], None]) -> None:
     """Have joining() make this call, before the agent hears from the rank."""
     if _current is not None:
         _current.at_joining.append(call)
+
+
+def starts_over() -> bool:
+    """Whether a drill has ended, and this process must begin as the launch's first one did."""
+    return os.environ.get(env.DRILL) == env.STARTS_OVER
 
 
 def has_joined() -> bool:

@@ -91,7 +91,7 @@ class UnprotectedState:
         self.names: list[str] = []
         """What has been found in this process or an earlier one, such as "layer 3: calls of gate (Gate)"."""
         self.on_trial = False
-        """Whether a drill is repeating steps. It either clears what has been found so far, or ends the job."""
+        """Whether a drill decides if what is found now is lost. It is then recorded as cleared, and not reported."""
         self.updates = 0
         self._modules = {f"layer {key}" if isinstance(key, int) else key: module for key, module in modules.items()}
         self._cleared: set[str] = set()

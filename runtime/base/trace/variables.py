@@ -44,6 +44,7 @@ def script_variables(
             covered=found.covered and not _is_alias(found),
             tensors=len(found.tensors),
             magnitude=sum(map(magnitude, found.tensors)),
+            is_module=is_of(found.value, torch.nn.Module),
         )
         for found in Search(coverage).walk(script_roots(libraries=libraries, modules=True))
     }

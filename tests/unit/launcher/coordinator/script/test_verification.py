@@ -312,7 +312,7 @@ def test_clearing_all_doubts_leaves_a_known_difference(different, since):
     job = Script(passive=True)
     job.train(5, 6)
     job.recover(6, ("it",), ({}, {"different": different}))
-    record, _ = job.coordinator.recoveries.exactness.clear_doubts()
+    record, _ = job.coordinator.recoveries.exactness.clear_doubts({"it"})
     assert record.event == {"event": "doubts_cleared", "cleared": ["it"], "since": since}
 
 

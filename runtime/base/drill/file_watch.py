@@ -1,0 +1,133 @@
+"""Observes which files a drill's steps change. Every call is carried out as the script makes it.
+
+Only the script's own code and the libraries that save its state count. A compiler's cache or a tracker's store may
+depend on files and processes that are not seen here, so undoing a part of its changes could damage it.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import functools
+import os
+import sys
+import traceback
+from collections.abc import Callable
+from typing import Any, Final
+
+from holdfast.proto.log import terminal
+
+from ..repeat import atomic_save, patches
+from ..repeat.files.ownership import resolved
+from ..repeat.files.rehearsed import RehearsedFiles
+from ..trace.objects import is_own
+
+SAVERS: Final = (
+    *("torch.distributed.checkpoint", "transformers", "accelerate", "peft", "trl", "diffusers", "deepspeed", "timm"),
+    *("lightning", "pytorch_lightning", "lightning_fabric", "torchtitan", "megatron", "sentence_transformers"),
+)
+WRITERS: Final = (
+    *("torch.serialization", "safetensors", "fsspec", "numpy", "pandas", "joblib", "omegaconf", "PIL", "matplotlib"),
+    *("huggingface_hub.repocard", "huggingface_hub.serialization", __name__, atomic_save.__name__, patches.__name__),
+)
+"""Like the standard library, these write on behalf of their caller."""
+
+
+def _is_in(module: str, packages: tuple[str, ...]) -> bool:
+    return f"{module}.".startswith(tuple(f"{package}." for package in packages))
+
+
+def _is_scripts_call() -> bool:
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        module = str(frame.f_globals.get("__name__"))
+        if is_own(module) or _is_in(module, SAVERS):
+            return True
+        if module.partition(".")[0] not in sys.stdlib_module_names and not _is_in(module, WRITERS):
+            return False
+    return True  # A thread that only saves.
+
+
+class FileWatch:
+    """Wraps the file functions of this process from its construction until close()."""
+
+    def __init__(self, files: RehearsedFiles) -> None:
+        self._files = files
+        self._exclusive: set[str] = set()
+        self._calls = patches.Interceptor()
+        self._undo = contextlib.ExitStack()
+        self._undo.callback(self._calls.close)
+        observers: dict[Any, Callable[..., None]] = {
+            **dict.fromkeys((os.remove, os.unlink, os.rmdir, os.mkdir), self._entry),
+            **dict.fromkeys((os.rename, os.replace), self._rename),
+            **dict.fromkeys((os.link, os.symlink), self._link),
+            os.open: self._open_descriptor,
+            builtins.open: self._open,
+        }
+        with contextlib.suppress(ImportError):
+            import safetensors
+
+            observers[safetensors.serialize_file] = lambda tensors, filename, *_, **__: self._open(filename, "w")
+        self._calls.add({call: functools.partial(self._observed, observe) for call, observe in observers.items()})
+        if (tokenizers := sys.modules.get("tokenizers")) is not None:
+            self._watch_tokenizers(tokenizers.Tokenizer)
+
+    def _watch_tokenizers(self, kind: Any) -> None:
+        original = kind.save
+
+        def save(tokenizer: Any, path: str, *given: Any, **named: Any) -> None:
+            with self._calls.suspended():
+                self._observed(lambda: self._open(path, "w"), lambda: original(tokenizer, path, *given, **named))
+
+        with contextlib.suppress(TypeError):  # The class may be immutable.
+            kind.save = save
+            self._undo.callback(setattr, kind, "save", original)
+
+    def close(self) -> None:
+        """Stop observing."""
+        self._undo.close()
+
+    def _observed(self, observe: Callable[..., None], call: Any, /, *given: Any, **named: Any) -> Any:
+        try:
+            if _is_scripts_call():
+                observe(*given, **named)
+        except (TypeError, ValueError, FileNotFoundError):
+            pass  # The call itself reports wrong arguments.
+        except OSError as error:
+            terminal.warning(f"the drill cannot undo a change to the script's files: {error}")
+        with self._calls.suspended(False):  # An opener is the caller's code.
+            return call(*given, **named)
+
+    def _entry(self, path: Any, mode: int = 0, *, dir_fd: int | None = None) -> None:
+        self._files.note(resolved(path, dir_fd))
+
+    def _link(self, src: Any, dst: Any, *_: Any, **named: Any) -> None:
+        self._files.note(resolved(dst, named.get("dir_fd", named.get("dst_dir_fd"))))
+
+    def _rename(self, src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int | None = None) -> None:
+        source = resolved(src, src_dir_fd)
+        target = resolved(dst, dst_dir_fd)
+        paths = [source]
+        for folder, subfolders, names in () if os.path.islink(source) else os.walk(source):
+            paths += [os.path.join(folder, name) for name in (*subfolders, *names)]
+        for path in reversed(paths) if atomic_save.PARTIAL not in source else ():
+            self._files.note(path)
+        for path in paths:
+            self._files.note(target + path.removeprefix(source))
+
+    def _open(self, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
+        for letter, flag in (("w", os.O_TRUNC), ("x", os.O_EXCL), ("a", os.O_APPEND)):
+            if letter in mode and not isinstance(file, int):
+                self._open_descriptor(file, flag)
+
+    def _open_descriptor(self, path: Any, flags: int, mode: int = 0, *, dir_fd: int | None = None) -> None:
+        name = resolved(path, dir_fd)
+        if name.startswith(("/proc/", "/sys/", "/dev/std")):
+            return
+        target = os.path.realpath(name)
+        if flags & os.O_APPEND:
+            if target not in self._exclusive:
+                self._files.note_append(target)
+        elif flags & os.O_TRUNC or (flags & (os.O_CREAT | os.O_EXCL) and not os.path.exists(target)):
+            self._files.note(target, in_place=True)
+            if flags & os.O_EXCL:
+                self._exclusive.add(target)

@@ -1,0 +1,115 @@
+"""The files that a drill's steps have changed on one host, so that the job can start over without them.
+
+Otherwise a script that resumes from its own newest checkpoint would load one of the drill's.
+
+    RUN_DIR/.HOST-drill/log    a line for each path before a process first changes it; undo() reads them backwards
+    RUN_DIR/.HOST-drill/ID     an earlier file or link
+
+The commit point is the line, which precedes the change. Invariant: only a path with a line is touched, so a folder in
+which another program has stored something stays.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+import shutil
+import stat
+import uuid
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from holdfast.proto import env
+from holdfast.proto.log import terminal
+
+_ABSENT: Final = "absent"
+_FOLDER: Final = "folder"
+_APPENDED: Final = "appended"
+
+
+class RehearsedFiles:
+    """The log of the ranks with this environment."""
+
+    def __init__(self, environment: Mapping[str, str]) -> None:
+        self._private = Path(environment[env.SETUP_RECORDS])
+        self._folder = Path(environment.get(env.RUN_DIR) or self._private, f".{self._private.name}-drill").absolute()
+        self._noted: set[str] = set()
+
+    def note(self, path: str, *, in_place: bool = False) -> None:
+        """Call before a resolved path is created, replaced or removed, or overwritten `in_place`. Raises OSError."""
+        if path in self._noted:
+            return
+        self._folder.mkdir(mode=0o700, exist_ok=True)
+        if not os.path.lexists(path):
+            self._write(path, _ABSENT)
+        elif stat.S_ISDIR(mode := os.lstat(path).st_mode):
+            self._write(path, _FOLDER)
+        elif stat.S_ISREG(mode) or stat.S_ISLNK(mode):
+            self._write(path, self._preserve(path, copies=in_place), in_place=in_place)
+        self._noted.add(path)
+
+    def note_append(self, path: str) -> None:
+        """Never remove this file, because other jobs may append to it too. Raises OSError."""
+        self._folder.mkdir(mode=0o700, exist_ok=True)
+        self._write(path, _APPENDED)
+
+    def _preserve(self, path: str, *, copies: bool) -> str:
+        held = self._folder / uuid.uuid4().hex
+        if not copies:
+            with contextlib.suppress(OSError):
+                os.link(path, held, follow_symlinks=False)
+                return held.name
+        shutil.copy2(path, held, follow_symlinks=False)
+        return held.name
+
+    def _write(self, path: str, earlier: str, *, in_place: bool = False) -> None:
+        with (self._folder / "log").open("a") as log:
+            log.write("\n" + json.dumps([path, earlier, in_place]))
+
+    def undo(self) -> None:
+        """Return the paths to what they were. The first rank of the host does that, and the others wait."""
+        with contextlib.suppress(FileNotFoundError), (self._private / "drill.lock").open("a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            entries = []
+            for line in (self._folder / "log").read_text().splitlines():
+                with contextlib.suppress(ValueError):  # A kill may have cut it short.
+                    entries.append(json.loads(line))
+            appended = {path for path, earlier, _ in entries if earlier == _APPENDED}
+            is_complete = True
+            for path, earlier, in_place in reversed(entries):
+                try:
+                    if earlier != _APPENDED and not (earlier == _ABSENT and path in appended):
+                        self._restore(path, earlier, in_place=in_place)
+                except OSError as error:
+                    is_complete = False
+                    terminal.warning(f"cannot undo the drill's change to {path}: {error}; see {self._folder}")
+            (self._folder / "log").rename(self._folder / "undone")
+            if is_complete:
+                shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _restore(self, path: str, earlier: str, *, in_place: bool) -> None:
+        if in_place and os.path.isfile(path) and not os.path.islink(path):
+            shutil.copy2(self._folder / earlier, path)
+            return
+        if os.path.islink(path) or not os.path.isdir(path):
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+                os.unlink(path)
+        elif earlier != _FOLDER:
+            with contextlib.suppress(OSError):
+                os.rmdir(path)
+        if earlier == _FOLDER:
+            os.makedirs(path, exist_ok=True)
+        elif earlier != _ABSENT:
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+            try:  # The earlier file keeps its name here, so that an interrupted undo() can be repeated.
+                os.link(self._folder / earlier, path, follow_symlinks=False)
+            except OSError:
+                shutil.copy2(self._folder / earlier, path, follow_symlinks=False)
+
+    def keep(self) -> None:
+        """Accept the changes, because the job keeps the drill's steps."""
+        if not (self._folder / "undone").exists():
+            shutil.rmtree(self._folder, ignore_errors=True)

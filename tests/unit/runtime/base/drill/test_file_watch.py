@@ -1,0 +1,82 @@
+"""A job that starts over after its drill finds the files that its first process found."""
+
+import contextlib
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+import safetensors.torch
+import tokenizers
+import torch
+
+from holdfast.proto import env
+from holdfast.runtime.base.drill.file_watch import FileWatch
+from holdfast.runtime.base.repeat.atomic_save import atomic
+from holdfast.runtime.base.repeat.files.rehearsed import RehearsedFiles
+
+
+def tree():
+    return {
+        path: os.readlink(path) if path.is_symlink() else path.is_dir() or path.read_bytes()
+        for path in Path().rglob("*")
+    }
+
+
+@pytest.fixture
+def environment(tmp_path, monkeypatch):
+    (tmp_path / "work" / "old" / "empty").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "work")
+    for name in ("old/weights", "best.pt", "state.json", "log"):
+        Path(name).write_text(name)
+    os.symlink("old", "latest")
+    return {env.SETUP_RECORDS: str(tmp_path)}
+
+
+def process(environment):
+    return contextlib.closing(FileWatch(RehearsedFiles(environment)))
+
+
+def test_the_checkpoints_of_several_processes_are_undone_and_the_earlier_ones_return(environment, tmp_path):
+    before = tree()
+    for name in ("step-2", "step-6"):
+        with process(environment):
+            os.makedirs("partial/inner")
+            safetensors.torch.save_file({"weight": torch.ones(2)}, "partial/inner/model.safetensors")
+            tokenizers.Tokenizer(tokenizers.models.BPE()).save("partial/tokenizer.json")
+            os.rename("partial", name)
+            shutil.rmtree(os.readlink("latest"))
+            os.unlink("latest")
+            os.symlink(name, "latest")
+            os.replace("best.pt", "best.previous.pt")
+            atomic(torch.save, tmp_path)(name, "best.pt")
+            Path("state.json").write_text(name)
+    assert torch.load("best.pt") == "step-6"
+    RehearsedFiles(environment).undo()
+    assert tree() == before
+    assert not list(tmp_path.glob(".*-drill"))
+
+
+def test_what_other_programs_may_have_written_stays(environment):
+    with process(environment):
+        os.mkdir("results")
+        Path("results/ours").write_text("ours")
+        Path("table").write_text("header ")
+        for name in ("table", "log"):
+            with open(name, "a") as file:
+                file.write("row")
+        exec("open('cache', 'w').close()", {"__name__": "torch._inductor.codecache"})
+    Path("results/theirs").write_text("theirs")
+    RehearsedFiles(environment).undo()
+    assert os.listdir("results") == ["theirs"]
+    assert [Path(name).read_text() for name in ("table", "log", "cache")] == ["header row", "logrow", ""]
+
+
+def test_changes_are_undone_once_and_not_after_they_were_accepted(environment):
+    for settle in (RehearsedFiles.undo, RehearsedFiles.keep):
+        with process(environment):
+            Path("state.json").write_text("rehearsed")
+        settle(RehearsedFiles(environment))
+        Path("state.json").write_text("trained")
+        RehearsedFiles(environment).undo()
+        assert Path("state.json").read_text() == "trained"
