@@ -83,7 +83,8 @@ def torchruns_weights(tmp_path_factory):
     return under_torchrun(tmp_path_factory.mktemp("torchrun"), "nothing", 2)
 
 
-WITHOUT_EVIDENCE = [("late_counter", "--every=1"), ("late_counter", "--commit"), ("late_counter", "--noisy")]
+MODES = ("--every=1", "--noisy", "--commit")
+WITHOUT_EVIDENCE = [*product(["late_counter"], MODES), ("optimizer", "--noisy")]
 """The kinds and modes in which the repeated steps show no difference."""
 
 
@@ -116,8 +117,8 @@ def test_logging_habits_pass_with_plain_pytorchs_results_and_a_requeue_has_no_se
 
 def test_a_resumed_job_starts_over_from_its_checkpoint(tmp_path, torchruns_weights):
     options = ("--checkpoint-dir", "saved", "--checkpoint-every", "1", "--checkpoint-keep", "1", "--resume", "latest")
-    jobs.job(tmp_path, 2, FORGETFUL, "--kind", "clock", "--steps", "3", options=options)
-    ended = drilled(tmp_path, "clock", ranks=2, options=options)
+    jobs.job(tmp_path, 2, FORGETFUL, "--kind", "nothing", "--steps", "3", options=options)
+    ended = drilled(tmp_path, "nothing", ranks=2, options=options)
     assert [event["resume_step"] for event in ended.events if event["event"] == "formed"] == [3, 7, 3], ended.err
     assert (tmp_path / "final.txt").read_text() == torchruns_weights
 
@@ -133,7 +134,7 @@ def test_a_script_that_loads_its_weights_only_at_first_keeps_them_and_is_compile
 @pytest.mark.parametrize(
     "case",
     in_ci(
-        [case for case in product(LOST_IN_DRILL, ("--every=1", "--noisy", "--commit")) if case not in WITHOUT_EVIDENCE],
+        [case for case in product(LOST_IN_DRILL, MODES) if case not in WITHOUT_EVIDENCE],
         *product(("ema", "stream", "decay"), ["--every=1"]),
     ),
     ids="".join,

@@ -51,11 +51,16 @@ def same(one: Ended, other: Ended) -> bool:
     return different(one.states, other.states) == [] and one.seen == other.seen
 
 
-@pytest.mark.long
-@pytest.mark.slow("three hosts start, then all ranks do again, and an unbroken run")
-def test_a_drill_on_three_hosts_leaves_no_trace(hosts: Hosts, tmp_path: Path) -> None:
-    ended = end(begin(hosts, options=("--drill", "--snapshot-every", "auto")), lost=-1)
+@pytest.mark.slow("three hosts start, then all ranks do three times, and an unbroken run")
+@pytest.mark.parametrize("moment", ["repeating", pytest.param("started over", marks=pytest.mark.long)])
+def test_a_drill_leaves_no_trace_although_the_leaders_host_is_lost(hosts: Hosts, tmp_path: Path, moment: str) -> None:
+    job = begin(hosts, options=("--drill", "--snapshot-every", "auto"))
+    kind, number = ("formed", 2) if moment == "repeating" else ("protected", 2)
+    wait_for(lambda: count(job, kind) >= number, DEADLINE_S, moment)
+    hosts[0].kill()
+    ended = end(job, lost=0)
     assert [(drill["outcome"], drill["unrepeatable"]) for drill in ended.of("drill")] == [("passed", [])], ended.output
+    assert len(ended.of("coordinator_took_over")) == 1, ended.output
     assert same(ended, run(tmp_path)), ended.output
 
 

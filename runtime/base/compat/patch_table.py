@@ -208,6 +208,13 @@ _TORCH: Final = (
         "interop/test_stream_anchors.py",
     ),
     Patch(
+        "runtime/base/drill/file_watch.py",
+        "builtins.open os.open os.remove os.unlink os.rmdir os.mkdir os.rename os.replace os.link os.symlink "
+        "safetensors.serialize_file Tokenizer.save",
+        "See which files the steps of --drill change, so that the job can start over without them.",
+        "unit/runtime/base/drill/test_file_watch.py",
+    ),
+    Patch(
         "runtime/base/drill/step_watch.py",
         "torch.autograd.backward",
         "See the loss in the steps of --drill.",
