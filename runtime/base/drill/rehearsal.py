@@ -50,8 +50,8 @@ from .step_watch import StepWatch
 INITIAL: Final = 0
 """The number of the file with a digest of the weights that the launch began with."""
 OTHER_WEIGHTS: Final = (
-    "warning: training starts over with other initial weights than before the drill. That is expected if they are "
-    "random and have no seed. Otherwise stop the job, and make its setup build the same weights in every process"
+    "warning: training starts over with other initial weights than before the drill. That is expected if each "
+    "process picks a new seed. Otherwise stop the job, and make its setup build the same weights in every process"
 )
 
 
