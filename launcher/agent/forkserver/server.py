@@ -93,6 +93,7 @@ def settle() -> None:
     finalize: Any = weakref.finalize
     for finalizer in list(finalize._registry):
         finalizer.atexit = False
+    search_in_advance()
     # No child scans these objects again, so their pages stay shared and garbage collection in a rank stays cheap.
     gc.freeze()
 
@@ -167,7 +168,6 @@ def warm_up() -> None:
     skipped on hosts with a GPU, whose driver would be initialised before the assignment selects the device. The RNG
     state is restored afterwards.
     """
-    search_in_advance()
     if "torch" not in sys.modules or os.path.exists("/dev/nvidiactl") or os.path.exists("/dev/kfd"):
         return
     try:
