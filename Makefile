@@ -50,8 +50,8 @@ demo: package  ## train on four ranks, inject failures, and compare with an unin
 demo-neighbours: package  ## rebuild killed stages from their neighbours, and plot the loss in loss.svg
 	$(BIN)/python examples/demo_neighbours.py $(ARGS)
 
-# Each file runs in one worker, so that its tests can share their uninterrupted reference runs. test-jobs has more
-# workers than cores because jobs spend much of their time waiting. The slow folders come first, so that all end together.
+# Each file runs in one worker, so that its tests can share their uninterrupted reference runs. Jobs get more
+# workers than cores because they spend much of their time waiting. The longest files start first (support/costs.py).
 PYTEST_OPTIONS := -q --dist loadfile --no-loadscope-reorder --durations 10
 PYTEST = $(BIN)/pytest $(PYTEST_OPTIONS)
 TESTS := tests/compatibility tests/multiprocess tests/sim tests/unit tests/property benchmarks/tests
@@ -60,8 +60,11 @@ TESTS := tests/compatibility tests/multiprocess tests/sim tests/unit tests/prope
 ONLY_JOBS = $(shell grep -L 'mark\.smoke' tests/multiprocess/test_*.py \
 	$$(grep -rlE --include='test_*.py' '^pytestmark = .*mark\.job' $(TESTS)))
 
+# With ALL=1, the tests of test-jobs and test-project share its queue.
+MAIN_TESTS = -n 2 -m 'smoke or not job' $(addprefix --ignore=,tests/unit/project $(ONLY_JOBS))
+
 test: venv  ## run the unit, property and simulator tests, and one real job for each main guarantee
-	@$(PYTEST) -n 2 -m 'smoke or not job' $(addprefix --ignore=,tests/unit/project $(ONLY_JOBS)) $(TESTS) $(ARGS)
+	@$(PYTEST) $(if $(ALL),-n 4,$(MAIN_TESTS)) $(TESTS) $(ARGS)
 
 test-project: venv  ## check the repository's own rules: conventions, dependencies, documentation and CI
 	$(BIN)/pytest -q tests/unit/project $(ARGS)
@@ -70,12 +73,9 @@ test-jobs: venv  ## run the remaining tests that start processes or train severa
 	$(PYTEST) -n 4 -m 'job and not smoke' $(TESTS) $(ARGS)
 
 ON_MOCK_GPUS = env PYTHONPATH=$(CURDIR)/tests $(VENV)/cuda/bin/python -m support.cuda_mock $(VENV)/cuda/bin/python
-# The longest files start first.
-LONGEST := $(wildcard tests/gpu/test_hung_gpus.py tests/gpu/test_jobs.py tests/gpu/test_*_on_devices.py)
-GPU_TESTS := $(LONGEST) $(filter-out $(LONGEST),$(wildcard tests/gpu/test_*.py))
 
 test-cuda: mock-gpus  ## run the device code on torch's CUDA build, over mocks of CUDA and NCCL; needs g++ and 6 GB
-	$(ON_MOCK_GPUS) -m pytest $(PYTEST_OPTIONS) -n 4 $(GPU_TESTS) $(ARGS)
+	$(ON_MOCK_GPUS) -m pytest $(PYTEST_OPTIONS) -n 4 tests/gpu $(ARGS)
 
 mock-gpus: venv $(VENV)/cuda/.ready
 	$(ON_MOCK_GPUS) -c 'import torch'
@@ -109,6 +109,9 @@ test-interop: venv  ## test against real DeepSpeed, FSDP2, transformers, Acceler
 
 interop-smoke: venv  ## train with each framework through a kill, and convert checkpoints to the universal format and back
 	$(NOX) -s smoke -- $(ARGS)
+
+smoke-environment: venv
+	$(NOX) -s smoke --install-only
 
 programs: venv  ## fine-tune SmolLM2 with the commands of TRL, LLaMA-Factory and ms-swift, with and without a kill
 	$(NOX) -s $(addprefix program-,$(or $(PROGRAMS),trl llama swift)) -- $(ARGS)

@@ -42,10 +42,18 @@ MICROMAMBA = (
 INTEROP = {"HOLDFAST_INTEROP": "1"}
 PATIENT = {"external": True, "interrupt_timeout": 120}
 """After Ctrl-C, tests need time to end their jobs and servers."""
-BY_FILE = ("--dist", "loadfile")
+BY_FILE = ("--dist", "loadfile", "--no-loadscope-reorder")
 OFFLINE = ("unshare", "--net", "--uts", "sh", "-ec", 'ip link set lo up; hostname localhost; exec "$@"', "sh")
 """The schedulers' servers run in a network namespace with no route out."""
 TESTS = ("tests/compatibility", "tests/multiprocess", "tests/sim", "tests/unit", "tests/property", "benchmarks/tests")
+SMOKE_TESTS = (
+    *(f"test_{name}.py" for name in ("recovery", "smoke", "private_names", "leaving", "arriving", "real_folders")),
+    *(f"test_{name}.py" for name in ("trackers", "owners", "stream_anchors")),
+    "test_launch_commands.py::test_accelerates_default_configuration_gives_the_options_and_the_environment[fsdp]",
+    "test_protect_deepspeed.py::"
+    "test_a_recovery_under_zero3_loads_the_pretrained_weights_only_if_the_script_reads_them[flags0-1]",
+)
+"""The part of tests/interop that CI runs."""
 
 # ---- environments ---------------------------------------------------------------------------------------
 
@@ -56,7 +64,7 @@ def python(environment: str = "") -> str:
 
 def pip(session: nox.Session, environment: str, *requirements: str) -> None:
     command = (python(environment), "-m", "pip", "install", "-q", *requirements)
-    session.run(*command, env=WITHOUT_EXTENSIONS, external=True)
+    session.run_install(*command, env=WITHOUT_EXTENSIONS, external=True)
 
 
 def upon_main(session: nox.Session, *requirements: str) -> None:
@@ -101,9 +109,8 @@ def smoke(session: nox.Session) -> None:
     """Run the quick subset of the tests against other frameworks."""
     upon_main(session, "diffusers==0.43.0", "datasets==5.2.0", *TRACKERS)
     pip(session, "smoke", "--no-build-isolation", DEEPSPEED)
-    names = "recovery smoke private_names leaving arriving real_folders trackers owners stream_anchors"
-    files = [f"tests/interop/test_{name}.py" for name in names.split()]
-    pytest(session, "smoke", "-n", "2", *BY_FILE, "--durations", "10", *files, HOLDFAST_INTEROP_QUICK="1", **INTEROP)
+    tests = [f"tests/interop/{test}" for test in SMOKE_TESTS]
+    pytest(session, "smoke", "-n", "3", *BY_FILE, "--durations", "10", *tests, HOLDFAST_INTEROP_QUICK="1", **INTEROP)
 
 
 @nox.session

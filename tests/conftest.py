@@ -32,6 +32,7 @@ os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONP
 import pytest
 from hypothesis import settings
 
+from support.costs import Costs
 from support.variants import LONG, scaled
 
 # A run in the background or under nohup ignores these signals, and every process that the tests start would inherit
@@ -63,10 +64,13 @@ settings.load_profile("holdfast")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add --strict-skips for CI, and --sample, which `make test-long` uses to stay within its time budget."""
+    """Add the options for CI, and --sample, which `make test-long` uses to stay within its time budget."""
     parser.addoption("--strict-skips", action="store_true", help="fail if a test is skipped for an unexpected reason")
     text = "run every Nth parameter set of each test, counted from the last, where the costly variants usually are"
     parser.addoption("--sample", type=int, default=1, metavar="N", help=text)
+    parser.addoption("--costs", action="store_true", help="print the processor time of each file, with its children")
+    parser.addoption("--record-durations", action="store_true", help="update tests/durations.txt")
+    parser.addoption("--shuffle", metavar="SEED", help="run the files in a random order, instead of longest first")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -75,6 +79,7 @@ def pytest_configure(config: pytest.Config) -> None:
     Linux may share the CPU equally between sessions (`sched_autogroup_enabled`), and nearly every process of a job has
     one. Workers in a common session would run several times slower than the jobs that they have to keep up with.
     """
+    config.pluginmanager.register(Costs())
     if hasattr(config, "workerinput"):
         os.setsid()
 
@@ -125,6 +130,16 @@ def small_heap() -> None:
     """
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def own_environment() -> Iterator[None]:
+    """Code that runs in the worker, such as the launcher's main(), sets variables that later jobs would inherit."""
+    before = dict(os.environ)
+    yield
+    for name in os.environ.keys() - before.keys():
+        del os.environ[name]
+    os.environ.update(before.items() - os.environ.items())
 
 
 @pytest.fixture

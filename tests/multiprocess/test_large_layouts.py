@@ -61,7 +61,7 @@ def test_a_job_shrinks_and_grows_again(model, layout, alone, tmp_path):
 def test_a_lost_host(model, layout, alone, tmp_path, monkeypatch):
     monkeypatch.setenv("HOLDFAST_TOKEN", TOKEN)
     hurry, steps = tmp_path / "hurry", ("--steps", "12")
-    command = ("--nproc-per-node", "2", "--preload", MODULES, str(SCRIPT), "--model", model, *steps)
+    command = ("--nproc-per-node", "2", str(SCRIPT), "--model", model, *steps)
     command += ("--config", json.dumps(LAYOUTS[layout]), "--slow-until", str(hurry), "--out", str(tmp_path / "out"))
     with LoopbackJob(tmp_path, 2) as job:
         for host in range(2):

@@ -16,25 +16,27 @@ from support import (
     warm,
     zoo,
 )
+from support.large_jobs import MODULES
+from support.variants import LONG
 
 HELPERS = Path(__file__).resolve().parents[1] / "support"
 
 
 SCRIPT = HELPERS / "scripts" / "modeljob.py"
-PRELOAD = ("--preload", "peft,transformers.models.llama.modeling_llama")
 
 
 @pytest.fixture(scope="module", autouse=True)
 def shared_imports():
     """Importing transformers would take longer than most of these jobs."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(warm.MODULES, PRELOAD[1])
+        patch.setenv(warm.MODULES, MODULES)
         yield
 
 
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory):
-    return jobs.reference(tmp_path_factory.mktemp("alone"), SCRIPT, *zoo.NAMES, "--save-at", "2")
+    names = zoo.NAMES if LONG else dict.fromkeys((*zoo.NAMES[:3], "llama"))
+    return jobs.reference(tmp_path_factory.mktemp("alone"), SCRIPT, *names, "--save-at", "2")
 
 
 def weights(ended, name):
@@ -61,7 +63,7 @@ def assert_equal(found, expected):
     ids="-".join,
 )
 def test_every_architecture_over_three_stages_with_a_kill_ends_as_on_one_rank(alone, tmp_path, names):
-    options = (*PRELOAD, "--max-restarts", "20")
+    options = ("--max-restarts", "20")
     ended = jobs.job(tmp_path, 3, SCRIPT, *names, "--kill", options=options)
     assert ended.code == 0, ended.err
     assert sum(ended.started().values()) == 3 + len(names)
@@ -82,7 +84,7 @@ def test_saved_and_exported_weights_load_in_transformers_and_a_checkpoint_resume
         return model.state_dict()
 
     grid, run = json.dumps({"stages": 2, "replicas": 2, "zero": 1}), tmp_path / "checkpoints"
-    options = (*PRELOAD, "--checkpoint-dir", str(run))
+    options = ("--checkpoint-dir", str(run))
     faults = ["rank=3,step=2,at=backward", "rank=1,step=3,at=forward"]
     arguments = ("llama", "--steps", "3", "--save-at", "2", "--options", grid)
     first = jobs.job(tmp_path / "first", 4, SCRIPT, *arguments, options=options, faults=faults)
@@ -95,9 +97,7 @@ def test_saved_and_exported_weights_load_in_transformers_and_a_checkpoint_resume
     assert_equal(loaded(tmp_path / "exported"), weights(first, "llama"))
     assert_equal(tensors.load(run), weights(first, "llama"))
 
-    second = jobs.job(
-        tmp_path / "second", 2, SCRIPT, "llama", options=(*PRELOAD, "--resume", str(run / "step-00000003"))
-    )
+    second = jobs.job(tmp_path / "second", 2, SCRIPT, "llama", options=("--resume", str(run / "step-00000003")))
     assert second.code == 0, second.err
     assert_equal(weights(second, "llama"), weights(alone, "llama"))
     assert history(second, "llama") == history(alone, "llama")

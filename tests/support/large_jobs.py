@@ -26,7 +26,7 @@ LAYOUTS = {
 
 def run(folder, ranks, config, *arguments, options=(), faults=()):
     arguments += ("--config", json.dumps(config), "--out", str(folder / "out"))
-    ended = jobs.job(folder, ranks, SCRIPT, *arguments, options=("--preload", MODULES, *options), faults=faults)
+    ended = jobs.job(folder, ranks, SCRIPT, *arguments, options=options, faults=faults)
     assert ended.code == 0, ended.err
     return ended
 

@@ -51,8 +51,13 @@ AGENT: Final = (
     "torch.distributed.pipelining",
     "torch.distributed.run",
 )
-SERVICES: Final = ("holdfast.launcher.coordinator", "holdfast.ckpt.parity", "holdfast.ckpt.memory.manager")
-"""These take up to a third of a second to import, and every host of every job runs them."""
+SERVICES: Final = (
+    "holdfast.launcher.coordinator",
+    "holdfast.ckpt.parity",
+    "holdfast.ckpt.memory.manager",
+    "holdfast.ckpt.saver",
+)
+"""These take up to a third of a second to import, and every host runs them."""
 # Read when Python, torch or gRPC start, so a program with different values gets its own image.
 READ_AT_IMPORT: Final = ("OMP_", "PYTHON", "TORCH_", "GRPC_", "MKL_", "DS_", "WARM_MODULES")
 MODULES: Final = "WARM_MODULES"
@@ -65,6 +70,8 @@ REQUEST_BYTES_MOST: Final = 1 << 20
 SHARED_RUN: Final = os.environ.get("PYTEST_XDIST_TESTRUNUID", "")[:16]
 OWNER: Final = os.getppid() if SHARED_RUN else os.getpid()
 SOCKETS: Final = Path("/tmp", f"images-{OWNER}-{SHARED_RUN or secrets.token_hex(8)}")
+USED_S: Final[list[float]] = []
+"""The processor time of each finished fork with its children. An image's first also includes the imports."""
 
 
 class Popen(subprocess.Popen):
@@ -115,8 +122,10 @@ class Popen(subprocess.Popen):
         if not poller.poll(0 if wait_flags else None):
             return 0, 0
         with self._status:
-            status = self._status.recv(64)
-        return self.pid, int(status or signal.SIGKILL)  # empty if the image was killed and its forks are orphans
+            # There is no answer if the image was killed and its forks are orphans.
+            status, used_s = self._status.recv(64).split() or (signal.SIGKILL, 0)
+        USED_S.append(float(used_s))
+        return self.pid, int(status)
 
 
 def _python_program(command: Sequence[str]) -> tuple[list[str], bool, list[str]] | None:
@@ -162,6 +171,7 @@ def _image(environment: dict[str, str]) -> socket.socket:
 def serve(control: socket.socket, owner: ProcessHandle) -> None:
     """Fork on request and report exit statuses, until the test run has ended."""
     forks: dict[int, tuple[ProcessHandle, socket.socket]] = {}  # by descriptor; the socket waits for the exit status
+    reported_s = 0.0
     watched = select.poll()
     watched.register(control, select.POLLIN)
     watched.register(owner, select.POLLIN)
@@ -171,7 +181,10 @@ def serve(control: socket.socket, owner: ProcessHandle) -> None:
             fork, waits = forks.pop(ended)
             watched.unregister(ended)
             with fork, waits, contextlib.suppress(OSError):  # the client may be gone
-                waits.send(str(os.waitpid(fork.pid, 0)[1]).encode())
+                status = os.waitpid(fork.pid, 0)[1]
+                used_s = sum(os.times()[:4]) - reported_s
+                reported_s += used_s
+                waits.send(f"{status} {used_s:.3f}".encode())
         if owner.fileno() in ready:
             shutil.rmtree(Path(control.getsockname()).parent, ignore_errors=True)
             return
@@ -342,5 +355,6 @@ if __name__ == "__main__":
     # torch finds this name for its log with inspect.stack(), which takes half of an agent's CPU time.
     rendezvous: Any = sys.modules["torch.distributed.elastic.rendezvous.dynamic_rendezvous"]
     rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name
+    fork_server.warm_up = lambda: None  # Most standbys are never used.
     fork_server.settle()
     serve(socket.socket(fileno=int(sys.argv[1])), ProcessHandle(int(sys.argv[2])))

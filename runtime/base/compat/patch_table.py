@@ -265,7 +265,7 @@ _FRAMEWORKS: Final = (
         "transformers.Trainer.train transformers.Trainer.hyperparameter_search lightning.Trainer.__init__ "
         "lightning.Trainer.fit torchtitan.Trainer.train",
         "Protect an unmodified script, or refuse it.",
-        "interop/test_automatic.py",
+        "interop/test_recovery.py",
     ),
     Patch(
         "runtime/protect/frameworks/torchtitan_trainer.py",
@@ -291,19 +291,19 @@ _FRAMEWORKS: Final = (
         "Trainer._run_epoch Trainer._init_training_state Trainer._finalize_training Trainer.get_resumed_dataloader "
         "Trainer.log trainer.skip_first_batches",
         "Continue at the restored batch, and return the first result of a finished training again.",
-        "interop/test_transformers.py",
+        "interop/test_recovery.py",
     ),
     Patch(
         "runtime/protect/frameworks/lightning_callback.py",
         "_FitLoop._load_combined_loader_states _TrainingEpochLoop.on_run_start Precision.convert_input",
         "Commit between steps, and continue at the restored batch.",
-        "interop/test_frameworks.py",
+        "interop/test_recovery.py",
     ),
     Patch(
         "runtime/protect/state/deepspeed_state.py",
         "DeepSpeedEngine._backward_prologue DeepSpeedEngine._take_model_step",
         "Wait for the snapshot before an update, and notice accumulated gradients.",
-        "interop/test_protect_deepspeed.py",
+        "interop/test_recovery.py",
     ),
 )
 """Their callbacks cannot continue in the middle of an epoch."""

@@ -1,6 +1,7 @@
 """The table of patches lists every place where the source replaces a part of another package."""
 
 import ast
+import runpy
 
 import pytest
 
@@ -57,6 +58,12 @@ def test_a_listed_patch_has_its_source_and_its_test(patch):
     assert (ROOT / "tests" / patch.test).is_file()
     text = (ROOT / patch.source).read_text()
     assert [target for target in patch.targets.split() if target.rpartition(".")[2] not in text] == []
+
+
+def test_ci_runs_the_test_of_every_patch_unless_that_needs_its_own_environment():
+    smoke = {f"interop/{test.partition('::')[0]}" for test in runpy.run_path(ROOT / "noxfile.py")["SMOKE_TESTS"]}
+    others = {patch.test for patch in PATCHES if not patch.test.startswith(("unit", "multiprocess", "property", "gpu"))}
+    assert others - smoke == {"interop/test_programs.py", "titan/test_torchtitan.py"}
 
 
 @pytest.mark.parametrize(
