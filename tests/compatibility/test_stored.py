@@ -1,53 +1,38 @@
 """Checkpoints and run folders that earlier releases wrote still open with the values that those jobs had.
 
 Each folder in stored/ was written by the commit that it is named after, running stored/train.py with one injected kill.
-a6affdf6-loop comes from stored/loop.py instead, and 526d1601-divided from stored/divided.py.
+a6affdf6-loop comes from stored/loop.py instead, 526d1601-divided from stored/divided.py, and e2393a22-protect from
+stored/frameworks.py and stored/stream.py. tests/interop/test_stream_anchors.py resumes the latter.
 `bucket` holds the objects that it wrote to S3. Only the host name and absolute paths in the event records were
 replaced. Never regenerate them; add a folder instead.
 """
 
 import csv
 import json
-import sys
-import uuid
-from pathlib import Path
 
 import pytest
 
 from holdfast.ckpt.tensors import load
 
-from compatibility.surface import call, clean_environment
-from support import warm
+from compatibility.stored_jobs import PROTECTED, STORED, assert_continues, expected, resume
+from compatibility.surface import call
 from support.object_store import copy_folder, s3  # noqa: F401
 
-STORED = Path(__file__).parent / "stored"
-RELEASES = [STORED / name for name in ("b113258", "39506fa", "a6affdf6", "526d1601")]
+RELEASES = [STORED / name for name in ("b113258", "39506fa", "a6affdf6", "526d1601", "e2393a22")]
 DIVIDED = [STORED / "526d1601-divided" / kind for kind in ("zero3", "slices", "parts")]
 CHECKPOINTS = [
     path for release in RELEASES for path in sorted(release.iterdir()) if path.is_dir() and path.name != "run"
 ] + [job / "step-00000004" for job in DIVIDED]
+CHECKPOINTS += sorted(PROTECTED.glob("*/step-*"))
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
-
-
-def expected(release):
-    return json.loads((release / "expected.json").read_text())
-
-
-def resume(checkpoint, folder, *arguments, ranks=2):
-    options = ["--nproc-per-node", str(ranks), "--job-id", f"stored-{uuid.uuid4().hex}"]
-    argv = [sys.executable, "-m", "holdfast.launcher.cli", "run", *options, "--resume", checkpoint, *arguments]
-    with warm.Popen(argv, cwd=folder, env=clean_environment()) as job:
-        try:
-            assert job.wait(300) == 0
-        finally:
-            job.kill()
 
 
 def assert_intact(checkpoint, release):
     code, output = call("ckpt", "verify", checkpoint, "--json")
     assert (code, json.loads(output)["proven"]) == (0, True)
     weights = {key: tensor.flatten().tolist() for key, tensor in load(checkpoint).items()}
-    assert weights == expected(release)["weights"]["4"]
+    by_step = expected(release)["weights"]
+    assert weights == by_step[min(by_step, key=int)]
 
 
 @pytest.mark.parametrize("checkpoint", CHECKPOINTS, ids=lambda path: f"{path.parent.name}-{path.name}")
@@ -96,6 +81,12 @@ def test_a_protected_loop_resumes_from_a_stored_checkpoint_at_the_same_sample(ra
         return [one[step][at] for step in steps for at in range(4) for one in each]
 
     assert in_order(tmp_path, ranks) == in_order(release, 2) != []
+
+
+@pytest.mark.job
+@pytest.mark.parametrize("framework", ["transformers", "lightning"])
+def test_a_framework_resumes_with_the_attributes_and_flags_that_the_old_release_stored(framework, tmp_path):
+    assert_continues(PROTECTED / framework, tmp_path, "--protect", STORED / "frameworks.py", framework)
 
 
 @each_release

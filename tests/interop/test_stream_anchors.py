@@ -29,6 +29,7 @@ from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.loader import Batches
 from holdfast.runtime.trainer.data_source import make_source
 
+from compatibility import stored_jobs
 from support.variants import long_except
 
 datasets = pytest.importorskip("datasets")
@@ -587,3 +588,10 @@ def test_torchdatas_loader_reports_the_same_state_as_without_protection() -> Non
         next(batches)
     assert protected.state_dict() == plain.state_dict()
     batches.close()
+
+
+def test_a_stored_anchor_history_and_tensor_subclass_resume_as_the_old_release_continued(
+    tmp_path: Path, capfd: Any
+) -> None:
+    stored_jobs.assert_continues(stored_jobs.PROTECTED / "stream", tmp_path, stored_jobs.STORED / "stream.py")
+    assert "the data may differ" not in capfd.readouterr().err, "the anchor was not used"
