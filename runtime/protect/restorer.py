@@ -258,6 +258,8 @@ class Restorer:
             self._session.lease.renew(Phase.SCRIPT)
         self._state.gather()
         self.report_unprotected([*self._state.set_attributes(), *self._state.objects.unrestored()])
+        for note in filter(None, (state.note for state in self._state.objects.implicit())):
+            self._notify(note)
         if self.step:  # The script may have created its schedule after protect().
             hide_shape_inference(self._state, self._device.devices)
         self._state.unmark()

@@ -268,6 +268,12 @@ _FRAMEWORKS: Final = (
         "titan/test_torchtitan.py",
     ),
     Patch(
+        "runtime/protect/frameworks/flag_watch.py",
+        "Callback.* frame.f_trace",
+        "Observe what the block that a once-only flag of the program's own class guards changes.",
+        "unit/runtime/protect/frameworks/test_flags.py",
+    ),
+    Patch(
         "runtime/protect/frameworks/pretrained.py",
         "PreTrainedModel.from_pretrained modeling_utils._load_state_dict_into_zero3_model Parameter._is_hf_initialized",
         "Do not read the weights that a recovery restores.",

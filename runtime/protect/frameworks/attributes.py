@@ -1,12 +1,10 @@
 """The plain attributes that training changes in a program's trainer, modules, losses and callbacks.
 
 Recomputing a step does not reveal that a counter was reset, because it may take effect much later. Only changes since
-the start of training are stored, so a resumed script keeps its own settings. Two rules prevent a state that no run has:
+the start of training are stored, so a resumed script keeps its own settings. flags.py decides on the booleans.
 
-* An object gets back all of its changed attributes or none, because one may describe another. If it gets none, so do
-  the objects that refer to it or that it refers to, and the recovery reports that.
-* A flag that was set together with something that no snapshot holds, such as a hook or an open file, is restored only
-  if this process has that too. Otherwise the program sets it up again.
+Invariant: an object gets back all of its other changed attributes or none, because one may describe another. If it gets
+none, so do the objects that refer to it or that it refers to, and the recovery reports that.
 """
 
 from __future__ import annotations
@@ -23,6 +21,7 @@ import torch
 
 from ...base.state.inspection import is_of
 from ..state.adapters import Implicit, trained_bytes
+from .flags import ProgramFlags, Training
 from .ownership import assign, of_framework
 from .plain_values import CannotRebuild, PlainValue, rebuilt
 from .program_objects import Holder, ProgramObjects
@@ -73,7 +72,7 @@ def _versions(value: PlainValue) -> list[int]:
 class ProgramAttributes(Implicit):
     """The changed attributes of the objects that a search finds."""
 
-    def __init__(self, objects: ProgramObjects) -> None:
+    def __init__(self, objects: ProgramObjects, training: Training | None) -> None:
         self._objects = objects
         holders = objects.search()
         self._initial = {
@@ -83,8 +82,7 @@ class ProgramAttributes(Implicit):
             value.nbytes for holder in holders.values() if holder.in_callback for value in holder.values.values()
         )
         self._copy_bytes = sum(2 * trained_bytes(model.parameters()) for model in objects.models)
-        self._setup = objects.setup(holders) if holders else set()
-        self._needs: dict[str, list[str]] = {}  # For each flag that has changed, the setup that appeared with it.
+        self._flags = ProgramFlags(objects, holders, training)
         self._room = GROWTH_BYTES
         self._searches = 0  # consecutive complete ones
         self._unstored: set[tuple[int, str]] = set()
@@ -118,16 +116,12 @@ class ProgramAttributes(Implicit):
         flags = [
             f"{name} {key}" for name in changes for key, value in changes[name].items() if type(value.tree) is bool
         ]
-        if new := [flag for flag in flags if flag not in self._needs]:
-            before = self._setup.union(*self._needs.values())  # After a restart, earlier setups are repeated.
-            self._setup = self._objects.setup(self._objects.search())
-            self._needs |= dict.fromkeys(new, sorted(self._setup - before)[:GROWTH_TENSORS])
+        of_flags = self._flags.state_dict(flags)
         self._set_aside(holders, changes, is_complete=active is None)
         stored = {name: self._stored(name, holders[name], found) for name, found in changes.items()}
-        needs = {flag: self._needs[flag] for flag in flags}
         # A step may create one of torch's losses for itself. Its settings are not state that a restore could miss.
         layers = [name for name in stored if name not in self._initial and of_framework(type(holders[name].thing))]
-        return {"objects": stored, "needs": json.dumps(needs), "layers": layers} if holders or self._initial else {}
+        return {"objects": stored, **of_flags, "layers": layers} if holders or self._initial else {}
 
     def _set_aside(self, holders: Mapping[str, Holder], changed: Collection[str], *, is_complete: bool) -> None:
         """After a complete search, watch the untouched holders. While that saves nothing, try it less often."""
@@ -176,23 +170,24 @@ class ProgramAttributes(Implicit):
         """Restore the attributes, and undo other changes to them."""
         state = state if "needs" in state else _from_earlier_release(state)
         holders = self._objects.search()
-        self._setup = self._objects.setup(holders)
-        self._needs = json.loads(state["needs"])
-        unset = {flag for flag, setup in self._needs.items() if not self._setup.issuperset(setup)}
+        flags = self._flags.load_state_dict(state, holders)
+        self.note = flags.note
+        places = [flag.rpartition(" ") for flag in flags.skipped]
+        self.left_alone = {(id(holders[name].thing), key) for name, _, key in places if name in holders}
         stored = {
-            name: {key: record for key, record in records.items() if f"{name} {key}" not in unset}
+            name: {key: record for key, record in records.items() if f"{name} {key}" not in flags.skipped}
             for name, records in state["objects"].items()
         }
-        self.missing = []
+        self.missing = flags.missing
         done: set[str] = set()
         while waiting := {name: holder for name, holder in holders.items() if name not in done}:
-            self._restore(waiting, stored)
+            self._restore(waiting, stored, flags.untouched)
             done.update(waiting)
             holders = self._objects.search()  # A defaultdict may have created further objects.
         absent = [name for name in stored if name not in done and name not in state.get("layers", ())]
         self.missing = [*self.missing, *(name for name in absent if any(map(_is_data, stored[name].values())))]
 
-    def _restore(self, holders: Mapping[str, Holder], stored: Mapping[str, Any]) -> None:
+    def _restore(self, holders: Mapping[str, Holder], stored: Mapping[str, Any], untouched: Collection[str]) -> None:
         values = {name: _rebuilt_values(stored.get(name, {}), holder) for name, holder in holders.items()}
         broken = set()
         for name, found in values.items():
@@ -207,7 +202,8 @@ class ProgramAttributes(Implicit):
         withheld = connected(broken, {name: holder.parts for name, holder in holders.items()})
         for name, holder in holders.items():
             if name not in withheld:
-                self._undo(name, holder, stored.get(name, {}))
+                left = [key for key in holder.values if f"{name} {key}" in untouched]
+                self._undo(name, holder, [*stored.get(name, {}), *left])
                 for key, value in values[name].items():
                     self._put(name, holder, key, value, stored[name][key].get("same", [False, False]))
 

@@ -29,6 +29,7 @@ from ..state.deepspeed_layout import stored
 from ..state.objects import labelled
 from ..state.values import Packer, Unpacker, is_empty, is_storable
 from .attributes import ProgramAttributes
+from .flags import Training
 from .plain_values import SCALARS
 from .program_objects import Owners, ProgramObjects, is_stateful, is_stateful_type
 
@@ -64,6 +65,7 @@ def with_held(
     extra: Mapping[str, Any],
     owners: Owners,
     elsewhere: Sequence[Any] = (),
+    training: Training | None = None,
 ) -> dict[str, Any]:
     """Collect everything that a framework integration protects, by name.
 
@@ -72,6 +74,7 @@ def with_held(
         extra: The additional objects that the user has passed.
         owners: Returns the trainer and its callbacks, by name. Their attributes are searched.
         elsewhere: Attributes of the owners that the integration snapshots itself.
+        training: If given, the blocks that the program's flags guard are observed.
 
     Raises:
         ConfigError: An extra object has the name of a main one.
@@ -85,14 +88,16 @@ def with_held(
     optimizers = [one for one in found.values() if isinstance(one, Optimizer)]
     if loose := [one for optimizer in optimizers for one in parameters_of(optimizer) if id(one) not in owned]:
         found["trained"] = torch_compat.module_of(loose)
-    return {**found, **held_by(owners, [*found.values(), *elsewhere], models=found.values())}
+    return {**found, **held_by(owners, [*found.values(), *elsewhere], models=found.values(), training=training)}
 
 
-def held_by(owners: Owners, protected: Collection[Any], models: Iterable[Any] = ()) -> dict[str, Implicit]:
+def held_by(
+    owners: Owners, protected: Collection[Any], models: Iterable[Any] = (), training: Training | None = None
+) -> dict[str, Implicit]:
     """The state of the owners beyond the `protected` objects, and the attributes of the modules among `models`."""
     objects = ProgramObjects(owners, protected, [model for model in models if isinstance(model, nn.Module)])
     # The attributes come first, because they repeat the search whose result the held objects use.
-    return {ATTRIBUTES: ProgramAttributes(objects), "held": HeldObjects(owners, protected, objects)}
+    return {ATTRIBUTES: ProgramAttributes(objects, training), "held": HeldObjects(owners, protected, objects)}
 
 
 class HeldObjects(Implicit):

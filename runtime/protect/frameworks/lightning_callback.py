@@ -36,6 +36,7 @@ from ..state.objects import labelled
 from ..state.values import Packer, Unpacker
 from .automatic import announcement, refuse, refuse_unless_supported
 from .callback_roster import CallbackRoster
+from .flags import Training
 from .framework_state import Extra, named_extra, replace_until, with_held
 from .lightning_files import CheckpointFiles, continue_csv_logs
 from .lightning_metrics import EpochMetrics
@@ -138,7 +139,9 @@ class _Keeper:
         kept |= {"trainer": self, "checkpoint hooks": self._hooks}
         kept["epoch metrics"] = EpochMetrics(trainer)
         kept["framework record"] = record_of(trainer, _package_of(trainer).__version__, kept)
-        kept = with_held(kept, self._extra, self._owners, self._averages())
+        loader = loop._combined_loader.flattened[0]
+        training = Training(step=lambda: trainer.global_step, loader=loader, undo=self._undo)
+        kept = with_held(kept, self._extra, self._owners, self._averages(), training)
         self._starts_twice = self._early is None or trainer.ckpt_path is not None  # A restore replaces this.
         self._run = run = ProtectedLoop(kept, every=self._every, skip=self._skip)
         if self._announce and run.is_first_process:

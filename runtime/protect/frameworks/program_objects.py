@@ -69,10 +69,23 @@ def _is_arguments(thing: Any) -> bool:
     return any(map(of_framework, _bases_named(kind, "TrainingArguments")))
 
 
+def attributes_to_store(thing: Any) -> dict[str, Any]:
+    """The attributes of a holder whose changes are state."""
+    return settings_of(thing) if _is_arguments(thing) else own_attributes(thing)
+
+
 def _packages_of_program(owners: Collection[Any]) -> set[str]:
     """Callbacks do not count, because a tracker's package may have supplied one."""
     bound = [owner.values().get("self") for owner in owners if type(owner) is HookVariables]
     return {"__main__"}.union(*(packages_of(type(owner)) for owner in (*owners, *bound) if not _is_callback(owner)))
+
+
+def hooks_of(module: nn.Module) -> list[tuple[dict[int, Any], int, Any]]:
+    """The hooks on a module and on its own parameters, other than Holdfast's: each with its table and its key there."""
+    tables: list[Any] = [module._forward_pre_hooks, module._forward_hooks, module._backward_hooks]
+    tables += [parameter._backward_hooks for parameter in module._parameters.values() if parameter is not None]
+    hooks = [(table, key, getattr(hook, "func", hook)) for table in tables if table for key, hook in table.items()]
+    return [entry for entry in hooks if not str(getattr(entry[2], "__module__", "")).startswith("holdfast.")]
 
 
 class ProgramObjects:
@@ -82,7 +95,8 @@ class ProgramObjects:
         """`protected` are snapshotted otherwise. So are the tensors of `models`, but not their other attributes."""
         self._owners = owners
         self.models = list(models)
-        given = [*protected, *self.models]
+        self.protected = list(protected)
+        given = [*self.protected, *self.models]
         modules = [part for thing in given if isinstance(thing, nn.Module) for part in thing.modules()]
         self._elsewhere = {id(thing): thing for thing in (*given, *modules)}
         self._tensor_ids = {id(thing) for thing in given if isinstance(thing, torch.Tensor)}
@@ -147,7 +161,7 @@ class ProgramObjects:
         return id(thing) in self._names or (self._quiet is not None and id(thing) in self._quiet.ids)
 
     def _visit(self, name: str, thing: Any, depth: int, *, in_callback: bool) -> None:
-        attributes = settings_of(thing) if _is_arguments(thing) else own_attributes(thing)
+        attributes = attributes_to_store(thing)
         values = {key: self._histories.described((name, key), value) for key, value in attributes.items()}
         holder = Holder(thing, values, in_callback=in_callback, in_model=name in self._model_parts)
         self._holders[name] = holder
@@ -198,11 +212,7 @@ class ProgramObjects:
         return found
 
     def _setup_of(self, module: nn.Module) -> list[str]:
-        tables = [module._forward_pre_hooks, module._forward_hooks, module._backward_hooks]
-        tables += [parameter._backward_hooks or {} for parameter in module.parameters(recurse=False)]
-        hooks = [getattr(hook, "func", hook) for table in tables for hook in table.values()]
-        theirs = [hook for hook in hooks if not str(getattr(hook, "__module__", "")).startswith("holdfast.")]
-        facts = [type(module).__name__, *map(kind_of, theirs)]
+        facts = [type(module).__name__, *(kind_of(hook) for _, _, hook in hooks_of(module))]
         if id(module) not in self._names and not type(module).__module__.startswith("torch."):
             facts += [f"{key}={value}" for key, value in settings_of(module).items() if type(value) is bool]
         return facts

@@ -44,6 +44,7 @@ from ..state.adapters import FrameworkRecord
 from ..state.objects import labelled
 from .automatic import SEARCH, announcement, refuse, refuse_unless_supported
 from .callback_roster import CallbackRoster
+from .flags import Training
 from .framework_state import Extra, named_extra, replace_until, with_held
 from .initial_weights import InitialWeights
 from .trl_metrics import restore_sums, unlogged_sums
@@ -200,13 +201,15 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
             kept["generated completions"] = Rollouts(trainer)
         if trainer.accelerator.scaler is not None:
             kept["scaler"] = trainer.accelerator.scaler
-        objects = with_held(kept, self._extra, self._owners, elsewhere=[trainer.optimizer])
+        loader = trainer.callback_handler.train_dataloader
+        training = Training(step=lambda: trainer.state.global_step, loader=loader, undo=self._undo)
+        elsewhere = [trainer.optimizer, trainer.state, trainer.control]
+        objects = with_held(kept, self._extra, self._owners, elsewhere, training)
         self._run = run = ProtectedLoop(objects, every=self._every, skip=self._skip)
         self.weights.restored(run)
         if self._announce and run.is_first_process:
             run.notify(announcement(trainer, trainer.model, [kept["optimizer"]]))
         run.other_loaders.cached = True
-        loader = trainer.callback_handler.train_dataloader
         per_step = args.gradient_accumulation_steps
         track = follow if is_prepared(loader) else Epochs
         self._epochs = run.track_position(lambda: track(loader, self._resume, args.device), per_step)

@@ -8,7 +8,7 @@ communication hooks.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -31,6 +31,10 @@ class Implicit:
 
     missing: Sequence[str] = ()
     """Descriptions of the state that the last load_state_dict() could not restore."""
+    left_alone: Collection[tuple[int, str]] = ()
+    """The attributes that it has chosen not to restore, each with the id() of its owner."""
+    note: str = ""
+    """A line for the user about such choices."""
 
     def growth_bytes(self) -> int:
         """An estimate of the tensors that state_dict() will gain in training. Parity needs room for them in advance."""

@@ -7,7 +7,7 @@ of two optimizers steps only on every fourth batch.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final
 
@@ -85,7 +85,7 @@ class Attributes:
 
     def restores(self, module: torch.nn.Module, key: str) -> bool:
         """Whether restore() would set this attribute to the value that it has now."""
-        return (id(module), key) in self._places and _is_restored(module, vars(module).get(key))
+        return (id(module), key) in self._places and is_restored(module, vars(module).get(key))
 
     def capture(self) -> dict[str, Any]:
         """The attributes that have changed."""
@@ -95,17 +95,19 @@ class Attributes:
             if (now := module.__dict__.get(key)) is not first and type(now) in _NUMBERS and now != first
         }
 
-    def restore(self, kept: Mapping[str, float]) -> list[str]:
-        """Restore the result of capture(), and return the names of the attributes that still differ."""
+    def restore(self, kept: Mapping[str, float], left_alone: Collection[tuple[int, str]] = ()) -> list[str]:
+        """Restore the result of capture(), and return the names of the attributes that differ unintentionally."""
         for name in (kept.keys() | self.capture().keys()) & self._first.keys():
             module, key, first = self._first[name]
-            if _is_restored(module, kept.get(name, first)):
+            if is_restored(module, kept.get(name, first)):
                 setattr(module, key, kept.get(name, first))
         now = self.capture()
-        return [name for name in self._first if repr(now.get(name)) != repr(kept.get(name))]
+        names = [name for name, (module, key, _) in self._first.items() if (id(module), key) not in left_alone]
+        return [name for name in names if repr(now.get(name)) != repr(kept.get(name))]
 
 
-def _is_restored(module: torch.nn.Module, value: Any) -> bool:
+def is_restored(module: torch.nn.Module, value: Any) -> bool:
+    """Whether Attributes restores a numeric attribute of `module` that has this value."""
     return isinstance(value, float) or type(module).__module__.startswith("torch.nn.")
 
 

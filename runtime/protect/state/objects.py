@@ -46,9 +46,13 @@ class ScriptObjects:
         """Whether Holdfast found this object automatically. Callbacks normally create such state after protect()."""
         return isinstance(self.others.get(name), Implicit)
 
+    def implicit(self) -> list[Implicit]:
+        """The objects that Holdfast has found automatically."""
+        return [value for value in self.others.values() if isinstance(value, Implicit)]
+
     def unrestored(self) -> list[str]:
         """Return the names of snapshotted state that had no object in this process to be restored into."""
-        return [name for value in self.others.values() if isinstance(value, Implicit) for name in value.missing]
+        return [name for value in self.implicit() for name in value.missing]
 
     def state_of(self, name: str) -> Any:
         """The state of one of the other objects, with histories in place of its long lists."""

@@ -472,13 +472,14 @@ class ScriptState:
 
     def set_attributes(self) -> list[str]:
         """Restore the modules' numeric attributes from the loaded state. Returns the names that could not be set."""
-        return self._attributes.restore(self._kept_attributes)
+        left_alone = {place for other in self.objects.implicit() for place in other.left_alone}
+        return self._attributes.restore(self._kept_attributes, left_alone)
 
     def restores(self, holder: Any, attribute: str) -> bool:
         """Whether snapshots include this plain attribute of a module, or of a framework's trainer or callback."""
         if self._attributes.restores(holder, attribute):
             return True
-        return any(other.restores(holder, attribute) for other in self.others.values() if isinstance(other, Implicit))
+        return any(other.restores(holder, attribute) for other in self.objects.implicit())
 
     def extra_states(self) -> dict[str, Any]:
         """Return get_extra_state() of each module that defines it, by name."""

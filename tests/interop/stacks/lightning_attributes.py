@@ -16,10 +16,21 @@ class Counting(type(module)):
         self.calls = 0
         self.outputs = []
         self.means = []
+        self.hooked = False
+        self.halved = False
+        self.doubles = False
 
     def training_step(self, batch):
         self.calls += 1
-        loss = super().training_step(batch) * (1 + self.calls % 3)
+        if self.global_step >= 2 and not self.hooked:
+            next(self.parameters()).register_hook(torch.neg)
+            self.hooked = True
+        if self.global_step >= 2 and not self.halved:
+            self.trainer.optimizers[0].param_groups[0]["lr"] /= 2
+            self.halved = True
+        if self.global_step == 3:
+            self.doubles = True
+        loss = super().training_step(batch) * (1 + self.calls % 3) * (2 if self.doubles else 1)
         self.outputs.append(loss.detach())
         return loss
 

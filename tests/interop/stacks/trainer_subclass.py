@@ -5,6 +5,8 @@ from common import arguments, die_once, gpt2, save, texts, training_arguments
 from torch.utils.data import DataLoader, DistributedSampler
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
+SCALE = 1
+
 
 class Penalty(torch.nn.Module):
     strength = 0.0
@@ -27,6 +29,26 @@ class Ramp(TrainerCallback):
     def on_prediction_step(self, args, state, control, **_):
         if state.global_step in (10, 12):
             die_once(given, state.global_step)
+
+
+class EndNoise(TrainerCallback):
+    """No snapshot has the effects of the first flag. All have those of the second."""
+
+    ended = False
+    shrunk = False
+    steps = 0
+
+    def on_step_end(self, args, state, control, model, **_):
+        global SCALE
+        self.steps += 1
+        if state.global_step >= 3 and not self.ended:
+            noise.remove()
+            SCALE *= 2
+            model.config.initializer_range += 1
+            self.ended = True
+        if not self.shrunk and state.global_step >= 3:
+            self.shrunk = True
+            next(model.parameters()).data.mul_(0.5)
 
 
 class Damping(TrainerCallback):
@@ -60,6 +82,7 @@ def rolled(rows):
 class Subclass(Trainer):
     epoch = 0
     mean = 0.0
+    hooked = False
 
     def get_train_dataloader(self):
         batches = BatchSamplerShard(DistributedSampler(self.train_dataset), 2, drop_last=False)
@@ -68,10 +91,14 @@ class Subclass(Trainer):
         )
 
     def compute_loss(self, model, inputs, return_outputs=False, **_):
+        if self.state.global_step >= 3 and not self.hooked:
+            self.hooked = True
+            self.hook = self.model.lm_head.register_forward_hook(lambda module, inputs, output: output / 2)
         outputs = model(**inputs)
         self.epoch += 0.1
         self.mean = 0.9 * self.mean + outputs.loss.detach()
         loss = outputs.loss / self.mean + self.penalty.strength * self.epoch * outputs.logits.square().mean()
+        loss = loss + SCALE * self.model.config.initializer_range * outputs.logits.mean()
         return (loss, outputs) if return_outputs else loss
 
 
@@ -81,6 +108,8 @@ settings = TrainingArguments(**training_arguments(given), eval_strategy="epoch")
 ramp = Ramp()
 trainer = Subclass(gpt2(), settings, train_dataset=texts(40), eval_dataset=texts(4), callbacks=[ramp])
 trainer.penalty = Penalty()
+noise = trainer.model.lm_head.register_forward_hook(lambda module, inputs, output: output + torch.randn_like(output))
+trainer.add_callback(EndNoise())
 trainer.add_callback(Damping())
 trainer.train()
 save(given, trainer.model, ramp.epochs, [entry.get("eval_loss") for entry in trainer.state.log_history])

@@ -1,0 +1,96 @@
+"""Control flow around a program's flags: which attributes to watch, and where the block that a test guards ends."""
+
+from __future__ import annotations
+
+import dis
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from functools import cache
+from itertools import pairwise
+from types import CodeType
+from typing import Final
+
+_LEAVES: Final = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
+_ACTS: Final = ("CALL", "STORE_", "DELETE_")
+_WORKS: Final = (*_ACTS, "BINARY_")
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """The instructions that run for only one outcome of a test, by their offsets."""
+
+    inside: frozenset[int]
+    after: frozenset[int]
+    """Those that show that the block has ended. Its exception handlers are in neither set."""
+    acting_lines: frozenset[int | None]
+    """Its lines that may have an effect, as opposed to further tests."""
+    selects: bool
+    """Whether the other outcome has work of its own, or the code after the block uses a variable that it assigns."""
+
+
+@cache
+def booleans_set_by(code: CodeType) -> frozenset[str]:
+    """The attributes to which a function assigns True or False."""
+    found = set()
+    copies = 0
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "LOAD_CONST":
+            copies = int(type(instruction.argval) is bool)
+        elif copies and instruction.opname == "COPY":
+            copies += 1
+        elif copies and instruction.opname == "STORE_ATTR":
+            found.add(instruction.argval)
+            copies -= 1
+        elif not instruction.opname.startswith(("LOAD_", "EXTENDED_ARG")):
+            copies = 0
+    return frozenset(found)
+
+
+@cache
+def is_predicate(code: CodeType) -> bool:
+    """Whether a function only compares values, so that its caller's test counts as a test of those."""
+    return not any(instruction.opname.startswith(_WORKS) for instruction in dis.get_instructions(code))
+
+
+@cache
+def block_after(code: CodeType, offset: int, names: frozenset[str]) -> Block | None:
+    """The block that depends on the value read at `offset` and uses one of the attributes `names`, if there is one."""
+    instructions = list(dis.get_instructions(code))
+    ends = ("POP_JUMP", "POP_TOP", "STORE_", *_LEAVES)
+    test = next((item for item in instructions if item.offset > offset and item.opname.startswith(ends)), None)
+    if test is None or not test.opname.startswith("POP_JUMP"):
+        return None
+    successors = {item.offset: [item.argval] if item.opcode in dis.hasjrel else [] for item in instructions}
+    for item, following in pairwise(instructions):
+        if not item.opname.startswith(_LEAVES):
+            successors[item.offset].append(following.offset)
+    first, second = (_reachable(start, successors, test.offset) for start in successors[test.offset])
+    for taken, other in ((first, second), (second, first)):
+        inside = [item for item in instructions if item.offset in taken and item.offset not in other]
+        if names.isdisjoint(_operands(inside, "STORE_ATTR", "LOAD_ATTR", "LOAD_METHOD")):
+            continue
+        after = [item for item in instructions if item.offset in other]
+        has_alternative = any(item.opname.startswith(_WORKS) for item in after if item.offset not in taken)
+        passed_on = _operands(inside, "STORE_FAST") & _operands(after, "LOAD_FAST")
+        # While a call runs, its frame's offset may be in the cache that follows the instruction.
+        spans = [range(item.offset, following.offset) for item, following in pairwise(instructions)]
+        offsets = frozenset(at for span in spans if span.start in taken and span.start not in other for at in span)
+        lines = frozenset(item.positions.lineno for item in inside if item.positions and item.opname.startswith(_ACTS))
+        return Block(offsets, other, lines, selects=has_alternative or bool(passed_on))
+    return None
+
+
+def _reachable(start: int, successors: Mapping[int, list[int]], stop: int) -> frozenset[int]:
+    found = {stop}
+    waiting = [start]
+    while waiting:
+        if (offset := waiting.pop()) not in found:
+            found.add(offset)
+            waiting += successors[offset]
+    return frozenset(found)
+
+
+def _operands(instructions: Collection[dis.Instruction], *operations: str) -> set[str]:
+    """Python 3.13 may name two variables in one instruction."""
+    operands = [item.argval for item in instructions if item.opname.startswith(operations)]
+    return {name for operand in operands for name in (operand if type(operand) is tuple else [operand])}
