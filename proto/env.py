@@ -45,6 +45,7 @@ VERIFY: Final = "HOLDFAST_VERIFY"  # set by the user; "on", "passive" or "off": 
 CHECK_FINITE: Final = "HOLDFAST_CHECK_FINITE"  # set by the user; "off": a script's state may contain NaNs
 SAME_RUN: Final = "HOLDFAST_SAME_RUN"  # set by the user; "off": trackers and output folders are left to the script
 FILE_GUARD: Final = "HOLDFAST_FILE_GUARD"  # set by the user; "off": no file function is wrapped
+SKIP_LOADING: Final = "HOLDFAST_SKIP_LOADING"  # set by the user; "off": every process loads its pretrained weights
 SNAPSHOTS: Final = "HOLDFAST_SNAPSHOTS"  # "off": no snapshots in memory
 TRACE: Final = "HOLDFAST_TRACE"  # STEPS:FOLDER, set by `holdfast check`: ranks trace to FOLDER and exit after STEPS
 REPLAY: Final = "HOLDFAST_REPLAY"  # set by `holdfast replay`: file of the request, see proto/replay.py

@@ -105,12 +105,16 @@ def test_lightnings_strategy_passes_the_drill_and_survives_a_kill(stage: str, tm
     assert killed.files == original.files, killed.output
 
 
-@pytest.mark.parametrize(("flags", "loads"), [((), 1), (("--reference",), 1), (("--reads-weights",), 3)])
+@pytest.mark.parametrize(
+    ("flags", "switch", "loads"),
+    [((), "on", 1), (("--reference",), "on", 1), (("--reads-weights",), "on", 3), ((), "off", 3)],
+)
 def test_a_recovery_under_zero3_loads_the_pretrained_weights_only_if_the_script_reads_them(
-    flags: tuple[str, ...], loads: int, tmp_path: Path
+    flags: tuple[str, ...], switch: str, loads: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from transformers import GPT2Config, GPT2LMHeadModel
 
+    monkeypatch.setenv("HOLDFAST_SKIP_LOADING", switch)
     sizes = {"vocab_size": 66, "n_positions": 16, "n_embd": 16, "n_layer": 2, "n_head": 2}
     GPT2LMHeadModel(GPT2Config(**sizes)).save_pretrained(tmp_path / "pretrained")
     stack = Stack("zero_trainer", "", "zero_trainer.py", DEEPSPEED, arguments=("--zero3", "--pretrained", *flags))

@@ -32,7 +32,7 @@ from ..state.deepspeed_layout import stored
 from ..state.value_guard import guard_of
 from . import pretrained
 from .framework_state import replace_until
-from .skip_permission import SkipPermission
+from .skip_permission import SkipPermission, is_switched_off
 
 
 class _UseWatch(TorchDispatchMode):
@@ -67,7 +67,7 @@ class InitialWeights:
         self._watching = undo.enter_context(ExitStack())
         self.loads_checkpoint = True
         """Whether the Trainer may load a checkpoint of its own after prepare(), which does not count as a use."""
-        self._shards = _is_sharded_by_fsdp2(trainer)
+        self._shards = not is_switched_off() and _is_sharded_by_fsdp2(trainer)
         self._permission = pretrained.permission_of(trainer.model) if trainer.is_deepspeed_enabled else None
         if self._shards:
             self._permission = SkipPermission(f"weights of loop {Session.latest.trainer + 1 if Session.latest else 1}")

@@ -25,7 +25,7 @@ from ..restart import deferred_load
 from ..snapshot.sequence import repeats_script
 from ..state.deepspeed_layout import stored
 from ..state.value_guard import ValueGuard
-from .skip_permission import SkipPermission
+from .skip_permission import SkipPermission, is_switched_off
 
 _SOURCES: Final = "models whose weights are restored"
 _ONE_THREAD: Final = "HF_DEACTIVATE_ASYNC_LOAD"
@@ -35,6 +35,8 @@ _partitioned: Final = WeakKeyDictionary[nn.Module, tuple[SkipPermission, ValueGu
 @functools.cache
 def watch_loading() -> None:
     """Wrap the loading of models, now or when the script imports transformers."""
+    if is_switched_off():
+        return
     if env.AGENT in os.environ:
         after_import({"transformers.modeling_utils": _wrap_partitioned_load})
     if repeats_script() and (sources := setup.recalled(_SOURCES)):

@@ -8,17 +8,24 @@ permission, so whatever makes it fail, its successor loads the weights.
 from __future__ import annotations
 
 import contextlib
+import os
 from enum import IntEnum
 from typing import NoReturn
 
 import torch.distributed as dist
 
+from holdfast.proto import env
 from holdfast.proto.errors import HoldfastError
 
 from ...base.repeat import setup
 from ..restart.groups.registry import ProcessGroups
 from ..snapshot.sequence import repeats_script
 from ..state.script_state import KEEPS_INITIAL_WEIGHTS
+
+
+def is_switched_off() -> bool:
+    """Whether the user wants every process to load its weights, unobserved. It must be the same on all ranks."""
+    return os.environ.get(env.SKIP_LOADING) == "off"
 
 
 class WeightsSkipped(HoldfastError):
