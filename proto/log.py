@@ -10,6 +10,7 @@ from typing import Final
 
 from . import env
 from .inputs.terminal import printable
+from .unfinished_line import line_break, watch_pipe
 
 LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
@@ -27,9 +28,26 @@ class Terminal(logging.Logger):
 
     def handle(self, record: logging.LogRecord) -> None:
         text = printable(record.getMessage(), keep="\n\t")
-        with contextlib.suppress(AttributeError, OSError, ValueError):  # a closed stderr must not end the job
-            sys.stderr.write(f"{self.name} {text}\n")  # a single write, because all ranks share the stream
-            sys.stderr.flush()
+        _write(f"{self.name} {text}\n")
+
+
+class _ModuleLines(logging.Handler):
+    """Begins a line for the script's handlers. If it has none, prints the record as logging itself would."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        handlers = [*logging.getLogger("holdfast").handlers, *logging.getLogger().handlers]
+        if others := [handler for handler in handlers if handler is not self]:
+            if any(record.levelno >= handler.level for handler in others):
+                _write("")
+        elif record.levelno >= logging.WARNING or level() == logging.DEBUG:
+            _write(f"{self.format(record)}\n")
+
+
+def _write(text: str) -> None:
+    with contextlib.suppress(AttributeError, OSError, ValueError):  # a closed stderr must not end the job
+        sys.stderr.flush()
+        sys.stderr.write(line_break() + text)  # a single write, because all ranks share the stream
+        sys.stderr.flush()
 
 
 terminal: Final = Terminal("holdfast:")
@@ -39,9 +57,10 @@ job_log: Final = Terminal("[holdfast]")
 
 
 def apply_level() -> None:
-    """Apply the level to the modules' own loggers, which otherwise follow the script's logging configuration."""
+    """Set up the modules' own loggers. Apart from the level, they follow the script's logging configuration."""
+    watch_pipe()
+    modules = logging.getLogger("holdfast")
     if level() != logging.INFO:
-        modules = logging.getLogger("holdfast")
         modules.setLevel(level())
-        if level() == logging.DEBUG and not modules.hasHandlers():
-            modules.addHandler(logging.StreamHandler())
+    if not any(isinstance(handler, _ModuleLines) for handler in modules.handlers):
+        modules.handlers.insert(0, _ModuleLines())

@@ -35,6 +35,7 @@ from holdfast.proto.errors import ConfigError, HoldfastError
 from holdfast.proto.inputs import limits
 from holdfast.proto.inputs.terminal import discard, printable
 from holdfast.proto.log import LEVELS, apply_level, job_log
+from holdfast.proto.unfinished_line import line_break
 from holdfast.runtime.base.compat import features
 from holdfast.runtime.base.compat.library import untested
 from holdfast.runtime.base.compat.torch_table import PYTHON, TORCH
@@ -448,7 +449,7 @@ def _signals(names: str, run: LocalRun) -> Iterator[None]:
 def _print_error(error: str) -> None:
     """Print the error, if any. A closed pipe must not change the exit code: a scheduler's signal also kills a `tee`."""
     error = printable(error, keep="\n\t")
-    for stream, text in ((sys.stdout, ""), (sys.stderr, error and f"holdfast: error: {error}\n")):
+    for stream, text in ((sys.stdout, ""), (sys.stderr, error and f"{line_break()}holdfast: error: {error}\n")):
         try:
             print(text, end="", file=stream, flush=True)
         except OSError:

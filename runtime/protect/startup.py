@@ -25,6 +25,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from holdfast.proto import env
+from holdfast.proto.unfinished_line import watch_pipe
 
 from ..base.device.backend import host_memory, uses_gpu
 from ..base.rank.excepthook import excuse_setup
@@ -63,6 +64,7 @@ def end_setup(objects: Collection[Any] = (), prepare: Callable[[], Prepared | No
 
     A warm standby calls `prepare` before it waits, and returns the result. Any other process returns None.
     """
+    watch_pipe()  # A framework draws its progress bar before the loop joins the job.
     deferred_load.finish()
     continue_csv_logs()  # A repeated setup gives Lightning's loggers their previous folder.
     groups = ProcessGroups.installed

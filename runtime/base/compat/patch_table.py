@@ -100,6 +100,12 @@ _PYTHON: Final = (
         "multiprocess/test_keep_ranks.py",
     ),
     Patch(
+        "proto/unfinished_line.py",
+        "FileIO.write",
+        "Know whether a progress bar has left a line unfinished, if stderr is a pipe.",
+        "unit/proto/test_log.py",
+    ),
+    Patch(
         "proto/inputs/terminal.py",
         "sys.stdout sys.stderr",
         "Let commands print any text, even after their reader has gone.",
