@@ -63,10 +63,11 @@ CPP_LOG: Final = "TORCH_CPP_LOG_LEVEL"
 class Stopped(Exception):
     """The run ended with a non-zero exit code. `message`, if not empty, has not been printed yet."""
 
-    def __init__(self, code: int, message: str = "") -> None:
+    def __init__(self, code: int, message: str = "", *, is_error: bool = True) -> None:
         super().__init__(message)
         self.code = code
         self.message = message
+        self.is_error = is_error
 
 
 def build_parser() -> argparse.ArgumentParser:
@@ -222,6 +223,8 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
     Raises:
         Stopped: The exit code is not 0.
     """
+    from torch.distributed.elastic.multiprocessing.api import SignalException
+
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # so that --tee into a pipe or file is not delayed
     run.default_folder = not (arguments.log_dir or arguments.events or arguments.job_id)
@@ -229,6 +232,7 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
     run.events, run.folder = folder.events, folder.folder
     if arguments.max_restarts is None:
         arguments.max_restarts = 0
+    is_signalled = False
     try:
         arguments.signals_to_handle = _without_hangup(arguments.signals_to_handle)
         os.environ[torch_compat.SIGNALS] = arguments.signals_to_handle  # for the ranks; torch 2.9 does not set it
@@ -241,13 +245,14 @@ def launch(arguments: argparse.Namespace, run: LocalRun, early: Sequence[int] = 
             job_log.warning("warning: the drill did not run, because the script has protected nothing")
     except _expected_errors() as error:
         code, reason = _outcome(error, arguments, run)
+        is_signalled = isinstance(error, SignalException)
     finally:
         folder.tidy()
     if run.host is not None and run.events is not None and run.events.is_file():
         fields = {"exit_code": code, "meaning": exits.MEANINGS.get(code, ""), "reason": reason.partition("\n")[0]}
         EventLog(run.events).write({"event": "exit", "job": run.host.job, "name": run.host.name, **fields})
     if code:
-        raise Stopped(code, reason)
+        raise Stopped(code, reason, is_error=not (is_signalled and code == exits.AGAIN))
 
 
 def _expected_errors() -> tuple[type[Exception], ...]:
@@ -446,10 +451,10 @@ def _signals(names: str, run: LocalRun) -> Iterator[None]:
             signal.signal(signal.Signals[name], handler)
 
 
-def _print_error(error: str) -> None:
+def _print_error(error: str, label: str = "error: ") -> None:
     """Print the error, if any. A closed pipe must not change the exit code: a scheduler's signal also kills a `tee`."""
     error = printable(error, keep="\n\t")
-    for stream, text in ((sys.stdout, ""), (sys.stderr, error and f"{line_break()}holdfast: error: {error}\n")):
+    for stream, text in ((sys.stdout, ""), (sys.stderr, error and f"{line_break()}holdfast: {label}{error}\n")):
         try:
             print(text, end="", file=stream, flush=True)
         except OSError:
@@ -493,7 +498,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         with handover.offered(arguments, run):
             launch(arguments, run, early)
     except Stopped as stopped:
-        _print_error(stopped.message)
+        _print_error(stopped.message, label="error: " if stopped.is_error else "")
         return stopped.code
     except HoldfastError as error:
         _print_error(str(error))

@@ -99,6 +99,8 @@ def test_ctrl_c_saves_the_newest_state_and_prints_its_location(tmp_path: Path) -
     err = (tmp_path / "err").read_text()
     told = re.search(r"step (\d+) saved in .* resume with --resume (\S+)", err)
     assert told is not None, err
+    assert "holdfast: stopped by SIG" in err
+    assert "holdfast: error" not in err
     assert int(told[1]) >= max(steps(tmp_path))
     assert load(tmp_path / "holdfast-runs/ends").keys() == load(tmp_path / told[2]).keys()
     assert err.index("[holdfast] report: ") > told.end(), "the save does not wait for the report"
