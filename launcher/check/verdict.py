@@ -21,7 +21,7 @@ SEED_ADVICE: Final = (
 PROTECT_ADVICE: Final = (
     "Pass modules, optimizers, schedulers, random generators and objects with state_dict() to protect() or to the "
     "framework's entry point. Keep numbers, tensors and lists in run.memory. With a Trainer use state= and "
-    "trainer.memory."
+    "trainer.memory. With --protect, keep all of these in attributes of a callback or of the model instead."
 )
 NO_CAUSE: Final = (
     "None of the script's variables explains it. Look for state in a library, in a data loader's workers or in a file, "

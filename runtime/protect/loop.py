@@ -65,6 +65,11 @@ from .uneven_inputs import JoinWatch
 Batch = TypeVar("Batch")
 AnyBatches = TypeVar("AnyBatches", bound=Batches)
 NOT_GIVEN: Final = "protect() was not given {}: this state resets after a failure, which changes the results"
+NOT_FOUND: Final = (
+    "no snapshot has {}: this state resets after a failure, which changes the results. Keep it in an attribute of a "
+    "callback or of the model, as plain values or as an object with state_dict() and load_state_dict()"
+)
+"""For a framework's loop, whose script has neither protect() nor run.memory."""
 
 
 class ProtectedLoop:
@@ -404,7 +409,7 @@ class ProtectedLoop:
         self._rehearsal.loop_begins()
 
     def _run_step(self) -> Iterator[int]:
-        self._turn.may_train()
+        self._turn.may_train(has_memory=bool(self._given))
         number = self.step
         self._retention.reporter.comparison.step_begins()
         with self.keeper.step(), self._left:
@@ -455,7 +460,7 @@ class ProtectedLoop:
         session = self._session
         state = self._state
         snapshots = self._snapshots
-        self._turn.may_train()
+        self._turn.may_train(has_memory=bool(self._given))
         self._joins.committing(state.step + 1)
         keep = keep and state.admits_snapshot()
         session.injector.at("commit", state.step + 1)
@@ -472,7 +477,7 @@ class ProtectedLoop:
             state.reshard()
             self._retention.wait_before_update()  # Normally already copied, unless no optimizer has stepped since.
         if self._guard.committing(loss, updated=keep):
-            state.outside.report(session, state.step + 1, self._protection, NOT_GIVEN)
+            state.outside.report(session, state.step + 1, self._protection, NOT_GIVEN if self._given else NOT_FOUND)
         if keep:  # Before the step is reported, so that observers wait for its copy.
             session.lease.set_snapshot_pending(True)
         self._retention.reporter.comparison.committing()

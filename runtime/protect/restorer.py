@@ -250,7 +250,8 @@ class Restorer:
             return
         if changed := self._state.changed():
             if shown := [name for name in changed if not self._state.objects.is_implicit(name)]:
-                names = ", ".join("run.memory" if name == "run" else name for name in shown[:3])
+                own = "run.memory" if self._loop.memory or self._loop.announces_start else "the loop's position"
+                names = ", ".join(own if name == OWN_NAME else name for name in shown[:3])
                 self._notify(f"changed before the loop resumed, and reset to step {self.step}: {names}")
             self._memory.restore(formed)
             self._checkpoints.restore(formed)

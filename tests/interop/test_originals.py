@@ -44,7 +44,7 @@ def test_a_protected_run_with_kills_ends_as_the_original(loop, ranks, workers, t
     for rank in range(ranks):
         assert (tmp_path / f"protected-{rank}.json").read_text() == (tmp_path / f"original-{rank}.json").read_text()
     assert [json.loads(line)["event"] for line in events.read_text().splitlines()].count("recovery") == 3, output
-    for unwanted in (HEADLINE, "not exact", "differs", "was not given", "reset to step"):
+    for unwanted in (HEADLINE, "not exact", "differs", "was not given", "no snapshot has", "reset to step"):
         assert unwanted not in output, output
 
 

@@ -32,7 +32,7 @@ def test_a_job_that_loses_a_rank_ends_as_under_torchrun(stack: Stack, tmp_path: 
 
     assert [one["exact"] for one in killed.of("recovery")] == [True], killed.output
     assert killed.of("recovery")[0]["resume_step"] > 0, "a job that restarts from its first step would be equal too"
-    assert "was not given" not in killed.output
+    assert "resets after a failure" not in killed.output
     assert killed.files == original.files != {}, killed.output
 
 

@@ -90,7 +90,7 @@ def test_an_interrupted_step_leaves_nothing_behind(tmp_path: Path, parts: str, p
 @pytest.mark.parametrize(
     ("arguments", "step", "why"),
     [
-        ("unwrapped", 4, "that protect() was not given"),
+        ("unwrapped", 4, "that is not protected"),
         ("accumulating --stream", 1, "cannot go back to its start"),
         ("regrouping", 1, "has created a process group"),
     ],

@@ -34,7 +34,7 @@ def overlooked_wrapper(objects: Iterable[Any]) -> str:
     given = set(map(id, _parts(objects)))
     for kind in filter(None, (DistributedDataParallel, fsdp1)):
         if any(id(one) not in given for one in living(kind)):
-            return f"has a {kind.__name__} that protect() was not given"
+            return f"has a {kind.__name__} that is not protected"
     return "has a pipeline schedule, which cannot discard an interrupted step" if schedules() else ""
 
 

@@ -75,11 +75,12 @@ class Turn:
             self.session.hand_over()
             gc.collect()  # The script may have dropped the model to make room for the next one.
 
-    def may_train(self) -> None:
-        """End the script unless this loop may run another step."""
+    def may_train(self, *, has_memory: bool) -> None:
+        """End the script unless this loop may run another step. `has_memory` is false in a framework's loop."""
         number = self.session.trainer
         if self._release is None:
             self.session.refuse(ConfigError(f"protected loop {number} cannot continue: a later one has started"))
         if self.session.solo:
-            reason = "had ended before the restart, but now continues: keep what ends it in run.memory"
+            place = "run.memory" if has_memory else "an attribute of a callback"
+            reason = f"had ended before the restart, but now continues: keep what ends it in {place}"
             self.session.refuse(ConfigError(f"protected loop {number} {reason}"))

@@ -253,7 +253,7 @@ def test_a_wrapper_around_a_protected_module_is_found(wrap):
     ddp = wrap()
     others = [one for one in living(DistributedDataParallel) if one is not ddp]  # left by other tests
     assert overlooked_wrapper([nn.Sequential(ddp), *others]) == ""
-    assert "DistributedDataParallel that protect() was not given" in overlooked_wrapper([ddp.module, *others])
+    assert "DistributedDataParallel that is not protected" in overlooked_wrapper([ddp.module, *others])
 
 
 def test_a_scaler_can_unscale_again_after_an_interrupted_step():
