@@ -22,6 +22,7 @@ class Block:
     inside: frozenset[int]
     after: frozenset[int]
     """Those that show that the block has ended. Its exception handlers are in neither set."""
+    test_line: int | None
     acting_lines: frozenset[int | None]
     """Its lines that may have an effect, as opposed to further tests."""
     selects: bool
@@ -76,7 +77,13 @@ def block_after(code: CodeType, offset: int, names: frozenset[str]) -> Block | N
         spans = [range(item.offset, following.offset) for item, following in pairwise(instructions)]
         offsets = frozenset(at for span in spans if span.start in taken and span.start not in other for at in span)
         lines = frozenset(item.positions.lineno for item in inside if item.positions and item.opname.startswith(_ACTS))
-        return Block(offsets, other, lines, selects=has_alternative or bool(passed_on))
+        return Block(
+            offsets,
+            other,
+            test.positions.lineno if test.positions else None,
+            lines,
+            selects=has_alternative or bool(passed_on),
+        )
     return None
 
 

@@ -53,6 +53,8 @@ class Survey:
     outside: dict[Place, Any] = field(default_factory=dict)
     setup: set[Any] = field(default_factory=set)
     """The layers, and the hooks that were added during training."""
+    facts: set[str] = field(default_factory=set)
+    """The models as ProgramObjects.setup() describes them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,7 +141,7 @@ class Surroundings:
 
     def survey(self) -> Survey:
         """Describe the state as it is now."""
-        survey = Survey(outside={place: self.get(place) for place in self._hooks})
+        survey = Survey(outside={place: self.get(place) for place in self._hooks}, facts=self._objects.setup({}))
         tensors: list[torch.Tensor] = []
         for name, thing in self._holders.items():
             attributes = attributes_to_store(thing)

@@ -149,13 +149,12 @@ class FlagWatch:
             flag.is_state = True
         elif flag.is_unset:
             flag.test = frame.f_code, block
-            self._follow(frame, partial(self._await_beginning, frame, flag, block))
+            if not self._await_beginning(frame, flag, block, returns=False):  # It may be on the line of its test.
+                self._follow(frame, partial(self._await_beginning, frame, flag, block))
 
     def _await_beginning(self, frame: FrameType, flag: WatchedFlag, block: Block, returns: bool) -> bool:
-        if returns or frame.f_lasti in block.after:
-            return True
-        if frame.f_lineno not in block.acting_lines:
-            return False
+        if returns or frame.f_lineno not in block.acting_lines:
+            return returns or (frame.f_lasti in block.after and frame.f_lineno != block.test_line)
         step = self._step()
         if flag.before is None or flag.surveyed_steps.count(step) < SURVEYS_MAX:
             flag.surveyed_steps = [*flag.surveyed_steps, step][-SURVEYS_MAX:]

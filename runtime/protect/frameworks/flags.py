@@ -29,6 +29,8 @@ class Training:
     """What watching the flags needs from a framework's integration."""
 
     step: Callable[[], int]
+    has_updated: Callable[[], bool]
+    """Whether the weights were updated since the last commit."""
     loader: Any
     """Its dataset and its collator are among the things that a block may change."""
     undo: ExitStack
@@ -44,11 +46,20 @@ class Guard:
     creates: bool
     is_state: bool
     handles: list[str]
+    is_late: bool
+    """Whether it changed hooks or layers after an update, so that the first resumed step runs without that."""
 
     @property
     def is_left(self) -> bool:
         """Whether a recovery leaves the flag alone."""
         return self.creates or not (self.protected or self.is_state)
+
+    @property
+    def harm(self) -> str:
+        """Why running the block again does not give the same results; empty if no reason is known."""
+        if self.protected:
+            return "also changes restored state"
+        return "changes the model only after a step" if self.is_late else ""
 
 
 class ProgramFlags:
@@ -56,8 +67,10 @@ class ProgramFlags:
 
     def __init__(self, objects: ProgramObjects, holders: Mapping[str, Holder], training: Training | None) -> None:
         self._objects = objects
+        self._training = training
         self._setup = objects.setup(holders) if holders else set()
         self._needs: dict[str, list[str]] = {}  # For each flag that has changed, the setup that appeared with it.
+        self._explained: set[str] = set()  # The setup that observed blocks have made, which other flags do not need.
         self._guards: dict[str, Guard] = {}
         self._settings: set[Place] = set()
         self._set_here: set[str] = set()
@@ -72,15 +85,18 @@ class ProgramFlags:
 
     def _on_set(self, flag: WatchedFlag, block: Block, before: Survey, after: Survey) -> None:
         assert self._surroundings is not None
+        assert self._training is not None
         name = " ".join(flag.place)
         effects = compare(before, after, flag.place)
         self._set_here.add(name)
+        self._explained |= after.facts - before.facts
         if name not in self._guards:
             self._settings.update(effects.settings)
             self._guards[name] = Guard(
                 protected=effects.protected,
                 outside=effects.outside,
                 creates=effects.creates,
+                is_late=before.setup != after.setup and self._training.has_updated(),
                 is_state=block.selects,
                 handles=[" ".join(place) for place in effects.handles],
             )
@@ -93,7 +109,9 @@ class ProgramFlags:
         if new := [flag for flag in changed if flag not in self._needs]:
             before = self._setup.union(*self._needs.values())  # After a restart, earlier setups are repeated.
             self._setup = self._objects.setup(self._objects.search())
-            self._needs |= dict.fromkeys(new, sorted(self._setup - before)[:_NEEDS_MAX])
+            handles = tuple(name + end for guard in self._guards.values() for name in guard.handles for end in ":[ ")
+            appeared = [fact for fact in self._setup - before - self._explained if not fact.startswith(handles)]
+            self._needs |= dict.fromkeys(new, sorted(appeared)[:_NEEDS_MAX])
         state: dict[str, Any] = {"needs": json.dumps({flag: self._needs[flag] for flag in changed})}
         if self._guards and self._surroundings is not None:
             for name in self._set_here:
@@ -118,15 +136,13 @@ class ProgramFlags:
         left = {name for name, guard in self._guards.items() if guard.is_left}
         done = {name for name in left & self._set_here if not self._watched[name].is_unset}
         unset = ((unset | left) & self._needs.keys()) - done
-        mixed = [name for name, guard in guards.items() if guard.protected and guard.outside]
-        repeated = [name for name in mixed if name in unset]
+        mixed = [name for name, guard in guards.items() if guard.outside and name not in left]
+        harms = {name: guard.harm for name, guard in guards.items() if name in unset and guard.harm}
         return Decision(
             skipped=self._with_handles(unset | done),
             untouched=self._with_handles(done),
-            note=_note(unset.difference(repeated), [name for name in mixed if name not in left]),
-            missing=[
-                f"the flag {name}, whose code must run again but also changes restored state" for name in repeated
-            ],
+            note=_note(unset.difference(harms), mixed),
+            missing=[f"the flag {name}, whose code must run again but {harm}" for name, harm in harms.items()],
         )
 
     def _with_handles(self, flags: set[str]) -> set[str]:

@@ -140,7 +140,13 @@ class _Keeper:
         kept["epoch metrics"] = EpochMetrics(trainer)
         kept["framework record"] = record_of(trainer, _package_of(trainer).__version__, kept)
         loader = loop._combined_loader.flattened[0]
-        training = Training(step=lambda: trainer.global_step, loader=loader, undo=self._undo)
+        self._committed = trainer.global_step
+        training = Training(
+            step=lambda: trainer.global_step,
+            has_updated=lambda: trainer.global_step != self._committed,
+            loader=loader,
+            undo=self._undo,
+        )
         kept = with_held(kept, self._extra, self._owners, self._averages(), training)
         self._starts_twice = self._early is None or trainer.ckpt_path is not None  # A restore replaces this.
         self._run = run = ProtectedLoop(kept, every=self._every, skip=self._skip)

@@ -202,7 +202,13 @@ class _Keeper(TrainerCallback, RestoresHistories):  # type: ignore[misc]
         if trainer.accelerator.scaler is not None:
             kept["scaler"] = trainer.accelerator.scaler
         loader = trainer.callback_handler.train_dataloader
-        training = Training(step=lambda: trainer.state.global_step, loader=loader, undo=self._undo)
+        self._committed = trainer.state.global_step
+        training = Training(
+            step=lambda: trainer.state.global_step,
+            has_updated=lambda: trainer.state.global_step != self._committed,
+            loader=loader,
+            undo=self._undo,
+        )
         elsewhere = [trainer.optimizer, trainer.state, trainer.control]
         objects = with_held(kept, self._extra, self._owners, elsewhere, training)
         self._run = run = ProtectedLoop(objects, every=self._every, skip=self._skip)

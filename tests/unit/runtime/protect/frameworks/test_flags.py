@@ -42,7 +42,7 @@ class Job:
 
     def protect(self, undo):
         kept = {"model": self.model, "optimizer": self.optimizer, "scheduler": self.scheduler}
-        training = Training(step=lambda: self.step, loader=self.loader, undo=undo)
+        training = Training(step=lambda: self.step, has_updated=lambda: self.late, loader=self.loader, undo=undo)
         objects = with_held(kept, {}, lambda: {"callback": self.callback}, training=training)
         self.state = ScriptState(objects, rank=0, world_size=1, device=torch.device("cpu"))
         return objects[ATTRIBUTES]
@@ -120,6 +120,15 @@ class SetFirst(Callback):
         self.calls += 1
 
 
+class InLoop(Callback):
+    def on_step(self, job):
+        for _ in range(2):
+            self.calls += 1
+            if job.step >= 2 and not self.done:
+                self.done = True
+                self.act(job)
+
+
 class EarlyReturn(Callback):
     def __init__(self, *effects):
         super().__init__(*effects)
@@ -180,7 +189,7 @@ PROTECTED = {
 EFFECTS = {**SETTINGS, **PROTECTED, "added hook": add_hook, "hidden": lambda job: halve(vars(job), "hidden")}
 
 
-@pytest.mark.parametrize("kind", [Once, SetFirst, EarlyReturn, InHelpers])
+@pytest.mark.parametrize("kind", [Once, SetFirst, InLoop, EarlyReturn, InHelpers])
 @pytest.mark.parametrize("effect", EFFECTS)
 def test_a_flag_is_restored_only_if_its_block_has_changed_protected_state(kind, effect):
     assert restarted(lambda: kind(EFFECTS[effect])) == (True, "" if effect in PROTECTED else LEFT, [])
@@ -199,6 +208,11 @@ def test_a_flag_with_mixed_effects_is_restored_with_its_settings_and_named(effec
 def test_a_block_that_must_run_again_and_changes_protected_state_is_reported_as_lost():
     _, _, missing = restarted(lambda: Once(add_hook, PROTECTED["rate"]))
     assert missing == ["the flag callback done, whose code must run again but also changes restored state"]
+
+
+def test_a_hook_that_comes_back_only_after_the_first_step_is_reported_as_lost():
+    _, _, missing = restarted(lambda: Once(add_hook), late=True)
+    assert missing == ["the flag callback done, whose code must run again but changes the model only after a step"]
 
 
 class Switch(Callback):
@@ -244,6 +258,18 @@ class Initialized(Callback):
 @pytest.mark.parametrize("kind", [Switch, Latch, Toggle, WarmUp, Initialized])
 def test_a_boolean_that_is_itself_the_state_is_restored(kind):
     assert restarted(kind) == (True, "", [])
+
+
+def test_a_switch_is_restored_although_another_flag_has_added_a_hook_in_the_same_step():
+    class Both(Once):
+        doubles = False
+
+        def weight(self, job):
+            if job.step == 2:
+                self.doubles = True
+            return 1 + self.doubles
+
+    assert restarted(lambda: Both(add_hook)) == (True, LEFT, [])
 
 
 @pytest.mark.parametrize("step", [2, 3])
