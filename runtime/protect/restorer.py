@@ -250,7 +250,8 @@ class Restorer:
             return
         if changed := self._state.changed():
             if shown := [name for name in changed if not self._state.objects.is_implicit(name)]:
-                names = ", ".join("run.memory" if name == "run" else name for name in shown[:3])
+                own = "run.memory" if self._loop.memory or self._loop.announces_start else "the loop's position"
+                names = ", ".join(own if name == OWN_NAME else name for name in shown[:3])
                 self._notify(f"changed before the loop resumed, and reset to step {self.step}: {names}")
             self._memory.restore(formed)
             self._checkpoints.restore(formed)
@@ -258,6 +259,8 @@ class Restorer:
             self._session.lease.renew(Phase.SCRIPT)
         self._state.gather()
         self.report_unprotected([*self._state.set_attributes(), *self._state.objects.unrestored()])
+        for note in filter(None, (state.note for state in self._state.objects.implicit())):
+            self._notify(note)
         if self.step:  # The script may have created its schedule after protect().
             hide_shape_inference(self._state, self._device.devices)
         self._state.unmark()

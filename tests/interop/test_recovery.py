@@ -33,7 +33,7 @@ def test_a_job_that_loses_a_rank_ends_as_under_torchrun(stack: Stack, tmp_path: 
     assert [one["outcome"] for one in killed.of("drill")] == ["passed"], killed.output
     assert [one["exact"] for one in killed.of("recovery")] == [True], killed.output
     assert killed.of("recovery")[0]["resume_step"] > 0, "a job that restarts from its first step would be equal too"
-    assert "was not given" not in killed.output
+    assert "resets after a failure" not in killed.output
     assert killed.files == original.files != {}, killed.output
 
 
@@ -70,6 +70,8 @@ def test_a_subclass_gets_its_attributes_back_after_kills_in_evaluation(
     assert killed.files == stacks.original(stack, tmp_path / "original").files != {}, killed.output
     assert [event["exact"] for event in killed.of("recovery")] == [True, True], killed.output
     assert all(event["resume_step"] > 0 for event in killed.of("recovery")), killed.output
+    left = {"transformers": "EndNoise ended, trainer hooked", "lightning": "module hooked"}[stack.name]
+    assert killed.output.count(f"can run again: {left}\n") == 2, killed.output
 
 
 @pytest.mark.slow("two jobs that import the framework")

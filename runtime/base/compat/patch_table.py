@@ -100,6 +100,12 @@ _PYTHON: Final = (
         "multiprocess/test_keep_ranks.py",
     ),
     Patch(
+        "proto/unfinished_line.py",
+        "FileIO.write",
+        "Know whether a progress bar has left a line unfinished, if stderr is a pipe.",
+        "unit/proto/test_log.py",
+    ),
+    Patch(
         "proto/inputs/terminal.py",
         "sys.stdout sys.stderr",
         "Let commands print any text, even after their reader has gone.",
@@ -273,6 +279,12 @@ _FRAMEWORKS: Final = (
         "TrainingEngine.save_checkpoint",
         "Restore instead of loading, commit between steps, and notice asynchronous saves.",
         "titan/test_torchtitan.py",
+    ),
+    Patch(
+        "runtime/protect/frameworks/flag_watch.py",
+        "Callback.* frame.f_trace",
+        "Observe what the block that a once-only flag of the program's own class guards changes.",
+        "unit/runtime/protect/frameworks/test_flags.py",
     ),
     Patch(
         "runtime/protect/frameworks/pretrained.py",
