@@ -16,7 +16,6 @@ from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.log import job_log
 from holdfast.proto.messages.rank import PlannedEnd
-from holdfast.runtime.base.repeat.output_folders import remove_links
 
 from .. import job_registry
 from ..processes import kill_leaders
@@ -141,8 +140,6 @@ class HostShutdown:
                 stack.callback(session.await_others, self._run.options.host_lease_s)
             if stopped:
                 stack.callback(self._save_snapshot, finished=finished, idle=idle)
-            if finished:  # Otherwise the job may continue on other hosts.
-                stack.callback(remove_links, str(daemons.local.directory))
             if supervisor is not None:
                 stack.callback(supervisor.close)
             stack.callback(daemons.restore_directory)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
@@ -37,6 +36,7 @@ def test_the_trackers_continue_their_runs_in_one_folder(tmp_path: Path, how: str
     assert len({path.name for path in tmp_path.rglob("run-*.wandb")}) == runs
     assert len(list(tmp_path.glob("mlruns/*/*/metrics"))) == runs
     assert len({path.parent for path in tmp_path.rglob("events.out.tfevents.*")}) == runs
-    assert not any(path.is_symlink() for path in (tmp_path / "out").rglob("*"))
-    (folder,) = os.listdir(tmp_path / "out")
-    assert (tmp_path / "out" / folder / "final").exists()
+    folder = Path(tmp_path, (tmp_path / "named").read_text())
+    assert {path.resolve() for path in (tmp_path / "out").iterdir()} == {folder}
+    assert not any(path.is_symlink() for path in folder.rglob("*"))
+    assert (folder / "final").exists()

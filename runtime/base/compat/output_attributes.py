@@ -1,4 +1,4 @@
-"""The attributes in which frameworks keep their output folders, which a restarted rank must use again."""
+"""The attributes in which frameworks keep their output folders, to which a restarted rank moves the job's files."""
 
 from typing import Final
 
@@ -8,6 +8,7 @@ OUTPUT_FOLDERS: Final = {
     "transformers.trainer": ("Trainer", "args.output_dir"),
     "accelerate.accelerator": ("Accelerator", "project_configuration.project_dir project_configuration.logging_dir"),
     **{f"{package}.trainer.trainer": ("Trainer", "_default_root_dir") for package in _LIGHTNING},
+    **{f"{package}.callbacks.model_checkpoint": ("ModelCheckpoint", "dirpath") for package in _LIGHTNING},
     **{f"{package}.loggers.csv_logs": ("CSVLogger", "_root_dir") for package in _FABRIC},
     **{f"{package}.loggers.tensorboard": ("TensorBoardLogger", "_root_dir") for package in _FABRIC},
 }

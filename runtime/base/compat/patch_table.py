@@ -117,9 +117,16 @@ _PYTHON: Final = (
 _REPEATED_SETUP: Final = (
     Patch(
         "runtime/base/repeat/files/guard.py",
-        "builtins.open os.open os.mkdir os.rmdir os.remove os.unlink os.rename os.replace os.truncate",
-        "Keep a repeated setup from destroying what the training has written.",
+        "builtins.open os.open os.mkdir os.rmdir os.remove os.unlink os.rename os.replace os.truncate "
+        "os.link os.symlink shutil.copyfile",
+        "Keep a repeated setup from destroying files.",
         "multiprocess/test_repeated_setup.py",
+    ),
+    Patch(
+        "runtime/base/repeat/files/edits.py",
+        "FileIO.write FileIO.truncate",
+        "Undo what a repeated setup changes in place, through the streams that it opens.",
+        "property/test_repeated_files.py",
     ),
     Patch(
         "runtime/base/repeat/files/private_view.py",
@@ -136,8 +143,9 @@ _REPEATED_SETUP: Final = (
     Patch(
         "runtime/base/repeat/frameworks.py",
         "transformers.Trainer.__init__ Accelerator.__init__ lightning.Trainer.__init__ CSVLogger.__init__ "
-        "TensorBoardLogger.__init__ CSVLogger._get_next_version TensorBoardLogger._get_next_version",
-        "Keep the output folders of the first setup.",
+        "TensorBoardLogger.__init__ CSVLogger._get_next_version TensorBoardLogger._get_next_version "
+        "ModelCheckpoint.__init__ integration_utils.default_logdir",
+        "Keep the job's outputs in one folder.",
         "interop/test_trackers.py",
     ),
     Patch(

@@ -14,9 +14,11 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from holdfast.proto import env
+
+CHOICES: Final = ".choices"
 
 
 class Choices:
@@ -28,7 +30,7 @@ class Choices:
         """Whether the script is in its training loop, whose earlier steps a new process does not repeat."""
         name = f"{environment.get(env.SEED, '')}-{environment.get('RANK', '0')}.jsonl"
         folders = filter(None, (environment.get(env.SETUP_RECORDS), environment.get(env.RUN_DIR)))
-        self._paths = [Path(folder, ".choices", name) for folder in folders]
+        self._paths = [Path(folder, CHOICES, name) for folder in folders]
         self._pid = os.getpid()
         self._calls = Counter[str]()
         self._unsaved: list[str] = []

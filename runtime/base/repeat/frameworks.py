@@ -23,9 +23,18 @@ _LOGGERS: Final = {
 }
 
 
-def folder_hooks(folders: OutputFolders) -> dict[str, Hook]:
+def folder_hooks(folders: OutputFolders, first_value: FirstValue) -> dict[str, Hook]:
     """The import hooks for the classes that the script gives an output folder."""
-    return {module: functools.partial(_keep_folders, folders, *names) for module, names in OUTPUT_FOLDERS.items()}
+    found: dict[str, Hook] = {
+        module: functools.partial(_keep_folders, folders, *names) for module, names in OUTPUT_FOLDERS.items()
+    }
+    return found | {"transformers.integrations.integration_utils": functools.partial(_repeat_logdir, first_value)}
+
+
+def _repeat_logdir(first_value: FirstValue, module: ModuleType) -> None:
+    """transformers names TensorBoard's subfolder after the time."""
+    if (choose := getattr(module, "default_logdir", None)) is not None:
+        vars(module)["default_logdir"] = functools.partial(first_value, "default_logdir", choose)
 
 
 def _keep_folders(folders: OutputFolders, name: str, attributes: str, module: ModuleType) -> None:
@@ -38,7 +47,8 @@ def _keep_folders(folders: OutputFolders, name: str, attributes: str, module: Mo
     def create_and_keep(self: Any, *given: Any, **named: Any) -> None:
         create(self, *given, **named)
         for part, _, attribute in (path.rpartition(".") for path in attributes.split()):
-            folders.keep(getattr(self, part, None) if part else self, attribute)
+            holder = getattr(self, part, None) if part else self
+            folders.named(f"{name}.{attribute}", getattr(holder, attribute, None))
 
     owner.__init__ = create_and_keep
 
@@ -68,7 +78,7 @@ def _repeat_version(first_value: FirstValue, name: str, module: ModuleType) -> N
 
         @functools.wraps(choose)
         def same_version(self: Any) -> Any:
-            return first_value(f"version in {self.root_dir} of {self.name}", lambda: choose(self))
+            return first_value(f"version of {name}", lambda: choose(self))
 
         logger._get_next_version = same_version
 

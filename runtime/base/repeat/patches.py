@@ -13,7 +13,20 @@ from types import ModuleType
 from typing import Any, Final
 
 NAMES: Final = frozenset(
-    {"mkdir", "remove", "unlink", "rmdir", "rename", "replace", "truncate", "open", "save"}
+    {
+        "mkdir",
+        "remove",
+        "unlink",
+        "rmdir",
+        "rename",
+        "replace",
+        "truncate",
+        "open",
+        "save",
+        "link",
+        "symlink",
+        "copyfile",
+    }
     | {"stat", "lstat", "chmod", "utime", "access", "listdir", "scandir", "interleave_datasets"}
 )
 """The names of the functions that Holdfast replaces."""

@@ -1,6 +1,6 @@
 """The life cycle of a script's setup, which is the code before protect() or Trainer.steps(), in one process.
 
-    begin() ──▶ the setup ──▶ joining(): the journal is saved ──▶ resumed(): training's files are put back
+    begin() ──▶ the setup ──▶ joining(): the journal is saved ──▶ resumed(): the earlier files are put back
                     └──▶ ended_by(): a repeated setup leaves a note for the agent, which reads it with failure_of()
 
 The launcher calls begin() and ended_by(), and the runtime calls the others.
@@ -49,12 +49,12 @@ class SetupRun:
             atomic_save.remove_torn(folder)
             self._make_saves_atomic()
         self.choices = Choices(os.environ)
-        self._outputs = OutputFolders(self.choices, folder)
+        self._outputs = OutputFolders(self.choices, on_merge=self._merged)
         self._trackers = Trackers(self.choices, self._outputs, waits=waits)
         after_import(frameworks.hooks(self.choices.first_value, repeats=self._repeats))
         after_import(StreamSeeds(self.choices, os.environ).hooks())
         if os.environ.get(env.SAME_RUN) != "off":
-            after_import(frameworks.folder_hooks(self._outputs) | self._trackers.hooks())
+            after_import(frameworks.folder_hooks(self._outputs, self.choices.first_value) | self._trackers.hooks())
         self.at_joining: list[Callable[[], None]] = []
         self.at_success: Callable[[], None] = lambda: None
         self._in_setup = True
@@ -71,6 +71,10 @@ class SetupRun:
         repetition = Repetition(training_since=since, began=time.time(), alone=self._alone, busy_folders=busy)
         return FileGuard(self._journal, SetAside(os.environ), str(self._folder), repetition)
 
+    def _merged(self, folder: str, suffix: str) -> None:
+        if isinstance(self._guard, FileGuard):
+            self._guard.merged(folder, suffix)
+
     def joining(self) -> None:
         """See joining()."""
         self.joined = True
@@ -81,7 +85,6 @@ class SetupRun:
         if isinstance(self._guard, FileGuard):
             self._guard.joining()
         self.choices.save()
-        self._journal.record_files()
         self._journal.save()
 
     def checkpoints_to(self, folder: str) -> None:

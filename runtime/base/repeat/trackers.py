@@ -117,7 +117,7 @@ class Trackers:
         client_class.log_batch = log_new
 
     def _patch_tensorboard(self, module: Any) -> None:
-        """A run is a folder. The writer gets the first folder at once, because its thread writes by path."""
+        """A run is a folder. The writer's thread writes by path, so it gets the name that is always valid."""
         create = module.SummaryWriter.__init__
 
         @functools.wraps(create)
@@ -130,9 +130,11 @@ class Trackers:
                 create(writer, **named | {parameter: self._choices.earlier().get(key)})
                 self._choices.record(key, getattr(writer, parameter, None))
                 return
-            if first := self._folders.first("TensorBoard", folder):
+            earlier = self._folders.named("TensorBoard", folder)
+            create(writer, **named | {parameter: earlier or folder})
+            if earlier:
                 os.makedirs(folder, exist_ok=True)  # The script may rely on the writer for that.
-            create(writer, **named | {parameter: first or folder})
+                vars(writer)[parameters[0]] = folder
 
         module.SummaryWriter.__init__ = continue_run
 

@@ -1,1 +1,1 @@
-"""Keeps a repeated setup from destroying the files that training has written."""
+"""Keeps a repeated setup from destroying files."""

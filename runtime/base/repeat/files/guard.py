@@ -1,7 +1,7 @@
-"""Lets a repeated setup remove, rename and overwrite files without losing what training has written.
+"""Lets a repeated setup remove, rename and overwrite files without losing any.
 
     Owner.SETUP        the operation is carried out
-    Owner.TRAINING     the file is set aside, the operation is carried out, and close() puts the file back
+    Owner.EARLIER      the file is set aside, the operation is carried out, and close() puts the file back
     Owner.RUNNING_JOB  the operation changes only this process's view, which close() discards
 
 Python's file functions are wrapped, because an audit hook cannot redirect an operation, and cannot be removed once
@@ -17,28 +17,30 @@ import functools
 import os
 import shutil
 import stat
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
-from holdfast.proto.log import terminal
-
+from ..choices import CHOICES
 from ..journal import SetupJournal
 from ..patches import Interceptor
+from . import edits
 from .open_logs import OpenLogs
 from .ownership import Owner, Repetition, birth_time, is_below, resolved
-from .private_view import PrivateView
-from .set_aside import PREFIX, SetAside, files_below, remove_empty
-
-REPORTS: Final = 5
+from .process_files import short_text
+from .protection import Protection
+from .set_aside import Note, SetAside, entries_below, is_folder
 
 
 class FolderRecorder:
-    """Notes the folders that a first setup creates, from its construction until close()."""
+    """Notes the folders and links that a first setup creates, from its construction until close()."""
 
     def __init__(self, journal: SetupJournal) -> None:
         self._journal = journal
         self._calls = Interceptor()
-        self._calls.add({os.mkdir: self._mkdir})
+        self._calls.add(
+            {os.mkdir: self._mkdir} | dict.fromkeys((os.link, os.symlink, os.rename, os.replace), self._name)
+        )
 
     def close(self) -> None:
         """Stop recording."""
@@ -48,6 +50,12 @@ class FolderRecorder:
         mkdir(path, mode, dir_fd=dir_fd)
         self._journal.folders.add(resolved(path, dir_fd))
 
+    def _name(self, function: Any, src: Any, dst: Any, *given: Any, **named: Any) -> None:
+        function(src, dst, *given, **named)
+        target = resolved(dst, named.get("dst_dir_fd", named.get("dir_fd")))
+        if function in (os.link, os.symlink) or is_folder(target):
+            self._journal.names.add(target)
+
 
 class FileGuard:
     """Wraps the file functions of this process from its construction until close(). `scratch` is a private folder."""
@@ -56,21 +64,26 @@ class FileGuard:
         self._journal = journal
         self._aside = aside
         self._repetition = repetition
-        self._view = PrivateView(scratch)
-        self._shows_view = False
         self._logs = OpenLogs()
-        self._own_folders = {os.path.realpath(scratch)}
         self._earlier_folders = set(journal.folders)  # Each may be created once more.
-        self._appended: dict[str, Owner] = {}  # the owners before this process changed the files' times
-        self._moved: list[tuple[str, str]] = []
-        self._reported: set[str] = set()
+        self._earlier_names = set(journal.names)
+        self._private_folders: set[str] = set()
+        self._recorded: set[str] = set()
+        self._copying: set[str] = set()
+        self._leftovers = contextlib.ExitStack()  # removes the real names that renames in the view have needed
         self._calls = Interceptor()
+        self._protection = Protection(journal, aside, scratch, repetition, self._calls)
+        self._view = self._protection.view
+        self._renewals = self._protection.renewals
         self._calls.add(
             {
                 **dict.fromkeys((os.remove, os.unlink), self._remove),
                 **dict.fromkeys((os.rename, os.replace), self._rename),
                 os.mkdir: self._mkdir,
                 os.rmdir: self._rmdir,
+                os.link: self._link,
+                os.symlink: self._symlink,
+                shutil.copyfile: self._copy,
                 os.truncate: self._truncate,
                 os.open: self._open_descriptor,
                 builtins.open: self._open,
@@ -83,62 +96,49 @@ class FileGuard:
             self._logs.flush()
             for path in [path for path in self._view.changes if is_below(path, self._repetition.busy_folders)]:
                 del self._view.changes[path]
-            for path in self._logs.unmovable() if self._aside.folder.exists() else ():
-                self._aside.put_beside(path)
+            in_use = self._logs.unmovable() if self._aside.folder.exists() and not self._repetition.alone else set()
+            for path in in_use - self._renewals.candidates:
+                if not self._aside.noted(Note.RENEWED, path):
+                    self._aside.put_beside(path)
+            self._protection.spare_unguarded_moves()
+            written = self._journal.written - self._recorded  # Training may have changed the others by now.
+            self._recorded |= written
+            self._journal.record_files(filter(self._protection.is_own, written) if self._repetition.alone else written)
+            for path in self._renewals.candidates - self._view.changes.keys():
+                self._renewals.candidates.discard(path)
+                with contextlib.suppress(OSError):
+                    self._protection.choose_version(path, in_use=path in in_use)
 
     def close(self) -> None:
-        """Stop guarding, put training's files back, and continue them with the descriptors that are still open."""
+        """Stop guarding, put the earlier files back, and continue them with the descriptors that are still open."""
         self.joining()
         self._calls.close()
         self._aside.put_back()
+        for path in self._renewals.candidates & self._view.changes.keys():
+            with contextlib.suppress(OSError):
+                self._protection.renew_from_view(path)
         self._logs.reconnect()
         self._view.close()
-        for source, target in self._moved:
-            for path in files_below(target):
-                with contextlib.suppress(OSError):
-                    if os.path.samefile(path, source + path.removeprefix(target)):
-                        os.unlink(path)
-            remove_empty(target)
+        self._leftovers.close()
 
-    def _is_own(self, path: str) -> bool:
-        return any(str(folder) in self._own_folders for folder in (path, *Path(path).parents))
-
-    def _owner(self, path: str) -> Owner:
-        if path in self._view.changes or PREFIX in path:
-            return Owner.RUNNING_JOB
-        try:
-            status = os.lstat(path)
-        except OSError:
-            return Owner.SETUP
-        if status.st_nlink > 1 and stat.S_ISREG(status.st_mode) and is_below(path, dict(self._moved).values()):
-            return Owner.RUNNING_JOB if self._repetition.alone else Owner.TRAINING  # under its new name
-        if not stat.S_ISREG(status.st_mode) or self._is_own(path) or self._journal.is_from_setup(path, status):
-            return Owner.SETUP
-        if not self._repetition.alone and (held := self._aside.find(path)) is not None:
-            return Owner.TRAINING if os.path.samestat(held.stat(), status) else Owner.SETUP
-        born = birth_time(path) or status.st_mtime
-        return self._appended.get(path) or self._repetition.owner(path, born=born, modified=status.st_mtime)
-
-    def _protect(self, path: str) -> Owner:
-        """Prepare for the destruction of the file at this path. The result says how to carry it out."""
-        owner = self._owner(path)
-        if owner is Owner.SETUP:
-            self._journal.note_written(path)
-            return owner
-        if owner is Owner.TRAINING and not self._aside.add(path):
-            owner = Owner.RUNNING_JOB
-        if owner is Owner.RUNNING_JOB:
-            self._show_view()
-        if path not in self._reported and len(self._reported) < REPORTS:
-            self._reported.add(path)
-            where = f"; it is in {self._aside.folder} until training resumes" if owner is Owner.TRAINING else ""
-            terminal.warning(f"kept {path}, which the repeated setup would have destroyed{where}")
-        return owner
-
-    def _show_view(self) -> None:
-        if not self._shows_view:
-            self._shows_view = True
-            self._calls.add(self._view.handlers())
+    def merged(self, folder: str, suffix: str) -> None:
+        """After close(): earlier files have taken paths in this folder, and the setup's have got this suffix."""
+        paths = [path for path in self._journal.written if is_below(path, [folder])]
+        for path in paths:
+            self._logs.follow(path)
+        in_use = self._logs.unmovable()
+        for path in paths:
+            own = path + suffix
+            with contextlib.suppress(OSError):
+                if own in in_use or not os.path.isfile(own):
+                    continue
+                if self._protection.is_from_setup(path) and self._renewals.renews_file(path, old=path, new=own):
+                    if short_text(path) != short_text(own):
+                        self._aside.retain(path, path)
+                    os.replace(own, path)
+                else:
+                    self._aside.retain(own, path)
+        self._logs.reconnect()
 
     # ---- the wrapped functions, each with its original as the first argument --------------------------
 
@@ -148,11 +148,16 @@ class FileGuard:
         try:
             mkdir(path, mode, dir_fd=dir_fd)
         except FileExistsError:
+            if folder not in self._journal.folders and (birth_time(folder) or 0.0) >= self._repetition.training_since:
+                self._renewals.new_folders.add(folder)  # Another rank was first.
             if folder not in self._earlier_folders and not self._view.is_removed(folder):
                 raise
         else:
-            if folder not in self._journal.folders:  # Otherwise training's files may return to it.
-                self._own_folders.add(folder)
+            if folder not in self._journal.folders and not self._aside.noted(Note.FOLDER, folder):
+                self._protection.own_folders.add(folder)  # No earlier file returns to it.
+                self._renewals.new_folders.add(folder)
+                if mode == stat.S_IRWXU:
+                    self._private_folders.add(folder)
         self._view.changes.pop(folder, None)
         self._earlier_folders.discard(folder)
         self._journal.folders.add(folder)
@@ -160,30 +165,34 @@ class FileGuard:
     def _rmdir(self, rmdir: Any, path: Any, *, dir_fd: int | None = None) -> None:
         folder = self._view.content(resolved(path, dir_fd))
         entries = [os.path.join(folder, name) for name in os.listdir(folder)]
-        is_busy = self._repetition.alone and not self._is_own(folder)
+        is_busy = self._repetition.alone and not self._protection.is_own(folder)
         if not is_busy and not any(map(self._view.is_removed, entries)):
-            rmdir(path, dir_fd=dir_fd)
+            if not entries and is_folder(folder):
+                self._protection.protect_folder(folder)
+            with self._aside.forgetting([folder]):
+                rmdir(path, dir_fd=dir_fd)
             return
         for entry in entries:  # The job may have added some since the setup listed the folder.
             with contextlib.suppress(FileNotFoundError):
                 if os.lstat(self._view.content(entry)).st_mtime < self._repetition.began:
                     raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), path)
-        self._show_view()
+        self._protection.show_view()
         self._view.changes[folder] = None
 
     def _remove(self, remove: Any, path: Any, *, dir_fd: int | None = None) -> None:
         target = resolved(path, dir_fd)
         self._view.content(target)
-        if self._protect(target) is Owner.RUNNING_JOB:
+        if self._protection.protect(target) is Owner.RUNNING_JOB:
             self._view.changes[target] = None
         else:
-            remove(path, dir_fd=dir_fd)
+            with self._aside.forgetting([target]):
+                remove(path, dir_fd=dir_fd)
 
     def _truncate(self, truncate: Any, path: Any, length: int) -> None:
         if not isinstance(path, int):
             target = os.path.realpath(os.fsdecode(path))
             content = self._view.content(target)
-            if self._protect(target) is Owner.RUNNING_JOB:
+            if self._protection.protect(target) is Owner.RUNNING_JOB:
                 self._view.create(target)
                 path = shutil.copyfile(content, self._view.content(target))
             else:
@@ -194,48 +203,137 @@ class FileGuard:
         source = resolved(src, folders.get("src_dir_fd"))
         target = resolved(dst, folders.get("dst_dir_fd"))
         os.lstat(self._view.content(source))
-        if source == target:
+        if source == target or is_below(target, [source]):
+            rename(src, dst, **folders)
             return
-        owners = {path: self._protect(path) for path in files_below(source) or [source]}
-        if Owner.RUNNING_JOB in (self._protect(target), *owners.values()):
+        if is_folder(source) and is_folder(target) and self._is_made_by_setup(target):
+            with self._calls.suspended(False):
+                shutil.rmtree(target)
+        if is_folder(target) and target not in self._view.changes and self._view.listdir(os.listdir, target):
+            code = errno.ENOTEMPTY if is_folder(source) else errno.EISDIR
+            raise OSError(code, os.strerror(code), dst)
+        moves = {path: target + path.removeprefix(source) for path in entries_below(source) or [source]}
+        earlier = {path for path in moves if is_folder(path) and self._protection.protect_folder(path)}
+        earlier.update(filter(self._protection.is_earlier, moves))
+        owners = {self._protection.protect(path) for path in (target, *moves)}
+        if Owner.RUNNING_JOB in owners or (self._repetition.alone and earlier):
+            self._protection.show_view()
             self._rename_in_view(source, target)
-            return
-        rename(src, dst, **folders)
-        for path in owners:
-            if owners[path] is Owner.SETUP:
-                self._journal.note_written(target + path.removeprefix(source))
-        if Owner.TRAINING in owners.values():
-            self._moved.append((source, target))
+        else:
+            if is_folder(target):
+                self._protection.protect_folder(target)
+            for path, new in moves.items():
+                if path in earlier:
+                    note = self._aside.noted(Note.SURPLUS, path)
+                    self._note_surplus(new, os.lstat(path), source=note["source"] if note else "")
+                elif not os.path.lexists(new):
+                    self._protection.protect(new)
+            with self._aside.forgetting([target, *moves]):
+                rename(src, dst, **folders)
+        for path, new in moves.items():
+            self._renewals.copied(path, new, is_earlier=path in earlier)
+
+    def _is_made_by_setup(self, path: str) -> bool:
+        """Whether the first setup gave a link or a folder this name, so that the same call would now fail."""
+        if path not in self._earlier_names or self._view.is_removed(path):
+            return False
+        self._earlier_names.discard(path)
+        return os.path.lexists(path)
+
+    def _note_surplus(self, path: str, status: os.stat_result, *, source: str) -> None:
+        if not self._repetition.alone and not self._aside.holds(path, status):
+            self._aside.note(Note.SURPLUS, path, status, source=source)
 
     def _rename_in_view(self, source: str, target: str) -> None:
         content = self._view.content(source)
-        if os.path.isdir(source) and not os.path.islink(source):
-            os.makedirs(target, exist_ok=True)
+        if is_folder(source):
+            with contextlib.suppress(FileExistsError):
+                os.makedirs(target)
+                self._leftovers.callback(_remove_leftover, source, target)
             self._view.changes.pop(target, None)
-            for name in os.listdir(source):
+            for name in self._view.listdir(os.listdir, source):
                 with contextlib.suppress(FileNotFoundError):
                     self._rename_in_view(os.path.join(source, name), os.path.join(target, name))
-            self._rmdir(os.rmdir, source)
-            self._moved.append((source, target))
-        elif self._owner(source) is not Owner.SETUP:
+            self._view.changes[source] = None
+        elif self._protection.owner(source) is not Owner.SETUP or self._protection.is_earlier(source):
             self._view.changes.update({source: None, target: content})
+            self._view.links.pop(target, None)
             if content == source and (birth_time(source) or 0.0) >= self._repetition.began:
                 with contextlib.suppress(OSError):  # A child process may have written it, and may read it next.
                     os.link(source, target)
-        elif self._owner(target) is Owner.RUNNING_JOB:
+        elif self._protection.protect(target) is Owner.RUNNING_JOB:
             self._view.move_in(source, target)
         else:
             os.replace(source, target)
 
+    def _origin(self, source: str, target: str) -> str:
+        """The `source` for the note about a copy. The job may need a copy of an input, or one in mkdtemp()'s folder."""
+        if note := self._aside.noted(Note.SURPLUS, source):
+            return str(note["source"])
+        is_output = os.lstat(self._view.content(source)).st_mtime >= self._repetition.training_since > 0
+        is_backup = (
+            is_output and not self._protection.is_from_setup(source) and not is_below(target, self._private_folders)
+        )
+        return "" if is_backup else source
+
+    def _copy(self, copyfile: Any, src: Any, dst: Any, **named: Any) -> Any:
+        source = self._view.follow(os.fsdecode(src))
+        target = self._view.follow(os.fsdecode(dst))
+        is_earlier = self._protection.is_earlier(source)
+        is_own = target in self._journal.written and os.path.lexists(target) and not self._protection.is_earlier(target)
+        self._copying.add(source)
+        try:
+            with self._calls.suspended(False):
+                result = copyfile(src, dst, **named)
+        finally:
+            self._copying.discard(source)
+        self._renewals.copied(source, target, is_earlier=is_earlier)
+        if is_earlier and not is_own and self._protection.owner(target) is Owner.SETUP:
+            with contextlib.suppress(FileNotFoundError):
+                self._note_surplus(target, os.lstat(target), source=self._origin(source, target))
+        return result
+
+    def _link(self, link: Any, src: Any, dst: Any, **named: Any) -> None:
+        source = resolved(src, named.get("src_dir_fd"))
+        target = resolved(dst, named.get("dst_dir_fd"))
+        status = os.lstat(self._view.content(source))
+        is_earlier = self._protection.is_earlier(source)
+        if self._free(target) or source in self._view.changes:
+            self._view.changes[target] = self._view.content(source)
+        else:
+            link(src, dst, **named)
+            if is_earlier:
+                self._note_surplus(target, status, source=self._origin(source, target))
+        self._renewals.copied(source, target, is_earlier=is_earlier)
+
+    def _symlink(self, symlink: Any, src: Any, dst: Any, *given: Any, **named: Any) -> None:
+        target = resolved(dst, named.get("dir_fd"))
+        if self._free(target):
+            self._view.link(os.fsdecode(src), target)
+        else:
+            symlink(src, dst, *given, **named)
+        self._renewals.replaced(target, from_scratch=False)
+
+    def _free(self, path: str) -> bool:
+        """Prepare a path for a new link. Returns whether that must be created in the view."""
+        if self._is_made_by_setup(path) and not is_folder(path):
+            self._remove(os.unlink, path)
+        if not os.path.lexists(path):
+            self._protection.protect(path)
+        return self._view.is_removed(path)
+
     def _open_descriptor(self, open_: Any, path: Any, flags: int, mode: int = 0o777, **folder: int | None) -> Any:
         writes = flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT)
+        if not flags & (os.O_WRONLY | os.O_TRUNC) and not self._renewals.has_read_changes:
+            with contextlib.suppress(OSError):
+                self._note_read(path, folder.get("dir_fd"))
         if not writes and not self._view.changes:
             return open_(path, flags, mode, **folder)
-        target = os.path.realpath(resolved(path, folder.get("dir_fd")))
+        target = self._view.follow(resolved(path, folder["dir_fd"]) if folder.get("dir_fd") else os.fsdecode(path))
         if writes:
             with self._aside.locked():
                 flags = self._prepare_write(target, flags)
-        if target in self._view.changes:
+        if target in self._view.changes or (self._view.links and not is_below(target, ["/proc"])):
             descriptor = open_(self._view.content(target), flags & ~os.O_NOFOLLOW, mode)
         else:
             descriptor = open_(path, flags, mode, **folder)
@@ -243,20 +341,27 @@ class FileGuard:
             self._logs.add(descriptor, target)
         return descriptor
 
+    def _note_read(self, path: Any, dir_fd: int | None) -> None:
+        status = os.stat(path, dir_fd=dir_fd)
+        if stat.S_ISREG(status.st_mode) and status.st_size and status.st_ctime >= self._journal.first_began:
+            target = os.path.realpath(resolved(path, dir_fd))
+            if target not in self._copying and self._is_users(target):
+                self._renewals.read_changes()
+
     def _prepare_write(self, path: str, flags: int) -> int:
         """Protect the file that an open() with these flags would empty. Returns the flags to use."""
         exists = not self._view.is_removed(path) and os.path.lexists(self._view.content(path))
         if not exists and not flags & os.O_CREAT:
             return flags
         if exists and (flags & os.O_EXCL or not flags & os.O_TRUNC):
-            self._appended[path] = self._owner(path)
+            self._protection.prepare_edit(path)
             return flags
-        owner = self._protect(path)
+        owner = self._protection.protect(path)
+        self._renewals.replaced(path, from_scratch=bool(flags & (os.O_TRUNC | os.O_EXCL)))
         if owner is Owner.RUNNING_JOB:
             self._view.create(path)
             return flags & ~os.O_EXCL
-        if owner is Owner.TRAINING:
-            self._aside.detach(path, copies=not flags & os.O_CREAT)
+        self._aside.detach(path, copies=False)
         return flags
 
     def _open(self, open_: Any, file: Any, mode: str = "r", *rest: Any, **named: Any) -> Any:
@@ -267,13 +372,47 @@ class FileGuard:
             mode = mode.replace("x", "w")
         opener = functools.partial(self._open_descriptor, os.open, mode=0o666)
         stream = open_(file, mode, *rest, **named | {"opener": opener})
-        self._logs.add_stream(stream)
+        if stream.writable():
+            path = self._view.follow(os.fsdecode(file))
+            self._logs.add_stream(stream, path)
+            appends_to_job = "a" in mode and self._repetition.alone and path not in self._view.changes
+            if ("a" in mode or "r" in mode) and not appends_to_job and self._is_users(path):
+                edits.watch(stream, functools.partial(self._editing, path))
         return stream
+
+    def _is_users(self, path: str) -> bool:
+        """Whether this is an earlier file, other than Holdfast's record of choices."""
+        return f"/{CHOICES}/" not in path and self._protection.is_earlier(path)
+
+    @contextlib.contextmanager
+    def _editing(self, path: str, descriptor: int, data: bytes, length: int | None) -> Iterator[None]:
+        """See edits.Watcher."""
+        if not self._calls.active:
+            yield
+            return
+        with self._calls.suspended(), self._aside.locked():
+            if not self._repetition.alone:
+                self._aside.add_edit(path, descriptor, data, length)
+            elif os.fstat(descriptor).st_nlink:  # A private file has no name.
+                self._protection.protect(path)
+                self._view.divert(descriptor, path)
+                self._logs.add(descriptor, path)
+            yield
 
     def _is_left_over(self, path: str) -> bool:
         """Whether an earlier process has left this file in a folder that was empty in the first setup."""
-        if path in self._journal.written or path in self._view.changes or self._is_own(path):
+        if path in self._journal.written or path in self._view.changes or self._protection.is_own(path):
             return False
         if os.path.dirname(path) not in self._journal.folders or not os.path.isfile(path):
             return False
         return self._repetition.alone or os.path.getmtime(path) < self._repetition.began
+
+
+def _remove_leftover(source: str, target: str) -> None:
+    """Remove a folder that a rename in the view has created, with the second names that it has given files."""
+    with contextlib.suppress(OSError):
+        for entry in Path(target).iterdir():
+            with contextlib.suppress(OSError):
+                if entry.samefile(Path(source, entry.name)):
+                    entry.unlink()
+        os.rmdir(target)

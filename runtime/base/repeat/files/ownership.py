@@ -1,4 +1,4 @@
-"""Decides from a file's path and times whether a repeated setup may destroy it."""
+"""Decides from a file's path and times how it is protected from a repeated setup."""
 
 from __future__ import annotations
 
@@ -6,11 +6,16 @@ import ctypes
 import enum
 import os
 import struct
+import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-_AT_FDCWD: Final = -100
+LOCK_BYTES: Final = 128
+"""A lock file holds at most the name of its holder, unlike a package manager's file with the same suffix."""
+_CLOCK_REALTIME_COARSE: Final = 5
+AT_FDCWD: Final = -100
+_AT_SYMLINK_NOFOLLOW: Final = 0x100
 _STATX_BTIME: Final = 0x800
 _STATX: Final = struct.Struct("=I76xqI164x")  # stx_mask and stx_btime
 
@@ -19,9 +24,9 @@ class Owner(enum.Enum):
     """Whose a file is."""
 
     SETUP = enum.auto()
-    """It is not protected."""
-    TRAINING = enum.auto()
-    """Training has written it, and does not need it until it resumes."""
+    """The repeated setup has created it, so it is not protected."""
+    EARLIER = enum.auto()
+    """It existed before, and the job does not need it until training resumes."""
     RUNNING_JOB = enum.auto()
     """Another process may be using it now."""
 
@@ -37,19 +42,20 @@ class Repetition:
     busy_folders: tuple[str, ...] = ()
     """Holdfast's services write to these at any time."""
 
-    def owner(self, path: str, *, born: float, modified: float) -> Owner:
-        """The owner of a regular file that this process has not written."""
-        if path.endswith((".lock", "/lock")) or is_below(path, ("/proc", "/sys")):
+    def owner(self, path: str, status: os.stat_result, *, born: float) -> Owner:
+        """The owner of a file or a symbolic link that this process has not written."""
+        if (path.endswith((".lock", "/lock")) and status.st_size <= LOCK_BYTES) or is_below(path, ("/proc", "/sys")):
             return Owner.SETUP  # A lock works only while all processes open the same file.
-        if self.alone:
-            return Owner.RUNNING_JOB
-        if modified < self.training_since:
-            return Owner.SETUP
-        if is_below(path, self.busy_folders):
+        if self.alone or (status.st_mtime >= self.training_since and is_below(path, self.busy_folders)):
             return Owner.RUNNING_JOB
         if born >= self.began:
             return Owner.SETUP
-        return Owner.TRAINING if modified < self.began else Owner.RUNNING_JOB
+        return Owner.EARLIER if status.st_mtime < self.began else Owner.RUNNING_JOB
+
+
+def file_time() -> float:
+    """The earliest time that a file can get from now on. File times lag behind time.time()."""
+    return time.clock_gettime(_CLOCK_REALTIME_COARSE)
 
 
 def is_below(path: str, folders: Iterable[str]) -> bool:
@@ -61,7 +67,7 @@ def birth_time(path: str) -> float | None:
     """When a file was created, if its file system records that."""
     statx = getattr(ctypes.CDLL(None), "statx", None)
     result = ctypes.create_string_buffer(_STATX.size)
-    if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, result):
+    if statx is None or statx(AT_FDCWD, os.fsencode(path), _AT_SYMLINK_NOFOLLOW, _STATX_BTIME, result):
         return None
     mask, seconds, nanoseconds = _STATX.unpack(result.raw)
     return seconds + nanoseconds / 1e9 if mask & _STATX_BTIME else None

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import os
+import shutil
 import tempfile
 from collections.abc import Callable, Iterator
 from typing import Any, Self
@@ -23,6 +25,8 @@ class PrivateView:
         self._descriptors = contextlib.ExitStack()
         self.changes: dict[str, str | None] = {}
         """Where the content of a path is, or None if it is removed."""
+        self.links: dict[str, str] = {}
+        """The text of each changed path that is a symbolic link."""
 
     def close(self) -> None:
         """Discard all changes."""
@@ -45,8 +49,37 @@ class PrivateView:
         os.close(descriptor)
         self.move_in(name, path)
 
+    def divert(self, descriptor: int, path: str) -> None:
+        """Give the path a copy of an open file, and make the descriptor continue in that."""
+        self.create(path)
+        copy = shutil.copyfile(f"/proc/self/fd/{descriptor}", self.content(path))
+        private = os.open(copy, os.O_RDWR | fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND)
+        os.lseek(private, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
+        os.dup2(private, descriptor, inheritable=False)
+        os.close(private)
+
+    def link(self, text: str, path: str) -> None:
+        """Make the path a symbolic link."""
+        self.links[path] = text
+        self.changes[path] = os.path.realpath(os.path.join(os.path.dirname(path), text))
+
+    def follow(self, path: str) -> str:
+        """Like os.path.realpath(), with the links as this process sees them."""
+        if not self.changes:
+            return os.path.realpath(path)
+        folder, name = os.path.split(os.path.join(os.getcwd(), path))
+        entry = os.path.normpath(os.path.join(self.follow(folder) if folder.strip("/") else "/", name))
+        if entry in self.links:
+            return self.changes.get(entry) or entry
+        return entry if entry in self.changes else os.path.realpath(entry)
+
     def move_in(self, source: str, path: str) -> None:
         """Give the path the content of a real file, which is removed."""
+        if os.path.islink(source):
+            self.link(os.readlink(source), path)
+            os.unlink(source)
+            return
+        self.links.pop(path, None)
         descriptor = os.open(source, os.O_RDONLY)
         self._descriptors.callback(os.close, descriptor)
         os.unlink(source)
@@ -55,7 +88,7 @@ class PrivateView:
     def handlers(self) -> dict[Any, Callable[..., Any]]:
         """The functions that must show the changes. Each handler takes the original as its first argument."""
         on_content = dict.fromkeys((os.stat, os.lstat, os.chmod, os.utime), self._on_content)
-        return {**on_content, os.access: self._access, os.listdir: self._listdir, os.scandir: self._scandir}
+        return {**on_content, os.access: self._access, os.listdir: self.listdir, os.scandir: self._scandir}
 
     def _on_content(self, function: Any, path: Any, *given: Any, **named: Any) -> Any:
         if isinstance(path, int) or (target := resolved(path, named.get("dir_fd"))) not in self.changes:
@@ -72,7 +105,8 @@ class PrivateView:
         name = f"/proc/self/fd/{path}" if isinstance(path, int) else os.fsdecode(path or ".")
         return self.content(os.path.realpath(name))
 
-    def _listdir(self, listdir: Any, path: Any = None) -> list[Any]:
+    def listdir(self, listdir: Any, path: Any = None) -> list[Any]:
+        """The names in a folder, as this process sees them."""
         folder = self._folder(path)
         names = [os.fsdecode(name) for name in listdir(path)]
         names += [os.path.basename(changed) for changed in self.changes if os.path.dirname(changed) == folder]

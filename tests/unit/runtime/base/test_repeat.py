@@ -29,7 +29,7 @@ from holdfast.runtime.base.repeat.files.guard import FileGuard, FolderRecorder
 from holdfast.runtime.base.repeat.files.ownership import Repetition
 from holdfast.runtime.base.repeat.files.set_aside import SetAside
 from holdfast.runtime.base.repeat.journal import SetupJournal
-from holdfast.runtime.base.repeat.output_folders import OutputFolders, remove_links
+from holdfast.runtime.base.repeat.output_folders import OutputFolders
 from holdfast.runtime.base.repeat.setup import describe
 
 LOG = Path("out/log")
@@ -54,7 +54,6 @@ def running_setup(since: float = 0.0, *, alone: bool = False, run_dir: str = "")
     aside = SetAside({env.SETUP_RECORDS: "private", env.RUN_DIR: run_dir})
     with contextlib.closing(FileGuard(journal, aside, "private", repetition)):
         yield
-        journal.record_files()
     journal.finish()
 
 
@@ -210,21 +209,20 @@ def test_a_repeated_setup_makes_the_choices_of_the_first_also_on_another_host() 
 
 def test_a_new_output_folder_joins_the_first_unless_it_belongs_to_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(env.SETUP_RECORDS, "private")
-    OutputFolders(choices := Choices(os.environ), Path("private")).first("output", "out")
+    OutputFolders(choices := Choices(os.environ), on_merge=lambda *_: None).named("output", "out")
     choices.save()
     monkeypatch.setenv(env.TRAINING_SINCE, "0")
-    folders = OutputFolders(choices := Choices(os.environ), Path("private"))
+    folders = OutputFolders(choices := Choices(os.environ), on_merge=lambda *_: None)
     os.makedirs("later/samples")
     Path("later/log").write_text("header")
     choices.in_loop = True
-    assert folders.first("output", "step-7") is None
+    assert folders.named("output", "step-7") is None
     choices.in_loop = False
-    assert folders.first("output", "later") == "out"
+    assert folders.named("output", "later") == os.path.abspath("out")
     folders.resumed()
     Path("later/final").touch()
-    remove_links("private")
     assert contents() == {"empty": True, "samples": True, "log": "step 1\n", "log.later": "header", "final": ""}
-    assert not os.path.lexists("later")
+    assert (os.readlink("out"), os.path.islink("later")) == ("later", False)
 
 
 def test_a_repeated_setup_sees_the_time_after_which_hydra_has_named_its_folder() -> None:
@@ -323,4 +321,4 @@ def test_a_search_in_advance_hides_no_name_of_a_replaced_function(monkeypatch: p
         LOG.unlink()
         assert original is not os.unlink is early.unlink is script.unlink is late.unlink
         replaced = {name for name, function in before.items() if vars(os)[name] is not function}
-        assert replaced | {"save", "interleave_datasets"} == patches.NAMES
+        assert replaced | {"save", "copyfile", "interleave_datasets"} == patches.NAMES
