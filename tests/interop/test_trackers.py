@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -40,3 +41,24 @@ def test_the_trackers_continue_their_runs_in_one_folder(tmp_path: Path, how: str
     assert {path.resolve() for path in (tmp_path / "out").iterdir()} == {folder}
     assert not any(path.is_symlink() for path in folder.rglob("*"))
     assert (folder / "final").exists()
+
+
+@pytest.mark.usefixtures("lab")
+@pytest.mark.slow("several processes import a framework")
+@pytest.mark.parametrize(
+    ("how", "expected"),
+    [
+        ("with_transformers", ["checkpoint-16", "checkpoint-2", "runs"]),
+        pytest.param("with_lightning", ["step=16.ckpt", "step=2.ckpt"], marks=pytest.mark.long),
+    ],
+)
+def test_a_framework_retains_its_best_checkpoints_in_a_dated_folder(
+    tmp_path: Path, how: str, expected: list[str]
+) -> None:
+    options = ("--protect", "--drill", "--faults", "rank=0,step=12", "--lease-min", "300")
+    ended = jobs.job(tmp_path, 1, SCRIPT.with_name("retained.py"), how, options=options)
+    assert ended.code == 0, ended.err
+    assert ended.started()[0] > 1
+    best, names = json.loads((tmp_path / "result").read_text())
+    assert names == expected
+    assert Path(tmp_path, best).resolve(strict=True).name == expected[1]

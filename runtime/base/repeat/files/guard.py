@@ -231,6 +231,7 @@ class FileGuard:
             with self._aside.forgetting([target, *moves]):
                 rename(src, dst, **folders)
         for path, new in moves.items():
+            self._protection.vacated.discard(new)
             self._renewals.copied(path, new, is_earlier=path in earlier)
 
     def _is_made_by_setup(self, path: str) -> bool:
@@ -302,6 +303,7 @@ class FileGuard:
             self._view.changes[target] = self._view.content(source)
         else:
             link(src, dst, **named)
+            self._protection.vacated.discard(target)
             if is_earlier:
                 self._note_surplus(target, status, source=self._origin(source, target))
         self._renewals.copied(source, target, is_earlier=is_earlier)

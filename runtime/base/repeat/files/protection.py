@@ -42,11 +42,13 @@ class Protection:
         self.own_folders = {os.path.realpath(scratch)}
         self._shows_view = False
         self._edited: dict[int, Owner] = {}  # by inode
-        self._held: set[str] = set()
+        self.vacated: set[str] = set()
+        """The paths whose files this process has set aside, and to which it has moved no other."""
         self._reported: set[str] = set()
         # Until a setup has run to its end, what it removes is what the user wants gone.
         self._is_first = not (journal.is_known or repetition.alone) and math.isinf(repetition.training_since)
-        self._held: set[str] = set()
+        self.vacated: set[str] = set()
+        """The paths whose files this process has set aside, and to which it has moved no other."""
         self._reported: set[str] = set()
 
     def is_own(self, path: str) -> bool:
@@ -106,7 +108,7 @@ class Protection:
         if owner is Owner.RUNNING_JOB:
             self.show_view()
         else:
-            self._held.add(path)
+            self.vacated.add(path)
         if is_from_setup:
             self.renewals.candidates.add(path)
         else:
@@ -148,8 +150,8 @@ class Protection:
 
     def spare_unguarded_moves(self) -> None:
         """Keep a returning file from overwriting the only name of another, which a child process has moved there."""
-        while self._held:
-            path = self._held.pop()
+        while self.vacated:
+            path = self.vacated.pop()
             with contextlib.suppress(OSError):
                 status = os.lstat(path)
                 is_old = max(birth_time(path) or 0.0, status.st_mtime) < self._journal.began
