@@ -1,6 +1,7 @@
 """A short training that keeps its best checkpoint, then a longer one of the same trainer, or of another model."""
 
 import importlib
+import os
 from pathlib import Path
 
 import torch
@@ -13,7 +14,7 @@ class Tracker(TrainerCallback):
 
     def on_train_begin(self, args, state, control, **_):
         with open("runs.txt", "a") as file:
-            file.write("run\n")
+            os.write(file.fileno(), b"run\n")  # A repeated setup's file.write() is undone.
 
     def on_step_end(self, args, state, control, **_):
         if state.global_step == 8:

@@ -1,5 +1,7 @@
 """transformers' Trainer with DeepSpeed on a tiny GPT-2, with dropout, shuffling, accumulation and evaluation."""
 
+import os
+
 import deepspeed
 import torch
 from common import gpt2, texts, training_arguments
@@ -13,7 +15,7 @@ def pretrained():
 
     def logged(module, state, prefix, *rest):
         with open("loads", "a") as file:
-            file.write("once\n" * ("ln_f" in prefix))
+            os.write(file.fileno(), b"once\n" * ("ln_f" in prefix))  # A repeated setup's file.write() is undone.
         load(module, state, prefix, *rest)
 
     torch.nn.LayerNorm._load_from_state_dict = logged

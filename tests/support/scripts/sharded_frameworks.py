@@ -40,7 +40,7 @@ def count_broadcasts():
 
     def counted(accelerator, *arguments, **options):
         with (FOLDER / "broadcasts").open("a") as file:
-            file.write("once\n" * accelerator.is_main_process)
+            os.write(file.fileno(), b"once\n" * accelerator.is_main_process)  # file.write() would be undone.
         return load(accelerator, *arguments, **options)
 
     fsdp_utils.fsdp2_load_full_state_dict = counted

@@ -47,9 +47,6 @@ class Protection:
         self._reported: set[str] = set()
         # Until a setup has run to its end, what it removes is what the user wants gone.
         self._is_first = not (journal.is_known or repetition.alone) and math.isinf(repetition.training_since)
-        self.vacated: set[str] = set()
-        """The paths whose files this process has set aside, and to which it has moved no other."""
-        self._reported: set[str] = set()
 
     def is_own(self, path: str) -> bool:
         """Whether the path is in a folder that only this process has filled."""
