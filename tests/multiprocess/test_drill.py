@@ -103,9 +103,8 @@ def test_logging_habits_pass_with_plain_pytorchs_results_and_a_requeue_has_no_se
     options = ("--drill", "--checkpoint-dir", "saved", "--checkpoint-every", "2", "--resume", "latest")
     ended = jobs.job(tmp_path, 1, HABITS, "16", options=options)
     assert ended.code == 0, ended.err
-    for name in ("final.txt", "history.json", "own/latest.pt"):
+    for name in ("final.txt", "history.json", "own/latest.pt", "losses.csv", "train.log"):
         assert (tmp_path / name).read_bytes() == (tmp_path / "plain" / name).read_bytes()
-    assert (tmp_path / "losses.csv").read_text().endswith((tmp_path / "plain" / "losses.csv").read_text())
     lost = verdict(ended)["lost"]
     assert {"running_loss", "tokens_since_log", "meter", "saved_meter", "sums", "sampler", "window"} <= set(lost)
     assert summary(ended) == (0, "exact")
@@ -129,6 +128,15 @@ def test_a_script_that_loads_its_weights_only_at_first_keeps_them_and_is_compile
     ended = jobs.job(tmp_path / "job", 1, script, options=("--drill",))
     assert (ended.code, verdict(ended)["starts_over"]) == (0, False), ended.err
     assert ended.out == "compiled\n" + jobs.reference(tmp_path / "plain", script).out
+
+
+def test_such_a_script_is_stopped_if_it_loses_a_variable_and_would_start_over_with_other_weights(tmp_path):
+    script = tmp_path / "train.py"
+    counting = COMPILED.replace("loss_of = ", "seen = 0\nloss_of = ")
+    script.write_text(counting.replace("loss_of(batch)", "seen += 8\n    model(batch).sum()"))
+    ended = jobs.job(tmp_path, 1, script, options=("--drill", "--checkpoint-dir", "saved"))
+    assert (ended.code, list(tmp_path.glob("saved/*"))) == (2, []), ended.err
+    assert "other initial weights" in ended.errors[0]
 
 
 @pytest.mark.parametrize(

@@ -222,6 +222,12 @@ _TORCH: Final = (
         "interop/test_stream_anchors.py",
     ),
     Patch(
+        "runtime/base/repeat/files/rehearsed.py",
+        "builtins.open",
+        "Find the logs that a setup leaves open, so that the rows of a drill can be removed.",
+        "multiprocess/test_drill.py",
+    ),
+    Patch(
         "runtime/base/drill/file_watch.py",
         "builtins.open os.open os.remove os.unlink os.rmdir os.mkdir os.rename os.replace os.link os.symlink "
         "safetensors.serialize_file Tokenizer.save",

@@ -12,12 +12,14 @@ import functools
 import os
 import sys
 import traceback
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from holdfast.proto.log import terminal
 
 from ..repeat import atomic_save, patches
+from ..repeat.files import edits
 from ..repeat.files.ownership import resolved
 from ..repeat.files.rehearsed import RehearsedFiles
 from ..trace.objects import is_own
@@ -50,9 +52,12 @@ def _is_scripts_call() -> bool:
 class FileWatch:
     """Wraps the file functions of this process from its construction until close()."""
 
-    def __init__(self, files: RehearsedFiles) -> None:
+    def __init__(self, files: RehearsedFiles, logs: Iterable[Any] = ()) -> None:
+        """`logs` are streams that are already open."""
         self._files = files
-        self._exclusive: set[str] = set()
+        self._logs = weakref.WeakSet[Any]()
+        for stream in logs:
+            self._watch_rows(stream)
         self._calls = patches.Interceptor()
         self._undo = contextlib.ExitStack()
         self._undo.callback(self._calls.close)
@@ -61,13 +66,13 @@ class FileWatch:
             **dict.fromkeys((os.rename, os.replace), self._rename),
             **dict.fromkeys((os.link, os.symlink), self._link),
             os.open: self._open_descriptor,
-            builtins.open: self._open,
         }
         with contextlib.suppress(ImportError):
             import safetensors
 
             observers[safetensors.serialize_file] = lambda tensors, filename, *_, **__: self._open(filename, "w")
         self._calls.add({call: functools.partial(self._observed, observe) for call, observe in observers.items()})
+        self._calls.add({builtins.open: self._open_stream})
         if (tokenizers := sys.modules.get("tokenizers")) is not None:
             self._watch_tokenizers(tokenizers.Tokenizer)
 
@@ -85,6 +90,22 @@ class FileWatch:
     def close(self) -> None:
         """Stop observing."""
         self._undo.close()
+        for stream in list(self._logs):
+            edits.unwatch(stream)
+
+    def _watch_rows(self, stream: Any) -> None:
+        with contextlib.suppress(OSError, ValueError):
+            if os.path.isfile(path := os.readlink(f"/proc/self/fd/{stream.fileno()}")):
+                stream.flush()
+                self._files.note_append(path)
+                edits.watch(stream, self._files.writing)
+                self._logs.add(stream)
+
+    def _open_stream(self, open_: Any, file: Any, mode: str = "r", *given: Any, **named: Any) -> Any:
+        stream = self._observed(self._open, open_, file, mode, *given, **named)
+        if "a" in mode and not isinstance(file, int) and _is_scripts_call():
+            self._watch_rows(stream)
+        return stream
 
     def _observed(self, observe: Callable[..., None], call: Any, /, *given: Any, **named: Any) -> Any:
         try:
@@ -125,9 +146,6 @@ class FileWatch:
             return
         target = os.path.realpath(name)
         if flags & os.O_APPEND:
-            if target not in self._exclusive:
-                self._files.note_append(target)
+            self._files.note_append(target)
         elif flags & os.O_TRUNC or (flags & (os.O_CREAT | os.O_EXCL) and not os.path.exists(target)):
             self._files.note(target, in_place=True)
-            if flags & os.O_EXCL:
-                self._exclusive.add(target)

@@ -37,22 +37,17 @@ from ..repeat import setup
 from ..repeat.files.rehearsed import RehearsedFiles
 from ..snapshot.writer import Snapshots
 from ..state.model_inputs import ModelInputs
-from ..state.owner import MODEL_STATES
 from ..trace.unprotected import Protection, UnprotectedState
-from ..trace.values import combined, simple_digest
 from ..trace.variables import script_variables
 from ..trace.writer import entry_digests, leaf_digests, object_tensors, split_metadata
 from .compare import BATCH, LOSS, Pass, judge, loses_only_values
 from .file_watch import FileWatch
+from .first_weights import OTHER_WEIGHTS, FirstWeights
 from .pass_record import read_pass, write_pass
 from .step_watch import StepWatch
 
 INITIAL: Final = 0
-"""The number of the file with a digest of the weights that the launch began with."""
-OTHER_WEIGHTS: Final = (
-    "warning: training starts over with other initial weights than before the drill. That is expected if each "
-    "process picks a new seed. Otherwise stop the job, and make its setup build the same weights in every process"
-)
+"""The number of the file with samples of the weights that the launch began with."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,6 +84,7 @@ class Rehearsal:
         self._files: FileWatch | None = None
         self._steady_hooks: ModelInputs | None = None
         self._starts_alike = True
+        self._first: FirstWeights | None = None  # from an earlier process; a launch from a checkpoint has none
         self._passed: DrillState | None = None  # in the first steps after starting over
         identity = session.identity
         self._layout = f"{identity.world_size} ranks on {loop.device.type}: {loop.snapshots.owner.plan_digest.hex()}"
@@ -103,9 +99,11 @@ class Rehearsal:
         if formed.drill is None:
             return
         self._number = formed.drill.number
+        if self._path(INITIAL).exists() and not formed.partition.number:  # Otherwise this rank has other parts now.
+            self._first = FirstWeights.decode(self._path(INITIAL).read_text())
         if self._number > 1:
             self._earlier = [self._read(number) for number in range(1, self._number)]
-            self._starts_alike = self._has_initial_weights()
+            self._starts_alike = self._first is None or self._first.digest == self._weights().digest
             self._loop.outside().on_trial = True
             self._session.withheld_notes = []
         elif not self._number:
@@ -115,11 +113,11 @@ class Rehearsal:
     def restored(self) -> None:
         """Call when the state is complete."""
         if self._passed is not None and not self._has_stepped:
-            self._start_over()
+            with contextlib.suppress(FileNotFoundError):  # The rank may have moved to another host.
+                self._loop.outside().on_trial = loses_only_values(self._read(1), self._read(2))
+        self._note_weights(are_final=self._loop.models is None)
         if not self._number or self._has_stepped:
             return
-        if not self._loop.snapshots.owner.step and not self._path(INITIAL).exists():
-            self._write(INITIAL, self._weights())
         self._start = self._variables()
         if self._number > 1:
             self._begin_recording(self._start)
@@ -146,6 +144,7 @@ class Rehearsal:
 
     def watch_step(self) -> None:
         """Call when a step begins, so that the code before it does not count as a part of it."""
+        self._note_weights(are_final=True)
         if self._pass is not None and self._loop.models is not None:
             self._end_watch()
             self._watch = StepWatch(self._loop.models)
@@ -181,23 +180,26 @@ class Rehearsal:
 
     # ---- starting over ------------------------------------------------------------------------------
 
-    def _weights(self) -> str:
-        weights = [entry.tensor for entry in self._loop.snapshots.owner.entries() if entry.state in MODEL_STATES]
-        return combined(simple_digest(weight, sampled=True) or "" for weight in weights)
+    def _weights(self) -> FirstWeights:
+        return FirstWeights.of(self._loop.snapshots.owner.entries())
 
-    def _has_initial_weights(self) -> bool:
-        """A launch that began with a checkpoint has stored none, and gets the same weights from there."""
-        return not self._path(INITIAL).exists() or self._path(INITIAL).read_text() == self._weights()
-
-    def _start_over(self) -> None:
-        if not self._session.identity.rank and not self._has_initial_weights():
-            terminal.warning(OTHER_WEIGHTS)
-        with contextlib.suppress(FileNotFoundError):  # The rank may have moved to another host.
-            self._loop.outside().on_trial = loses_only_values(self._read(1), self._read(2))
+    def _note_weights(self, *, are_final: bool) -> None:
+        """Record or compare the weights before step 1. Unless they `are_final`, the script may still load others."""
+        if self._has_stepped or self._loop.snapshots.owner.step:
+            return
+        if self._number == 1 and self._first is None:
+            self._write(INITIAL, self._weights().encode())
+        elif self._passed is not None and self._first is not None:
+            weights = self._weights()
+            self._starts_alike = weights.digest == self._first.digest
+            if are_final and self._first.contradicts(weights):
+                self._session.refuse(ConfigError(OTHER_WEIGHTS))
 
     def _after_start(self, passed: DrillState) -> None:
         if not self._has_stepped:  # By now the script has imported the modules of its step.
             self._record_pass(passed.lost)
+            if not self._starts_alike and not self._session.identity.rank:
+                terminal.warning(f"warning: {OTHER_WEIGHTS}. Ignore this if each process picks a new seed")
         if self._loop.outside().updates >= WARM_UP_UPDATES:
             self._loop.outside().on_trial = False
             self._passed = None
@@ -208,7 +210,7 @@ class Rehearsal:
 
     def _watch_files(self) -> None:
         if self._number and self._files is None and os.environ.get(env.FILE_GUARD) != "off":
-            self._files = FileWatch(RehearsedFiles(os.environ))
+            self._files = FileWatch(RehearsedFiles(os.environ), setup.open_logs())
 
     # ---- recording ----------------------------------------------------------------------------------
 

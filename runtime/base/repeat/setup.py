@@ -25,7 +25,7 @@ from . import atomic_save, frameworks
 from .choices import Choices
 from .files.guard import FileGuard, FolderRecorder
 from .files.ownership import Repetition, is_below
-from .files.rehearsed import RehearsedFiles
+from .files.rehearsed import RehearsedFiles, SetupLogs
 from .files.set_aside import SetAside
 from .journal import SetupJournal
 from .output_folders import OutputFolders
@@ -60,6 +60,7 @@ class SetupRun:
         self.at_success: Callable[[], None] = lambda: None
         self._in_setup = True
         self._guard = self._new_guard(since)
+        self.logs = SetupLogs() if self._guard is not None and os.environ.get(env.DRILL) == "1" else None
 
     def _new_guard(self, since: float | None) -> FileGuard | FolderRecorder | None:
         if os.environ.get(env.FILE_GUARD) == "off":
@@ -97,6 +98,8 @@ class SetupRun:
         """See resumed()."""
         if self._in_setup:
             self._in_setup = False
+            if self.logs is not None:
+                self.logs.close()
             if self._guard is not None:
                 self._guard.close()
             self._journal.finish()
@@ -146,6 +149,11 @@ def at_joining(call: Callable[[], None]) -> None:
     """Have joining() make this call, before the agent hears from the rank."""
     if _current is not None:
         _current.at_joining.append(call)
+
+
+def open_logs() -> list[Any]:
+    """Under --drill, the text streams that the setup has opened for writing."""
+    return list(_current.logs.streams) if _current is not None and _current.logs is not None else []
 
 
 def starts_over() -> bool:

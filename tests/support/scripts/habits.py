@@ -64,7 +64,8 @@ losses, tensors, window = [], [], collections.deque(maxlen=50)
 totals, classes = collections.defaultdict(float), collections.Counter()
 sums, confusion = torch.zeros(2), np.zeros((4, 4))
 lines, sampler = itertools.count(), np.random.default_rng(0)
-logging.basicConfig(filename="train.log", level=logging.INFO)
+log = logging.getLogger("train")
+log.addHandler(logging.FileHandler("train.log", "w"))
 until = int(sys.argv[1])
 bar = tqdm(total=until, file=sys.stdout)
 
@@ -96,7 +97,7 @@ for step in holdfast.protect(model, optimizer).steps(until) if "RANK" in os.envi
     classes.update(batch.argmax(1).tolist())
     sums += torch.tensor([value, 1])
     confusion[step % 4, 0] += 1
-    logging.info("line %d: %s", next(lines), batch[sampler.integers(50)])
+    log.warning("line %d: %s", next(lines), batch[sampler.integers(50)])
     bar.update()
     with open("losses.csv", "a", newline="") as file:
         csv.writer(file).writerow([step, value])

@@ -3,31 +3,56 @@
 Otherwise a script that resumes from its own newest checkpoint would load one of the drill's.
 
     RUN_DIR/.HOST-drill/log    a line for each path before a process first changes it; undo() reads them backwards
-    RUN_DIR/.HOST-drill/ID     an earlier file or link
+    RUN_DIR/.HOST-drill/ID     an earlier file or link, or the rows that were added to a log (edits.py)
 
 The commit point is the line, which precedes the change. Invariant: only a path with a line is touched, so a folder in
-which another program has stored something stays.
+which another program has stored something stays. So do the rows of a log that another program has added to since.
 """
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import fcntl
+import io
 import json
 import os
 import shutil
 import stat
 import uuid
-from collections.abc import Mapping
+import weakref
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from holdfast.proto import env
 from holdfast.proto.log import terminal
 
+from ..patches import Interceptor
+from . import edits
+
 _ABSENT: Final = "absent"
 _FOLDER: Final = "folder"
 _APPENDED: Final = "appended"
+
+
+class SetupLogs:
+    """Collects the text streams that are opened for writing until close(), because the steps may add rows to them."""
+
+    def __init__(self) -> None:
+        self.streams = weakref.WeakSet[Any]()
+        self._calls = Interceptor()
+        self._calls.add({builtins.open: self._open})
+
+    def close(self) -> None:
+        """Stop collecting."""
+        self._calls.close()
+
+    def _open(self, open_: Any, file: Any, *given: Any, **named: Any) -> Any:
+        stream = open_(file, *given, **named)
+        if isinstance(stream, io.TextIOWrapper) and stream.writable() and not isinstance(file, int):
+            self.streams.add(stream)
+        return stream
 
 
 class RehearsedFiles:
@@ -37,6 +62,7 @@ class RehearsedFiles:
         self._private = Path(environment[env.SETUP_RECORDS])
         self._folder = Path(environment.get(env.RUN_DIR) or self._private, f".{self._private.name}-drill").absolute()
         self._noted: set[str] = set()
+        self._appended: set[str] = set()
 
     def note(self, path: str, *, in_place: bool = False) -> None:
         """Call before a resolved path is created, replaced or removed, or overwritten `in_place`. Raises OSError."""
@@ -50,11 +76,33 @@ class RehearsedFiles:
         elif stat.S_ISREG(mode) or stat.S_ISLNK(mode):
             self._write(path, self._preserve(path, copies=in_place), in_place=in_place)
         self._noted.add(path)
+        self._appended.discard(path)
 
     def note_append(self, path: str) -> None:
-        """Never remove this file, because other jobs may append to it too. Raises OSError."""
+        """Call before rows are added to a file, which may not exist yet. Raises OSError."""
+        if path in self._appended:
+            return
+        if not os.path.exists(path):
+            self.note(path)
         self._folder.mkdir(mode=0o700, exist_ok=True)
-        self._write(path, _APPENDED)
+        self._write(path, _APPENDED, size=os.path.getsize(path) if os.path.exists(path) else 0)
+        self._appended.add(path)
+        self._noted.discard(path)
+
+    @contextlib.contextmanager
+    def writing(self, descriptor: int, data: bytes, length: int | None) -> Iterator[None]:
+        """The edits.Watcher of such a file. The lock keeps the ranks' records in the order of their rows."""
+        with contextlib.ExitStack() as stack:
+            with contextlib.suppress(OSError):  # The rows then stay.
+                stack.enter_context(self._locked())
+                edits.record(self._folder / str(os.fstat(descriptor).st_ino), descriptor, data, length)
+            yield
+
+    @contextlib.contextmanager
+    def _locked(self) -> Iterator[None]:
+        with (self._private / "drill.lock").open("ab") as lock:
+            fcntl.lockf(lock, fcntl.LOCK_EX)
+            yield
 
     def _preserve(self, path: str, *, copies: bool) -> str:
         held = self._folder / uuid.uuid4().hex
@@ -65,23 +113,24 @@ class RehearsedFiles:
         shutil.copy2(path, held, follow_symlinks=False)
         return held.name
 
-    def _write(self, path: str, earlier: str, *, in_place: bool = False) -> None:
+    def _write(self, path: str, earlier: str, *, in_place: bool = False, size: int = 0) -> None:
         with (self._folder / "log").open("a") as log:
-            log.write("\n" + json.dumps([path, earlier, in_place]))
+            log.write("\n" + json.dumps([path, earlier, in_place, size]))
 
     def undo(self) -> None:
         """Return the paths to what they were. The first rank of the host does that, and the others wait."""
-        with contextlib.suppress(FileNotFoundError), (self._private / "drill.lock").open("a") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with contextlib.suppress(FileNotFoundError), self._locked():
             entries = []
             for line in (self._folder / "log").read_text().splitlines():
                 with contextlib.suppress(ValueError):  # A kill may have cut it short.
                     entries.append(json.loads(line))
-            appended = {path for path, earlier, _ in entries if earlier == _APPENDED}
+            is_shared: dict[str, bool] = {}
             is_complete = True
-            for path, earlier, in_place in reversed(entries):
+            for path, earlier, in_place, size in reversed(entries):
                 try:
-                    if earlier != _APPENDED and not (earlier == _ABSENT and path in appended):
+                    if earlier == _APPENDED:
+                        is_shared[path] = self._remove_rows(path) > size
+                    elif not (earlier == _ABSENT and is_shared.get(path)):
                         self._restore(path, earlier, in_place=in_place)
                 except OSError as error:
                     is_complete = False
@@ -89,6 +138,14 @@ class RehearsedFiles:
             (self._folder / "log").rename(self._folder / "undone")
             if is_complete:
                 shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _remove_rows(self, path: str) -> int:
+        """Returns the remaining size."""
+        if not os.path.isfile(path):
+            return 0
+        if (rows := self._folder / str(os.stat(path).st_ino)).exists():
+            list(edits.undo(rows, path))
+        return os.path.getsize(path)
 
     def _restore(self, path: str, earlier: str, *, in_place: bool) -> None:
         if in_place and os.path.isfile(path) and not os.path.islink(path):

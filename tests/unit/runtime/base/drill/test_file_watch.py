@@ -51,6 +51,10 @@ def test_the_checkpoints_of_several_processes_are_undone_and_the_earlier_ones_re
             os.replace("best.pt", "best.previous.pt")
             atomic(torch.save, tmp_path)(name, "best.pt")
             Path("state.json").write_text(name)
+            for mode in ("a", "w", "a"):
+                for log in ("log", "new log"):
+                    with open(log, mode) as file:
+                        file.write(f"{name} {mode}")
     assert torch.load("best.pt") == "step-6"
     RehearsedFiles(environment).undo()
     assert tree() == before
@@ -67,9 +71,12 @@ def test_what_other_programs_may_have_written_stays(environment):
                 file.write("row")
         exec("open('cache', 'w').close()", {"__name__": "torch._inductor.codecache"})
     Path("results/theirs").write_text("theirs")
+    for name in ("table", "log"):
+        with open(name, "a") as file:
+            file.write("!")
     RehearsedFiles(environment).undo()
     assert os.listdir("results") == ["theirs"]
-    assert [Path(name).read_text() for name in ("table", "log", "cache")] == ["header row", "logrow", ""]
+    assert [Path(name).read_text() for name in ("table", "log", "cache")] == ["header row!", "logrow!", ""]
 
 
 def test_changes_are_undone_once_and_not_after_they_were_accepted(environment):
