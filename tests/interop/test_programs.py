@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from support.commands import assert_survives_a_kill, written
+from support.commands import assert_survives_a_kill, run, written
+from support.stacks import kills
 
 pytestmark = [pytest.mark.usefixtures("lab"), pytest.mark.slow("fine-tunes SmolLM2 twice")]
 ADAPTER = "adapter_model.safetensors"
@@ -57,6 +58,26 @@ def test_trl_ends_with_the_same_adapter(ranks: int, tmp_path: Path, free_port) -
     launcher = {"nproc_per_node": ranks, "master_port": free_port()} if ranks > 1 else {}
     arguments = options(**model, **launcher, dataset_name=dataset(tmp_path, "prompt", "completion").parent)
     assert_survives_a_kill(tmp_path, ["trl", "sft", *arguments], f"out/{ADAPTER}", step=4, rank=ranks - 1)
+
+
+def test_trl_leaves_torchruns_weights_and_files_under_the_readmes_command(tmp_path: Path, free_port) -> None:
+    require("trl")
+    model = {"model_name_or_path": smollm2_in_float32(tmp_path / "model"), "use_peft": True, "lora_r": 4}
+    settings = {"max_steps": 10, "save_steps": 3, "save_total_limit": 3, "nproc_per_node": 2}
+    data = dataset(tmp_path, "prompt", "completion").parent
+    command = ["trl", "sft", *options(**model, **settings, master_port=free_port(), dataset_name=data)]
+    holdfast = ["holdfast", "run", "--protect", "--drill", "--checkpoint-dir", "run", "--resume", "latest"]
+
+    def outputs(name: str) -> dict[Path, bytes | bool]:
+        folder = tmp_path / name / "out"
+        return {path.relative_to(folder): path.name == ADAPTER and path.read_bytes() for path in folder.rglob("*")}
+
+    run(tmp_path / "original", command)
+    assert outputs("original")[Path(ADAPTER)]
+    for name, faults in (("undisturbed", ()), ("killed", kills(9))):
+        output = run(tmp_path / name, [*holdfast, *faults, *command])
+        assert ("drill passed" in output, "recovered in" in output) == (True, bool(faults)), output
+        assert outputs(name) == outputs("original"), output
 
 
 def test_llama_factory_ends_with_the_same_adapter(tmp_path: Path) -> None:
