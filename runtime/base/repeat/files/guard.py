@@ -38,9 +38,8 @@ class FolderRecorder:
     def __init__(self, journal: SetupJournal) -> None:
         self._journal = journal
         self._calls = Interceptor()
-        self._calls.add(
-            {os.mkdir: self._mkdir} | dict.fromkeys((os.link, os.symlink, os.rename, os.replace), self._name)
-        )
+        naming: list[Any] = [os.link, os.symlink, os.rename, os.replace]
+        self._calls.add({os.mkdir: self._mkdir} | dict.fromkeys(naming, self._name))
 
     def close(self) -> None:
         """Stop recording."""
