@@ -84,6 +84,7 @@ def test_a_protected_loop_resumes_from_a_stored_checkpoint_at_the_same_sample(ra
 
 
 @pytest.mark.job
+@pytest.mark.slow("the job imports the framework")
 @pytest.mark.parametrize("framework", ["transformers", "lightning"])
 def test_a_framework_resumes_with_the_attributes_and_flags_that_the_old_release_stored(framework, tmp_path):
     assert_continues(PROTECTED / framework, tmp_path, "--protect", STORED / "frameworks.py", framework)

@@ -590,6 +590,7 @@ def test_torchdatas_loader_reports_the_same_state_as_without_protection() -> Non
     batches.close()
 
 
+@pytest.mark.slow("the job imports datasets")
 def test_a_stored_anchor_history_and_tensor_subclass_resume_as_the_old_release_continued(
     tmp_path: Path, capfd: Any
 ) -> None:
