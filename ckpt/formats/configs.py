@@ -8,7 +8,7 @@ from ..dtypes import TORCH_NAMES
 from ..remote.location import Place
 from ..universal.accounting import ADAPTER, CONFIGS, FRAMEWORK, framework_of
 from ..universal.disk import explained
-from ..universal.errors import CorruptError
+from ..universal.errors import CorruptError, UnsupportedError
 from ..universal.jsonio import parse_saved
 from ..universal.model import Checkpoint
 from ..universal.tools.adapters import is_peft_config
@@ -26,7 +26,7 @@ def read_json(root: Place, name: str) -> Any:
     """Parse a JSON file that a framework or a user wrote."""
     with explained(root / name, "reading a JSON file"):
         if (root / name).stat().st_size > JSON_BYTES_MAX:
-            raise CorruptError(f"the JSON file is larger than {JSON_BYTES_MAX >> 20} MiB", file=name)
+            raise UnsupportedError(f"the JSON file is larger than {JSON_BYTES_MAX >> 20} MiB", file=name)
         return parse_saved((root / name).read_bytes(), name)
 
 

@@ -2,6 +2,7 @@
 
     CheckpointError              exit
     ├─ UsageError                2    the request is invalid; nothing was started
+    │  └─ UnsupportedError       2    the file is of another kind, or exceeds a limit; it need not be damaged
     ├─ CorruptError              1    the data is damaged
     ├─ IncompleteError           3    something is missing or was never committed
     ├─ MappingError              4    names or shapes do not match the mapping
@@ -34,6 +35,10 @@ class UsageError(CheckpointError):
     """The request cannot be carried out. Nothing was started."""
 
     exit_code: ClassVar[int] = exits.USAGE
+
+
+class UnsupportedError(UsageError):
+    """The file is of a kind that Holdfast does not read, or exceeds one of its limits. It may well be intact."""
 
 
 class CorruptError(CheckpointError):

@@ -20,7 +20,7 @@ from typing import Any, Final
 from ..dtypes import ITEM_BYTES
 from ..remote.location import Place
 from .disk import explained
-from .errors import CUT_SHORT, CorruptError
+from .errors import CUT_SHORT, CorruptError, UnsupportedError
 from .jsonio import parse
 from .model import ELEMENTS_MAX, check_dimensions
 from .objects import read_range
@@ -68,8 +68,10 @@ def read_header(path: Place) -> Header:
 def parse_header(data: bytes, file_bytes: int, label: str) -> Header:
     """Parse a header from its JSON bytes. Raises a CorruptError that names `label` if it is invalid."""
     value = parse(data, label)
-    if not isinstance(value, dict) or len(value) > ENTRIES_MAX:
+    if not isinstance(value, dict):
         raise CorruptError("not a safetensors header", file=label)
+    if len(value) > ENTRIES_MAX:
+        raise UnsupportedError("the number of tensors exceeds Holdfast's limit", file=label, limit=ENTRIES_MAX)
     metadata = value.pop("__metadata__", {})
     if not isinstance(metadata, dict) or any(not isinstance(text, str) for text in metadata.values()):
         raise CorruptError("the safetensors metadata must contain only strings", file=label)

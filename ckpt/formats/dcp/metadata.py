@@ -23,7 +23,7 @@ from ...universal.disk import explained
 from ...universal.errors import CUT_SHORT, CorruptError, IncompleteError, UnsafeError, UsageError
 from ...universal.model import Span, safe_path
 from ..pickles.inert import Global, Instance
-from ..pickles.unpickle import BYTES_MAX, loads
+from ..pickles.unpickle import check_length, loads
 from ..torch_files.read import is_counts, plain
 
 META: Final = "torch.distributed.checkpoint.metadata"
@@ -53,8 +53,7 @@ class DcpMetadata:
 def read_metadata(path: Path) -> DcpMetadata:
     """Parse the .metadata in a folder, and check that the files it refers to exist."""
     with explained(path / METADATA, "reading a checkpoint's metadata"):
-        if (path / METADATA).stat().st_size > BYTES_MAX:
-            raise CorruptError("the metadata file is implausibly large", file=METADATA)
+        check_length((path / METADATA).stat().st_size, METADATA)
         data = (path / METADATA).read_bytes()
     plan = _plan(loads(data, allowed=None, where=METADATA))
     _check_files(path, plan)

@@ -20,7 +20,7 @@ from holdfast.proto.inputs.causes import cause_of
 
 from ...universal.accounting import FRAMEWORK, UNREAD, some
 from ...universal.disk import explained
-from ...universal.errors import CheckpointError, IncompleteError, UnsafeError
+from ...universal.errors import CheckpointError, IncompleteError, UnsafeError, UnsupportedError
 from ...universal.file_kinds import kinds_of
 from ...universal.model import Checkpoint, Kept, safe_path
 from .. import safetensors
@@ -28,8 +28,8 @@ from ..builder import Builder
 from ..configs import ADAPTER_CONFIG, MODEL_CONFIG, read_json
 from ..torch_files.objects import unused
 from ..torch_files.optimizer import is_optimizer_state
-from ..torch_files.read import is_old, read_torch
-from ..torch_files.state_dict import add_model, read_file
+from ..torch_files.read import read_torch
+from ..torch_files.state_dict import add_model
 from .optimizers import OptimizerCollector, numbered
 from .parameter_order import by_name, by_position
 from .progress import trainer_progress
@@ -187,7 +187,7 @@ class _Weights:
         shards = sorted(set(safetensors.read_index(self.root, file).values())) if file.endswith(".json") else [file]
         builder.parsed += [file, *shards]
         for shard in shards:
-            if left := add_model(builder, read_file(self.root, shard), prefix):
+            if left := add_model(builder, read_torch(self.root, shard), prefix):
                 self.unread.append(f"entries of {shard} that are not tensors: {some(map(str, left))}")
 
 
@@ -211,8 +211,8 @@ def _training_state(root: Path, names: Iterable[str]) -> tuple[dict[str, Any], d
     values, damaged = {}, {}
     for name in names:
         try:
-            values[name] = None if is_old(root / name) else read_torch(root, name)
-        except UnsafeError:  # names code, which is never run here; the framework decides whether to load it
+            values[name] = read_torch(root, name)
+        except (UnsafeError, UnsupportedError):  # not damaged, so the framework decides whether to load it
             values[name] = None
         except CheckpointError as error:
             advice = error.fields.get("next")

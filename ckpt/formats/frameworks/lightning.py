@@ -16,6 +16,7 @@ from ..streams import parameters
 from ..torch_files import state_dict
 from ..torch_files.objects import from_json, unused
 from ..torch_files.optimizer import is_optimizer_state
+from ..torch_files.read import read_torch
 from ..torch_files.write import write_torch
 from .optimizers import OptimizerCollector, state_dicts
 from .parameter_order import by_position
@@ -28,7 +29,7 @@ WRITTEN_VERSION: Final = "2.0.0"
 
 def open(path: Path) -> Checkpoint:
     """Open any torch.save file. Only its content shows whether Lightning saved it."""
-    value = state_dict.read_file(path.parent, path.name)
+    value = read_torch(path.parent, path.name)
     if not (isinstance(value, dict) and VERSION in value and isinstance(value.get("state_dict"), dict)):
         return state_dict.checkpoint_of(path, value)
     builder, rest = Builder(), dict(value)

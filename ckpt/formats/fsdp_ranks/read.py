@@ -24,8 +24,8 @@ from ..deepspeed.files import listed
 from ..frameworks.optimizers import OptimizerCollector
 from ..frameworks.parameter_order import by_position
 from ..torch_files.optimizer import BUFFERS, is_optimizer_state
-from ..torch_files.read import Stored, is_shard, number
-from ..torch_files.state_dict import add_model, read_file
+from ..torch_files.read import Stored, is_shard, number, read_torch
+from ..torch_files.state_dict import add_model
 from .shards import join_shards, mesh_of
 
 FORMAT: Final = "fsdp-ranks"
@@ -85,7 +85,7 @@ def _read(builder: Builder, root: Path, names: set[str], kind: str, world: int) 
     if missing:
         raise IncompleteError(f"the files of {len(missing)} of {world} ranks are missing", missing=missing[:8])
     builder.parsed += files
-    values = [read_file(root, file) or {} for file in files]
+    values = [read_torch(root, file) or {} for file in files]
     for file, value in zip(files, values, strict=True):
         if not isinstance(value, dict) or (kind != EXTRA and value.keys() != values[0].keys()):
             raise CorruptError("a rank's file is not a state dict with the keys of rank 0", file=file)

@@ -1,18 +1,17 @@
-"""The values that a pickle may produce (plain data and inert stand-ins), and the limits on them. No I/O.
+"""The values that a pickle may produce (plain data and inert stand-ins). No I/O.
 
     Global("torch", "Size")        a name that is never resolved
     Instance(Global, args, state)  stands in for an object of that class
     PLAIN                          the few names that denote plain data, and Holdfast's functions that build it
 
-This module never imports, calls or looks up anything that an input names. Invariants:
+This module never imports, calls or looks up anything that an input names.
 
-* a key is a scalar, a short tuple of scalars, or an Instance (hashed by identity), so hashing it is cheap;
-* a value that passes `measure` has no cycle, at most DEPTH_MAX levels and at most NODES_MAX nodes, counting shared
-  parts each time they appear, so a naive traversal terminates.
+Invariant: a key is a scalar, a short tuple of scalars, or an Instance (hashed by identity), so hashing it is cheap.
 """
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -23,10 +22,8 @@ from ...universal.errors import CorruptError
 
 Make = Callable[[tuple[Any, ...]], object]
 
-DEPTH_MAX: Final = 200
-NODES_MAX: Final = 50_000_000
-SMALL_NODES: Final = 1_000_000
-"""The number of nodes, in addition to one per input byte, that the fast check may visit."""
+MODULE_PARTS: Final = ("_parameters", "_buffers", "_modules")
+"""The attributes of a pickled module that make up its state dict."""
 KEY_TUPLE_MAX: Final = 16
 
 
@@ -59,7 +56,13 @@ class Instance:
         self.items += items
 
 
-CONTAINERS: Final = (dict, list, tuple, set, frozenset, Instance)
+class Key(Instance):
+    """Holds a key that may be expensive to hash, such as a nested tuple or a tensor, as its only argument."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return repr(self.args[0])
 
 
 def _ordered(args: tuple[Any, ...]) -> object:
@@ -131,14 +134,13 @@ CHEAP_KEYS: Final = frozenset((str, Instance))
 
 
 def key_of(key: object) -> Any:
-    """Return `key` if it is safe and cheap to hash, otherwise raise CorruptError."""
-    if isinstance(key, tuple):
-        if len(key) > KEY_TUPLE_MAX or not all(_scalar(item) for item in key):
-            raise CorruptError("a key in the pickle is a long or nested tuple")
+    """Return `key` if it is cheap to hash, otherwise a Key. Raises CorruptError if Python could not hash it."""
+    if isinstance(key, (list, dict, set)):
+        raise CorruptError("a key in the pickle has an unhashable type", kind=type(key).__name__)
+    is_short = isinstance(key, tuple) and len(key) <= KEY_TUPLE_MAX and all(map(_scalar, key))
+    if is_short or _scalar(key) or isinstance(key, (Instance, Global)):
         return key
-    if not _scalar(key) and not isinstance(key, (Instance, Global)):
-        raise CorruptError("a key in the pickle has an unsupported type", kind=type(key).__name__)
-    return key
+    return Key(Global("holdfast", "Key"), (key,))
 
 
 def _scalar(value: object) -> bool:
@@ -160,96 +162,37 @@ class Data(frozenset[tuple[str, str]]):
             return True
         module, what = name if isinstance(name, tuple) else ("", "")
         top = str(module).partition(".")[0]
-        return top in DATA_MODULES or what in DATA_BUILTINS.get(top, ()) or not (top in STANDARD or not what)
+        if top in DATA_NAMES:
+            return re.fullmatch(DATA_NAMES[top], what) is not None
+        return top in DATA_MODULES or not (top in STANDARD or not what)
 
 
 DATA_MODULES: Final = frozenset(
     (
         *("argparse", "array", "collections", "copy_reg", "copyreg", "dataclasses", "datetime", "decimal", "enum"),
         *("fractions", "functools", "ipaddress", "numbers", "pathlib", "random", "re", "time", "typing", "uuid"),
-        "zoneinfo",
+        *("zoneinfo", "abc", "calendar", "cmath", "configparser", "itertools", "math", "optparse", "statistics"),
     )
 )
-"""Standard library modules whose classes hold data."""
-DATA_BUILTINS: Final = {
-    module: frozenset(
-        ("object", "bytearray", "complex", "range", "slice", "dict", "tuple", "int", "float", "str", "bool")
-    )
-    for module in ("builtins", "__builtin__")
-} | {"types": frozenset(("SimpleNamespace", "MappingProxyType"))}
+"""Standard library modules that only hold data or compute."""
+_BUILTINS: Final = (
+    r"object|bytearray|complex|x?range|slice|dict|tuple|int|long|float|str|unicode|bool|type|[A-Z]\w*"
+    r"|abs|all|any|enumerate|iter|len|max|min|pow|reversed|round|sorted|sum|zip"
+)
+_OPERATORS: Final = (
+    r"i?(add|sub|mul|matmul|truediv|floordiv|mod|pow)|neg|[lg][te]|eq|ne|(and|or|not)_|getitem|itemgetter"
+)
+DATA_NAMES: Final = {
+    **dict.fromkeys(("builtins", "__builtin__"), _BUILTINS),
+    **dict.fromkeys(("operator", "_operator"), _OPERATORS),
+    **dict.fromkeys(("io", "_io"), "BytesIO|StringIO"),
+    "logging": "getLogger|(Root)?Logger|Manager|PlaceHolder|Formatter|PercentStyle",
+    "os": "stat_result|terminal_size",
+    "platform": "uname_result",
+    "signal": "Signals",
+    "string": "Template",
+    "types": "SimpleNamespace|MappingProxyType|GenericAlias|NoneType|UnionType",
+    "urllib": "(Parse|Split)Result",
+}
+"""The pattern of such names in other modules. Protocol 2 uses Python 2's names, such as `long` for `int`."""
 STANDARD: Final = sys.stdlib_module_names | {"__builtin__", "commands"}
-
-
-LEAVES: Final = frozenset((str, int, float, bool, bytes, type(None), Global))
-"""The most common value types, which are recognized without an isinstance check against CONTAINERS."""
-
-
-def _children(value: object) -> list[Any] | tuple[Any, ...]:
-    if isinstance(value, dict):
-        return [*value.keys(), *value.values()]
-    if isinstance(value, (list, tuple)):
-        return value
-    if isinstance(value, (set, frozenset)):
-        return list(value)
-    if isinstance(value, Instance):
-        return (value.args, value.state, value.items)
-    return ()
-
-
-def measure(root: object, nbytes: int, where: str) -> None:
-    """Reject a value, read from `nbytes` of input, that has a cycle, is too deep, or is too large when expanded."""
-    if not _is_small(root, SMALL_NODES + nbytes):
-        _measure(root, where)
-
-
-def _is_small(root: object, most: int) -> bool:
-    """The fast check, which most values pass: whether a breadth-first walk ends within `most` nodes."""
-    level, nodes = [root], 1
-    for _ in range(DEPTH_MAX):
-        below: list[Any] = []
-        for value in level:
-            children = value if isinstance(value, (tuple, list)) else _children(value)
-            nodes += len(children)
-            if nodes > most:  # shared parts can expand to any size
-                return False
-            below += [child for child in children if type(child) not in LEAVES]
-        if not below:
-            return True
-        level = below
-    return False
-
-
-def _measure(root: object, where: str) -> None:
-    """The exact check, for any value. It visits each object once."""
-    done: dict[int, tuple[int, int]] = {}
-    open_: set[int] = set()
-    # Each entry is a value and, once it has been entered, its container children and its total number of children.
-    waiting: list[tuple[Any, list[Any] | None, int]] = [(root, None, 0)]
-    while waiting:
-        value, inner, count = waiting.pop()
-        depth, nodes = 0, 1 + count
-        if inner is None:
-            if id(value) in done or not isinstance(value, CONTAINERS):
-                continue
-            if id(value) in open_:
-                raise CorruptError("the pickle contains itself", file=where)
-            children = _children(value)
-            inner = [child for child in children if type(child) not in LEAVES and isinstance(child, CONTAINERS)]
-            if inner:
-                open_.add(id(value))
-                waiting.append((value, inner, len(children)))
-                waiting += [(child, None, 0) for child in inner if id(child) not in done]
-                continue
-            nodes = 1 + len(children)
-        for child in inner:
-            below = done[id(child)]
-            depth, nodes = max(depth, below[0]), nodes + below[1]
-        open_.discard(id(value))
-        if depth + 1 > DEPTH_MAX or nodes > NODES_MAX:
-            raise CorruptError(
-                "the pickle is too deeply nested or expands to too many values",
-                file=where,
-                depth=depth + 1,
-                nodes=nodes,
-            )
-        done[id(value)] = (depth + 1, nodes)

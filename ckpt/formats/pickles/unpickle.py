@@ -14,19 +14,21 @@ or plain data built by one of Holdfast's functions. Invariants:
 * nothing that the file names is imported, called or asked for an attribute, and nothing on the stack is callable;
 * memory use is linear in the input: lengths and memo indices are bounded by the file's size, and copies are counted;
 * only keys that pass `key_of` are hashed, because hashing nested tuples can take forever or overflow the stack;
-* the result passes `measure`, so a naive traversal terminates.
+* the result has passed `as_tree`, so a naive traversal terminates.
 """
 
 from __future__ import annotations
 
 import io
+import mmap
 import pickle
 import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
-from ...universal.errors import CheckpointError, CorruptError, UnsafeError
-from .inert import CHEAP_KEYS, PLAIN, Global, Instance, Make, key_of, measure
+from ...universal.errors import CheckpointError, CorruptError, UnsafeError, UnsupportedError
+from .inert import CHEAP_KEYS, PLAIN, Global, Instance, Make, key_of
+from .trees import as_tree
 
 Persistent = Callable[[object], object]
 
@@ -41,7 +43,7 @@ MALFORMED: Final = (pickle.UnpicklingError, EOFError, AttributeError, LookupErro
 """The exceptions that unpickling malformed data can raise."""
 
 HARMLESS: Final = re.compile(
-    rb"(?:[(012N\x88\x89\])}\x8f\x85-\x87tl\x94aeo\x93]+|[Kqh\x80].|[Jj].{4}|M..|r..\0\0|G.{8}"
+    rb"(?:[(012N\x88\x89\])}\x8f\x85-\x87tl\x94ae\x93]+|[Kqh\x80].|[Jj].{4}|M..|r..\0\0|G.{8}"
     rb"|p\d{1,5}\n|[ILFVg][^\n]*\n|S[^\n\\]*\n|[ci][^\n]*\n[^\n]*\n){0,1000}",
     re.DOTALL,
 )
@@ -55,7 +57,7 @@ LENGTHS: Final = (
 LONG4, BYTEARRAY8, BINBYTES8, LONG_BINPUT, FRAME, STOP = b"\x8b", b"\x96", b"\x8e", b"r", b"\x95", b"."
 EXTENSIONS: Final = (b"\x82", b"\x83", b"\x84")
 
-CALL, STATE, ITEMS, DICTIONARY, MEMBERS, FROZEN, KEYWORDS, PERSISTENT = range(8)
+CALL, STATE, ITEMS, DICTIONARY, MEMBERS, FROZEN, KEYWORDS, PERSISTENT, OLD_CLASS = range(9)
 
 
 def _ask(what: int, before: bytes = b"") -> bytes:
@@ -74,6 +76,7 @@ REPLACEMENTS: Final = {
     b"\x90": _ask(MEMBERS, b"l"),
     b"\x91": _ask(FROZEN, b"lN"),
     b"Q": _ask(PERSISTENT, b"N"),
+    b"o": _ask(OLD_CLASS, b"tN"),
     FRAME: b"",
     STOP: b"t.",  # returns the entire stack as a tuple
 }
@@ -97,9 +100,8 @@ def loads(
         make: Functions that build plain values for further names, in addition to PLAIN.
         where: The file name for error messages.
     """
-    if len(data) > BYTES_MAX:
-        raise CorruptError("the pickle is implausibly large", file=where, nbytes=len(data))
-    program, fault = _rewritten(bytes(data), where)
+    check_length(len(data), where)
+    program, _, fault = _rewritten(bytes(data), 0, where)
     try:
         found = _Reader(program, allowed, persistent, make or {}, where).load()
     except MALFORMED as error:
@@ -107,16 +109,32 @@ def loads(
         raise fault or CorruptError("the pickle is malformed", file=where, why=why[:WHY_MAX]) from error
     if len(found) != 1:
         raise CorruptError("the pickle does not produce exactly one value", file=where)
-    measure(found[0], len(data), where)
-    return found[0]
+    return as_tree(found[0], len(data), where)
 
 
-def _rewritten(data: bytes, where: str) -> tuple[bytes, CheckpointError | None]:
-    """Rewrite the pickle for the C unpickler, up to the first fault. Return the program and that fault, if any."""
-    parts, copied, at = [b"("], 0, 0
+def check_length(nbytes: int, where: str) -> None:
+    """Raise UnsupportedError if a pickle is too long."""
+    if nbytes > BYTES_MAX:
+        raise UnsupportedError("the pickle exceeds Holdfast's limit", file=where, nbytes=nbytes, limit=BYTES_MAX)
+
+
+def pickle_at(data: mmap.mmap, start: int, where: str) -> bytes:
+    """Return the pickle that begins at `start` of a file, without what follows it."""
+    _, stop, fault = _rewritten(data, start, where)
+    if fault is not None:
+        raise fault
+    return data[start:stop]
+
+
+def _rewritten(data: bytes | mmap.mmap, first: int, where: str) -> tuple[bytes, int, CheckpointError | None]:
+    """Rewrite the pickle for the C unpickler, up to the first fault. Return the program, its end, and any fault."""
+    parts = [b"("]
+    copied = at = first
     fault: CheckpointError | None = None
     while fault is None:
         begin, at = at, HARMLESS.match(data, at).end()  # type: ignore[union-attr]  # matches the empty string
+        if at > BYTES_MAX:
+            check_length(at - first, where)
         code = data[at : at + 1]
         if code in REPLACEMENTS:
             parts += (data[copied:at], REPLACEMENTS[code])
@@ -129,7 +147,7 @@ def _rewritten(data: bytes, where: str) -> tuple[bytes, CheckpointError | None]:
             if start + nbytes > len(data):
                 fault = CorruptError("the pickle ends too early", file=where, at=at)
             elif code == LONG4 and nbytes > INTEGER_BYTES_MAX:
-                fault = CorruptError("an integer in the pickle is implausibly long", file=where, nbytes=nbytes)
+                fault = UnsupportedError("an integer in the pickle exceeds Holdfast's limit", file=where, nbytes=nbytes)
             else:
                 if code == BYTEARRAY8:
                     parts += (data[copied:at], BINBYTES8)
@@ -144,7 +162,7 @@ def _rewritten(data: bytes, where: str) -> tuple[bytes, CheckpointError | None]:
         elif at == begin:
             fault = CorruptError("the pickle uses an unsupported opcode", file=where, opcode=code, at=at)
     program = b"".join((*parts, data[copied:at]))
-    return FRAME + len(program).to_bytes(8, "little") + program, fault
+    return FRAME + len(program).to_bytes(8, "little") + program, at, fault
 
 
 class _Reader(pickle.Unpickler):
@@ -186,6 +204,8 @@ class _Reader(pickle.Unpickler):
             return self.persistent(target)
         if what == DICTIONARY:
             return self._set_items(given, target)
+        if what == OLD_CLASS:
+            return self._call(target[0], target[1:])
         if what == FROZEN:
             return frozenset(map(key_of, target))
         if what == MEMBERS:
@@ -198,6 +218,8 @@ class _Reader(pickle.Unpickler):
         return self._set_state(made, keywords) if keywords else made
 
     def _call(self, cls: Any, args: Any) -> Any:
+        if type(cls) is Instance and type(args) is tuple:  # dill and cloudpickle build a class by a call
+            return Instance(Global("operator", "call"), (cls, args))
         if type(cls) is not Global or type(args) is not tuple:
             raise UnsafeError("a pickle calls something that is not a known name", file=self.where)
         make = self._make(cls.module, cls.name)
@@ -214,7 +236,7 @@ class _Reader(pickle.Unpickler):
             if type(part) in ITEM:
                 self.budget -= len(part) * ITEM[type(part)]
         if self.budget < 0:
-            raise CorruptError("the pickle expands to too much data", file=self.where)
+            raise UnsupportedError("the pickle expands to too much data for Holdfast's limits", file=self.where)
 
     def _set_state(self, target: Any, state: Any) -> Any:
         if isinstance(target, Instance):

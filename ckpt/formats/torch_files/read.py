@@ -5,7 +5,7 @@
 Neither torch nor the framework that saved the file is needed: pickles/unpickle.py parses the pickle, and storages stay
 on disk. Tensors that share a storage (tied parameters, views) have the same `key`. Invariants:
 
-* a Stored is within its storage, the storage within its zip member, and the member within the file;
+* a Stored is within its storage, and the storage within the file;
 * strides are never negative, and a tensor's last element is within its storage;
 * opening an archive reads no tensor data.
 """
@@ -17,8 +17,8 @@ import math
 import os
 import re
 import struct
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -27,10 +27,12 @@ from ...universal.disk import explained
 from ...universal.errors import CorruptError, UnsafeError
 from ...universal.model import ELEMENTS_MAX, Box, Slab, Span, check_dimensions
 from ..pickles.inert import Data, Global, Instance, Make
-from ..pickles.unpickle import BYTES_MAX, loads
+from ..pickles.unpickle import loads
+from .containers import Sequential, Zipped, is_sequence, refuse_other_formats
 from .zipfiles import Archive
 
-_CLASS_MEMBER: Final = re.compile(r"_?[A-Z]\w*\.[A-Za-z]\w*")
+_MEMBER: Final = re.compile(r"_?[A-Za-z]\w{0,200}")
+_CLASS: Final = re.compile(r"_?[A-Z]\w{0,200}(\.\w{1,200}){0,4}")
 STORAGES: Final[Mapping[str, str]] = {
     "DoubleStorage": "F64",
     "FloatStorage": "F32",
@@ -56,8 +58,6 @@ ODD_STORAGES: Final[Mapping[str, tuple[str, int]]] = {
 """Storages with no matching Holdfast dtype -> the dtype in the file, and how many of those make one element."""
 WRAPPER: Final = Global("torch._utils", "_rebuild_wrapper_subclass")
 """The class of the stand-in for a tensor subclass that holds other tensors. Its state has the attributes."""
-OLD: Final = bytes.fromhex("80028a0a6cfc9c46f9206aa850192e80024de9032e")
-"""The start of a file written by torch before 1.6: the pickled magic number and protocol version."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +168,18 @@ def read_torch(root: Path, file: str, *, names: frozenset[tuple[str, str]] = fro
     `names` are additional globals that may appear; they become inert stand-ins.
     """
     with opened(root / file) as fd:
+        if is_sequence(fd):
+            return _read_sequence(Sequential(fd, file), file, names)
+        refuse_other_formats(fd, file)
         return read_region(fd, file, names=names)
+
+
+def _read_sequence(container: Sequential, file: str, names: frozenset[tuple[str, str]]) -> Any:
+    """Read the pickle twice, because a storage's offset depends on the dtypes of the others."""
+    survey = _Reader(lambda key, nbytes: 0, file)
+    survey.value(container.pickle, names)
+    offsets = container.offsets(survey.sizes)
+    return _Reader(lambda key, nbytes: offsets[key], file).value(container.pickle, names)
 
 
 def read_region(
@@ -180,19 +191,16 @@ def read_region(
 ) -> Any:
     """Like read_torch(), for a region of an open file. `file` is the name used in Stored and in errors."""
     start, stop = region if region is not None else (0, None)
-    return _Reader(Archive(fd, file, start, stop), file).value(names)
+    container = Zipped(Archive(fd, file, start, stop))
+    value = _Reader(container.locate, file).value(container.pickle, names)
+    container.check_overlaps()
+    return value
 
 
 def is_torch(path: Path) -> bool:
-    """Whether the file starts like a zip archive, which torch.save has written since 1.6."""
+    """Whether the file starts like one that torch.save writes."""
     with opened(path) as fd:
-        return os.pread(fd, 4, 0) == b"PK\3\4"
-
-
-def is_old(path: Path) -> bool:
-    """Whether the file is in torch.save's legacy format from before 1.6, a sequence of pickles."""
-    with opened(path) as fd:
-        return os.pread(fd, len(OLD), 0) == OLD
+        return os.pread(fd, 4, 0) == b"PK\3\4" or is_sequence(fd)
 
 
 @contextlib.contextmanager
@@ -206,20 +214,13 @@ def opened(path: Path) -> Iterator[int]:
 
 
 class _Reader:
-    """Reads one archive, turning persistent ids and tensor rebuild calls into Stored."""
+    """Reads one pickle, turning persistent ids and tensor rebuild calls into Stored."""
 
-    def __init__(self, archive: Archive, file: str) -> None:
-        self.archive = archive
+    def __init__(self, locate: Callable[[str, int], int], file: str) -> None:
+        self.locate = locate
         self.file = file
-        pickles = [name for name in archive.members if name == "data.pkl" or name.endswith("/data.pkl")]
-        if len(pickles) != 1:
-            raise CorruptError(
-                "the zip is not a torch.save file: expected exactly one data.pkl", file=file, found=len(pickles)
-            )
-        self.prefix = pickles[0].removesuffix("data.pkl")
-        order = archive.members.get(self.prefix + "byteorder")
-        if order is not None and archive.read(order, 16) != b"little":
-            raise CorruptError("checkpoints from big-endian machines are not supported", file=file)
+        self.sizes: dict[str, tuple[int, int]] = {}
+        """The elements and bytes of each storage, as torch counts them."""
         self.storages: dict[str, Storage] = {}
         # torch's tensor rebuild functions -> their replacements.
         self.rebuilds: dict[tuple[str, str], Make] = {
@@ -229,20 +230,31 @@ class _Reader:
             ("torch._utils", "_rebuild_parameter"): self._first,
             ("torch._utils", "_rebuild_parameter_with_state"): self._first,
             ("torch._tensor", "_rebuild_from_type_v2"): self._from_type,
-            ("__builtin__", "getattr"): self._class_member,
+            ("torch.nn.parameter", "Parameter"): self._old_parameter,
+            ("__builtin__", "getattr"): self._member,
+            ("builtins", "getattr"): self._member,
         }
 
-    def value(self, names: frozenset[tuple[str, str]]) -> Any:
-        data = self.archive.read(self.archive.members[self.prefix + "data.pkl"], BYTES_MAX)
+    def value(self, data: bytes, names: frozenset[tuple[str, str]]) -> Any:
         allowed = Data(names)  # objects that jobs save next to their tensors become stand-ins
-        value = loads(data, allowed=allowed, persistent=self._storage, make=self.rebuilds, where=self.file)
+        value = loads(data, allowed=allowed, persistent=self._persistent, make=self.rebuilds, where=self.file)
         is_unknown = isinstance(value, Instance) and (value.cls.module, value.cls.name) not in self.rebuilds
         if is_unknown and any(isinstance(arg, Storage) for arg in value.args):
             raise CorruptError("a tensor is built by an unknown function", file=self.file, by=str(value.cls))
-        members = self.archive.members
-        used = [members[f"{self.prefix}data/{key}"] for key in self.storages]
-        self.archive.check_room(sorted(used, key=lambda m: m.header))
         return value
+
+    def _persistent(self, pid: Any) -> Storage | Global:
+        """Before torch 1.6, an id may also be a class with its source, or a storage that is a range of another."""
+        match pid:
+            case ("module", Global() as cls, _, _):
+                return cls
+            case ("storage", _, _, _, _, None):
+                return self._storage(pid[:5])
+            case ("storage", _, _, _, _, (_, start, elements)):
+                storage = self._storage(pid[:5])
+                view = self._stored(storage, storage.dtype, start, (elements,), (1,))
+                return replace(storage, offset=view.offset, elements=elements)
+        return self._storage(pid)
 
     def _storage(self, pid: object) -> Storage:
         """Locate the storage with the id ("storage", Global FloatStorage, key, location, elements)."""
@@ -257,15 +269,10 @@ class _Reader:
             if (known.dtype, known.elements) != (dtype, elements):
                 raise CorruptError("one storage is described in two different ways", file=self.file, storage=key)
             return known
-        member = self.archive.members.get(f"{self.prefix}data/{key}")
-        if member is None:
-            raise CorruptError("a storage is missing from the file", file=self.file, storage=key)
-        if elements * ITEM_BYTES[dtype] > member.nbytes:
-            raise CorruptError(
-                "a storage is larger than its data in the file", file=self.file, storage=key, nbytes=member.nbytes
-            )
+        nbytes = elements * ITEM_BYTES[dtype]
+        self.sizes[key] = (pid[4], nbytes)
         odd = pid[1].name in ODD_STORAGES
-        self.storages[key] = Storage(dtype, key, self.archive.data_offset(member), elements, odd, self.file)
+        self.storages[key] = Storage(dtype, key, self.locate(key, nbytes), elements, odd, self.file)
         return self.storages[key]
 
     def _unsupported(self, name: str, args: tuple[Any, ...]) -> Instance:
@@ -304,12 +311,16 @@ class _Reader:
             raise CorruptError("a parameter has no tensor", file=self.file)
         return args[0]
 
+    def _old_parameter(self, args: tuple[Any, ...]) -> Any:
+        """torch 0.4 calls Parameter(tensor, requires_grad). Earlier releases set the tensor as a state."""
+        return self._first(args) if args else self._unsupported("_rebuild_parameter", args)
+
     def _from_type(self, args: tuple[Any, ...]) -> Any:
         """_rebuild_from_type_v2(function, type, arguments, state): the tensor inside, or else a stand-in."""
         if len(args) < 3 or not isinstance(args[0], Global) or not isinstance(args[2], tuple):
             raise CorruptError("a tensor subclass is malformed", file=self.file)
         rebuild = self.rebuilds.get((args[0].module, args[0].name))
-        if rebuild is not None:
+        if rebuild is not None and args[0].name != "_rebuild_from_type_v2":  # nesting would exhaust the stack
             return rebuild(args[2])
         found = self._unsupported(args[0].name, args[2])
         found.state = args[3] if len(args) > 3 and subclass_of(found) else None
@@ -321,11 +332,15 @@ class _Reader:
                 return inner if (inner.dtype, inner.shape) == (FROM_TORCH.get(dtype), shape) else found
         return found
 
-    def _class_member(self, args: tuple[Any, ...]) -> Global:
-        """getattr() names a nested class, and in early Python 3.11 an enum's member. Other uses are code."""
+    def _member(self, args: tuple[Any, ...]) -> Global | Instance:
+        """getattr() names a nested class, a method, and in early Python 3.11 an enum's member. Other uses are code."""
         match args:
-            case (Global(module=module, name=name), str(member)) if _CLASS_MEMBER.fullmatch(f"{name}.{member}"):
+            case (Global(module=module, name=name), str(member)) if _CLASS.fullmatch(name) and _MEMBER.fullmatch(
+                member
+            ):
                 return Global(module, f"{name}.{member}")
+            case (owner, str(member)) if not isinstance(owner, Global) and _MEMBER.fullmatch(member):
+                return Instance(Global("builtins", "getattr"), args)
         raise UnsafeError("a pickle names something that is not data", name="__builtin__.getattr", file=self.file)
 
 

@@ -23,12 +23,12 @@ from ...universal.model import Checkpoint, Kept, ParamGroup, TensorState
 from ...universal.read import Reader
 from ...universal.write.output import Folder
 from ..builder import Builder
-from ..pickles.inert import Instance
+from ..pickles.inert import MODULE_PARTS, Instance
 from ..pickles.pickling import Ordered
 from ..streams import master_of, parameters, value_of
 from .objects import client_values, from_json, tensor_of, unused
 from .optimizer import BUFFERS, GUESSED, is_optimizer_state, match_optimizer
-from .read import Stored, inner_tensors, is_old, is_shard, is_torch, read_torch
+from .read import Stored, inner_tensors, is_shard, is_torch
 from .write import Tensor, scalar, write_torch
 
 MODELS: Final = ("model", "state_dict", "model_state_dict", "module", "params")
@@ -39,19 +39,8 @@ MakeTensor = Callable[[Reader, TensorState], Any]
 
 
 def detect(path: Path) -> bool:
-    """Whether the path is a file that starts like a zip or has a conventional torch.save extension."""
+    """Whether the path is a file that starts like torch.save's or has one of their conventional extensions."""
     return path.is_file() and (path.suffix in (".pt", ".pth", ".bin", ".ckpt") or is_torch(path))
-
-
-def read_file(root: Path, name: str) -> Any:
-    """Return the value in a torch.save file below `root`."""
-    if is_old(root / name):
-        raise UsageError(
-            "the file format of torch before 1.6 is not supported",
-            file=name,
-            next="load it with torch.load and save it again with torch.save",
-        )
-    return read_torch(root, name)
 
 
 def checkpoint_of(path: Path, value: Any) -> Checkpoint:
@@ -111,7 +100,7 @@ def _inside(value: Any) -> Iterable[tuple[Any, Any]]:
     if inner := inner_tensors(value):
         return inner.items()
     if isinstance(value, Instance):
-        parts = [value.get(part) for part in ("_parameters", "_buffers", "_modules")]
+        parts = [value.get(part) for part in MODULE_PARTS]
         module = all(isinstance(part, dict) for part in parts)
         return [pair for part in parts for pair in part.items() if pair[1] is not None] if module else ()
     return value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, (list, tuple)) else ()

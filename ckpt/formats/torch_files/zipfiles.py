@@ -8,7 +8,7 @@ member's local header is read only when its data is requested. Invariants:
 
 * members are within the region, before the directory, and do not overlap;
 * names are unique, and a member's local header agrees with the directory on its name, size and method;
-* compressed, encrypted, split or commented archives are rejected, because torch never writes them.
+* compressed members and encrypted, split or commented archives are rejected, because torch.save never writes them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import struct
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from ...universal.errors import CUT_SHORT, CorruptError
+from ...universal.errors import CUT_SHORT, CorruptError, UnsupportedError
 
 MEMBERS_MAX: Final = 2_000_000
 DIRECTORY_BYTES_MAX: Final = 512 << 20
@@ -34,11 +34,12 @@ ZIP64_EXTRA: Final = 1
 
 
 class ZipMember(NamedTuple):
-    """An uncompressed file in an archive. `header` is the offset of its local header in the enclosing file."""
+    """A file in an archive. `header` is the offset of its local header in the enclosing file."""
 
     name: str
     header: int
     nbytes: int
+    compressed: bool = False
 
 
 class Archive:
@@ -51,6 +52,8 @@ class Archive:
         self.stop = os.fstat(fd).st_size if stop is None else stop
         count, where, nbytes = self._end()
         if count > MEMBERS_MAX or nbytes > DIRECTORY_BYTES_MAX:
+            if count * CENTRAL.size <= nbytes <= self.stop - self.start - where:
+                raise UnsupportedError("the zip directory exceeds Holdfast's limit", file=label, members=count)
             raise self._corrupt("the zip directory is implausibly large", members=count, nbytes=nbytes)
         self.directory = self.start + where
         if self.directory + nbytes > self.stop:
@@ -113,13 +116,13 @@ class Archive:
             name = self._name(data[at + CENTRAL.size : behind])
             if FULL32 in (nbytes, packed, header):
                 nbytes, packed, header = self._large(data[behind : behind + extra_bytes], nbytes, packed, header)
-            if method or flags & ENCRYPTED or packed != nbytes or disk not in (0, FULL16):
-                raise self._corrupt("a zip member is compressed, encrypted or in another part", member=name)
+            if flags & ENCRYPTED or (packed != nbytes and not method) or disk not in (0, FULL16):
+                raise self._corrupt("a zip member is encrypted, in another part or has two sizes", member=name)
             if name in found:
                 raise self._corrupt("the zip has two members with the same name", member=name)
-            member = found[name] = ZipMember(name, self.start + header, nbytes)
+            member = found[name] = ZipMember(name, self.start + header, packed, bool(method))
             ordered = ordered and member.header >= reached
-            reached = member.header + LOCAL.size + name_bytes + nbytes
+            reached = member.header + LOCAL.size + name_bytes + packed
             at = end
         if not ordered or reached > self.directory:
             self._check_disjoint(found)
@@ -163,10 +166,13 @@ class Archive:
         name = member.name.encode()
         header = self._read(member.header, LOCAL.size + len(name))
         fields = LOCAL.unpack_from(header)
+        if member.compressed and fields[3]:
+            advice = "unpack it, and pack it again with `zip -0 -r`"
+            raise UnsupportedError("compressed zip members are not supported", file=self.label, next=advice)
         name_bytes, extra_bytes = int(fields[9]), int(fields[10])
         offset = member.header + LOCAL.size + name_bytes + extra_bytes
         agrees = fields[0] == b"PK\3\4" and fields[3] == 0 and name_bytes == len(name) and header.endswith(name)
-        if not agrees or offset + member.nbytes > self.directory:
+        if not agrees or member.compressed or offset + member.nbytes > self.directory:
             raise self._corrupt("a zip member's local header disagrees with the directory", member=member.name)
         for other in (fields[7], fields[8]):
             # With bit 3 sizes follow the data, and the header holds zeros; a zip64 header holds all ones.
@@ -185,5 +191,7 @@ class Archive:
     def read(self, member: ZipMember, limit: int) -> bytes:
         """Read all bytes of a member of at most `limit` bytes."""
         if member.nbytes > limit:
-            raise self._corrupt("a zip member is larger than allowed", member=member.name, nbytes=member.nbytes)
+            raise UnsupportedError(
+                "a zip member exceeds Holdfast's limit", file=self.label, member=member.name, limit=limit
+            )
         return self._read(self.data_offset(member), member.nbytes)
