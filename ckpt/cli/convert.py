@@ -15,9 +15,7 @@ from typing import Final
 
 from ..formats.configs import adapter_config, is_peft_model
 from ..universal.disk import place_of
-from ..universal.read import Reader
 from ..universal.tools.plan import Wanted
-from ..universal.view import View
 from . import transfer
 from .arguments import Parser, add_layout, add_writing, size
 from .console import Console
@@ -94,12 +92,6 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
     with open_reader(arguments, arguments.source, layer_numbers=spec == transfer.HOLDFAST) as reader:
         if export and adapter_config(reader.checkpoint) is not None and is_peft_model(reader.checkpoint):
             spec = "peft"
-        wanted = Wanted(memory_extra=_memory(reader), weights_only=export)
+        wanted = Wanted(weights_only=export)
         job = transfer.Transfer(target=place_of(arguments.target), spec=spec, more=more, wanted=wanted)
         return transfer.run(reader, job, arguments, console)
-
-
-def _memory(reader: Reader) -> int:
-    """Return the total size of the block caches of all mappings between `reader` and the files."""
-    own: int = getattr(reader, "memory", 0)
-    return own + sum(map(_memory, reader.sources if isinstance(reader, View) else ()))

@@ -26,7 +26,7 @@ from ..universal.tools.diff import TensorDiff, compare, details, file_difference
 from .arguments import Parser, add_layout
 from .console import Console, table, unchecked_json, unchecked_lines
 from .second_copies import second_copies
-from .source import open_reader
+from .source import open_reader, under_same_names
 
 EXAMPLES: Final = """\
   holdfast ckpt diff run/step-00000100 run/step-00000200
@@ -65,6 +65,7 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         if not arguments.layout and _needs_model_names(a.checkpoint, b.checkpoint):
             a, b = (stack.enter_context(open_reader(*side)) for side in sides)
         a, b = _comparable(a, b.checkpoint, console), _comparable(b, a.checkpoint, console)
+        a, b = under_same_names([a, b], arguments, console)
         total = a.checkpoint.nbytes + b.checkpoint.nbytes
         with console.progress("diff", total, lambda: a.bytes_wanted + b.bytes_wanted):
             found = compare(a, b, jobs=arguments.jobs, weights_only=arguments.weights_only)

@@ -12,11 +12,12 @@ from typing import Any, Final
 
 from ..formats.configs import GENERATION_CONFIG, adapter_config, is_adapter, is_peft_model
 from ..formats.frameworks.adapters import AdapterView
-from ..universal.accounting import MISREAD
+from ..universal.accounting import MISREAD, SAVED_NAMES
 from ..universal.declared_ties import architecture_of, lacks_tied_head
 from ..universal.errors import UsageError
 from ..universal.model import Checkpoint
 from ..universal.read import Reader
+from ..universal.saved_names.choice import as_saved
 from .console import Console
 
 _TIED_BY_LOADER: Final = ("holdfast", "hf", "peft", "trainer")
@@ -26,8 +27,11 @@ _NO_CONFIG: Final = "the checkpoint does not record adapter_config.json (rank, a
 _ADVICE: Final = "load the weights of `--to torch` into the model with load_state_dict(), then call save_pretrained()"
 
 
-def as_folder(reader: Reader, kind: str, options: Mapping[str, Any], console: Console) -> Reader:
-    """Return what to write as "hf" or "peft": for the latter, only the adapter. Raises UsageError."""
+def as_folder(reader: Reader, kind: str, options: Mapping[str, Any], console: Console, *, rename: bool) -> Reader:
+    """Return what to write as "hf" or "peft": for the latter, only the adapter. Raises UsageError.
+
+    With `rename`, a model gets the names that save_pretrained() writes.
+    """
     checkpoint = reader.checkpoint
     config, peft_model = adapter_config(checkpoint), is_peft_model(checkpoint)
     adapted = peft_model or any(re.search(_WRAPPED_BY_PEFT, name) for name, _ in checkpoint.states)
@@ -42,12 +46,18 @@ def as_folder(reader: Reader, kind: str, options: Mapping[str, Any], console: Co
         for note in view.notes:
             console.note(note)
         return view
-    if example := checkpoint.topic(MISREAD).get("example"):
+    if rename and not adapted:
+        reader = as_saved(reader)
+    if example := reader.checkpoint.topic(MISREAD).get("example"):
         message = f"from_pretrained() would convert tensors such as {example}, which only transformers can prepare"
         raise UsageError(message, next=_ADVICE)
     if adapted and architecture_of(checkpoint):
         message = f"from_pretrained() would give the model's adapted layers random weights, and {_NO_CONFIG}"
         raise UsageError(message, next=_ADVICE)
+    if reader.checkpoint.topic(SAVED_NAMES):
+        console.note(
+            "the output has the names of state_dict(); from_pretrained() loads them, but other loaders may not"
+        )
     if adapted:
         why = (
             f"because {_NO_CONFIG}; {_ADVICE}"

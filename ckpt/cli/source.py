@@ -14,8 +14,8 @@ from holdfast.proto.inputs.text import read_text
 from holdfast.proto.inputs.values import parse_path
 
 from ..remote.location import Location, Place
-from ..universal.accounting import CONFIGS
-from ..universal.declared_ties import with_declared_ties
+from ..universal.accounting import CONFIGS, SAVED_NAMES
+from ..universal.declared_ties import omitted_ties, with_declared_ties
 from ..universal.disk import explained, is_below, place_of
 from ..universal.errors import UsageError, ignoring_faults
 from ..universal.inventory import with_files, with_neighbours
@@ -25,7 +25,9 @@ from ..universal.open import is_ours, named_by_latest, open_checkpoint
 from ..universal.read import Reader
 from ..universal.retention import ITERATION, POINTER, committed, read_latest
 from ..universal.tools.adopt import default_home
+from ..universal.view import View
 from .arguments import variables
+from .console import Console
 
 CACHE_BYTES: Final = 256 << 20
 CACHE_BYTES_MIN: Final = 16 << 20
@@ -129,7 +131,7 @@ def open_reader(arguments: argparse.Namespace, path: str, *, layer_numbers: bool
     verify = not getattr(arguments, "no_verify", False)
     checkpoint = _with_every_file(open_path(path), place_of(path))
     if (names := parameter_names(arguments)) and MODEL_NAMES not in checkpoint.metadata:  # see from_job.for_target()
-        from ..formats.frameworks.optimizers import with_parameter_names
+        from ..formats.frameworks.parameter_names import with_parameter_names
 
         checkpoint = with_parameter_names(checkpoint, names)
     has_config = any(topic in checkpoint.metadata for topic in CONFIGS)  # from_pretrained() compiles no block
@@ -140,8 +142,10 @@ def open_reader(arguments: argparse.Namespace, path: str, *, layer_numbers: bool
         named = with_trained_names(named)
     if layer_numbers and has_layer_numbers(checkpoint):
         named = replace(checkpoint, metadata={**checkpoint.metadata, **named.metadata})
-    reader = Reader(named, verify=verify)
     layouts: list[str] = getattr(arguments, "layout", [])
+    if layouts:  # the user's mapping decides the names
+        named = replace(named, metadata={key: value for key, value in named.metadata.items() if key != SAVED_NAMES})
+    reader = Reader(named, verify=verify)
     if not layouts:
         return reader
     try:
@@ -151,6 +155,22 @@ def open_reader(arguments: argparse.Namespace, path: str, *, layer_numbers: bool
     except BaseException:
         reader.close()
         raise
+
+
+def under_same_names(readers: list[Reader], arguments: argparse.Namespace, console: Console) -> list[Reader]:
+    """Give checkpoints of one transformers model the same names and ties, unless --layout decides the names."""
+    if arguments.layout or not any("model_config" in reader.checkpoint.metadata for reader in readers):
+        return readers
+    from ..universal.saved_names.choice import aligned
+
+    renamed = aligned(readers)
+    if renamed != readers:
+        console.note("the checkpoints name the model's tensors differently, so the names of save_pretrained() are used")
+    every = [reader.checkpoint for reader in renamed]
+    for index, checkpoint in enumerate(every):
+        if omitted := omitted_ties(checkpoint, every):
+            renamed[index] = View(replace(checkpoint, aliases={**checkpoint.aliases, **omitted}), [renamed[index]])
+    return renamed
 
 
 def parameter_names(arguments: argparse.Namespace) -> list[str]:

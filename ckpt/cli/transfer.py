@@ -64,6 +64,8 @@ class Transfer:
     wanted: Wanted = field(default_factory=Wanted)
     parents: tuple[str, ...] = ()
     bytes_read: int = -1
+    report: Mapping[str, Any] = field(default_factory=dict)
+    """Further fields of the JSON result."""
 
 
 def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: Console) -> int:
@@ -71,7 +73,7 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     kind = job.spec.partition(":")[0].partition(",")[0]
     options = _writer_options(kind, job, arguments)
     if kind in ("hf", "peft"):
-        reader = as_folder(reader, kind, options, console)
+        reader = as_folder(reader, kind, options, console, rename=not arguments.layout)
     elif kind != HOLDFAST:
         from ..formats.frameworks.from_job import for_target
 
@@ -81,6 +83,7 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     dtype = float_dtype(options["dtype"]) if kind in ("hf", "peft") and options.get("dtype") else ""
     layout = kind_for(native if native in TARGETS else kind, reader.checkpoint)
     wanted = replace(job.wanted, kind=layout, masters=options.get("masters"), dtype=dtype)
+    wanted = replace(wanted, memory_extra=wanted.memory_extra + _memory(reader))
     wanted = replace(wanted, losses=tuple(dict.fromkeys([*_losses(reader), *unnamed_ties(reader.checkpoint, kind)])))
     repeated = second_copies(reader) if "tensors" not in keeps_of(layout).files else set()
     for jobs in range(arguments.jobs, 0, -1):  # use as many jobs as fit in memory, but at least one
@@ -112,13 +115,14 @@ def run(reader: Reader, job: Transfer, arguments: argparse.Namespace, console: C
     check(found, job.target, allow_lossy=arguments.allow_lossy, max_memory=arguments.max_memory)
     with contextlib.ExitStack() as stack:
         local = None if streamed else stack.enter_context(writing(job.target, console, jobs))
-        with console.progress(console.verb, found.bytes_read, lambda: reader.bytes_read):
+        before = reader.bytes_read
+        with console.progress(console.verb, found.bytes_read, lambda: reader.bytes_read - before):
             written = _write(reader, job, local, arguments, jobs)
     value = {"path": str(job.target), **found.as_json(), "bytes_read": reader.bytes_read, **written, "copied": files}
     lost = [f"left out: {line}" for line in (*found.losses, *found.unasked)]
     text = f"{job.target}: {kind}, {found.tensors} tensors, {human(found.bytes_written)}"
     copies = [f"copied: {some(files)}"] if files else []
-    console.result(value, [*lost, *copies, text])
+    console.result({**value, **job.report}, [*lost, *copies, text])
     return 0
 
 
@@ -177,6 +181,12 @@ def _resume_notes(checkpoint: Checkpoint, kind: str) -> list[str]:
         f"the source was not saved by {framework}: the optimizer that resumes must have the same groups with the "
         "parameters in the same order (see `inspect --json`), and the source's loop state is not translated"
     ]
+
+
+def _memory(reader: Reader) -> int:
+    """Return the total size of the block caches of all mappings between `reader` and the files."""
+    own: int = getattr(reader, "memory", 0)
+    return own + sum(map(_memory, reader.sources if isinstance(reader, View) else ()))
 
 
 def _losses(reader: Reader) -> list[str]:

@@ -31,6 +31,7 @@ from ..universal.open import is_ours, named_by_latest, open_checkpoint
 from ..universal.read import Reader
 from ..universal.retention import POINTER, read_latest
 from ..util.gc_pause import uncollected
+from .unrecognized import advice_for
 
 Detect = Callable[[Path], bool]
 Open = Callable[..., Checkpoint]
@@ -130,7 +131,10 @@ def _open_any(path: Path, wanted: BoxFilter | None) -> Checkpoint:
             return with_neighbours(found, path, copy=False) if found.root.parent == path != found.root else found
     if (path / POINTER).is_file():  # a Holdfast run folder; checked last because other formats also have this file
         return open_any(read_latest(path), wanted)
-    raise UsageError("not a checkpoint in a supported format", path=str(path), known=[name for name, *_ in FORMATS])
+    advice = advice_for(path, detect, lambda inner: _open_any(inner, wanted))
+    raise UsageError(
+        "not a checkpoint in a supported format", path=str(path), known=[name for name, *_ in FORMATS], **advice
+    )
 
 
 @dataclass(frozen=True, slots=True)

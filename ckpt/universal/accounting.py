@@ -37,7 +37,10 @@ ADAPTER: Final = "adapter"
 """Topic of a complete model with an adapter: what is needed, besides its config, to extract the adapter."""
 MISREAD: Final = "misread_names"
 """Topic of a model whose own state dict from_pretrained() would take for the saved form, and so convert."""
-CONFIGS: Final = ("model_config", "adapter_config", "generation_config", ADAPTER, MISREAD)
+SAVED_NAMES: Final = "saved_names"
+"""Topic of a model that save_pretrained() converts: its number of "tensors" and, if known, the "recipes" for that.
+As a key of the topic `source`, it says that they have been applied."""
+CONFIGS: Final = ("model_config", "adapter_config", "generation_config", ADAPTER, MISREAD, SAVED_NAMES)
 """The topics that describe the model. Every target stores them, and every command passes them on."""
 UNNAMED: Final = "$optimizer"
 """Prefix of the placeholder name of a parameter that an optimizer identifies only by its index."""

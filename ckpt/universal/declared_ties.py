@@ -7,6 +7,7 @@ tensor's names, which follow from the model's class. Invariant: a stored tensor 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
@@ -61,6 +62,16 @@ def with_declared_ties(checkpoint: Checkpoint) -> Checkpoint:
         if tied or "embed_tokens" in alias
     }
     return replace(checkpoint, aliases={**omitted, **checkpoint.aliases}) if omitted else checkpoint
+
+
+def omitted_ties(checkpoint: Checkpoint, others: Iterable[Checkpoint]) -> dict[str, str]:
+    """The tied names that transformers has omitted, according to other checkpoints of the same class."""
+    architecture = architecture_of(checkpoint)
+    if not (architecture and _is_tied(checkpoint)):
+        return {}
+    names = {name for name, _ in checkpoint.states} | checkpoint.aliases.keys()
+    ties = (tie for other in others if architecture_of(other) == architecture for tie in other.aliases.items())
+    return {alias: owner for alias, owner in ties if (owner, "weight") in checkpoint.states and alias not in names}
 
 
 def lacks_tied_head(checkpoint: Checkpoint) -> bool:

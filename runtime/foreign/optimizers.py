@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from holdfast.ckpt.formats.frameworks.optimizers import FULL_SIZE
+from holdfast.ckpt.formats.frameworks.parameter_names import FULL_SIZE
 from holdfast.ckpt.formats.frameworks.parameter_order import by_position, infer_owners
 from holdfast.ckpt.formats.saved_values import key_of, number_in, saved_dictionaries, tensor_in
 from holdfast.ckpt.formats.torch_files.objects import from_json

@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 from holdfast.ckpt.dtypes import FROM_TORCH
+from holdfast.ckpt.universal.accounting import SAVED_NAMES
 from holdfast.ckpt.universal.model import Checkpoint, Region, TensorState
 from holdfast.ckpt.universal.read import Reader
 from holdfast.proto.errors import ConfigError
@@ -39,7 +40,10 @@ class Converted:
 def convert(checkpoint: Checkpoint, modules: Iterable[nn.Module], where: str) -> Converted:
     """Convert for the first transformers model that needs it. Raises ConfigError if the tensors do not fit."""
     saved = {name: tensor for (name, state), tensor in checkpoint.states.items() if state in MODEL_STATES}
-    is_pretrained = checkpoint.topic("source").get("framework") in _PRETRAINED and "model_config" in checkpoint.metadata
+    source = checkpoint.topic("source")
+    is_pretrained = (
+        source.get("framework") in _PRETRAINED or SAVED_NAMES in source
+    ) and "model_config" in checkpoint.metadata
     for model in filter(None, map(pretrained_in, modules)):
         own = set(named_tensors(model))
         if not is_pretrained and own.issuperset(saved):

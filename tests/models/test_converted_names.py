@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 import torch
 import transformers
@@ -12,9 +10,9 @@ from transformers.models.auto import modeling_auto
 
 from holdfast import ConfigError
 from holdfast.ckpt.cli import main
-from holdfast.runtime.base.state.model_configs import configs_of
+from holdfast.ckpt.universal.saved_names.conventions import CONVENTIONS
 
-from support.pretrained import assert_resumes, assert_same_weights, randomized
+from support.pretrained import assert_resumes, assert_same_files, assert_same_weights, randomized, save_as_job
 from support.small_configs import SMALL
 
 TABLES = ("MODEL", "MODEL_FOR_CAUSAL_LM", "MODEL_FOR_IMAGE_TEXT_TO_TEXT")
@@ -57,10 +55,20 @@ def test_a_resume_and_an_export_are_right_or_refused(kind, tmp_path, record_prop
         assert_resumes(model, tmp_path / "saved")
     except ConfigError as error:
         record_property("resume refused", str(error))
-    recorded = configs_of(model)
-    topics = {"model_config": json.loads(recorded["config"]), **json.loads(recorded.get("model_topics", "{}"))}
-    torch.save({"model": model.state_dict(), "holdfast": topics}, tmp_path / "job.pt")  # As `--to torch` writes it.
+    topics = save_as_job(model, tmp_path / "job.pt")
     if main(["export", str(tmp_path / "job.pt"), str(tmp_path / "export"), "--no-sync"]) == 2:
         record_property("export refused", topics["misread_names"])
     else:
         assert_same_weights(type(model).from_pretrained(tmp_path / "export"), model)
+    if "recipes" in topics.get("saved_names", {}):
+        assert_same_files(tmp_path / "export", tmp_path / "saved")
+        assert not main(["diff", str(tmp_path / "job.pt"), str(tmp_path / "saved"), "--weights-only"])
+    elif "saved_names" in topics:
+        record_property("names not recorded", kind)
+
+
+@pytest.mark.parametrize("kind", [kind for convention in CONVENTIONS for kind in convention.model_types.split()])
+def test_a_checkpoint_without_a_record_is_exported_as_transformers_saves_it(kind, tmp_path):
+    save_as_job(saved_model(kind, tmp_path / "saved"), tmp_path / "job.pt", without=["saved_names"])
+    assert not main(["export", str(tmp_path / "job.pt"), str(tmp_path / "export"), "--no-sync"])
+    assert_same_files(tmp_path / "export", tmp_path / "saved")

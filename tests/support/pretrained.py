@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import copy
+import json
 
 import torch
+from safetensors.torch import load_file
 
 from holdfast.ckpt.cli import main
+from holdfast.runtime.base.state.model_configs import configs_of
 from holdfast.runtime.protect.state.script_state import ScriptState
 
 from support.keeping import Keeper, save
@@ -34,6 +37,19 @@ def assert_resumes(model, folder):
     resumed = randomized(copy.deepcopy(model))
     Keeper(state_of(resumed), 0, 1, "").resume(0, folder)
     assert_same_weights(resumed, model)
+
+
+def save_as_job(model, path, *, without=()):
+    """Write what `--to torch` makes of a job's checkpoint, and return its topics."""
+    recorded = configs_of(model)
+    topics = {"model_config": json.loads(recorded["config"]), **json.loads(recorded.get("model_topics", "{}"))}
+    torch.save({"model": model.state_dict(), "holdfast": {key: topics[key] for key in topics.keys() - without}}, path)
+    return topics
+
+
+def assert_same_files(folder, expected):
+    found, saved = (load_file(path / "model.safetensors") for path in (folder, expected))
+    torch.testing.assert_close(found, saved, rtol=0, atol=0)
 
 
 def exported(model, manager_socket, folder):

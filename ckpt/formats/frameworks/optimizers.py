@@ -12,24 +12,20 @@ framework with every state under its original number, even if an inferred owner 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
-from ...universal.accounting import FRAMEWORK, framework_parts, is_unnamed
-from ...universal.errors import MappingError, UsageError
+from ...universal.accounting import framework_parts
 from ...universal.hyperparameters import spelt
 from ...universal.model import Checkpoint, Kept, ParamGroup
 from ...universal.read import Reader
 from ..builder import Builder, small_of
 from ..torch_files.objects import from_json, tensor_of
-from ..torch_files.optimizer import GUESSED, Shape, assign_states, is_trainable, owners_of, state_shape, unwrapped
+from ..torch_files.optimizer import GUESSED, Shape, assign_states, is_trainable, owners_of, state_shape
 from ..torch_files.read import plain
 from ..torch_files.state_dict import MakeTensor, join, optimizer_of
 from .parameter_order import Compare, infer_owners
-
-FULL_SIZE: Final = ("exp_avg", "exp_avg_sq", "momentum_buffer", "square_avg", "sum", "state1", "state2")
-"""Optimizer states that have the shape of their parameter, unlike factored ones."""
 
 
 def numbered(stem: str, index: int) -> str:
@@ -185,52 +181,3 @@ def _respelled(
     for group in value["param_groups"]:
         group["params"] = [ids[position] for position in group["params"]]
     return {**value, "state": {ids[position]: state for position, state in value["state"].items()}}
-
-
-def with_parameter_names(checkpoint: Checkpoint, names: Sequence[str]) -> Checkpoint:
-    """Assign the numbered optimizer states to the parameters `names`, which are in the optimizers' own order.
-
-    Raises:
-        UsageError: The checkpoint has no numbered states.
-        MappingError: The names do not match the states or the model.
-    """
-    entries = framework_parts(checkpoint, "optimizers")
-    placeholders = [name for entry in entries for group in entry.get("numbered", ()) for name in group["params"]]
-    if not placeholders:
-        raise UsageError("--param-names has no effect: the checkpoint has no optimizer states without a parameter")
-    if len(names) != len(placeholders):
-        raise MappingError(
-            "--param-names needs one name for each parameter", given=len(names), needed=len(placeholders)
-        )
-    weights = {name: tensor for (name, state), tensor in checkpoint.states.items() if state == "weight"}
-    known = {unwrapped(name): owner for name, owner in ({n: n for n in weights} | dict(checkpoint.aliases)).items()}
-    owners, taken = {}, {name for group in checkpoint.groups for name in group.params}
-    for placeholder, name in zip(placeholders, names, strict=True):
-        owner = known.get(unwrapped(name)) or known.get(unwrapped(name, ("modules_to_save.", "default.")))
-        if owner is None or owner in taken:
-            raise MappingError("--param-names lists a parameter twice, or one that the model lacks", name=name)
-        taken.add(owner)
-        owners[placeholder] = owner
-    states = {}
-    for (name, state), tensor in checkpoint.states.items():
-        owner = owners.get(name, name)
-        if is_unnamed(name) and state in FULL_SIZE and tensor.shape != weights[owner].shape:
-            raise MappingError("--param-names assigns a state to a parameter of another shape", name=owner, state=state)
-        states[owner, state] = replace(tensor, name=owner)
-    groups, renamed = list(checkpoint.groups), []
-    for entry in entries:
-        first = len(groups)
-        for group in entry.get("numbered", ()):
-            groups.append(ParamGroup(len(groups), group["hyper"], tuple(owners[name] for name in group["params"])))
-        rest = {word: item for word, item in entry.items() if word != "numbered"}
-        renamed.append({"groups": list(range(first, len(groups))), **rest})
-    source = dict(checkpoint.metadata.get("source") or {})
-    source["notes"] = [note for note in source.get("notes", ()) if "--param-names" not in note]
-    framework = {**checkpoint.metadata[FRAMEWORK], "optimizers": renamed}
-    return replace(
-        checkpoint,
-        states=states,
-        groups=tuple(groups),
-        steps={owners.get(name, name): step for name, step in checkpoint.steps.items()},
-        metadata={**checkpoint.metadata, FRAMEWORK: framework, "source": source},
-    )

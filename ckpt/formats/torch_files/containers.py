@@ -17,7 +17,7 @@ from typing import Final
 
 from ...universal.errors import CUT_SHORT, CorruptError, UnsupportedError
 from ..pickles.unpickle import BYTES_MAX, loads, pickle_at
-from .zipfiles import Archive
+from .zipfiles import END, Archive
 
 _SEQUENCE: Final = re.compile(rb"\x80[\x02-\x05](\x95.{8})?\x8a\x0a\x6c\xfc\x9c\x46\xf9\x20\x6a\xa8\x50\x19", re.DOTALL)
 _OTHERS: Final = (
@@ -38,6 +38,8 @@ def is_sequence(fd: int) -> bool:
 
 def refuse_other_formats(fd: int, file: str) -> None:
     """Raise UnsupportedError if the file begins like another format that is often given a name such as model.pt."""
+    if os.pread(fd, 4, max(0, os.fstat(fd).st_size - END.size)) == b"PK\5\6":
+        return
     head = os.pread(fd, _HEAD_BYTES, 0)
     for sign, description, loader in _OTHERS:
         if re.match(sign, head, re.DOTALL):

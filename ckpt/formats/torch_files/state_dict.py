@@ -11,6 +11,8 @@ metadata.
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import reduce
 from pathlib import Path
@@ -34,6 +36,11 @@ from .write import Tensor, scalar, write_torch
 MODELS: Final = ("model", "state_dict", "model_state_dict", "module", "params")
 OPTIMIZERS: Final = ("optimizer", "optimizer_state_dict", "optim")
 SCHEDULERS: Final = ("scheduler", "lr_scheduler", "lr_scheduler_state_dict", "scheduler_state_dict")
+UNMATCHED: Final = "the optimizer's states cannot be matched to parameters reliably; kept as values"
+ONE_RANK: Final = (
+    "this is one rank's file of a Megatron checkpoint: with tensor, pipeline or expert parallelism, it has only that "
+    "rank's part of the model; for the complete model, have Megatron save it with --ckpt-format torch_dist"
+)
 MakeTensor = Callable[[Reader, TensorState], Any]
 """Returns what stands for a tensor in a state dict that is being written."""
 
@@ -65,11 +72,11 @@ def checkpoint_of(path: Path, value: Any) -> Checkpoint:
         nesting = _nesting(model)
         rest = add_model(builder, model) | apart
     kept: dict[str, Kept] = dict.fromkeys(("rng", "data", "scheduler", "optimizer"), "absent")
-    notes: list[str] = []
+    notes = [ONE_RANK] if _may_be_one_rank(path, value) else []
     metadata: dict[str, Any] = {}
     listed = rest.pop("param_names", None)
     optimizers = [key for key, item in rest.items() if is_optimizer_state(item)]
-    chosen = next((key for key in OPTIMIZERS if key in optimizers), optimizers[0] if len(optimizers) == 1 else "")
+    chosen = main_optimizer(optimizers)
     found = match_optimizer(builder, path.parent, rest.get(chosen), listed)
     if found is not None:
         kept["optimizer"], keys["optimizer"] = "remapped" if found.guessed else "exact", chosen
@@ -78,8 +85,7 @@ def checkpoint_of(path: Path, value: Any) -> Checkpoint:
         rest = {key: item for key, item in rest.items() if key != chosen} | ({chosen: found.rest} if found.rest else {})
     elif listed is not None:
         rest["param_names"] = listed
-    unmatched = "the optimizer's states cannot be matched to parameters reliably; kept as values"
-    notes += [f"{key}: {unmatched}" for key in optimizers]
+    notes += [f"{key}: {UNMATCHED}" for key in optimizers]
     keys["scheduler"] = next((key for key in SCHEDULERS if isinstance(rest.get(key), dict)), "")
     if keys["scheduler"]:
         scheduler = rest.pop(keys["scheduler"])
@@ -89,6 +95,21 @@ def checkpoint_of(path: Path, value: Any) -> Checkpoint:
     source = {"framework": "torch", "version": "", "mesh": {}, "keys": {word: key for word, key in keys.items() if key}}
     metadata["source"] = {**source, **({"notes": notes} if notes else {}), **({"nesting": nesting} if nesting else {})}
     return builder.checkpoint(path.parent, "torch", metadata=metadata, completeness=kept)
+
+
+def main_optimizer(keys: Sequence[str]) -> str:
+    """Return the key of the model's optimizer among those of a file's optimizers, or ""."""
+    return next((key for key in OPTIMIZERS if key in keys), keys[0] if len(keys) == 1 else "")
+
+
+def _may_be_one_rank(path: Path, value: Mapping[Any, Any]) -> bool:
+    """Megatron's saved arguments tell even if the file was moved. Without them, its folder's name does."""
+    arguments = value.get("args")
+    if isinstance(arguments, Instance):
+        sizes = [arguments.get(f"{kind}model_parallel_size") for kind in ("", "tensor_", "pipeline_", "expert_")]
+        if any(isinstance(size, int) and size > 1 for size in sizes):
+            return True
+    return re.fullmatch(r"mp_rank(_\d+)+", Path(os.path.abspath(path)).parent.name) is not None
 
 
 def _has_tensors(value: Any) -> bool:

@@ -18,19 +18,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-import numpy as np
-
-from ...dtypes import ITEM_BYTES
 from ..accounting import is_private, is_unnamed
 from ..errors import MappingError
-from ..geometry import boxes_of_flat, is_flat, volume
 from ..model import Checkpoint, ParamGroup, Region, TensorState
 from ..read import Reader
 from ..view import View
 from .expression import evaluate
 from .language import MappingFile, Rule, load_layout
 from .matching import Set, mapped_names, match, variables
-from .nodes import Blocks, Leaf, Node, Same
+from .nodes import Blocks, Leaf, Node, Same, fill
 from .operations import JOIN, PLAIN, SPLIT, Context, MappedTensor, Op, apply
 
 Key = tuple[str, str]
@@ -78,20 +74,7 @@ class Mapped(View):
         self._nodes = resolver.nodes
 
     def fill(self, tensor: TensorState, region: Region, out: memoryview) -> None:
-        node = self._nodes[tensor.key]
-        if isinstance(node, Leaf):
-            node.reader.read(*node.tensor.key, region, out)
-            return
-        item = ITEM_BYTES[tensor.dtype]
-        values = np.frombuffer(out, f"u{item}")
-        at = 0
-        for box in boxes_of_flat(region, tensor.shape) if is_flat(region) else [region]:
-            size = volume(box)
-            found = node.read(box)
-            if found.size != size:
-                raise MappingError("the mapping produced an unexpected number of elements", name=tensor.name, box=box)
-            values[at : at + size].reshape(found.shape)[...] = found
-            at += size
+        fill(self._nodes[tensor.key], tensor, region, out)
 
 
 def _was_applied(checkpoint: Checkpoint, layout: MappingFile) -> bool:

@@ -25,8 +25,8 @@ from ...dtypes import ITEM_BYTES
 from ..dtype_conversion import convert
 from ..errors import LossyError, MappingError
 from ..files import BLOCK_BYTES
-from ..geometry import boxes_of_flat, copies, flat_tiles, region_tiles, row_major
-from ..model import Box, TensorState
+from ..geometry import boxes_of_flat, copies, flat_tiles, is_flat, region_tiles, row_major, volume
+from ..model import Box, Region, TensorState
 from ..read import Reader
 from ..strided import copy as strided_copy
 
@@ -290,6 +290,22 @@ class Scale(Node):
         with np.errstate(over="ignore", invalid="ignore"):
             scaled = _values(found, self._dtype, "F64") * self._factor
             return _bits(scaled, "F64", self._dtype).reshape(found.shape)
+
+
+def fill(node: Node, tensor: TensorState, region: Region, out: memoryview) -> None:
+    """Write a region of the `tensor` that `node` computes into `out`."""
+    if isinstance(node, Leaf):
+        node.reader.read(*node.tensor.key, region, out)
+        return
+    values = np.frombuffer(out, f"u{ITEM_BYTES[tensor.dtype]}")
+    at = 0
+    for box in boxes_of_flat(region, tensor.shape) if is_flat(region) else [region]:
+        size = volume(box)
+        found = node.read(box)
+        if found.size != size:
+            raise MappingError("the mapping produced an unexpected number of elements", name=tensor.name, box=box)
+        values[at : at + size].reshape(found.shape)[...] = found
+        at += size
 
 
 def _values(array: Array, source: str, target: str) -> Array:

@@ -22,7 +22,7 @@ from typing import Any, Final
 import numpy as np
 
 from ...dtypes import ITEM_BYTES
-from ..accounting import is_private
+from ..accounting import SAVED_NAMES, is_private
 from ..dtype_conversion import FLOATS, NUMPY, convert
 from ..model import Checkpoint, TensorState
 from ..read import Reader
@@ -224,7 +224,7 @@ def details(a: Checkpoint, b: Checkpoint, *, weights_only: bool = False) -> Iter
     if weights_only:
         return
     yield from _groups(a, b)
-    for topic in sorted({*a.metadata, *b.metadata} - {"source"}):
+    for topic in sorted({*a.metadata, *b.metadata} - {"source", SAVED_NAMES}):
         values = [canonical_config(checkpoint.metadata.get(topic)) for checkpoint in (a, b)]
         if values[0] != values[1] and any(value not in (None, {}, []) for value in values):
             yield f"metadata {topic}: {_where(values[0], values[1])}"

@@ -31,7 +31,7 @@ TRANSFORMERS: Final = Library(
         Use(
             (SAVED_NAMES,),
             "transformers.core_model_loading",
-            "WeightConverter WeightRenaming dot_natural_key rename_source_key",
+            "WeightConverter WeightRenaming dot_natural_key rename_source_key revert_weight_conversion",
         ),
     ),
 )

@@ -11,10 +11,11 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from holdfast.ckpt.universal.accounting import MISREAD
+from holdfast.ckpt.universal.accounting import MISREAD, SAVED_NAMES
 from holdfast.ckpt.universal.model_names import unwrapped
 from holdfast.proto.errors import ConfigError
 
+from .saved_names import saved_names
 from .transformers_names import misread, pretrained_in
 
 
@@ -35,9 +36,11 @@ def configs_of(model: nn.Module) -> dict[str, str]:
         if dtype := next((p.dtype for p in model.parameters() if p.is_floating_point()), None):
             config["dtype"] = str(dtype).removeprefix("torch.")
         # Only an export needs this, so a release of transformers with other internals must not stop the job.
-        with suppress(ConfigError, AttributeError, LookupError, TypeError, ValueError):
+        with suppress(ConfigError, AttributeError, LookupError, RuntimeError, TypeError, ValueError):
             if pretrained_in(model) is model and (names := misread(model, named_tensors(model))):
                 topics[MISREAD] = {"example": names[0]}
+            if pretrained_in(model) is model and (saved := saved_names(model, named_tensors(model))):
+                topics[SAVED_NAMES] = saved
     if hasattr(vars(base).get("generation_config"), "to_diff_dict"):
         settings = base.generation_config.to_diff_dict()
         topics["generation_config"] = {key: value for key, value in settings.items() if key != "compile_config"}

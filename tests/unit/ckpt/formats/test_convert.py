@@ -442,7 +442,7 @@ def test_an_index_with_impossible_file_names_is_one_clear_error(tmp_path: Path) 
 def test_an_unrecognized_path_is_refused_with_the_known_formats(tmp_path: Path) -> None:
     (tmp_path / "x.txt").write_text("hello")
     (tmp_path / "old.pt").write_bytes(b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19." * 4)
-    with pytest.raises(CorruptError, match="not a zip"):
+    with pytest.raises(CorruptError, match="ends too early"):
         open_any(tmp_path / "old.pt")
     for path in (tmp_path / "x.txt", tmp_path):
         with pytest.raises(UsageError, match="deepspeed"):

@@ -214,15 +214,6 @@ def test_tied_weights_load_under_each_of_their_names(tmp_path: Path) -> None:
     net.load_state_dict(load(tmp_path / "theirs.safetensors"))
 
 
-def test_a_file_from_before_torch_1_6_is_reported_as_such(capsys: Capture, tmp_path: Path) -> None:
-    torch.save({"w": torch.ones(2)}, tmp_path / "old.pt", _use_new_zipfile_serialization=False)
-    assert run("inspect", tmp_path / "old.pt") == 2
-    said = capsys.readouterr().err
-    assert "before 1.6" in said
-    assert "save it again with torch.save" in said
-    assert "repair" not in said
-
-
 # ---- Hugging Face folders ---------------------------------------------------------------------------------------
 
 

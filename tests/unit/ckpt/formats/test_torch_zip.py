@@ -16,7 +16,7 @@ from holdfast.ckpt.formats.pickles.inert import Global
 from holdfast.ckpt.formats.pickles.pickling import Construct, Ordered, Persistent, dumps
 from holdfast.ckpt.formats.torch_files.read import Stored, is_torch, plain, read_torch
 from holdfast.ckpt.formats.torch_files.write import Tensor, scalar, write_torch
-from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, UnsafeError
+from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, UnsafeError, UnsupportedError
 
 DTYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.int64, torch.int8, torch.uint8, torch.bool]
 NEW_DTYPES = [torch.float8_e4m3fn, torch.float8_e5m2, torch.uint16]
@@ -153,7 +153,8 @@ HOSTILE: dict[str, tuple[Callable[[], bytes], str]] = {
 def test_a_hostile_archive_is_refused_in_one_line(tmp_path: Path, name: str) -> None:
     make, why = HOSTILE[name]
     (tmp_path / "a.pt").write_bytes(make())
-    with pytest.raises(CorruptError, match=why) as error:
+    is_intact = name in ("compressed", "no pickle", "two pickles", "big-endian")
+    with pytest.raises(UnsupportedError if is_intact else CorruptError, match=why) as error:
         read(tmp_path / "a.pt")
     assert "a.pt" in str(error.value)
     assert "\n" not in str(error.value)

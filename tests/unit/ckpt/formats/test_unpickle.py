@@ -22,7 +22,7 @@ from holdfast.ckpt.formats.pickles.inert import Global, Instance
 from holdfast.ckpt.formats.pickles.pickling import Construct, Ordered, dumps
 from holdfast.ckpt.formats.pickles.unpickle import COPIES_BYTES, loads
 from holdfast.ckpt.formats.torch_files.read import Stored, read_torch
-from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, UnsafeError
+from holdfast.ckpt.universal.errors import CheckpointError, CorruptError, UnsafeError, UnsupportedError
 
 NONE: frozenset[tuple[str, str]] = frozenset()
 POINT = ("frame.work", "Point")
@@ -113,12 +113,10 @@ def test_an_allowed_name_becomes_an_inert_stand_in() -> None:
         b"\x80\x02K\x01}b.",  # state for a number
         b"\x80\x02cframe.work\nPoint\n}b.",  # state for a name
         b"\x80\x02X\x02\0\0\0os)R.",  # a call of text
-        b"\x80\x02cframe.work\nPoint\n)R)R.",  # a call of what a call made
         b"\x80\x02cframe.work\nPoint\nK\x01R.",  # arguments that are not a tuple
         b"\x80\x02]K\x01K\x02s.",  # an item for a list
         b"\x80\x02}K\x01a.",  # an append to a dictionary
         b"\x80\x02}]K\x02s.",  # a list for a key
-        b"\x80\x02}cframe.work\nPoint\n)R(K\x01t\x86K\x02s.",  # a nested tuple for a key
     ],
 )
 def test_state_and_calls_go_only_where_they_belong(data: bytes) -> None:
@@ -144,14 +142,10 @@ def test_a_tensor_has_no_state_that_a_file_could_set() -> None:
 @pytest.mark.parametrize(
     ("data", "why"),
     [
-        (b"\x80\x02" + b"]" + b"q\0" + b"h\0a" + b".", "itself"),
-        (b"\x80\x02" + b")" + b"\x85" * 5000 + b".", "too deeply nested or expands"),
-        (b"\x80\x02]" + b"".join(b"q%ch%c\x86" % (i, i) for i in range(60)) + b".", "too deeply nested or expands"),
         (b"\x80\x02" + b"(" * 5000 + b".", "one value"),
         (b"\x80\x02X\xff\xff\xff\xffabc.", "too early"),
         (b"\x80\x04\x8d" + struct.pack("<Q", 1 << 62) + b"abc.", "too early"),
         (b"\x80\x04\x8a\xff" + b"\x01" * 20, "too early"),
-        (b"\x80\x02\x8b" + struct.pack("<i", 2000) + b"\x01" * 2000 + b".", "integer"),
         (b"I" + b"9" * 5000 + b"\n.", "to int"),
         (b"\x80\x02h\x07.", "Memo value"),
         (b"\x80\x020.", "MARK"),
@@ -160,7 +154,6 @@ def test_a_tensor_has_no_state_that_a_file_could_set() -> None:
         (b"\x80\x05\x97.", "opcode"),
         (b"\x80\x09N.", "protocol"),
         (b"S'\\z'\n.", "opcode"),  # for which Python would warn
-        (b"\x80\x02}\x8a\x09" + b"\xff" * 8 + b"\x01K\x01s.", "key"),
         (b"", "pickle is malformed"),
         (b"\x80\x02N", "pickle is malformed"),
     ],
@@ -168,6 +161,33 @@ def test_a_tensor_has_no_state_that_a_file_could_set() -> None:
 def test_bombs_and_broken_pickles_end_in_one_clear_error(data: bytes, why: str) -> None:
     with pytest.raises(CorruptError, match=why):
         loads(data, allowed=NONE)
+
+
+@pytest.mark.parametrize(
+    ("data", "why"),
+    [
+        (b"\x80\x02" + b")" + b"\x85" * 5000 + b".", "too deeply nested or expands"),
+        (b"\x80\x02]" + b"".join(b"q%ch%c\x86" % (i, i) for i in range(60)) + b".", "too deeply nested or expands"),
+        (b"\x80\x02\x8b" + struct.pack("<i", 2000) + b"\x01" * 2000 + b".", "integer"),
+        (b"\x80\x02]q\0h\0" + b"\x85" * 5000 + b"a.", "too deeply nested or expands"),
+    ],
+)  # fmt: skip
+def test_a_pickle_beyond_a_limit_is_not_called_corrupt(data: bytes, why: str) -> None:
+    with pytest.raises(UnsupportedError, match=f"{why}.* limit"):
+        loads(data, allowed=NONE)
+
+
+def test_a_cycle_and_a_call_of_a_result_become_stand_ins() -> None:
+    [inner] = loads(b"\x80\x02]q\0h\0a.", allowed=NONE)
+    assert str(inner.cls) == "holdfast.CyclicReference"
+    call = loads(b"\x80\x02cframe.work\nPoint\n)R)R.", allowed=frozenset({POINT}))
+    assert (str(call.cls), call.args[0].cls) == ("operator.call", Global(*POINT))
+
+
+@pytest.mark.parametrize("key", [((1, 2), 3), 2**70])
+def test_an_expensive_key_is_hashed_by_identity(key: Any) -> None:
+    [found] = loads(pickle.dumps({key: 1}), allowed=NONE)
+    assert (found.args, hash(found)) == ((key,), object.__hash__(found))
 
 
 @settings(max_examples=400, deadline=None)
@@ -230,7 +250,7 @@ DEEP = b"\x80\x02)" + b"\x85" * 200_000
 @pytest.mark.parametrize("tuples", [TWICE, DEEP], ids=["wide", "deep"])
 @pytest.mark.parametrize("around", [b"}%bNs.", b"}(%bNu.", b"(%bNd.", b"\x8f(%b\x90.", b"(%b\x91."])
 def test_nested_tuples_are_refused_as_keys_before_python_hashes_them(tuples: bytes, around: bytes) -> None:
-    with pytest.raises(CorruptError, match="key in the pickle is a long or nested tuple"):
+    with pytest.raises(UnsupportedError, match="too deeply nested or expands"):
         loads(around % tuples, allowed=NONE)
 
 
