@@ -72,6 +72,16 @@ class Console:
             print("\r\x1b[2K", end="", file=sys.stderr, flush=True)
 
 
+class Quiet(Console):
+    """Shows only the progress bar, for an intermediate result."""
+
+    def note(self, text: str) -> None:
+        """Print nothing."""
+
+    def result(self, value: Mapping[str, Any], lines: Iterable[str]) -> None:
+        """Print nothing."""
+
+
 def bar(what: str, done: int, total: int, seconds: float) -> str:
     """Format one line of the progress bar."""
     part = min(done / total, 1.0)

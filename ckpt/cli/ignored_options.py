@@ -72,7 +72,7 @@ RULES: Final[Mapping[str, Mapping[str, Sequence[Condition]]]] = {
     "diff": _LAYOUT,
     "merge": {
         **_WRITING,
-        "--values": [_weights("explicit", "ema", "last-k", *_KERNELS)],
+        "--values": [_weights("explicit", "greedy", "ema", "last-k", *_KERNELS)],
         "--metric": [
             _weights("ema", "last-k", *_KERNELS),
             Condition(lambda given: given.values is None, "with --values, which replaces it"),
@@ -82,6 +82,8 @@ RULES: Final[Mapping[str, Mapping[str, Sequence[Condition]]]] = {
             Condition(lambda given: given.moments == "average" or given.masters, _NO_TILES),
         ],
         "--penalty": [_weights(*_KERNELS)],
+        "--evaluate": [_weights("greedy")],
+        "--maximize": [_weights("greedy")],
         "--beta": [_weights("ema")],
         "--k": [_weights("last-k")],
     },

@@ -10,9 +10,10 @@ from __future__ import annotations
 import argparse
 import contextlib
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Any, Final
 
 from ..formats.registry import parse_target
+from ..remote.location import Place
 from ..universal.accounting import Keeps, framework_of, keeps_of, left_out, some
 from ..universal.disk import place_of
 from ..universal.dtype_conversion import float_dtype
@@ -21,6 +22,7 @@ from ..universal.model import Checkpoint
 from ..universal.read import Reader
 from ..universal.tools import weights as kernels
 from ..universal.tools.adapters import lora_note
+from ..universal.tools.greedy import Members
 from ..universal.tools.merge import INT_POLICIES, MERGE_BYTES, Merged, same_identity
 from ..universal.tools.merge_base import base_of, differing_settings
 from ..universal.tools.metrics import available, metric_of, step_of, validation_loss_name
@@ -28,8 +30,9 @@ from ..universal.tools.plan import Wanted
 from ..universal.view import is_optimizer
 from . import transfer
 from .arguments import Parser, add_layout, add_writing, floats
-from .console import Console
-from .source import open_reader
+from .console import Console, Quiet
+from .soup import Soup
+from .source import open_reader, under_same_names
 
 EXAMPLES: Final = """\
   holdfast ckpt merge run/step-00000100 run/step-00000200 run/step-00000300 --out soup
@@ -40,13 +43,14 @@ EXAMPLES: Final = """\
   holdfast ckpt merge a b c --out soup --weights loss-power --metric trainer.loss
   holdfast ckpt merge run/step-* --out adapter --to peft --weights loss-exp
   holdfast ckpt merge out/checkpoint-* --out adapter --to source --weights loss-exp --metric eval_loss
+  holdfast ckpt merge runs/* --out soup --to hf --weights greedy --evaluate 'python score.py {}'
 
 weighting schemes, normalized to sum to 1 (a is --penalty; a = 0 gives uniform weights):
   uniform       1                                    explicit     --values
   ema           (1 - beta) beta^(newer checkpoints)  last-k       the --k newest, uniformly
   loss-power    (1 / loss)^a                         loss-exp     exp(-a (loss - min) / (max - min))
   step-power    step^a                               step-exp     exp(a step / max)
-  score-power   score^a"""
+  score-power   score^a                              greedy       1 for those that do not worsen the score"""
 
 
 def add(parser: Parser) -> None:
@@ -82,6 +86,14 @@ def add(parser: Parser) -> None:
         "--k", type=int, default=0, help="number of newest checkpoints to average with --weights last-k"
     )
     parser.add_argument(
+        "--evaluate",
+        metavar="COMMAND",
+        help="for --weights greedy: prints the score of the checkpoint at {} as its last line; runs without a shell",
+    )
+    parser.add_argument(
+        "--maximize", action="store_true", help="higher scores of --evaluate are better (default: lower)"
+    )
+    parser.add_argument(
         "--moments",
         choices=("drop", "average"),
         default="drop",
@@ -105,39 +117,71 @@ def run(arguments: argparse.Namespace, console: Console) -> int:
         readers = [stack.enter_context(open_reader(arguments, path)) for path in arguments.sources]
         if same_identity(readers):
             console.note("the same checkpoint is given twice, so it counts twice")
+        readers = under_same_names(readers, arguments, console)
         every = [reader.checkpoint for reader in readers]
-        weights = weigh(arguments, every)
-        about = {
-            "weights": arguments.weights,
-            "sources": sorted(
-                ({"id": one.id, "step": step_of(one), "weight": w} for one, w in zip(every, weights, strict=True)),
-                key=lambda source: (source["step"] or 0.0, str(source["id"]), source["weight"]),
-            ),
-        }
-        spec = transfer.target_spec(arguments.to, every[base_of(every, weights)])
-        masters, dtype = _precision(spec, every)
-        merged = stack.enter_context(
-            Merged(
-                readers,
-                weights,
-                moments=arguments.moments == "average",
-                masters=arguments.masters or masters,
-                dtype=dtype,
-                int_policy=arguments.int_policy,
-                about=about,
-            )
-        )
-        _refuse_idle_options(merged.checkpoint, spec, arguments)
-        for note in _notes(merged, weights, arguments):
-            console.note(note)
-        transfer.note_own_format(merged.checkpoint, spec, console)
-        parents = tuple(r.checkpoint.id for r in readers if r.checkpoint.id)
-        wanted = Wanted(memory_extra=arguments.jobs * 6 * MERGE_BYTES, weights_only=arguments.moments == "drop")
-        read = sum(_read_bytes(merged, reader) for reader in readers)
-        job = transfer.Transfer(
-            target=place_of(arguments.out), spec=spec, wanted=wanted, parents=parents, bytes_read=read
-        )
-        return transfer.run(merged, job, arguments, console)
+        arguments.to = transfer.target_spec(arguments.to, every[base_of(every, weigh(arguments, every))])
+        if arguments.weights == "greedy":
+            return _greedy(readers, arguments, console)
+        return _write(readers, arguments, console)
+
+
+def _greedy(readers: Sequence[Reader], arguments: argparse.Namespace, console: Console) -> int:
+    """Every candidate is written from the sources as the output is, so the output has the bits that were scored."""
+    quiet = Quiet(json=False, verb=console.verb, progress=not arguments.no_progress)
+
+    def only(members: Sequence[int], **changes: Any) -> tuple[list[Reader], argparse.Namespace]:
+        changes["sources"] = [arguments.sources[index] for index in members]
+        return [readers[index] for index in members], argparse.Namespace(**vars(arguments) | changes)
+
+    def write_candidate(members: Members, path: Place) -> None:
+        _write(*only(members, out=path, no_sync=True, resume=False), quiet)
+
+    soup = Soup(readers, write_candidate, arguments, console)
+    ranking = arguments.values and _values(arguments, [reader.checkpoint for reader in readers], "score")
+    if arguments.dry_run:
+        count = len(readers) if ranking else 2 * len(readers) - 1
+        console.note(f"up to {count} candidates of this size would be written and evaluated, one at a time")
+        return _write(readers, arguments, console)
+    _write(*only(range(len(readers)), dry_run=True), quiet)  # refuses different models before any is evaluated
+    with soup.chosen(ranking) as (members, record):
+        return _write(*only(members), console, greedy=record)
+
+
+def _write(readers: Sequence[Reader], arguments: argparse.Namespace, console: Console, **report: Any) -> int:
+    """Write one average, and leave the readers open. `report` is added to its metadata and to the JSON result."""
+    every = [reader.checkpoint for reader in readers]
+    weights = weigh(arguments, every)
+    about = {
+        "weights": arguments.weights,
+        "sources": sorted(
+            ({"id": one.id, "step": step_of(one), "weight": w} for one, w in zip(every, weights, strict=True)),
+            key=lambda source: (source["step"] or 0.0, str(source["id"]), source["weight"]),
+        ),
+        **report,
+    }
+    masters, dtype = _precision(arguments.to, every)
+    merged = Merged(
+        readers,
+        weights,
+        moments=arguments.moments == "average",
+        masters=arguments.masters or masters,
+        dtype=dtype,
+        int_policy=arguments.int_policy,
+        about=about,
+    )
+    _refuse_idle_options(merged.checkpoint, arguments.to, arguments)
+    for note in _notes(merged, weights, arguments):
+        console.note(note)
+    transfer.note_own_format(merged.checkpoint, arguments.to, console)
+    job = transfer.Transfer(
+        target=place_of(arguments.out),
+        spec=arguments.to,
+        wanted=Wanted(memory_extra=arguments.jobs * 6 * MERGE_BYTES, weights_only=arguments.moments == "drop"),
+        parents=tuple(checkpoint.id for checkpoint in every if checkpoint.id),
+        bytes_read=sum(_read_bytes(merged, reader) for reader in readers),
+        report=report,
+    )
+    return transfer.run(merged, job, arguments, console)
 
 
 def _precision(spec: str, every: Sequence[Checkpoint]) -> tuple[bool, str]:
@@ -169,7 +213,7 @@ def _refuse_idle_options(merged: Checkpoint, spec: str, arguments: argparse.Name
 
 def _notes(merged: Merged, weights: Sequence[float], arguments: argparse.Namespace) -> Iterator[str]:
     every, base = [reader.checkpoint for reader in merged.sources], arguments.sources[merged.base]
-    if arguments.weights != "uniform":
+    if arguments.weights not in ("uniform", "greedy"):
         yield "weights: " + ", ".join(f"{path} {w:.6g}" for path, w in zip(arguments.sources, weights, strict=True))
     if note := lora_note(merged.checkpoint):
         yield note
@@ -202,7 +246,7 @@ def _read_bytes(merged: Merged, reader: Reader) -> int:
 def weigh(arguments: argparse.Namespace, checkpoints: Sequence[Checkpoint]) -> list[float]:
     """Return the weight of each checkpoint."""
     mode, count = arguments.weights, len(checkpoints)
-    if mode == "uniform":
+    if mode in ("uniform", "greedy"):
         return kernels.normalized([1.0] * count)
     if mode == "explicit":
         if arguments.values is None:

@@ -62,8 +62,8 @@ class Merged(View):
         int_policy: IntPolicy = "equal",
         about: Mapping[str, Any] = MappingProxyType({}),
     ) -> None:
-        if len(sources) < 2 or len(weights) != len(sources):
-            raise UsageError("a merge needs at least two checkpoints and one weight for each", weights=len(weights))
+        if not sources or len(weights) != len(sources):
+            raise UsageError("a merge needs checkpoints and one weight for each", weights=len(weights))
         self._weights = tuple(weights)
         self._int_policy = int_policy
         self._from: dict[Key, str] = {}

@@ -57,7 +57,7 @@ KERNELS: Final[Mapping[str, tuple[str, Callable[[Values, float], list[float]]]]]
     "score-power": ("score", _power),
 }
 """For each kernel, the metric that it needs from every checkpoint and its weighting function."""
-MODES: Final = ("uniform", "explicit", "ema", "last-k", *KERNELS)
+MODES: Final = ("uniform", "explicit", "ema", "last-k", *KERNELS, "greedy")
 
 
 def normalized(raw: Values) -> list[float]:
