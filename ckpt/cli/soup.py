@@ -134,7 +134,7 @@ class Soup:
             }
             for trial in trials
         ]
-        best = next((trial for trial in reversed(listed) if trial["outcome"] == "kept"), {})
+        best: dict[str, Any] = next((trial for trial in reversed(listed) if trial["outcome"] == "kept"), {})
         return {
             "members": best.get("members", []),
             "score": best.get("score"),

@@ -61,8 +61,9 @@ def _recorded(checkpoint: Checkpoint) -> Table:
 def _candidates(every: Sequence[Checkpoint]) -> Iterator[list[Table]]:
     """Yield a table for each checkpoint, supposing in turn that each form among them is the saved one."""
     forms = [frozenset(_shapes(checkpoint).items()) for checkpoint in every]
-    recorded = next(filter(None, map(_recorded, every)), {})
-    for tables in ([recorded] * len(every), *([*map(rule.table, every)] for rule in CONVENTIONS)):
+    recorded: Table = next(filter(None, map(_recorded, every)), {})
+    inferred: list[list[Table]] = [[rule.table(checkpoint) for checkpoint in every] for rule in CONVENTIONS]
+    for tables in [[recorded] * len(every), *inferred]:
         for saved in sorted(set(forms), key=sorted):
             yield [{} if form == saved else table for form, table in zip(forms, tables, strict=True)]
 

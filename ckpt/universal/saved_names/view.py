@@ -36,7 +36,7 @@ class SavedNames(View):
     def __init__(self, reader: Reader, table: Table) -> None:
         source = reader.checkpoint
         self._reader = reader
-        self._blocks = Blocks(reader, _CACHE_BYTES)
+        self._cache = Blocks(reader, _CACHE_BYTES)
         self._nodes: dict[tuple[str, str], Node] = {}
         self.memory: Final = min(_CACHE_BYTES, source.nbytes)
         recipes: dict[str, list[tuple[str, Any]]] = {}
@@ -77,7 +77,7 @@ class SavedNames(View):
         match recipe:
             case str(name) if tensor := self._reader.checkpoint.states.get((name, like.state)):
                 _require(tensor.dtype == like.dtype, like)
-                return Leaf(self._reader, tensor, self._blocks)
+                return Leaf(self._reader, tensor, self._cache)
             case ["tensor", name, list(shape)]:
                 node = self._node(name, like)
                 _require(node.shape == tuple(shape), like)
