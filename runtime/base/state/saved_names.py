@@ -7,7 +7,9 @@ changed has no recipe, and then nothing is recorded, so that an export never has
 from __future__ import annotations
 
 import os
+import weakref
 from collections.abc import Mapping
+from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -16,18 +18,23 @@ from torch.overrides import TorchFunctionMode
 
 from ..compat.features import SAVED_NAMES
 from ..compat.framework_tables import TRANSFORMERS
-from .transformers_names import empty_like
+from .transformers_names import complete_shape
 
 
 def saved_names(model: Any, own: Mapping[str, torch.Tensor]) -> dict[str, Any]:
     """Return the checkpoint's topic for a model with the tensors `own`. It is empty if they are saved as they are."""
+    return _traced(weakref.ref(model), tuple((name, complete_shape(tensor)) for name, tensor in own.items()))
+
+
+@lru_cache(maxsize=1)  # protect() describes a model whenever a tensor is replaced, and many experts take seconds
+def _traced(model: weakref.ref[Any], own: tuple[tuple[str, tuple[int, ...]], ...]) -> dict[str, Any]:
     TRANSFORMERS.require(SAVED_NAMES)
     from transformers.core_model_loading import revert_weight_conversion
 
-    empty = {name: empty_like(tensor) for name, tensor in own.items()}
+    empty = {name: torch.empty(shape, device="meta") for name, shape in own}
     tracer = _Tracer(empty)
     with tracer:
-        saved = revert_weight_conversion(model, empty)
+        saved = revert_weight_conversion(model(), empty)
     recipes = {name: tracer.recipes.get(tensor) for name, tensor in saved.items()}
     if None in recipes.values():
         return {"tensors": len(own)}

@@ -63,16 +63,16 @@ def conversions(model: Any, own: Iterable[str], saved: Iterable[str]) -> list[Co
     return list(found.values())
 
 
-def empty_like(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a meta tensor of the complete shape, which ZeRO-3 stores in an attribute."""
-    return torch.empty(getattr(tensor, "ds_shape", tensor.shape), device="meta")
+def complete_shape(tensor: torch.Tensor) -> tuple[int, ...]:
+    """Return a tensor's shape, which ZeRO-3 stores in an attribute."""
+    return tuple(getattr(tensor, "ds_shape", tensor.shape))
 
 
 def misread(model: Any, own: Mapping[str, torch.Tensor]) -> list[str]:
     """Return the model's tensors that from_pretrained() would take for saved ones, and so rename or change."""
     found = []
     for rule in conversions(model, own, own):
-        given = {name: empty_like(own[name]) for name in rule.sources}
+        given = {name: torch.empty(complete_shape(own[name]), device="meta") for name in rule.sources}
         try:
             made = rule.run(given.__getitem__) if rule.converter else {}
         except (RuntimeError, ValueError, LookupError):
