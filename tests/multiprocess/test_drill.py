@@ -103,7 +103,7 @@ def test_logging_habits_pass_with_plain_pytorchs_results_and_a_requeue_has_no_se
     options = ("--drill", "--checkpoint-dir", "saved", "--checkpoint-every", "2", "--resume", "latest")
     ended = jobs.job(tmp_path, 1, HABITS, "16", options=options)
     assert ended.code == 0, ended.err
-    for name in ("final.txt", "history.json", "own/latest.pt", "losses.csv", "train.log"):
+    for name in ("final.txt", "history.json", "own/latest.pt", "losses.csv", "train.log", "losses.gz", "settings.txt"):
         assert (tmp_path / name).read_bytes() == (tmp_path / "plain" / name).read_bytes()
     lost = verdict(ended)["lost"]
     assert {"running_loss", "tokens_since_log", "meter", "saved_meter", "sums", "sampler", "window"} <= set(lost)

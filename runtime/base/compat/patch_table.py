@@ -222,9 +222,9 @@ _TORCH: Final = (
         "interop/test_stream_anchors.py",
     ),
     Patch(
-        "runtime/base/repeat/files/rehearsed.py",
-        "builtins.open",
-        "Find the logs that a setup leaves open, so that the rows of a drill can be removed.",
+        "runtime/base/repeat/setup_watch.py",
+        "builtins.open os.environ.__getitem__",
+        "Under --drill, find the logs that a setup leaves open, and whether the script tells its processes apart.",
         "multiprocess/test_drill.py",
     ),
     Patch(

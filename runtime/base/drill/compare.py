@@ -100,11 +100,12 @@ def judge(passes: Sequence[Pass], *, deterministic: bool, by_script: bool) -> Dr
                 return _failed(f"{part} differed {where}", lost)
     elif drifting or differing.keys() - (() if deterministic else (WEIGHTS, FIRST_LOSS)):
         return DrillReport(outcome="repeat")
+    rebuilt = [variable for variable in _recreated(first, second) if first.base.variables[variable.key].tensors]
     observed = [part for part, read in _PARTS.items() if any(read(first.steps))]
     return DrillReport(
         outcome="passed",
         lost=_by_holder([variable.key for variable in lost if variable.own and variable.lasting]),
-        is_intact=not any(variable.lasting for variable in lost),
+        is_intact=not rebuilt and not any(variable.lasting for variable in lost),
         equal=("the restored state", *(part for part in observed if part not in differing)),
         unrepeatable=tuple(differing),
     )

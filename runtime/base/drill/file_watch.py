@@ -93,6 +93,20 @@ class FileWatch:
         for stream in list(self._logs):
             edits.unwatch(stream)
 
+    def flush(self) -> None:
+        """Write the buffered rows, because this process is about to be killed."""
+        for stream in list(self._logs):
+            with contextlib.suppress(OSError, ValueError):
+                stream.flush()
+
+    def accept(self) -> None:
+        """Never undo the changes so far."""
+        self.flush()
+        with contextlib.suppress(OSError):
+            self._files.accept()
+        for stream in list(self._logs):
+            self._watch_rows(stream)
+
     def _watch_rows(self, stream: Any) -> None:
         with contextlib.suppress(OSError, ValueError):
             if os.path.isfile(path := os.readlink(f"/proc/self/fd/{stream.fileno()}")):
@@ -103,8 +117,10 @@ class FileWatch:
 
     def _open_stream(self, open_: Any, file: Any, mode: str = "r", *given: Any, **named: Any) -> Any:
         stream = self._observed(self._open, open_, file, mode, *given, **named)
-        if "a" in mode and not isinstance(file, int) and _is_scripts_call():
-            self._watch_rows(stream)
+        if not isinstance(file, int) and stream.writable() and _is_scripts_call():
+            self._logs.add(stream)
+            if "a" in mode or "r" in mode:
+                self._watch_rows(stream)
         return stream
 
     def _observed(self, observe: Callable[..., None], call: Any, /, *given: Any, **named: Any) -> Any:

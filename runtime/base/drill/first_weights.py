@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Final
 
 import torch
@@ -27,6 +27,8 @@ class FirstWeights:
     seed: int
     digest: str
     magnitudes: list[float]
+    later: list[str] = field(default_factory=list)
+    """The digests after each step. A setup that builds one of those has loaded a file of the drill's steps."""
 
     @staticmethod
     def of(entries: Iterable[Entry]) -> FirstWeights:

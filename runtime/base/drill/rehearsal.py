@@ -37,6 +37,7 @@ from ..repeat import setup
 from ..repeat.files.rehearsed import RehearsedFiles
 from ..snapshot.writer import Snapshots
 from ..state.model_inputs import ModelInputs
+from ..trace.objects import is_own
 from ..trace.unprotected import Protection, UnprotectedState
 from ..trace.variables import script_variables
 from ..trace.writer import entry_digests, leaf_digests, object_tensors, split_metadata
@@ -103,7 +104,10 @@ class Rehearsal:
             self._first = FirstWeights.decode(self._path(INITIAL).read_text())
         if self._number > 1:
             self._earlier = [self._read(number) for number in range(1, self._number)]
-            self._starts_alike = self._first is None or self._first.digest == self._weights().digest
+            self._starts_alike = self._first is None or self._weights().digest in (
+                self._first.digest,
+                *self._first.later,
+            )
             self._loop.outside().on_trial = True
             self._session.withheld_notes = []
         elif not self._number:
@@ -135,6 +139,7 @@ class Rehearsal:
         """Call before the first step. If this is called several times, the last call counts."""
         if self._number and not self._has_stepped:
             self._stop_awaiting_forward()
+            self._end_setup()
             self._start = self._variables()
 
     def note_batch(self, batch: Any) -> None:
@@ -157,6 +162,8 @@ class Rehearsal:
         if not self._number:
             return
         self._stop_awaiting_forward()
+        if updated:
+            self._note_trained_weights()
         self._updates += updated
         if self._pass is None:
             # Most failures come in the middle of an epoch, and lose more there.
@@ -209,8 +216,25 @@ class Rehearsal:
             write_pass(self._session.identity.checkpoints, self._layout, lost)
 
     def _watch_files(self) -> None:
-        if self._number and self._files is None and os.environ.get(env.FILE_GUARD) != "off":
-            self._files = FileWatch(RehearsedFiles(os.environ), setup.open_logs())
+        if (watch := setup.watched()) is None:
+            return
+        if self._number and self._files is None:
+            self._files = FileWatch(RehearsedFiles(os.environ), list(watch.logs))
+        if not self._number or self._session.identity.incarnation or self._loop.models is None:
+            watch.close()
+
+    def _end_setup(self) -> None:
+        """A script that asks whether this is its first process may not repeat the code between protect() and here."""
+        if (watch := setup.watched()) is not None:
+            watch.close()
+            if self._files is not None and not self._session.identity.incarnation and any(map(is_own, watch.askers)):
+                self._files.accept()
+            watch.askers.clear()
+
+    def _note_trained_weights(self) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            first = FirstWeights.decode(self._path(INITIAL).read_text())
+            self._write(INITIAL, replace(first, later=[*first.later, self._weights().digest]).encode())
 
     # ---- recording ----------------------------------------------------------------------------------
 
@@ -276,6 +300,10 @@ class Rehearsal:
     def _report(self, report: DrillReport) -> None:
         """Returns only if this process is not replaced."""
         self._leave()
+        if (watch := setup.watched()) is not None:
+            watch.close()
+        if self._files is not None:
+            self._files.flush()
         if not self._session.report_drill(replace(report, api=self._api())):
             return
         if self._files is not None:

@@ -25,11 +25,12 @@ from . import atomic_save, frameworks
 from .choices import Choices
 from .files.guard import FileGuard, FolderRecorder
 from .files.ownership import Repetition, is_below
-from .files.rehearsed import RehearsedFiles, SetupLogs
+from .files.rehearsed import RehearsedFiles
 from .files.set_aside import SetAside
 from .journal import SetupJournal
 from .output_folders import OutputFolders
 from .patches import replace_everywhere
+from .setup_watch import SetupWatch
 from .stream_seeds import StreamSeeds
 from .trackers import Trackers
 
@@ -60,7 +61,7 @@ class SetupRun:
         self.at_success: Callable[[], None] = lambda: None
         self._in_setup = True
         self._guard = self._new_guard(since)
-        self.logs = SetupLogs() if self._guard is not None and os.environ.get(env.DRILL) == "1" else None
+        self.watch = SetupWatch() if self._guard is not None and os.environ.get(env.DRILL) == "1" else None
 
     def _new_guard(self, since: float | None) -> FileGuard | FolderRecorder | None:
         if os.environ.get(env.FILE_GUARD) == "off":
@@ -70,7 +71,9 @@ class SetupRun:
         named = [os.environ.get(name) for name in (env.RUN_DIR, env.CHECKPOINTS, env.MEMORY)]
         folders = [os.path.realpath(folder) for folder in (*named, *self._journal.checkpoint_folders) if folder]
         busy = tuple(folder for folder in folders if not is_below(os.getcwd(), [folder]))
-        repetition = Repetition(training_since=since, began=time.time(), alone=self._alone, busy_folders=busy)
+        repetition = Repetition(
+            training_since=since, began=time.time(), alone=self._alone, busy_folders=busy, starts_over=starts_over()
+        )
         return FileGuard(self._journal, SetAside(os.environ), str(self._folder), repetition)
 
     def _merged(self, folder: str, suffix: str) -> None:
@@ -98,8 +101,8 @@ class SetupRun:
         """See resumed()."""
         if self._in_setup:
             self._in_setup = False
-            if self.logs is not None:
-                self.logs.close()
+            if self.watch is not None:
+                self.watch.setup_ends()
             if self._guard is not None:
                 self._guard.close()
             self._journal.finish()
@@ -151,9 +154,9 @@ def at_joining(call: Callable[[], None]) -> None:
         _current.at_joining.append(call)
 
 
-def open_logs() -> list[Any]:
-    """Under --drill, the text streams that the setup has opened for writing."""
-    return list(_current.logs.streams) if _current is not None and _current.logs is not None else []
+def watched() -> SetupWatch | None:
+    """What has been observed of the setup under --drill."""
+    return None if _current is None else _current.watch
 
 
 def starts_over() -> bool:

@@ -6,6 +6,7 @@ Under plain Python it does not call Holdfast. Usage: habits.py STEPS. It writes 
 import collections
 import csv
 import dataclasses
+import gzip
 import itertools
 import json
 import logging
@@ -68,8 +69,12 @@ log = logging.getLogger("train")
 log.addHandler(logging.FileHandler("train.log", "w"))
 until = int(sys.argv[1])
 bar = tqdm(total=until, file=sys.stdout)
+packed = gzip.GzipFile("losses.gz", "wb", mtime=0)
+steps = holdfast.protect(model, optimizer).steps(until) if "RANK" in os.environ else range(until)
+if os.environ.get("HOLDFAST_INCARNATION", "0") == "0":
+    Path("settings.txt").write_text("written once")
 
-for step in holdfast.protect(model, optimizer).steps(until) if "RANK" in os.environ else range(until):
+for step in steps:
     began = time.time()
     batch = torch.randn(int(torch.randint(50, 150, ())), 4)
     os.environ["TOKENS"] = str(int(os.environ["TOKENS"]) + len(batch))
@@ -99,6 +104,7 @@ for step in holdfast.protect(model, optimizer).steps(until) if "RANK" in os.envi
     confusion[step % 4, 0] += 1
     log.warning("line %d: %s", next(lines), batch[sampler.integers(50)])
     bar.update()
+    packed.write(b"%f" % value)
     with open("losses.csv", "a", newline="") as file:
         csv.writer(file).writerow([step, value])
     history = Path("history.json")
@@ -106,4 +112,5 @@ for step in holdfast.protect(model, optimizer).steps(until) if "RANK" in os.envi
     if step % 5 == 0:
         os.makedirs(f"own/step-{step}", exist_ok=step > 0)
         torch.save(model.state_dict(), "own/latest.pt")
+packed.close()
 Path("final.txt").write_text(repr([model.weight.tolist(), running_loss, meter.count, sums.tolist()]))

@@ -99,6 +99,11 @@ class FileGuard:
             for path in in_use - self._renewals.candidates:
                 if not self._aside.noted(Note.RENEWED, path):
                     self._aside.put_beside(path)
+            for path in self._restarted_logs() - self._view.changes.keys():
+                with contextlib.suppress(OSError):
+                    if not self._aside.holds(path, status := os.lstat(path)):
+                        self._aside.note(Note.RENEWED, path, status)
+                        self._renewals.candidates.discard(path)
             self._protection.spare_unguarded_moves()
             written = self._journal.written - self._recorded  # Training may have changed the others by now.
             self._recorded |= written
@@ -120,18 +125,24 @@ class FileGuard:
         self._view.close()
         self._leftovers.close()
 
+    def _restarted_logs(self) -> set[str]:
+        """These keep their new files, which unlike a continued one may be compressed, or rewritten in place."""
+        return self._logs.open_paths() if self._repetition.starts_over else set()
+
     def merged(self, folder: str, suffix: str) -> None:
         """After close(): earlier files have taken paths in this folder, and the setup's have got this suffix."""
         paths = [path for path in self._journal.written if is_below(path, [folder])]
         for path in paths:
             self._logs.follow(path)
         in_use = self._logs.unmovable()
+        restarted = self._restarted_logs()
         for path in paths:
             own = path + suffix
             with contextlib.suppress(OSError):
                 if own in in_use or not os.path.isfile(own):
                     continue
-                if self._protection.is_from_setup(path) and self._renewals.renews_file(path, old=path, new=own):
+                is_setups = self._protection.is_from_setup(path)
+                if path in restarted or (is_setups and self._renewals.renews_file(path, old=path, new=own)):
                     if short_text(path) != short_text(own):
                         self._aside.retain(path, path)
                     os.replace(own, path)

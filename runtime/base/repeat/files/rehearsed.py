@@ -11,16 +11,13 @@ which another program has stored something stays. So do the rows of a log that a
 
 from __future__ import annotations
 
-import builtins
 import contextlib
 import fcntl
-import io
 import json
 import os
 import shutil
 import stat
 import uuid
-import weakref
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -28,31 +25,12 @@ from typing import Any, Final
 from holdfast.proto import env
 from holdfast.proto.log import terminal
 
-from ..patches import Interceptor
 from . import edits
 
 _ABSENT: Final = "absent"
 _FOLDER: Final = "folder"
 _APPENDED: Final = "appended"
-
-
-class SetupLogs:
-    """Collects the text streams that are opened for writing until close(), because the steps may add rows to them."""
-
-    def __init__(self) -> None:
-        self.streams = weakref.WeakSet[Any]()
-        self._calls = Interceptor()
-        self._calls.add({builtins.open: self._open})
-
-    def close(self) -> None:
-        """Stop collecting."""
-        self._calls.close()
-
-    def _open(self, open_: Any, file: Any, *given: Any, **named: Any) -> Any:
-        stream = open_(file, *given, **named)
-        if isinstance(stream, io.TextIOWrapper) and stream.writable() and not isinstance(file, int):
-            self.streams.add(stream)
-        return stream
+_ACCEPTED: Final = "accepted"
 
 
 class RehearsedFiles:
@@ -115,18 +93,33 @@ class RehearsedFiles:
 
     def _write(self, path: str, earlier: str, *, in_place: bool = False, size: int = 0) -> None:
         with (self._folder / "log").open("a") as log:
-            log.write("\n" + json.dumps([path, earlier, in_place, size]))
+            log.write("\n" + json.dumps([path, earlier, in_place, size, os.getpid()]))
+
+    def accept(self) -> None:
+        """Never undo what this process has changed so far. Raises OSError."""
+        if self._noted or self._appended:
+            self._write("", _ACCEPTED)
+        for record in self._folder.glob(f"*/*-{os.getpid()}"):
+            record.unlink()
+        self._noted.clear()
+        self._appended.clear()
+
+    def _entries(self) -> list[list[Any]]:
+        entries: list[tuple[int, list[Any]]] = []
+        for line in (self._folder / "log").read_text().splitlines():
+            with contextlib.suppress(ValueError):  # A kill may have cut it short.
+                *entry, process = json.loads(line)
+                entries.append((process, entry))
+                if entry[1] == _ACCEPTED:
+                    entries = [(other, earlier) for other, earlier in entries if other != process]
+        return [entry for _, entry in entries]
 
     def undo(self) -> None:
         """Return the paths to what they were. The first rank of the host does that, and the others wait."""
         with contextlib.suppress(FileNotFoundError), self._locked():
-            entries = []
-            for line in (self._folder / "log").read_text().splitlines():
-                with contextlib.suppress(ValueError):  # A kill may have cut it short.
-                    entries.append(json.loads(line))
             is_shared: dict[str, bool] = {}
             is_complete = True
-            for path, earlier, in_place, size in reversed(entries):
+            for path, earlier, in_place, size in reversed(self._entries()):
                 try:
                     if earlier == _APPENDED:
                         is_shared[path] = self._remove_rows(path) > size

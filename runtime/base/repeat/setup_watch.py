@@ -1,0 +1,49 @@
+"""What a drill must know about a script's setup in order to start the job over."""
+
+from __future__ import annotations
+
+import builtins
+import os
+import sys
+import traceback
+import weakref
+from typing import Any
+
+from holdfast.proto import env
+
+from .patches import Interceptor
+
+
+class SetupWatch:
+    """Observes this process from its construction on."""
+
+    def __init__(self) -> None:
+        self.logs = weakref.WeakSet[Any]()
+        """The streams that the setup has opened for writing, to which the steps may add rows."""
+        self.askers: set[str] = set()
+        """The modules that have read HOLDFAST_INCARNATION, and so may skip in a later process what they did here."""
+        self._calls = Interceptor()
+        self._calls.add({builtins.open: self._open})
+        self._environ: Any = type(os.environ)
+        self._lookup = self._environ.__getitem__
+        self._environ.__getitem__ = lambda environ, key: self._look_up(environ, key)
+
+    def setup_ends(self) -> None:
+        """Stop collecting streams."""
+        self._calls.close()
+
+    def close(self) -> None:
+        """Stop observing the environment."""
+        self._environ.__getitem__ = self._lookup
+
+    def _open(self, open_: Any, file: Any, *given: Any, **named: Any) -> Any:
+        stream = open_(file, *given, **named)
+        if not isinstance(file, int) and stream.writable():
+            self.logs.add(stream)
+        return stream
+
+    def _look_up(self, environ: Any, key: Any) -> Any:
+        if key == env.INCARNATION:
+            modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(sys._getframe()))
+            self.askers.add(next((name for name in modules if name not in (__name__, "os", "collections.abc")), ""))
+        return self._lookup(environ, key)
