@@ -193,6 +193,7 @@ class ProtectedLoop:
             seal=self._retention.complete,
             snapshot=lambda: self._retention.begin(self.step, must=True),
             models=self._modules,
+            has_plain_weights=not isinstance(self._state, DeepSpeedState),
         )
         return Rehearsal(self._session, loop)
 

@@ -111,9 +111,14 @@ def judge(passes: Sequence[Pass], *, deterministic: bool, by_script: bool) -> Dr
     )
 
 
+def is_deterministic(first: Pass, second: Pass) -> bool:
+    """Whether the repeated updates have had the same bits."""
+    return WEIGHTS not in _differing(first.steps, second.steps)
+
+
 def loses_only_values(first: Pass, second: Pass) -> bool:
     """Whether every tensor, generator, iterator and stateful object has come back."""
-    lost = _lost(first, second, exact=WEIGHTS not in _differing(first.steps, second.steps), by_script=False)
+    lost = _lost(first, second, exact=is_deterministic(first, second), by_script=False)
     kinds = {first.base.variables[variable.key].kind for variable in lost if variable.own and variable.lasting}
     return kinds <= {"value", "container"}
 

@@ -19,14 +19,13 @@ import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import torch
 
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Word
-from holdfast.proto.log import terminal
 from holdfast.proto.messages.drill import REPEATED_UPDATES, WARM_UP_UPDATES, Api, DrillReport, DrillState
 from holdfast.proto.messages.rank import Form
 from holdfast.proto.trace import TraceRecord
@@ -41,14 +40,11 @@ from ..trace.objects import is_own
 from ..trace.unprotected import Protection, UnprotectedState
 from ..trace.variables import script_variables
 from ..trace.writer import entry_digests, leaf_digests, object_tensors, split_metadata
-from .compare import BATCH, LOSS, Pass, judge, loses_only_values
+from .compare import BATCH, LOSS, Pass, is_deterministic, judge, loses_only_values
 from .file_watch import FileWatch
-from .first_weights import OTHER_WEIGHTS, FirstWeights
+from .launch_start import REMEDY, LaunchStart
 from .pass_record import read_pass, write_pass
 from .step_watch import StepWatch
-
-INITIAL: Final = 0
-"""The number of the file with samples of the weights that the launch began with."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,6 +61,8 @@ class DrilledLoop:
     """Starts a snapshot of the committed step."""
     models: Sequence[Any] | None = None
     """The modules that the script calls. None for a Trainer, which knows its batches and its loss."""
+    has_plain_weights: bool = False
+    """Whether no master copy or gathered copy would have to follow a change to the owner's weights."""
 
 
 class Rehearsal:
@@ -85,7 +83,8 @@ class Rehearsal:
         self._files: FileWatch | None = None
         self._steady_hooks: ModelInputs | None = None
         self._starts_alike = True
-        self._first: FirstWeights | None = None  # from an earlier process; a launch from a checkpoint has none
+        self._launch: LaunchStart | None = None
+        self._checks_update = False
         self._passed: DrillState | None = None  # in the first steps after starting over
         identity = session.identity
         self._layout = f"{identity.world_size} ranks on {loop.device.type}: {loop.snapshots.owner.plan_digest.hex()}"
@@ -100,14 +99,14 @@ class Rehearsal:
         if formed.drill is None:
             return
         self._number = formed.drill.number
-        if self._path(INITIAL).exists() and not formed.partition.number:  # Otherwise this rank has other parts now.
-            self._first = FirstWeights.decode(self._path(INITIAL).read_text())
+        self._launch = None
+        if not formed.partition.number:  # Otherwise this rank has other parts than at first.
+            loop = self._loop
+            owner = loop.snapshots.owner
+            self._launch = LaunchStart(self._path(0), owner, loop.device, is_writable=loop.has_plain_weights)
         if self._number > 1:
             self._earlier = [self._read(number) for number in range(1, self._number)]
-            self._starts_alike = self._first is None or self._weights().digest in (
-                self._first.digest,
-                *self._first.later,
-            )
+            self._starts_alike = self._launch is None or self._launch.is_reproducible()
             self._loop.outside().on_trial = True
             self._session.withheld_notes = []
         elif not self._number:
@@ -118,8 +117,10 @@ class Rehearsal:
         """Call when the state is complete."""
         if self._passed is not None and not self._has_stepped:
             with contextlib.suppress(FileNotFoundError):  # The rank may have moved to another host.
-                self._loop.outside().on_trial = loses_only_values(self._read(1), self._read(2))
-        self._note_weights(are_final=self._loop.models is None)
+                passes = self._read(1), self._read(2)
+                self._loop.outside().on_trial = loses_only_values(*passes)
+                self._checks_update = is_deterministic(*passes)
+        self._before_step_one(is_final=self._loop.models is None)
         if not self._number or self._has_stepped:
             return
         self._start = self._variables()
@@ -149,7 +150,7 @@ class Rehearsal:
 
     def watch_step(self) -> None:
         """Call when a step begins, so that the code before it does not count as a part of it."""
-        self._note_weights(are_final=True)
+        self._before_step_one(is_final=True)
         if self._pass is not None and self._loop.models is not None:
             self._end_watch()
             self._watch = StepWatch(self._loop.models)
@@ -157,13 +158,13 @@ class Rehearsal:
     def committed(self, *, updated: bool = True, ends_epoch: Callable[[], bool] = bool, loss: float = math.nan) -> None:
         """Call after each commit. After the last step of a pass, this returns only if training continues."""
         if self._passed is not None:
-            self._after_start(self._passed)
+            self._after_start(self._passed, updated=updated)
         self._has_stepped = True
         if not self._number:
             return
         self._stop_awaiting_forward()
-        if updated:
-            self._note_trained_weights()
+        if updated and self._launch is not None:
+            self._launch.record_update()
         self._updates += updated
         if self._pass is None:
             # Most failures come in the middle of an epoch, and lose more there.
@@ -187,26 +188,22 @@ class Rehearsal:
 
     # ---- starting over ------------------------------------------------------------------------------
 
-    def _weights(self) -> FirstWeights:
-        return FirstWeights.of(self._loop.snapshots.owner.entries())
-
-    def _note_weights(self, *, are_final: bool) -> None:
-        """Record or compare the weights before step 1. Unless they `are_final`, the script may still load others."""
-        if self._has_stepped or self._loop.snapshots.owner.step:
+    def _before_step_one(self, *, is_final: bool) -> None:
+        """Unless the state `is_final`, the script may still load weights."""
+        if (launch := self._launch) is None or self._has_stepped or self._loop.snapshots.owner.step:
             return
-        if self._number == 1 and self._first is None:
-            self._write(INITIAL, self._weights().encode())
-        elif self._passed is not None and self._first is not None:
-            weights = self._weights()
-            self._starts_alike = weights.digest == self._first.digest
-            if are_final and self._first.contradicts(weights):
-                self._session.refuse(ConfigError(OTHER_WEIGHTS))
+        if self._number:
+            launch.record()
+        else:
+            self._session.guarded(lambda: launch.repeat(is_final=is_final))
 
-    def _after_start(self, passed: DrillState) -> None:
+    def _after_start(self, passed: DrillState, *, updated: bool) -> None:
         if not self._has_stepped:  # By now the script has imported the modules of its step.
             self._record_pass(passed.lost)
-            if not self._starts_alike and not self._session.identity.rank:
-                terminal.warning(f"warning: {OTHER_WEIGHTS}. Ignore this if each process picks a new seed")
+        if updated and self._checks_update and self._launch is not None:
+            self._checks_update = False
+            if not self._launch.repeats_first_update():
+                self._session.inexact(0, f"the first update after the drill differs from the one before it. {REMEDY}")
         if self._loop.outside().updates >= WARM_UP_UPDATES:
             self._loop.outside().on_trial = False
             self._passed = None
@@ -230,11 +227,6 @@ class Rehearsal:
             if self._files is not None and not self._session.identity.incarnation and any(map(is_own, watch.askers)):
                 self._files.accept()
             watch.askers.clear()
-
-    def _note_trained_weights(self) -> None:
-        with contextlib.suppress(FileNotFoundError):
-            first = FirstWeights.decode(self._path(INITIAL).read_text())
-            self._write(INITIAL, replace(first, later=[*first.later, self._weights().digest]).encode())
 
     # ---- recording ----------------------------------------------------------------------------------
 

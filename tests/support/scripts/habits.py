@@ -53,6 +53,8 @@ def counter():
 
 
 torch.manual_seed(0)
+if not os.path.exists("split.pt"):  # A later setup draws other numbers from here on.
+    torch.save(torch.randperm(64), "split.pt")
 model = torch.nn.Linear(4, 2)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 if os.path.exists("own/latest.pt"):
