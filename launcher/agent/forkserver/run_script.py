@@ -306,7 +306,7 @@ def _finish(loaded: frozenset[str]) -> int:
             _print_uncatchable(f"Exception ignored in: {threading!r}", error)
     for stream in (sys.stdout, sys.stderr):
         try:
-            if stream is not None and not stream.closed:
+            if stream is not None and not getattr(stream, "closed", False):  # A tee often has only two methods.
                 stream.flush()
         except Exception as error:
             code = UNFLUSHED

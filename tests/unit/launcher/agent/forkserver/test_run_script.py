@@ -93,6 +93,10 @@ ENDS = {
     "Ctrl-C": TALKS + "import os, signal, time\nos.kill(os.getpid(), signal.SIGINT); time.sleep(9)",
     "SIGTERM": "import os, signal, time\nos.kill(os.getpid(), signal.SIGTERM); time.sleep(9)",
     "abort": "import os; os.abort()",
+    "stdout replaced by a tee": (
+        "import sys\nclass Tee:\n  def write(self, text): sys.__stdout__.write(text)\n"
+        "  def flush(self): sys.__stdout__.flush()\nsys.stdout = Tee(); print('x')"
+    ),
     "stdout closed": "import sys\nprint('x'); sys.stdout.close()",
     "stdout that cannot be written": "import os, sys\nsys.stdout = open('/dev/full', 'w'); print('x')",
     "stderr gone": "import sys\nsys.stderr = None; 1 / 0",
