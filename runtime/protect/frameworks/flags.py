@@ -142,7 +142,7 @@ class ProgramFlags:
             skipped=self._with_handles(unset | done),
             untouched=self._with_handles(done),
             note=_note(unset.difference(harms), mixed),
-            missing=[f"the flag {name}, whose code must run again but {harm}" for name, harm in harms.items()],
+            missing=[f"the flag {_shown(name)}, whose code must run again but {why}" for name, why in harms.items()],
         )
 
     def _with_handles(self, flags: set[str]) -> set[str]:
@@ -161,9 +161,13 @@ class Decision:
     missing: list[str]
 
 
+def _shown(flag: str) -> str:
+    return ".".join(flag.rsplit(" ", 1))
+
+
 def _note(left: Collection[str], mixed: Collection[str]) -> str:
     parts = {
         "flags that are not restored, so that the code they guard can run again": left,
         "flags that are restored, although the code they guard also changed unprotected state": mixed,
     }
-    return "; ".join(f"{text}: {', '.join(sorted(names))}" for text, names in parts.items() if names)
+    return "; ".join(f"{text}: {', '.join(sorted(map(_shown, names)))}" for text, names in parts.items() if names)

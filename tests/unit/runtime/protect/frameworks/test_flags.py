@@ -19,8 +19,8 @@ from holdfast.runtime.protect.frameworks.framework_state import ATTRIBUTES, with
 from holdfast.runtime.protect.state.script_state import ScriptState
 
 SCALE = 1.0
-LEFT = "flags that are not restored, so that the code they guard can run again: callback done"
-MIXED = "flags that are restored, although the code they guard also changed unprotected state: callback done"
+LEFT = "flags that are not restored, so that the code they guard can run again: callback.done"
+MIXED = "flags that are restored, although the code they guard also changed unprotected state: callback.done"
 
 
 class Job:
@@ -207,12 +207,12 @@ def test_a_flag_with_mixed_effects_is_restored_with_its_settings_and_named(effec
 
 def test_a_block_that_must_run_again_and_changes_protected_state_is_reported_as_lost():
     _, _, missing = restarted(lambda: Once(add_hook, PROTECTED["rate"]))
-    assert missing == ["the flag callback done, whose code must run again but also changes restored state"]
+    assert missing == ["the flag callback.done, whose code must run again but also changes restored state"]
 
 
 def test_a_hook_that_comes_back_only_after_the_first_step_is_reported_as_lost():
     _, _, missing = restarted(lambda: Once(add_hook), late=True)
-    assert missing == ["the flag callback done, whose code must run again but changes the model only after a step"]
+    assert missing == ["the flag callback.done, whose code must run again but changes the model only after a step"]
 
 
 class Switch(Callback):
