@@ -24,6 +24,7 @@ import hashlib
 import inspect
 import json
 import os
+import re
 import runpy
 import secrets
 import select
@@ -63,7 +64,7 @@ READ_AT_IMPORT: Final = ("OMP_", "PYTHON", "TORCH_", "GRPC_", "MKL_", "DS_", "WA
 MODULES: Final = "WARM_MODULES"
 """Environment variable: the image also imports these modules, which are separated by commas."""
 RANKS: Final = "WARM_RANKS"
-"""Environment variable: this many of the ranks that plain torchrun starts are forked too."""
+"""Environment variable: this many of the ranks that plain torchrun starts are forked too. Default: its first ones."""
 PIPES: Final = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
 EXECUTE: Final = subprocess.Popen._execute_child
 REQUEST_BYTES_MOST: Final = 1 << 20
@@ -221,12 +222,17 @@ def _be(request: list[Any], descriptors: list[int]) -> NoReturn:
     standby.ForkServer.start = staticmethod(_start_fork_server)
     subprocess.Popen._execute_child = _fork_service if argv[0].startswith("holdfast.") else EXECUTE
     if argv[0] == "torch.distributed.run":
-        waiting = [_fork_rank() for _ in range(int(environment.get(RANKS, "0")))]
+        waiting = [_fork_rank() for _ in range(int(environment.get(RANKS) or _ranks_per_host(argv)))]
         subprocess.Popen._execute_child = lambda popen, *given: _assign_rank(waiting, popen, *given)
     sys.modules.pop(_main_of(argv[0]), None)  # runpy would warn
     program = fork_server.become(fork_server.Assignment(environment, argv, is_module, cwd))
     fork_server.show(" ".join(argv))  # not a rank
     fork_server.run_to_exit(program)
+
+
+def _ranks_per_host(argv: Sequence[str]) -> int:
+    given = re.search(r"--nproc.per.node[ =](\d+)", " ".join(argv))
+    return int(given[1]) if given and "--no-python" not in argv else 0
 
 
 def _fork_rank() -> tuple[int, socket.socket]:
