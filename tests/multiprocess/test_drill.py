@@ -103,7 +103,8 @@ def test_logging_habits_pass_with_plain_pytorchs_results_and_a_requeue_has_no_se
     options = ("--drill", "--checkpoint-dir", "saved", "--checkpoint-every", "2", "--resume", "latest")
     ended = jobs.job(tmp_path, 1, HABITS, "16", options=options)
     assert ended.code == 0, ended.err
-    for name in ("final.txt", "history.json", "own/latest.pt", "losses.csv", "train.log", "losses.gz", "settings.txt"):
+    logs = ("history.json", "losses.csv", "train.log", "losses.gz", "tee.log", "table.csv")
+    for name in ("final.txt", "own/latest.pt", "settings.txt", *logs):
         assert (tmp_path / name).read_bytes() == (tmp_path / "plain" / name).read_bytes()
     lost = verdict(ended)["lost"]
     assert {"running_loss", "tokens_since_log", "meter", "saved_meter", "sums", "sampler", "window"} <= set(lost)
@@ -138,6 +139,16 @@ def test_such_a_script_is_stopped_if_it_loses_a_variable_and_its_first_weights_a
     ended = jobs.job(tmp_path, 1, script, options=("--drill", "--checkpoint-dir", "saved"))
     assert (ended.code, list(tmp_path.glob("saved/*"))) == (2, []), ended.err
     assert "other initial weights" in ended.errors[0]
+
+
+def test_data_that_a_setup_draws_differently_once_it_has_its_cache_is_named(tmp_path):
+    script = tmp_path / "train.py"
+    cache = "if not os.path.exists('cache'):\n    torch.save(torch.rand(1), 'cache')\n"
+    split = "held_out = torch.randperm(64).tolist()\n"
+    script.write_text(COMPILED.replace("optimizer = ", f"{cache}{split}optimizer = ").replace('== "0"', '!= ""'))
+    ended = jobs.job(tmp_path, 1, script, options=("--drill",))
+    assert (ended.code, summary(ended)[1]) == (0, "NOT exact since step 1"), ended.err
+    assert "has drawn other random numbers, and built held_out differently" in ended.err
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Keeps a program that the script starts during its setup from joining the job in the script's place.
 
 A script that has not imported Holdfast may be a wrapper, whose child is the rank. See runtime/base/rank/ownership.py.
+The file guard also learns of each command here.
 """
 
 from __future__ import annotations
@@ -38,6 +39,8 @@ def _claiming(start: Callable[..., Any], agent_pid: int) -> Callable[..., Any]:
             owner = os.environ.setdefault(env.OWNER, f"{agent_pid}:{os.path.realpath(names.get('__file__', ''))}")
             if env.AGENT in (named.get("env") or ()):
                 named["env"] = {env.OWNER: owner, **named["env"]}
+        command = next((value for value in given if not isinstance(value, subprocess.Popen)), named.get("args"))
+        setup.starts_child(command, named.get("cwd"))
         return start(*given, **named)
 
     return claim_and_start

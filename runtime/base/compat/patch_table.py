@@ -78,7 +78,7 @@ _PYTHON: Final = (
     Patch(
         "launcher/agent/forkserver/early_children.py",
         "subprocess.Popen.__init__ os.system",
-        "Keep a program that the setup starts from joining the job.",
+        "Keep a program that the setup starts from joining the job, or from destroying files.",
         "multiprocess/test_fresh.py",
     ),
     Patch(

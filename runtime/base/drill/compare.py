@@ -258,7 +258,7 @@ def _lost(first: Pass, second: Pass, *, exact: bool, by_script: bool) -> list[_L
 def _recreated(first: Pass, second: Pass) -> list[_Lost]:
     """Data that training has not changed, but that the new process has built differently. Numbers are mostly times."""
     return [
-        _Lost(key, _name(key), own=True, lasting=True, matters=False)
+        _Lost(key, variable_name(key), own=True, lasting=True, matters=False)
         for key, history in _histories(first, second)
         if history.base.own and history.base.digest.startswith("#") and not history.is_trained
         if _digest(history.resumed) != history.base.digest
@@ -290,7 +290,7 @@ def _holder(key: str) -> str:
 def _by_holder(keys: Sequence[str]) -> tuple[str, ...]:
     """Names for a short list, in which an object stands for several of its attributes."""
     counts = Counter(holder for holder in map(_holder, keys) if ":" in holder)
-    return tuple(dict.fromkeys(_name(_holder(key) if counts[_holder(key)] > 1 else key) for key in keys))
+    return tuple(dict.fromkeys(variable_name(_holder(key) if counts[_holder(key)] > 1 else key) for key in keys))
 
 
 def _is_inside(key: str, others: Collection[str]) -> bool:
@@ -298,7 +298,8 @@ def _is_inside(key: str, others: Collection[str]) -> bool:
     return bool(holder) and (holder in others or _is_inside(holder, others))
 
 
-def _name(key: str) -> str:
+def variable_name(key: str) -> str:
+    """How messages name the variable with this key."""
     scope, _, name = key.partition(":")
     return f"{name} in {scope}" if scope else name
 
@@ -311,4 +312,4 @@ def _described(key: str, history: _History) -> str:
         notes.append(f"{resumed} instead of {base.digest}")
     if base.covered:
         notes.append("its protected owner must save and load it")
-    return f"{_name(key)} ({'; '.join(notes)})" if notes else _name(key)
+    return f"{variable_name(key)} ({'; '.join(notes)})" if notes else variable_name(key)

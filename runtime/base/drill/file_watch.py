@@ -13,14 +13,16 @@ import os
 import sys
 import traceback
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Any, Final
 
+from holdfast.proto import env
 from holdfast.proto.log import terminal
 
 from ..repeat import atomic_save, patches
 from ..repeat.files import edits
-from ..repeat.files.ownership import resolved
+from ..repeat.files.open_logs import written_by
+from ..repeat.files.ownership import file_time, is_below, resolved
 from ..repeat.files.rehearsed import RehearsedFiles
 from ..trace.objects import is_own
 
@@ -52,10 +54,12 @@ def _is_scripts_call() -> bool:
 class FileWatch:
     """Wraps the file functions of this process from its construction until close()."""
 
-    def __init__(self, files: RehearsedFiles, logs: Iterable[Any] = ()) -> None:
-        """`logs` are streams that are already open."""
+    def __init__(self, files: RehearsedFiles, logs: Iterable[Any] = (), created: Container[Any] = ()) -> None:
+        """`logs` are streams that are already open, and `created` those whose files this process has created."""
         self._files = files
         self._logs = weakref.WeakSet[Any]()
+        self._created = created
+        self._began = file_time()
         for stream in logs:
             self._watch_rows(stream)
         self._calls = patches.Interceptor()
@@ -99,6 +103,19 @@ class FileWatch:
             with contextlib.suppress(OSError, ValueError):
                 stream.flush()
 
+    def unseen(self) -> list[str]:
+        """The open files that have changed without a record, such as a database. Holdfast's own are left out."""
+        seen = {1, 2}
+        for stream in list(self._logs):
+            with contextlib.suppress(OSError, ValueError):
+                seen.add(stream.fileno())
+        opened = dict(written_by("self"))
+        known = {path for descriptor, path in opened.items() if descriptor in seen}
+        named = [os.environ.get(name) for name in (env.RUN_DIR, env.MEMORY, env.SETUP_RECORDS)]
+        own = ["/dev", *map(os.path.realpath, filter(None, named))]
+        paths = [path for path in set(opened.values()) - known if os.path.isfile(path) and not is_below(path, own)]
+        return sorted(path for path in paths if os.path.getmtime(path) > self._began)
+
     def accept(self) -> None:
         """Never undo the changes so far."""
         self.flush()
@@ -111,6 +128,8 @@ class FileWatch:
         with contextlib.suppress(OSError, ValueError):
             if os.path.isfile(path := os.readlink(f"/proc/self/fd/{stream.fileno()}")):
                 stream.flush()
+                if stream in self._created:
+                    self._files.note_created(path)
                 self._files.note_append(path)
                 edits.watch(stream, self._files.writing)
                 self._logs.add(stream)

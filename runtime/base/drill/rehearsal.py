@@ -26,7 +26,8 @@ import torch
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.proto.lease import Word
-from holdfast.proto.messages.drill import REPEATED_UPDATES, WARM_UP_UPDATES, Api, DrillReport, DrillState
+from holdfast.proto.log import terminal
+from holdfast.proto.messages.drill import REPEATED_UPDATES, WARM_UP_UPDATES, Api, DrillReport, DrillState, listed
 from holdfast.proto.messages.rank import Form
 from holdfast.proto.trace import TraceRecord
 
@@ -36,7 +37,9 @@ from ..repeat import setup
 from ..repeat.files.rehearsed import RehearsedFiles
 from ..snapshot.writer import Snapshots
 from ..state.model_inputs import ModelInputs
+from ..trace.coverage import Coverage
 from ..trace.objects import is_own
+from ..trace.search import Found, Search, script_roots
 from ..trace.unprotected import Protection, UnprotectedState
 from ..trace.variables import script_variables
 from ..trace.writer import entry_digests, leaf_digests, object_tensors, split_metadata
@@ -103,7 +106,8 @@ class Rehearsal:
         if not formed.partition.number:  # Otherwise this rank has other parts than at first.
             loop = self._loop
             owner = loop.snapshots.owner
-            self._launch = LaunchStart(self._path(0), owner, loop.device, is_writable=loop.has_plain_weights)
+            is_writable = loop.has_plain_weights
+            self._launch = LaunchStart(self._path(0), owner, loop.device, self._search, is_writable=is_writable)
         if self._number > 1:
             self._earlier = [self._read(number) for number in range(1, self._number)]
             self._starts_alike = self._launch is None or self._launch.is_reproducible()
@@ -194,8 +198,9 @@ class Rehearsal:
             return
         if self._number:
             launch.record()
-        else:
-            self._session.guarded(lambda: launch.repeat(is_final=is_final))
+        elif names := self._session.guarded(lambda: launch.repeat(is_final=is_final)):
+            note = f"after the drill, the setup has drawn other random numbers, and built {listed(names)} differently"
+            self._session.inexact(0, f"{note}. {REMEDY}")
 
     def _after_start(self, passed: DrillState, *, updated: bool) -> None:
         if not self._has_stepped:  # By now the script has imported the modules of its step.
@@ -216,7 +221,7 @@ class Rehearsal:
         if (watch := setup.watched()) is None:
             return
         if self._number and self._files is None:
-            self._files = FileWatch(RehearsedFiles(os.environ), list(watch.logs))
+            self._files = FileWatch(RehearsedFiles(os.environ), list(watch.logs), watch.created)
         if not self._number or self._session.identity.incarnation or self._loop.models is None:
             watch.close()
 
@@ -234,6 +239,11 @@ class Rehearsal:
         protection = self._loop.protection()
         variables = script_variables(protection.entries, protection.objects, libraries=protection.by_script)
         return replace(self._record(), variables=variables)
+
+    def _search(self) -> list[Found]:
+        protection = self._loop.protection()
+        roots = script_roots(libraries=protection.by_script, modules=True)
+        return list(Search(Coverage(protection.entries, protection.objects)).walk(roots))
 
     def _record(self) -> TraceRecord:
         identity = self._session.identity
@@ -296,6 +306,8 @@ class Rehearsal:
             watch.close()
         if self._files is not None:
             self._files.flush()
+            if report.outcome == "passed" and not self._session.identity.rank and (paths := self._files.unseen()):
+                terminal.warning(f"the drill cannot undo what its steps have written to {listed(paths)}")
         if not self._session.report_drill(replace(report, api=self._api())):
             return
         if self._files is not None:

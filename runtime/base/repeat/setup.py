@@ -80,6 +80,11 @@ class SetupRun:
         if isinstance(self._guard, FileGuard):
             self._guard.merged(folder, suffix)
 
+    def starts_child(self, command: Any, folder: Any) -> None:
+        """See starts_child()."""
+        if isinstance(self._guard, FileGuard):
+            self._guard.starts_child(command, folder)
+
     def joining(self) -> None:
         """See joining()."""
         self.joined = True
@@ -146,6 +151,12 @@ def joining() -> None:
         begin()
     if _current is not None:
         _current.joining()
+
+
+def starts_child(command: Any, folder: Any) -> None:
+    """The setup is about to run a command, given as for subprocess.Popen, in this folder or else the current one."""
+    if _current is not None:
+        _current.starts_child(command, folder)
 
 
 def at_joining(call: Callable[[], None]) -> None:

@@ -20,6 +20,8 @@ class SetupWatch:
     def __init__(self) -> None:
         self.logs = weakref.WeakSet[Any]()
         """The streams that the setup has opened for writing, to which the steps may add rows."""
+        self.created = weakref.WeakSet[Any]()
+        """Those whose files did not exist. A script may conclude from that that it must write a header."""
         self.askers: set[str] = set()
         """The modules that have read HOLDFAST_INCARNATION, and so may skip in a later process what they did here."""
         self._calls = Interceptor()
@@ -37,9 +39,12 @@ class SetupWatch:
         self._environ.__getitem__ = self._lookup
 
     def _open(self, open_: Any, file: Any, *given: Any, **named: Any) -> Any:
+        is_new = isinstance(file, (str, os.PathLike)) and not os.path.lexists(file)
         stream = open_(file, *given, **named)
         if not isinstance(file, int) and stream.writable():
             self.logs.add(stream)
+            if is_new:
+                self.created.add(stream)
         return stream
 
     def _look_up(self, environ: Any, key: Any) -> Any:

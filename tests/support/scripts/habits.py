@@ -11,6 +11,7 @@ import itertools
 import json
 import logging
 import os
+import random
 import sys
 import time
 from pathlib import Path
@@ -52,9 +53,27 @@ def counter():
     return count
 
 
+class Tee:
+    def __init__(self):
+        self.file = open("tee.log", "a")  # noqa: SIM115
+
+    def write(self, text):
+        self.file.write(text)
+
+    def flush(self):
+        self.file.flush()
+
+
 torch.manual_seed(0)
+generators = [random.Random(0), np.random.RandomState(0), np.random.default_rng(0), torch.Generator().manual_seed(0)]
+
+
+def draw():
+    return sum(generator.random() for generator in generators[:3]) + torch.rand((), generator=generators[3]).item()
+
+
 if not os.path.exists("split.pt"):  # A later setup draws other numbers from here on.
-    torch.save(torch.randperm(64), "split.pt")
+    torch.save([torch.randperm(64), draw()], "split.pt")
 model = torch.nn.Linear(4, 2)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 if os.path.exists("own/latest.pt"):
@@ -71,6 +90,10 @@ log = logging.getLogger("train")
 log.addHandler(logging.FileHandler("train.log", "w"))
 until = int(sys.argv[1])
 bar = tqdm(total=until, file=sys.stdout)
+sys.stdout = Tee()
+print("a header")
+needs_header = not os.path.exists("table.csv")
+table = open("table.csv", "a")  # noqa: SIM115
 packed = gzip.GzipFile("losses.gz", "wb", mtime=0)
 steps = holdfast.protect(model, optimizer).steps(until) if "RANK" in os.environ else range(until)
 if os.environ.get("HOLDFAST_INCARNATION", "0") == "0":
@@ -79,6 +102,7 @@ if os.environ.get("HOLDFAST_INCARNATION", "0") == "0":
 for step in steps:
     began = time.time()
     batch = torch.randn(int(torch.randint(50, 150, ())), 4)
+    batch *= draw() if step > 10 else 1
     os.environ["TOKENS"] = str(int(os.environ["TOKENS"]) + len(batch))
     optimizer.param_groups[0]["lr"] = 0.01 if int(os.environ["TOKENS"]) < 1200 else 0.001
     loss = model(batch).square().mean()
@@ -106,6 +130,8 @@ for step in steps:
     confusion[step % 4, 0] += 1
     log.warning("line %d: %s", next(lines), batch[sampler.integers(50)])
     bar.update()
+    print(step)
+    table.write("step\n" * (needs_header and not step) + f"{step}\n")
     packed.write(b"%f" % value)
     with open("losses.csv", "a", newline="") as file:
         csv.writer(file).writerow([step, value])

@@ -52,7 +52,7 @@ def obey(place):
     if not order.exists():
         return
     fault = order.read_text()
-    subprocess.run(["rm", order], check=True)  # a file that a repeated setup deletes itself is put back
+    subprocess.run(["unlink", order], check=True)  # a file that a repeated setup deletes itself is put back
     match fault:
         case "finish":
             sys.exit()

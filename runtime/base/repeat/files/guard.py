@@ -5,7 +5,7 @@
     Owner.RUNNING_JOB  the operation changes only this process's view, which close() discards
 
 Python's file functions are wrapped, because an audit hook cannot redirect an operation, and cannot be removed once
-training resumes. Other programs and C libraries are not affected.
+training resumes. Other programs and C libraries are not affected, but the operands of rm, mv and cp are set aside.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import Any
 from ..choices import CHOICES
 from ..journal import SetupJournal
 from ..patches import Interceptor
-from . import edits
+from . import commands, edits
 from .open_logs import OpenLogs
 from .ownership import Owner, Repetition, birth_time, is_below, resolved
 from .process_files import short_text
@@ -91,8 +91,8 @@ class FileGuard:
 
     def joining(self) -> None:
         """Prepare for the restore, which reads Holdfast's own files, and after which any rank may put files back."""
+        self._logs.flush()  # These writes are still the setup's, and must be recorded.
         with self._calls.suspended():
-            self._logs.flush()
             for path in [path for path in self._view.changes if is_below(path, self._repetition.busy_folders)]:
                 del self._view.changes[path]
             in_use = self._logs.unmovable() if self._aside.folder.exists() and not self._repetition.alone else set()
@@ -124,6 +124,25 @@ class FileGuard:
         self._logs.reconnect()
         self._view.close()
         self._leftovers.close()
+
+    def starts_child(self, command: Any, folder: Any) -> None:
+        """Set aside what a command is about to destroy."""
+        if not self._calls.active:
+            return
+        with self._calls.suspended(), contextlib.suppress(OSError, TypeError, ValueError):  # The call reports those.
+            for change in commands.changes(command, os.path.abspath(folder or ".")):
+                for path in entries_below(change.path):
+                    with contextlib.suppress(FileNotFoundError):  # Another rank's command was first.
+                        self._protect_operand(path, change)
+
+    def _protect_operand(self, path: str, change: commands.Change) -> None:
+        if not self._protection.protect_from_child(path):
+            return
+        for new in change.new_paths:
+            self._note_surplus(new + path.removeprefix(change.path), os.lstat(path), source="")
+        if change.in_place:
+            with self._aside.locked():
+                self._aside.detach(path, copies=True)
 
     def _restarted_logs(self) -> set[str]:
         """These keep their new files, which unlike a continued one may be compressed, or rewritten in place."""

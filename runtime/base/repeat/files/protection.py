@@ -22,7 +22,7 @@ from .ownership import Owner, Repetition, birth_time
 from .private_view import PrivateView
 from .process_files import short_text
 from .renewals import Renewals
-from .set_aside import PREFIX, Note, SetAside
+from .set_aside import PREFIX, Note, SetAside, is_folder
 
 REPORTS: Final = 5
 
@@ -41,6 +41,7 @@ class Protection:
         self.renewals = Renewals(repetition.began)
         self.own_folders = {os.path.realpath(scratch)}
         self._shows_view = False
+        self._has_warned_of_child = False
         self._edited: dict[int, Owner] = {}  # by inode
         self.vacated: set[str] = set()
         """The paths whose files this process has set aside, and to which it has moved no other."""
@@ -100,6 +101,8 @@ class Protection:
                 self.renewals.candidates.add(path)
             return owner
         is_from_setup = self.is_from_setup(path)
+        if owner is Owner.EARLIER:
+            self._aside.note_time(os.path.dirname(path))
         if owner is Owner.EARLIER and not self._aside.add(path, may_copy=is_from_setup):
             owner = Owner.RUNNING_JOB
         if owner is Owner.RUNNING_JOB:
@@ -121,7 +124,23 @@ class Protection:
             return False
         if not self._repetition.alone and not self._aside.noted(Note.FOLDER, path):
             self._aside.note(Note.FOLDER, path, os.lstat(path))
+            self._aside.note_time(path)
+            self._aside.note_time(os.path.dirname(path))
         return True
+
+    def protect_from_child(self, path: str) -> bool:
+        """Protect a file or folder from a process that lacks the view. Returns whether it will come back."""
+        if is_folder(path):
+            return self.protect_folder(path)
+        owner = self.owner(path)
+        if owner is Owner.RUNNING_JOB or (owner is Owner.EARLIER and not self._aside.add(path, may_copy=False)):
+            if not self._has_warned_of_child:
+                remedy = "use os and shutil instead, or skip the command if HOLDFAST_INCARNATION is not 0"
+                terminal.warning(f"a command of the repeated setup may destroy {path}; {remedy}")
+            self._has_warned_of_child = True
+            return False
+        self.protect(path)
+        return self.is_earlier(path)
 
     def _report(self, path: str, owner: Owner) -> None:
         if path not in self._reported and len(self._reported) < REPORTS:

@@ -26,9 +26,11 @@ from holdfast.proto import env
 from holdfast.proto.log import terminal
 
 from . import edits
+from .set_aside import set_time
 
 _ABSENT: Final = "absent"
 _FOLDER: Final = "folder"
+_MODIFIED: Final = "modified"
 _APPENDED: Final = "appended"
 _ACCEPTED: Final = "accepted"
 
@@ -41,20 +43,35 @@ class RehearsedFiles:
         self._folder = Path(environment.get(env.RUN_DIR) or self._private, f".{self._private.name}-drill").absolute()
         self._noted: set[str] = set()
         self._appended: set[str] = set()
+        self._timed: set[str] = set()
 
     def note(self, path: str, *, in_place: bool = False) -> None:
         """Call before a resolved path is created, replaced or removed, or overwritten `in_place`. Raises OSError."""
         if path in self._noted:
             return
         self._folder.mkdir(mode=0o700, exist_ok=True)
+        self._note_time(os.path.dirname(path))
         if not os.path.lexists(path):
             self._write(path, _ABSENT)
         elif stat.S_ISDIR(mode := os.lstat(path).st_mode):
+            self._note_time(path)
             self._write(path, _FOLDER)
         elif stat.S_ISREG(mode) or stat.S_ISLNK(mode):
             self._write(path, self._preserve(path, copies=in_place), in_place=in_place)
         self._noted.add(path)
         self._appended.discard(path)
+
+    def _note_time(self, folder: str) -> None:
+        """Scripts find their newest checkpoint by the time of its folder."""
+        if folder not in self._timed and os.path.isdir(folder):
+            self._write(folder, _MODIFIED, number=os.stat(folder).st_mtime_ns)
+            self._timed.add(folder)
+
+    def note_created(self, path: str) -> None:
+        """Treat a file that is still empty as if the drill's steps had created it. Raises OSError."""
+        if not os.path.getsize(path):
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            self._write(path, _ABSENT)
 
     def note_append(self, path: str) -> None:
         """Call before rows are added to a file, which may not exist yet. Raises OSError."""
@@ -63,7 +80,7 @@ class RehearsedFiles:
         if not os.path.exists(path):
             self.note(path)
         self._folder.mkdir(mode=0o700, exist_ok=True)
-        self._write(path, _APPENDED, size=os.path.getsize(path) if os.path.exists(path) else 0)
+        self._write(path, _APPENDED, number=os.path.getsize(path) if os.path.exists(path) else 0)
         self._appended.add(path)
         self._noted.discard(path)
 
@@ -91,9 +108,10 @@ class RehearsedFiles:
         shutil.copy2(path, held, follow_symlinks=False)
         return held.name
 
-    def _write(self, path: str, earlier: str, *, in_place: bool = False, size: int = 0) -> None:
+    def _write(self, path: str, earlier: str, *, in_place: bool = False, number: int = 0) -> None:
+        """`number` is the size of a log, or the time of a folder."""
         with (self._folder / "log").open("a") as log:
-            log.write("\n" + json.dumps([path, earlier, in_place, size, os.getpid()]))
+            log.write("\n" + json.dumps([path, earlier, in_place, number, os.getpid()]))
 
     def accept(self) -> None:
         """Never undo what this process has changed so far. Raises OSError."""
@@ -103,6 +121,7 @@ class RehearsedFiles:
             record.unlink()
         self._noted.clear()
         self._appended.clear()
+        self._timed.clear()
 
     def _entries(self) -> list[list[Any]]:
         entries: list[tuple[int, list[Any]]] = []
@@ -119,10 +138,12 @@ class RehearsedFiles:
         with contextlib.suppress(FileNotFoundError), self._locked():
             is_shared: dict[str, bool] = {}
             is_complete = True
-            for path, earlier, in_place, size in reversed(self._entries()):
+            for path, earlier, in_place, number in reversed(self._entries()):
                 try:
                     if earlier == _APPENDED:
-                        is_shared[path] = self._remove_rows(path) > size
+                        is_shared[path] = self._remove_rows(path) > number
+                    elif earlier == _MODIFIED:
+                        set_time(path, number)
                     elif not (earlier == _ABSENT and is_shared.get(path)):
                         self._restore(path, earlier, in_place=in_place)
                 except OSError as error:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 from pathlib import Path
 
 from .open_logs import written_by
@@ -51,7 +52,9 @@ class Renewals:
     @functools.cached_property
     def _own(self) -> set[str]:
         outermost = (folder for folder in self.new_folders if os.path.dirname(folder) not in self.new_folders)
-        return identifiers() | set(map(os.path.basename, outermost))
+        names = set(map(os.path.basename, outermost))
+        numbers = {number for name in names for number in re.findall(r"^\D*0*(\d+)$", name)}  # of run7, for a counter
+        return identifiers() | names | numbers
 
     def names_process(self, path: str) -> bool:
         """Whether a file has a pid, a port or a new folder of this process. Call once the setup has ended."""

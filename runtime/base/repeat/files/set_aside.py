@@ -43,6 +43,8 @@ class Note(enum.Enum):
     """Remove this new name or copy of an earlier file. If the note has a `source`, only if that is set aside."""
     FOLDER = enum.auto()
     """Create this folder again."""
+    MODIFIED = enum.auto()
+    """Give this folder its time back if it is created again. Scripts find their newest checkpoint by that time."""
     RENEWED = enum.auto()
     """Let the setup's version stay."""
 
@@ -86,10 +88,17 @@ class SetAside:
     def note(self, kind: Note, path: str, status: os.stat_result, *, source: str = "") -> None:
         """Leave a note for put_back()."""
         entries = {"path": path, "inode": status.st_ino, "mode": status.st_mode, "source": source}
+        entries["modified_ns"] = status.st_mtime_ns
         with contextlib.suppress(OSError):
             for needed in (self.folder, self.folder / "notes"):
                 needed.mkdir(mode=0o700, exist_ok=True)
             self._note_file(kind, path, status).write_text(json.dumps(entries))
+
+    def note_time(self, folder: str) -> None:
+        """Call before an entry leaves this folder."""
+        with contextlib.suppress(OSError):
+            if not self._note_file(Note.MODIFIED, folder, status := os.lstat(folder)).exists():
+                self.note(Note.MODIFIED, folder, status)
 
     def noted(self, kind: Note, path: str) -> dict[str, Any] | None:
         """The note about the file that is now at this path, if any."""
@@ -111,7 +120,7 @@ class SetAside:
                     self._note_file(kind, path, status).unlink()
 
     def _note_file(self, kind: Note, path: str, status: os.stat_result) -> Path:
-        inode = 0 if kind is Note.FOLDER else status.st_ino
+        inode = 0 if kind in (Note.FOLDER, Note.MODIFIED) else status.st_ino
         return self.folder / "notes" / f"{kind.name}-{hashlib.sha256(os.fsencode(path)).hexdigest()}-{inode}"
 
     def _notes(self, kind: Note) -> list[dict[str, Any]]:
@@ -207,6 +216,9 @@ class SetAside:
             for path, file in held.items():
                 with _reported(f"cannot put {path} back from {file}"):
                     self._return_file(file, path)
+            for note in self._notes(Note.MODIFIED):
+                if self.noted(Note.FOLDER, note["path"]):
+                    set_time(note["path"], note["modified_ns"])
             shutil.rmtree(self.folder / "notes", ignore_errors=True)
             for folder in folders:
                 remove_empty(os.path.realpath(folder))
@@ -283,6 +295,12 @@ def _are_equal(first: str | Path, second: str) -> bool:
     if os.path.islink(first) or os.path.islink(second):
         return os.path.islink(first) and os.path.islink(second) and os.readlink(first) == os.readlink(second)
     return filecmp.cmp(first, second, shallow=False)
+
+
+def set_time(path: str, modified_ns: int) -> None:
+    """Set the time of the last modification, unless the path is gone or belongs to another user."""
+    with contextlib.suppress(OSError):
+        os.utime(path, ns=(modified_ns, modified_ns))
 
 
 def is_folder(path: str) -> bool:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.launcher.agent.forkserver.early_children import watch_children
 from holdfast.proto import env
 from holdfast.runtime.base.repeat import setup
 
@@ -59,7 +60,15 @@ def append_header():
         file.write("header\n")
 
 
+def in_shell(line):
+    return lambda: os.system(line)
+
+
 HABITS = {
+    "shell: replace the backup folder": in_shell("rm -rf backup; if [ -d out ]; then mv out backup; fi; mkdir out"),
+    "shell: move into a folder": in_shell("mkdir -p old && cd out && mv b* ../old/ 2>/dev/null"),
+    "shell: copy to a backup": lambda: subprocess.run(["cp", "best", "../best.1"], cwd="out", check=True),
+    "shell: wipe": lambda: subprocess.run(args=["sh", "-c", "rm -r out/*"], check=True),
     "rotate by renaming": lambda: rotate(os.replace),
     "rotate by copying": lambda: rotate(shutil.copy),
     "convert to a backup": lambda: convert("out/best", "best.1"),
@@ -93,7 +102,7 @@ def test_a_habit_has_its_effect_once(job, tmp_path, habit):
         HABITS[habit]()
         for _ in range(3):
             train()
-            job.run(HABITS[habit], train)
+            job.run(lambda: watch_children() or HABITS[habit](), train)
             assert tree(job.work) == tree(plain)
 
 
@@ -146,6 +155,47 @@ def test_an_append_stays_if_another_program_has_appended_after_it(job):
     for _ in range(2):
         job.run(set_up)
     assert (job.work / "out/log").read_text() == "header\nother\n" * 2
+
+
+def test_a_header_that_is_still_buffered_when_training_resumes_is_undone(job):
+    def set_up():
+        log = open("log", "a")  # noqa: SIM115
+        log.write("header\n")
+        return log
+
+    for _ in range(2):
+        job.run(set_up, lambda log: print("row", file=log, flush=True))
+    assert (job.work / "log").read_text() == "header\nrow\nrow\n"
+
+
+def test_wiped_checkpoints_return_with_their_times(job):
+    def save(_):
+        for step in (5, 10):
+            os.makedirs(f"out/step-{step}")
+            Path(f"out/step-{step}/weights").touch()
+            os.utime(f"out/step-{step}", (step, step))
+
+    for then in (save, lambda _: None):
+        job.run(lambda: shutil.rmtree("out", ignore_errors=True), then)
+    assert [os.path.getmtime(job.work / f"out/step-{step}") for step in (5, 10)] == [5, 10]
+
+
+def test_a_counter_of_runs_names_the_folder_that_is_in_use(job):
+    def set_up():
+        number = int(Path("count").read_text()) + 1
+        Path("count").write_text(str(number))
+        os.makedirs(f"runs/run{number:02}", exist_ok=True)
+
+    (job.work / "count").write_text("6")
+    for expected in ("7", "8", "9"):
+        job.run(set_up)
+        assert (job.work / "count").read_text() == expected
+
+
+def test_a_standby_warns_of_a_command_that_destroys_the_jobs_files(job, capfd):
+    for variables in ({}, ALONE):
+        job.run(lambda: watch_children() or os.system("rm -f log"), lambda _: Path("log").touch(), **variables)
+    assert capfd.readouterr().err.count("a command of the repeated setup may destroy") == 1
 
 
 def test_a_staged_copy_of_an_input_stays(job):

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import shutil
+import sqlite3
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,8 @@ from holdfast.proto import env
 from holdfast.runtime.base.drill.file_watch import FileWatch
 from holdfast.runtime.base.repeat.atomic_save import atomic
 from holdfast.runtime.base.repeat.files.rehearsed import RehearsedFiles
+
+from support.repeated_files import tick
 
 
 def tree():
@@ -39,6 +42,7 @@ def process(environment):
 
 def test_the_checkpoints_of_several_processes_are_undone_and_the_earlier_ones_return(environment, tmp_path):
     before = tree()
+    os.utime("old", (5, 5))
     for name in ("step-2", "step-6"):
         with process(environment):
             os.makedirs("partial/inner")
@@ -58,6 +62,7 @@ def test_the_checkpoints_of_several_processes_are_undone_and_the_earlier_ones_re
     assert torch.load("best.pt") == "step-6"
     RehearsedFiles(environment).undo()
     assert tree() == before
+    assert os.path.getmtime("old") == 5
     assert not list(tmp_path.glob(".*-drill"))
 
 
@@ -77,6 +82,14 @@ def test_what_other_programs_may_have_written_stays(environment):
     RehearsedFiles(environment).undo()
     assert os.listdir("results") == ["theirs"]
     assert [Path(name).read_text() for name in ("table", "log", "cache")] == ["header row!", "logrow!", ""]
+
+
+def test_a_database_is_named_because_its_rows_stay(environment):
+    with process(environment) as watch, contextlib.closing(sqlite3.connect("rows.db")) as rows, open("log", "a") as log:
+        tick()
+        rows.execute("create table losses(loss)")
+        print("row", file=log, flush=True)
+        assert [path for path in watch.unseen() if Path(path).parent == Path.cwd()] == [os.path.abspath("rows.db")]
 
 
 def test_changes_are_undone_once_and_not_after_they_were_accepted(environment):
