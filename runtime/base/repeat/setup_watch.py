@@ -7,7 +7,7 @@ import os
 import sys
 import traceback
 import weakref
-from typing import Any
+from typing import Any, cast
 
 from holdfast.proto import env
 
@@ -26,7 +26,7 @@ class SetupWatch:
         """The modules that have read HOLDFAST_INCARNATION, and so may skip in a later process what they did here."""
         self._calls = Interceptor()
         self._calls.add({builtins.open: self._open})
-        self._environ: Any = type(os.environ)
+        self._environ = cast("Any", type(os.environ))
         self._lookup = self._environ.__getitem__
         self._environ.__getitem__ = lambda environ, key: self._look_up(environ, key)
 
