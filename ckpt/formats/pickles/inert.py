@@ -172,12 +172,15 @@ DATA_MODULES: Final = frozenset(
         *("argparse", "array", "collections", "copy_reg", "copyreg", "dataclasses", "datetime", "decimal", "enum"),
         *("fractions", "functools", "ipaddress", "numbers", "pathlib", "random", "re", "time", "typing", "uuid"),
         *("zoneinfo", "abc", "calendar", "cmath", "configparser", "itertools", "math", "optparse", "statistics"),
+        *("bisect", "_bisect", "_collections", "colorsys", "copy", "difflib", "_functools", "hashlib", "_hashlib"),
+        *("heapq", "_heapq", "json", "queue", "_queue", "_random", "struct", "_struct", "textwrap", "unicodedata"),
     )
 )
 """Standard library modules that only hold data or compute."""
 _BUILTINS: Final = (
     r"object|bytearray|complex|x?range|slice|dict|tuple|int|long|float|str|unicode|bool|type|[A-Z]\w*"
     r"|abs|all|any|enumerate|iter|len|max|min|pow|reversed|round|sorted|sum|zip"
+    r"|callable|chr|divmod|filter|format|hash|id|isinstance|issubclass|map|next|ord|reduce|repr"
 )
 _OPERATORS: Final = (
     r"i?(add|sub|mul|matmul|truediv|floordiv|mod|pow)|neg|[lg][te]|eq|ne|(and|or|not)_|getitem|itemgetter"
@@ -186,11 +189,13 @@ DATA_NAMES: Final = {
     **dict.fromkeys(("builtins", "__builtin__"), _BUILTINS),
     **dict.fromkeys(("operator", "_operator"), _OPERATORS),
     **dict.fromkeys(("io", "_io"), "BytesIO|StringIO"),
-    "logging": "getLogger|(Root)?Logger|Manager|PlaceHolder|Formatter|PercentStyle",
+    **dict.fromkeys(("posixpath", "ntpath"), "join|split|splitext|basename|dirname|normpath|abspath"),
+    "contextlib": "nullcontext|suppress",
+    "logging": "getLogger|(Root)?Logger(Adapter)?|Manager|PlaceHolder|Formatter|PercentStyle|debug|info|warning|error",
     "os": "stat_result|terminal_size",
     "platform": "uname_result",
     "signal": "Signals",
-    "string": "Template",
+    "string": "Template|Formatter",
     "types": "SimpleNamespace|MappingProxyType|GenericAlias|NoneType|UnionType",
     "urllib": "(Parse|Split)Result",
 }

@@ -20,19 +20,19 @@ import struct
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Any, Final, NoReturn, cast
 
 from ...dtypes import FROM_TORCH, ITEM_BYTES
 from ...universal.disk import explained
 from ...universal.errors import CorruptError, UnsafeError
 from ...universal.model import ELEMENTS_MAX, Box, Slab, Span, check_dimensions
-from ..pickles.inert import Data, Global, Instance, Make
+from ..pickles.inert import STANDARD, Data, Global, Instance, Make
 from ..pickles.unpickle import loads
 from .containers import Sequential, Zipped, is_sequence, refuse_other_formats
 from .zipfiles import Archive
 
-_MEMBER: Final = re.compile(r"_?[A-Za-z]\w{0,200}")
-_CLASS: Final = re.compile(r"_?[A-Z]\w{0,200}(\.\w{1,200}){0,4}")
+_MEMBER: Final = re.compile(r"_?[A-Za-z]\w{0,200}|__(call|contains|getitem|iter|len|next)__")
+_CLASS: Final = re.compile(r"_?[A-Za-z]\w{0,200}(\.\w{1,200}){0,4}")
 STORAGES: Final[Mapping[str, str]] = {
     "DoubleStorage": "F64",
     "FloatStorage": "F32",
@@ -233,6 +233,8 @@ class _Reader:
             ("torch.nn.parameter", "Parameter"): self._old_parameter,
             ("__builtin__", "getattr"): self._member,
             ("builtins", "getattr"): self._member,
+            ("__builtin__", "print"): self._print,
+            ("builtins", "print"): self._print,
         }
 
     def value(self, data: bytes, names: frozenset[tuple[str, str]]) -> Any:
@@ -335,13 +337,20 @@ class _Reader:
     def _member(self, args: tuple[Any, ...]) -> Global | Instance:
         """getattr() names a nested class, a method, and in early Python 3.11 an enum's member. Other uses are code."""
         match args:
-            case (Global(module=module, name=name), str(member)) if _CLASS.fullmatch(name) and _MEMBER.fullmatch(
-                member
-            ):
+            case (Global(module=module, name=name), str(member)) if _may_be_class(name) and _MEMBER.fullmatch(member):
                 return Global(module, f"{name}.{member}")
             case (owner, str(member)) if not isinstance(owner, Global) and _MEMBER.fullmatch(member):
                 return Instance(Global("builtins", "getattr"), args)
         raise UnsafeError("a pickle names something that is not data", name="__builtin__.getattr", file=self.file)
+
+    def _print(self, args: tuple[Any, ...]) -> NoReturn:
+        """A job may keep `print` as its logger, but only a program calls it while it is loaded."""
+        raise UnsafeError("a pickle names something that is not data", name="__builtin__.print", file=self.file)
+
+
+def _may_be_class(name: str) -> bool:
+    """A class may have any name, but `os` in `torch.os` is the standard library under another module's name."""
+    return _CLASS.fullmatch(name) is not None and STANDARD.isdisjoint(name.split("."))
 
 
 def number(root: Path, value: Any) -> int | float | None:

@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
+import copy
+import functools
+import itertools
+import json
 import logging
 import math
+import os
 import pickle
 import tarfile
 
@@ -15,6 +21,9 @@ from torch import nn
 
 from holdfast.ckpt.cli import main
 from holdfast.ckpt.formats import open_any
+from holdfast.ckpt.formats.pickles.inert import Global
+from holdfast.ckpt.formats.pickles.pickling import Construct
+from holdfast.ckpt.formats.torch_files.write import write_torch
 from holdfast.ckpt.tensors import load
 from holdfast.ckpt.universal.errors import CorruptError
 
@@ -44,6 +53,26 @@ def test_no_value_beside_the_weights_bars_them(protocol, zipped):
     torch.save(value, "a.pt", pickle_protocol=protocol, _use_new_zipfile_serialization=zipped)
     assert ckpt("convert a.pt own --no-sync") == ckpt("export own out --no-sync") == 0
     torch.testing.assert_close(load_file("out/model.safetensors"), WEIGHTS, **EXACT)
+
+
+HARMLESS = {
+    "logger": [print, logging.info, logging.LoggerAdapter(logging.getLogger("job"), {})],
+    "functions": [json.dumps, copy.deepcopy, functools.reduce, os.path.join, isinstance, contextlib.nullcontext()],
+    "methods": [str.lower, dict.get, itertools.repeat(0).__next__],
+}
+
+
+@pytest.mark.parametrize("protocol", [2, 4])
+@pytest.mark.parametrize("kind", HARMLESS)
+def test_a_harmless_function_beside_the_weights_is_not_called_unsafe(kind, protocol):
+    torch.save({"model": WEIGHTS, kind: HARMLESS[kind]}, "a.pt", pickle_protocol=protocol)
+    torch.testing.assert_close(load("a.pt"), WEIGHTS, **EXACT)
+
+
+@pytest.mark.parametrize(("owner", "member"), [("os", "system"), ("Tensor", "__getattribute__")])
+def test_getattr_that_leads_to_code_is_called_unsafe(owner, member, tmp_path):
+    write_torch(tmp_path / "a.pt", {"x": Construct(Global("builtins", "getattr"), (Global("torch", owner), member))})
+    assert ckpt("verify a.pt") == 5
 
 
 @pytest.mark.parametrize("zipped", [True, False])
