@@ -24,7 +24,7 @@ from typing import Any, Final, NoReturn, cast
 
 from ...dtypes import FROM_TORCH, ITEM_BYTES
 from ...universal.disk import explained
-from ...universal.errors import CorruptError, UnsafeError
+from ...universal.errors import CorruptError, UnsafeError, UnsupportedError
 from ...universal.model import ELEMENTS_MAX, Box, Slab, Span, check_dimensions
 from ..pickles.inert import STANDARD, Data, Global, Instance, Make
 from ..pickles.unpickle import loads
@@ -267,7 +267,7 @@ class _Reader:
         if dtype is None or elements is None or not isinstance(key, str) or not is_counts((elements,)):
             raise CorruptError("a storage has an unknown type or invalid length", file=self.file, kind=str(pid[1]))
         known = self.storages.get(key)
-        if known is not None:
+        if known is not None and (elements or known.elements):  # torch lets an empty storage have several dtypes
             if (known.dtype, known.elements) != (dtype, elements):
                 raise CorruptError("one storage is described in two different ways", file=self.file, storage=key)
             return known
@@ -306,6 +306,8 @@ class _Reader:
         check_dimensions(shape, file=self.file, storage=storage.key)
         if (start + extent(shape, strides)) * item > room:
             raise CorruptError("a tensor extends beyond its storage", file=self.file, storage=storage.key, shape=shape)
+        if math.prod(shape) > ELEMENTS_MAX:  # expand() makes a valid tensor of any size
+            raise UnsupportedError("a tensor exceeds Holdfast's limit", file=self.file, shape=shape, limit=ELEMENTS_MAX)
         return Stored(self.file, storage.offset + start * item, dtype, shape, strides, storage.key)
 
     def _first(self, args: tuple[Any, ...]) -> Any:

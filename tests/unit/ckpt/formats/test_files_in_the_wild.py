@@ -95,6 +95,13 @@ def test_a_file_from_before_torch_1_6_is_read_unless_it_is_cut_short(tmp_path):
             open_any(path)
 
 
+def test_an_empty_storage_may_have_two_dtypes():
+    empty = torch.empty(0)
+    saved = {"floats": empty, "integers": empty.view(torch.int32), **WEIGHTS}
+    torch.save(saved, "a.pt")
+    torch.testing.assert_close(load("a.pt"), saved, **EXACT)
+
+
 def first_format(path):
     with tarfile.open(path, "w") as archive:
         archive.addfile(tarfile.TarInfo("sys_info"))
@@ -105,6 +112,7 @@ OTHERS = {
     "plain pickle": lambda path: path.write_bytes(pickle.dumps(WEIGHTS)),
     "safetensors format": lambda path: save_file(WEIGHTS, path),
     "torch 0.1": first_format,
+    "exceeds Holdfast's limit": lambda path: torch.save({"w": torch.ones(1).expand(1 << 31, 1 << 31)}, path),
 }
 
 
