@@ -24,6 +24,7 @@ from .errors import (
     ObjectStoreError,
     StorageError,
     UnsafeError,
+    UnsupportedError,
     UsageError,
 )
 from .manifest import COMMIT, MANIFEST
@@ -32,11 +33,16 @@ _PAYLOAD: Final = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".distcp", ".
 _UNRECOGNISED: Final = ("not a checkpoint", "no such file")
 """Prefixes of the usage errors that concern a file instead of the request."""
 _FILES_MAX: Final = 2000
+_OTHER_FORMAT: Final = ("; unpack it first", ", which Holdfast does not read;")
+"""Parts of the causes that describe an archive or another kind of model, which may well be intact."""
 
 
 @contextlib.contextmanager
 def naming_causes(paths: Sequence[Place]) -> Iterator[None]:
-    """Rewrite an error from the block if a file at or below `paths` explains it. The error keeps its class."""
+    """Rewrite an error from the block if a file at or below `paths` explains it.
+
+    The error keeps its class, unless one of `paths` is itself a file in another format, which is not corrupt.
+    """
     try:
         yield
     except ObjectStoreError:
@@ -45,6 +51,8 @@ def naming_causes(paths: Sequence[Place]) -> Iterator[None]:
         for file in () if "symptom" in error.fields else _suspects(error, [p for p in paths if isinstance(p, Path)]):
             if cause := ordinary_cause(file):
                 what, _, advice = cause.partition("; ")
+                if isinstance(error, CorruptError) and file in paths and any(part in cause for part in _OTHER_FORMAT):
+                    raise UnsupportedError(f"{file} is {what}", next=advice) from error
                 error.message, error.fields = f"{file} is {what}", {**error.fields, "symptom": error.message}
                 error.fields["next"] = advice or "pass another file"
                 error.args = (error.message,)

@@ -22,6 +22,9 @@ from .zipfiles import END, Archive
 _SEQUENCE: Final = re.compile(rb"\x80[\x02-\x05](\x95.{8})?\x8a\x0a\x6c\xfc\x9c\x46\xf9\x20\x6a\xa8\x50\x19", re.DOTALL)
 _OTHERS: Final = (
     (rb"\x80[\x02\x03][}\](c]|\x80[\x04\x05]\x95", "a plain pickle, which torch.save did not write", "pickle.load"),
+    (rb"\(dp[01]\n|\}q[\0\1]|ccollections\nOrderedDict\n", "a plain pickle of protocol 0 or 1", "pickle.load"),
+    (rb"L119547037146038801333356L\n", "from before torch 1.6 with pickle protocol 0 or 1", "torch.load"),
+    (rb"\x93NUMPY", "a NumPy array, which torch.save did not write", "numpy.load"),
     (rb"(.{1024})?sys_info\0.{248}ustar", "in the tar format of torch 0.1, which is not supported", "torch.load"),
     (rb".{4}\0{4}\{\"", "in the safetensors format, but its name does not end with .safetensors", ""),
 )
