@@ -13,8 +13,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from ..formats.registry import parse_target
+from ..formats.torch_files.state_dict import ONE_RANK
 from ..remote.location import Place
-from ..universal.accounting import Keeps, framework_of, keeps_of, left_out, some
+from ..universal.accounting import Keeps, framework_of, keeps_of, left_out, notes_of, some
 from ..universal.disk import place_of
 from ..universal.dtype_conversion import float_dtype
 from ..universal.errors import UsageError
@@ -215,6 +216,8 @@ def _notes(merged: Merged, weights: Sequence[float], arguments: argparse.Namespa
     every, base = [reader.checkpoint for reader in merged.sources], arguments.sources[merged.base]
     if arguments.weights not in ("uniform", "greedy"):
         yield "weights: " + ", ".join(f"{path} {w:.6g}" for path, w in zip(arguments.sources, weights, strict=True))
+    if any(ONE_RANK in notes_of(checkpoint) for checkpoint in every):  # a merge drops its sources' notes
+        yield ONE_RANK
     if note := lora_note(merged.checkpoint):
         yield note
     if arguments.moments == "average":

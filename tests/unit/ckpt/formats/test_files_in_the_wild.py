@@ -143,6 +143,8 @@ def test_a_folder_names_its_readable_files_and_one_rank_is_exported_with_a_warni
     for source in ("run/mp_rank_00/model_optim_rng.pt", "tp2.pt", "tp1.pt"):
         assert ckpt(f"export {source} {source}.out --no-sync") == 0
         assert ("one rank's file" in capsys.readouterr().err) == (source != "tp1.pt")
+        assert ckpt(f"merge tp1.pt {source} --out {source}.soup --to hf --no-sync") == 0
+        assert ("one rank's file" in capsys.readouterr().err) == (source != "tp1.pt")
 
 
 @pytest.mark.parametrize("style", ["one group", "two groups", "lightning"])
