@@ -40,7 +40,11 @@ def score_of(command: Sequence[str], candidate: Path, logs: Path) -> float:
     """Return the number on the last line of the command's output, which goes to `logs`. Raises UsageError."""
     words = [word.replace(_PATH, str(candidate)) for word in command]
     with (logs / "stdout").open("wb") as stdout, (logs / "stderr").open("wb") as stderr:
-        code = subprocess.run(words, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, check=False).returncode
+        try:
+            code = subprocess.run(words, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, check=False).returncode
+        except OSError as error:
+            message = f"the program of --evaluate cannot be started: {error.strerror}"
+            raise UsageError(message, program=words[0], next="check its #! line, or name its interpreter") from None
     printed = _last_lines(logs / "stdout")
     advice = f"its output is in {logs}; repeat the merge to continue with this trial"
     if code:

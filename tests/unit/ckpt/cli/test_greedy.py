@@ -132,12 +132,14 @@ def test_ties_are_broken_by_content():
         ("", "needs a command"),
         ("echo '", "cannot be split"),
         ("./absent", "missing"),
+        ("./score.py", "cannot be started"),
         ("echo 1 | tail", "without a shell"),
         ("echo loss", "not a number"),
         ("sh -c 'echo nan'", "finite score"),
     ],
 )
 def test_a_useless_command_is_explained(command, why, capsys):
+    Path("score.py").chmod(0o755)
     assert main(merge(sources="ab", command=command)) == 2
     assert why in capsys.readouterr().err.splitlines()[-1]
     assert not Path("my $oup").exists()
