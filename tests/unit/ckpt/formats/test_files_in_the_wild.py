@@ -3,8 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
+import copy
+import functools
+import gzip
+import itertools
+import json
 import logging
 import math
+import os
 import pickle
 import tarfile
 
@@ -15,6 +22,9 @@ from torch import nn
 
 from holdfast.ckpt.cli import main
 from holdfast.ckpt.formats import open_any
+from holdfast.ckpt.formats.pickles.inert import Global
+from holdfast.ckpt.formats.pickles.pickling import Construct
+from holdfast.ckpt.formats.torch_files.write import write_torch
 from holdfast.ckpt.tensors import load
 from holdfast.ckpt.universal.errors import CorruptError
 
@@ -46,6 +56,26 @@ def test_no_value_beside_the_weights_bars_them(protocol, zipped):
     torch.testing.assert_close(load_file("out/model.safetensors"), WEIGHTS, **EXACT)
 
 
+HARMLESS = {
+    "logger": [print, logging.info, logging.LoggerAdapter(logging.getLogger("job"), {})],
+    "functions": [json.dumps, copy.deepcopy, functools.reduce, os.path.join, isinstance, contextlib.nullcontext()],
+    "methods": [str.lower, dict.get, itertools.repeat(0).__next__],
+}
+
+
+@pytest.mark.parametrize("protocol", [2, 4])
+@pytest.mark.parametrize("kind", HARMLESS)
+def test_a_harmless_function_beside_the_weights_is_not_called_unsafe(kind, protocol):
+    torch.save({"model": WEIGHTS, kind: HARMLESS[kind]}, "a.pt", pickle_protocol=protocol)
+    torch.testing.assert_close(load("a.pt"), WEIGHTS, **EXACT)
+
+
+@pytest.mark.parametrize(("owner", "member"), [("os", "system"), ("Tensor", "__getattribute__")])
+def test_getattr_that_leads_to_code_is_called_unsafe(owner, member, tmp_path):
+    write_torch(tmp_path / "a.pt", {"x": Construct(Global("builtins", "getattr"), (Global("torch", owner), member))})
+    assert ckpt("verify a.pt") == 5
+
+
 @pytest.mark.parametrize("zipped", [True, False])
 def test_a_module_is_complete_even_if_its_cycle_is_entered_at_a_child(zipped):
     model = nn.Sequential(head := nn.Linear(2, 2), nn.Linear(2, 2), head)
@@ -66,6 +96,13 @@ def test_a_file_from_before_torch_1_6_is_read_unless_it_is_cut_short(tmp_path):
             open_any(path)
 
 
+def test_an_empty_storage_may_have_two_dtypes():
+    empty = torch.empty(0)
+    saved = {"floats": empty, "integers": empty.view(torch.int32), **WEIGHTS}
+    torch.save(saved, "a.pt")
+    torch.testing.assert_close(load("a.pt"), saved, **EXACT)
+
+
 def first_format(path):
     with tarfile.open(path, "w") as archive:
         archive.addfile(tarfile.TarInfo("sys_info"))
@@ -76,6 +113,12 @@ OTHERS = {
     "plain pickle": lambda path: path.write_bytes(pickle.dumps(WEIGHTS)),
     "safetensors format": lambda path: save_file(WEIGHTS, path),
     "torch 0.1": first_format,
+    "pickle of protocol 0": lambda path: path.write_bytes(pickle.dumps(WEIGHTS, 0)),
+    "1.6": lambda path: torch.save(WEIGHTS, path, pickle_protocol=1, _use_new_zipfile_serialization=False),
+    "NumPy": lambda path: path.write_bytes(b"\x93NUMPY\1\0" + bytes(120)),
+    "GGUF": lambda path: path.write_bytes(b"GGUF\3\0\0\0" + bytes(120)),
+    "gzip": lambda path: path.write_bytes(gzip.compress(pickle.dumps(WEIGHTS))),
+    "exceeds Holdfast's limit": lambda path: torch.save({"w": torch.ones(1).expand(1 << 31, 1 << 31)}, path),
 }
 
 
@@ -99,6 +142,8 @@ def test_a_folder_names_its_readable_files_and_one_rank_is_exported_with_a_warni
         torch.save({"model": WEIGHTS, "args": argparse.Namespace(tensor_model_parallel_size=size)}, f"tp{size}.pt")
     for source in ("run/mp_rank_00/model_optim_rng.pt", "tp2.pt", "tp1.pt"):
         assert ckpt(f"export {source} {source}.out --no-sync") == 0
+        assert ("one rank's file" in capsys.readouterr().err) == (source != "tp1.pt")
+        assert ckpt(f"merge tp1.pt {source} --out {source}.soup --to hf --no-sync") == 0
         assert ("one rank's file" in capsys.readouterr().err) == (source != "tp1.pt")
 
 
