@@ -493,6 +493,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             check_conflicts(build_parser(), command)
         arguments, run = parse(argv)
         run.fork_server, run.ranks_open_store = fork_server, ranks_open_store
+        if ranks_open_store and run.local:
+            job_log.warning(f"warning: {UNSHARED_STORE}=1 opens rank 0's store to the network, and is not needed")
         if quiet:
             del os.environ[CPP_LOG]  # torch has read it by now, and the ranks must not inherit it
         with handover.offered(arguments, run):

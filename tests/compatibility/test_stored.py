@@ -16,6 +16,7 @@ from holdfast.ckpt.tensors import load
 
 from compatibility.stored_jobs import PROTECTED, STORED, assert_continues, expected, resume
 from compatibility.surface import call
+from support import warm
 from support.object_store import copy_folder, s3  # noqa: F401
 
 RELEASES = [STORED / name for name in ("b113258", "39506fa", "a6affdf6", "526d1601", "e2393a22")]
@@ -86,7 +87,11 @@ def test_a_protected_loop_resumes_from_a_stored_checkpoint_at_the_same_sample(ra
 @pytest.mark.job
 @pytest.mark.slow("the job imports the framework")
 @pytest.mark.parametrize("framework", ["transformers", "lightning"])
-def test_a_framework_resumes_with_the_attributes_and_flags_that_the_old_release_stored(framework, tmp_path):
+def test_a_framework_resumes_with_the_attributes_and_flags_that_the_old_release_stored(
+    framework, tmp_path, monkeypatch
+):
+    if framework == "transformers":
+        monkeypatch.setenv(warm.MODULES, warm.TRANSFORMERS)
     assert_continues(PROTECTED / framework, tmp_path, "--protect", STORED / "frameworks.py", framework)
 
 

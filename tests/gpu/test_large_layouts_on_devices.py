@@ -4,7 +4,6 @@ import pytest
 import torch
 
 from support import warm
-from support.gpus import TRANSFORMERS
 from support.large_jobs import LAYOUTS, SLICES, assert_same, kills, lost, run
 
 pytestmark = pytest.mark.slow("jobs of four ranks with several failures")
@@ -16,7 +15,7 @@ def alone(tmp_path_factory):
     if torch.cuda.device_count() < 4:
         pytest.skip("needs 4 GPUs")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(warm.MODULES, TRANSFORMERS)
+        patch.setenv(warm.MODULES, warm.TRANSFORMERS)
         yield run(tmp_path_factory.mktemp("alone"), 1, SLICES, "--steps", "6")
 
 

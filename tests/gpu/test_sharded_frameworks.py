@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from support import jobs, warm
-from support.gpus import TRANSFORMERS, require_gpus
+from support.gpus import require_gpus
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "sharded_frameworks.py"
 KILLS = ["rank=1,step=8,at=commit", "rank=0,step=11,at=commit"]
@@ -20,8 +20,7 @@ def pretrained(tmp_path, monkeypatch):
     from transformers import LlamaConfig, LlamaForCausalLM
 
     require_gpus(2)
-    monkeypatch.setenv(warm.MODULES, TRANSFORMERS)
-    monkeypatch.setenv(warm.RANKS, "2")
+    monkeypatch.setenv(warm.MODULES, warm.TRANSFORMERS)
     monkeypatch.setenv("USE_HUB_KERNELS", "0")  # On a GPU, transformers would download compiled kernels.
     torch.manual_seed(0)
     sizes = {"vocab_size": 65, "hidden_size": 16, "intermediate_size": 17, "num_attention_heads": 2}

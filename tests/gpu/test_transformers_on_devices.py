@@ -7,7 +7,6 @@ import pytest
 import torch
 
 from support import jobs, warm
-from support.gpus import TRANSFORMERS
 from support.protect_jobs import different, run
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "gpu_adapters.py"
@@ -17,7 +16,7 @@ MIB = 1 << 20
 @pytest.fixture(autouse=True, scope="module")
 def image():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(warm.MODULES, TRANSFORMERS)
+        patch.setenv(warm.MODULES, warm.TRANSFORMERS)
         yield
 
 

@@ -37,9 +37,7 @@ def train(folder, kind, layout, steps, *options, ranks=2, faults=None):
 )
 def test_a_job_keeps_its_bits_through_a_kill_and_a_resume(tmp_path, kind, layout, every):
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    plain = jobs.execute(
-        tmp_path / "plain", [*command, str(SCRIPT), kind, layout, "9", "--plain"], env=IMAGE | {warm.RANKS: "2"}
-    )
+    plain = jobs.execute(tmp_path / "plain", [*command, str(SCRIPT), kind, layout, "9", "--plain"], env=IMAGE)
     assert plain.code == 0, plain.err
     saved = str(tmp_path / "saved")
     options = ("--snapshot-every", every, "--checkpoint-dir", saved)

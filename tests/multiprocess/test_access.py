@@ -143,6 +143,14 @@ def test_a_one_host_job_listens_on_loopback_only_and_keeps_its_files_private(
         assert not (tmp_path / "state").exists()
 
 
+@pytest.mark.parametrize("value", ["0", "1"])
+def test_a_one_host_job_warns_if_the_users_variable_opens_its_store(tmp_path: Path, value: str) -> None:
+    with LoopbackJob(tmp_path, 1) as job:
+        job.start(0, "--no-python", "true", meet=False, variables={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": value})
+        assert job.wait([0], DEADLINE_S) == [0], job.output()
+        assert job.output().count("opens rank 0's store to the network") == int(value)
+
+
 def test_a_job_with_a_shared_home_admits_only_its_own_hosts(tmp_path: Path) -> None:
     with LoopbackJob(tmp_path, 2) as job:
         train, home = command(job, "trainer"), {"XDG_STATE_HOME": str(tmp_path / "home")}

@@ -17,6 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 from holdfast.benchmarks.testing.ranks import Rank, run_ranks
 from holdfast.runtime.protect.state.ddp_buckets import fix_buckets
 
+from support import warm
+
 WIDTH, LAYERS, RANKS, STEPS = 32, 6, 3, 4
 LAYER_BYTES = 4 * (WIDTH + 1) * WIDTH
 LAYER_MB = LAYER_BYTES / 2**20
@@ -174,7 +176,7 @@ def rank_main(rank: Rank) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def ranks() -> list[dict[str, Any]]:
-    return run_ranks(f"{Path(__file__).resolve()}:rank_main", RANKS, {})
+    return run_ranks(f"{Path(__file__).resolve()}:rank_main", RANKS, {}, popen=warm.Popen)
 
 
 @pytest.mark.parametrize("name", CASES)

@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from holdfast.launcher.coordinator_client import ControlClient
 
 from support import jobs, warm
-from support.large_jobs import LAYOUTS, MODULES, SCRIPT, SLICES, assert_same, kills, lost, run
+from support.large_jobs import LAYOUTS, SCRIPT, SLICES, assert_same, kills, lost, run
 from support.loopback import LoopbackJob
 from support.scripts import largejob
 from support.waiting import wait_for
@@ -36,7 +36,7 @@ def alone(tmp_path_factory):
         return run(tmp_path_factory.mktemp("alone"), 1, SLICES | config, "--model", model, *arguments)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(warm.MODULES, MODULES)
+        patch.setenv(warm.MODULES, warm.TRANSFORMERS)
         yield reference
 
 

@@ -11,7 +11,7 @@ from holdfast.ckpt.saver.step_selection import committed_steps
 from holdfast.ckpt.tensors import load
 
 from long.host_losses import count, is_protected, options_of
-from support import jobs, warm
+from support import jobs
 from support.hosts import Hosts, start_job, wait_for
 from support.jobs import DEADLINE_S
 from support.protect_jobs import SCRIPTS, different, left_in, run
@@ -22,7 +22,7 @@ needs_hosts = pytest.mark.skipif(Hosts.available() is not None, reason=f"no name
 def under_torchrun(folder, ranks, *arguments):
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(ranks)]
     script = [str(SCRIPTS / "held.py"), "--plain", "--out", "out", *arguments]
-    ended = jobs.execute(folder, [*command, *script], env={warm.RANKS: str(ranks)})
+    ended = jobs.execute(folder, [*command, *script])
     assert ended.code == 0, ended.err
     return left_in(folder / "out", ranks, "", [])
 

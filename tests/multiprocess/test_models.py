@@ -16,7 +16,6 @@ from support import (
     warm,
     zoo,
 )
-from support.large_jobs import MODULES
 from support.variants import LONG
 
 HELPERS = Path(__file__).resolve().parents[1] / "support"
@@ -29,7 +28,7 @@ SCRIPT = HELPERS / "scripts" / "modeljob.py"
 def shared_imports():
     """Importing transformers would take longer than most of these jobs."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(warm.MODULES, MODULES)
+        patch.setenv(warm.MODULES, warm.TRANSFORMERS)
         yield
 
 

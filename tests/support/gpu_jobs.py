@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from support import jobs, warm
+from support import jobs
 from support.gpus import require_gpus
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "gpujob.py"
@@ -25,7 +25,7 @@ def run(folder, ranks, options, arguments, faults=(), **variables):
 def under_torchrun(folder, script, *arguments):
     require_gpus(2)
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(script)]
-    ended = jobs.execute(folder, [*command, *arguments, "--plain", "--out", "out"], env={warm.RANKS: "2"})
+    ended = jobs.execute(folder, [*command, *arguments, "--plain", "--out", "out"])
     assert ended.code == 0, ended.err
     return ended
 

@@ -3,9 +3,6 @@
 import pytest
 import torch
 
-TRANSFORMERS = "transformers.trainer,transformers.models.llama.modeling_llama,peft"
-"""What a job's image can import in advance without starting the driver."""
-
 
 def require_gpus(count):
     if torch.cuda.device_count() < count:

@@ -10,8 +10,6 @@ from holdfast.benchmarks.testing.final_state import differences
 from support import jobs
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "largejob.py"
-MODULES = "peft,transformers.models.llama.modeling_llama"
-"""Importing these would take longer than most jobs."""
 SLICES = {"tensor_slices": 4}
 LAYOUTS = {
     "TP2xPP2": SLICES | {"tensor_parallel": 2, "stages": 2},

@@ -99,7 +99,6 @@ def _run(stack: Stack, folder: Path, launcher: list[str], arguments: list[str], 
         "PYTHONPATH": os.pathsep.join([*filter(None, [os.environ.get("PYTHONPATH")]), *folders]),
         "OMP_NUM_THREADS": "1",
         warm.MODULES: ",".join(stack.modules),
-        warm.RANKS: str(stack.ranks),
     }
     with open(log := folder / "output.log", "w") as file:
         streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}

@@ -63,8 +63,10 @@ SERVICES: Final = (
 READ_AT_IMPORT: Final = ("OMP_", "PYTHON", "TORCH_", "GRPC_", "MKL_", "DS_", "WARM_MODULES")
 MODULES: Final = "WARM_MODULES"
 """Environment variable: the image also imports these modules, which are separated by commas."""
+TRANSFORMERS: Final = "peft,transformers.trainer,transformers.models.llama.modeling_llama"
+"""The value of MODULES for jobs with transformers, so that they share one image. It starts no GPU driver."""
 RANKS: Final = "WARM_RANKS"
-"""Environment variable: this many of the ranks that plain torchrun starts are forked too. Default: its first ones."""
+"""Environment variable: this many of the ranks that plain torchrun starts are forked too; by default, the first."""
 PIPES: Final = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
 EXECUTE: Final = subprocess.Popen._execute_child
 REQUEST_BYTES_MOST: Final = 1 << 20
@@ -145,7 +147,7 @@ def _python_program(command: Sequence[str]) -> tuple[list[str], bool, list[str]]
 
 def _image(environment: dict[str, str]) -> socket.socket:
     """The socket to an image that has imported everything with this environment. Starts one if necessary."""
-    read = sorted(item for item in environment.items() if item[0].startswith(READ_AT_IMPORT))
+    read = sorted((name, value) for name, value in environment.items() if value and name.startswith(READ_AT_IMPORT))
     SOCKETS.mkdir(0o700, exist_ok=True)
     path = str(SOCKETS / hashlib.sha256(repr(read).encode()).hexdigest()[:12])
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as theirs, (SOCKETS / "lock").open("w") as lock:

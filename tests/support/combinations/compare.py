@@ -94,7 +94,7 @@ def _saved(folder, model=None):
 def _under_torchrun(folder, job):
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(ranks_of(job))]
     command += [str(SCRIPTS["protect"]), json.dumps(job), str(STEPS), "--plain"]
-    ended = jobs.execute(folder, command, env=IMAGE | {warm.RANKS: str(ranks_of(job))}, deadline_s=DEADLINE_S)
+    ended = jobs.execute(folder, command, env=IMAGE, deadline_s=DEADLINE_S)
     (folder / "output").write_text(ended.out + ended.err)
     assert ended.code == 0, f"it fails under torchrun\n{ended.err}"
     return torch.load(folder / "state.pt")

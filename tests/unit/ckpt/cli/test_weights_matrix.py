@@ -25,6 +25,7 @@ from holdfast.ckpt.universal.model import TensorState
 from holdfast.ckpt.universal.write.writer import Details, Writer
 from holdfast.runtime.base.state.model_configs import configs_of
 
+from support import warm
 from support.jobs import execute
 from support.scripts import model_sources
 from support.scripts.model_sources import STOP_TOKENS, TOKENS, TRAININGS, base_of, checkpoint_of, model_of
@@ -56,7 +57,7 @@ def root(tmp_path_factory):
     model_sources.save_bases(folder)
     for job in TRAININGS:
         run = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--standbys", "0", "--checkpoint-dir", job]
-        ended = execute(folder, [*run, model_sources.__file__, job])
+        ended = execute(folder, [*run, model_sources.__file__, job], env={warm.MODULES: warm.TRANSFORMERS})
         assert ended.code == 0, ended.err
     return folder
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import pydoc
-import subprocess
 import sys
 import textwrap
 from operator import attrgetter
@@ -17,6 +16,8 @@ import holdfast
 from holdfast.runtime.protect import api, deprecated
 from holdfast.runtime.protect.data.loader import Batches
 from holdfast.runtime.protect.loop import ProtectedLoop
+
+from support import jobs
 
 pytestmark = pytest.mark.job
 
@@ -43,10 +44,11 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 """
 
 
-def run_alone(script):
+def run_alone(folder, script):
     """Run a script in a process of its own, because protect() can be called only once and installs global hooks."""
-    done = subprocess.run([sys.executable, "-c", SETUP + textwrap.dedent(script)], capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
+    (folder / "alone.py").write_text(SETUP + textwrap.dedent(script))
+    ended = jobs.execute(folder, [sys.executable, "alone.py"])
+    assert ended.code == 0, ended.err
 
 
 def public(names):
@@ -75,8 +77,8 @@ def test_a_deprecated_method_warns_at_its_caller_and_forwards(name, target):
     assert caught[0].filename == __file__
 
 
-def test_the_public_members_work_without_a_warning():
-    run_alone("""
+def test_the_public_members_work_without_a_warning(tmp_path):
+    script = """
         run = holdfast.protect(model, optimizer)
         run.memory = {"seen": []}
         for epoch in run.epochs(2):
@@ -89,11 +91,12 @@ def test_the_public_members_work_without_a_warning():
         run.end()
         assert (type(run), run.step, run.source, run.safe_step) == (holdfast.Protected, 6, "fresh", -1)
         assert not hasattr(run, "no_such_member")
-    """)
+    """
+    run_alone(tmp_path, script)
 
 
-def test_the_deprecated_constructor_and_attributes_work_with_a_warning():
-    run_alone("""
+def test_the_deprecated_constructor_and_attributes_work_with_a_warning(tmp_path):
+    script = """
         with warnings.catch_warnings(record=True, action="always") as caught:
             run = holdfast.Protected({"model": model, "optimizer": optimizer}, every=1)
             run.memory["best"] = 3
@@ -103,7 +106,8 @@ def test_the_deprecated_constructor_and_attributes_work_with_a_warning():
             "holdfast.Protected()", "holdfast.Protected.state_dict()", "holdfast.Protected.fences"
         ]
         assert list(run.steps(until=2)) == [0, 1]
-    """)
+    """
+    run_alone(tmp_path, script)
 
 
 def test_only_the_doubt_about_a_loader_that_is_read_again_can_be_settled_by_verification():

@@ -2,6 +2,7 @@
 
 import weakref
 from dataclasses import replace
+from functools import cache
 
 import pytest
 import torch
@@ -68,6 +69,13 @@ def job_of(ranks, *, listed=False, blocks=3, **arguments):
     )
 
 
+@cache
+def one_rank(**arguments):
+    reference = job_of(1, **arguments)
+    reference.train(3)
+    return reference
+
+
 def assert_same(job, reference):
     states = [
         put_together((_label(entry, divided=True), entry.tensor) for one in each.engines for entry in one.entries())
@@ -91,8 +99,8 @@ def assert_same(job, reference):
     ids=lambda arguments: "-".join(arguments),
 )
 def test_three_replicas_have_the_bits_of_one_rank_through_a_kill(zero, arguments):
-    reference, job = job_of(1, **arguments), job_of(3, zero=zero, **arguments)
-    reference.train(3)
+    reference = one_rank(**arguments)
+    job = job_of(3, zero=zero, **arguments)
     job.train(3, [f"rank=1,step=2,at={'backward' if zero == 1 else 'scatter'}"])
     assert job.dead == {1}
     job.recover()

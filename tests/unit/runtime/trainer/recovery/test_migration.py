@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import cache
 from typing import Any
 
 import pytest
@@ -65,8 +66,7 @@ def go_over(
 
 @pytest.mark.parametrize("zero", [0, 1])
 def test_layers_and_microbatches_go_to_other_ranks_and_back_with_the_same_bits(host: Host, zero: int) -> None:
-    alone = ThreadedJob(1, "exact", **arguments())
-    alone.train(12)
+    alone = one_rank("made by functions", 12)
     threaded = ThreadedJob(4, "exact", manager_socket=host.manager_socket, **arguments(stages=2, replicas=2, zero=zero))
     threaded.train(3)
     # Rank 3 is lost: the other replica of its stage takes its microbatches, and nothing moves.
@@ -127,6 +127,16 @@ MODELS: dict[str, Callable[[], dict[str, Any]]] = {
 }
 
 
+WITHOUT_ZERO = {"ZeRO-1": "made by functions", "the same with ZeRO-1": "the script's own modules, tied and frozen"}
+
+
+@cache
+def one_rank(model: str, steps: int) -> ThreadedJob:
+    alone = ThreadedJob(1, "exact", **arguments(**MODELS[model]()))
+    alone.train(steps)
+    return alone
+
+
 def any_partition(number: int, draw: random.Random) -> Partition:
     ranks = [0, *draw.sample([1, 2, 3], draw.randint(1, 3))]
     draw.shuffle(ranks)
@@ -143,8 +153,7 @@ def test_layers_move_between_any_partitions_from_live_ranks_and_from_snapshots(
     host: Host, model: str, seed: int
 ) -> None:
     draw, now = random.Random(f"{model} {seed}"), INITIAL_PARTITION
-    alone = ThreadedJob(1, "exact", **arguments(**MODELS[model]()))
-    alone.train(12)
+    alone = one_rank(WITHOUT_ZERO.get(model, model), 12)
     threaded = ThreadedJob(
         4, "exact", manager_socket=host.manager_socket, **arguments(stages=2, replicas=2, **MODELS[model]())
     )
@@ -171,10 +180,8 @@ def two(host: Host) -> ThreadedJob:
 
 
 def assert_ends_as_one_rank(threaded: ThreadedJob) -> None:
-    alone = ThreadedJob(1, "exact", **arguments())
-    for one in (alone, threaded):
-        one.train(6)
-    assert_equal(threaded, alone)
+    threaded.train(6)
+    assert_equal(threaded, one_rank("made by functions", 6))
 
 
 def test_only_the_layer_that_moves_is_sent_and_those_that_stay_are_not_copied(two: ThreadedJob) -> None:
