@@ -48,10 +48,8 @@ OFFLINE = ("unshare", "--net", "--uts", "sh", "-ec", 'ip link set lo up; hostnam
 TESTS = ("tests/compatibility", "tests/multiprocess", "tests/sim", "tests/unit", "tests/property", "benchmarks/tests")
 SMOKE_TESTS = (
     *(f"test_{name}.py" for name in ("recovery", "smoke", "private_names", "leaving", "arriving", "real_folders")),
-    *(f"test_{name}.py" for name in ("trackers", "owners", "stream_anchors")),
+    *(f"test_{name}.py" for name in ("trackers", "owners", "stream_anchors", "protect_deepspeed")),
     "test_launch_commands.py::test_accelerates_default_configuration_gives_the_options_and_the_environment[fsdp]",
-    "test_protect_deepspeed.py::"
-    "test_a_recovery_under_zero3_loads_the_pretrained_weights_only_if_the_script_reads_them[flags0-1]",
 )
 """The part of tests/interop that CI runs."""
 

@@ -14,17 +14,14 @@ from holdfast.ckpt.tensors import load
 from support import stacks
 from support.stacks import DEEPSPEED, LIGHTNING, Stack
 
-pytestmark = [
-    pytest.mark.usefixtures("deepspeed"),
-    pytest.mark.slow("jobs that import DeepSpeed"),
-    pytest.mark.long,
-]
+pytestmark = [pytest.mark.usefixtures("deepspeed"), pytest.mark.slow("jobs that import DeepSpeed")]
 
 
 def loop(*arguments: str, ranks: int = 2) -> Stack:
     return Stack("zero", "", "zero.py", DEEPSPEED, options=(), arguments=arguments, ranks=ranks)
 
 
+@pytest.mark.long
 def test_a_restored_engine_trains_as_the_original_and_unsupported_ones_are_refused_by_name(tmp_path: Path) -> None:
     """On three ranks, because the sum of two gradients does not depend on their order."""
     job = stacks.original(replace(loop(ranks=3), script="../fixtures/deepspeed_restore.py"), tmp_path)
@@ -42,6 +39,7 @@ def test_a_restored_engine_trains_as_the_original_and_unsupported_ones_are_refus
         assert "\n" not in message
 
 
+@pytest.mark.long
 def test_commits_between_updates_and_overflows_lose_nothing_in_two_kills(tmp_path: Path) -> None:
     stack = loop("--zero2", "--fp16", "--report-loss", ranks=3)
     original = stacks.original(stack, tmp_path / "original")
@@ -51,6 +49,7 @@ def test_commits_between_updates_and_overflows_lose_nothing_in_two_kills(tmp_pat
     assert [(one["resume_step"] % 2, one["exact"]) for one in killed.of("recovery")] == [(0, True)] * 2, killed.output
 
 
+@pytest.mark.long
 def test_a_checkpoint_resumes_exactly_and_also_under_another_stage_and_world_size(tmp_path: Path) -> None:
     def checkpoints(name: str) -> tuple[str, ...]:
         return "--checkpoint-dir", str(tmp_path / name)
@@ -71,6 +70,7 @@ def test_a_checkpoint_resumes_exactly_and_also_under_another_stage_and_world_siz
     assert 0 < torch.stack(distances).max() < 0.02, "one update moves a weight by about the learning rate"
 
 
+@pytest.mark.long
 def test_muon_resumes_from_a_checkpoint_and_survives_a_kill(tmp_path: Path) -> None:
     """Two ranks store the momentum of a matrix that they share."""
     stack = loop("--zero2", "--muon")
@@ -83,6 +83,7 @@ def test_muon_resumes_from_a_checkpoint_and_survives_a_kill(tmp_path: Path) -> N
     assert resumed.files == original.files, resumed.output
 
 
+@pytest.mark.long
 def test_the_cpu_optimizer_is_protected_and_its_recovery_is_reported_as_inexact(tmp_path: Path) -> None:
     stack = loop("--zero2", "--cpu-adam")
     original = stacks.original(stack, tmp_path / "original")
@@ -96,6 +97,7 @@ def test_the_cpu_optimizer_is_protected_and_its_recovery_is_reported_as_inexact(
 
 
 @pytest.mark.parametrize("stage", ["--zero2", "--zero3"])
+@pytest.mark.long
 def test_lightnings_strategy_passes_the_drill_and_survives_a_kill(stage: str, tmp_path: Path) -> None:
     stack = Stack("zero_lightning", "", "zero_lightning.py", (*DEEPSPEED, *LIGHTNING), arguments=(stage,))
     original = stacks.original(stack, tmp_path / "original")
@@ -107,7 +109,12 @@ def test_lightnings_strategy_passes_the_drill_and_survives_a_kill(stage: str, tm
 
 @pytest.mark.parametrize(
     ("flags", "switch", "loads"),
-    [((), "on", 1), (("--reference",), "on", 1), (("--reads-weights",), "on", 3), ((), "off", 3)],
+    [
+        ((), "on", 1),
+        pytest.param(("--reference",), "on", 1, marks=pytest.mark.long),
+        pytest.param(("--reads-weights",), "on", 3, marks=pytest.mark.long),
+        pytest.param((), "off", 3, marks=pytest.mark.long),
+    ],
 )
 def test_a_recovery_under_zero3_loads_the_pretrained_weights_only_if_the_script_reads_them(
     flags: tuple[str, ...], switch: str, loads: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
