@@ -70,7 +70,7 @@ def test_a_subclass_gets_its_attributes_back_after_kills_in_evaluation(
     assert killed.files == stacks.original(stack, tmp_path / "original").files != {}, killed.output
     assert [event["exact"] for event in killed.of("recovery")] == [True, True], killed.output
     assert all(event["resume_step"] > 0 for event in killed.of("recovery")), killed.output
-    left = {"transformers": "EndNoise ended, trainer hooked", "lightning": "module hooked"}[stack.name]
+    left = {"transformers": "EndNoise.ended, trainer.hooked", "lightning": "module.hooked"}[stack.name]
     assert killed.output.count(f"can run again: {left}\n") == 2, killed.output
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import glob
 import itertools
 import os
+import re
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from typing import Any, Final
 
 from .ownership import resolved
 
+PROGRAMS: Final = ("rm", "mv", "cp")
 SHELLS: Final = ("sh", "bash", "dash", "zsh")
 _SEPARATORS: Final = frozenset(";&|()\n")
 _KEYWORDS: Final = frozenset(("then", "else", "do", "{"))
@@ -35,17 +37,20 @@ def changes(command: Any, folder: str) -> Iterator[Change]:
     """`command` is a line for the shell or a sequence of words, and `folder` its working directory."""
     if isinstance(command, (str, bytes, os.PathLike)):
         yield from _of_line(os.fsdecode(command), folder)
-    else:
+    elif isinstance(command, (list, tuple)):  # An iterator could be read only once.
         yield from _of_words(list(map(os.fsdecode, command)), folder)
 
 
 def _of_line(line: str, folder: str) -> Iterator[Change]:
-    lexer = shlex.shlex(line, posix=True, punctuation_chars=";&|()<>\n")
+    without_descriptors = re.sub(r"(?<=\s)\d(?=[<>])", "", line)  # as in 2>/dev/null
+    lexer = shlex.shlex(without_descriptors, posix=True, punctuation_chars=";&|()<>\n")
     lexer.whitespace = " \t"
     lexer.whitespace_split = True
     for _, tokens in itertools.groupby(lexer, _SEPARATORS.issuperset):
         arguments = itertools.takewhile(lambda token: not token.startswith((">", "<")), tokens)
-        words = [word for token in arguments if token not in _KEYWORDS for word in _expanded(token, folder)]
+        words = list(itertools.dropwhile(_KEYWORDS.__contains__, arguments))
+        if words and os.path.basename(words[0]) in (*PROGRAMS, "cd"):
+            words = [word for token in words for word in _expanded(token, folder)]
         if len(words) == 2 and words[0] == "cd":
             folder = os.path.join(folder, words[1])
         yield from _of_words(words, folder)
@@ -62,7 +67,7 @@ def _of_words(words: Sequence[str], folder: str) -> Iterator[Change]:
     program = os.path.basename(words[0])
     if program in SHELLS and words[1] == "-c" and len(words) > 2:
         yield from _of_line(words[2], folder)
-    if program not in ("rm", "mv", "cp"):
+    if program not in PROGRAMS:
         return
     paths = [resolved(os.path.join(folder, word)) for word in words[1:] if word and not word.startswith("-")]
     if program == "rm":
@@ -70,7 +75,10 @@ def _of_words(words: Sequence[str], folder: str) -> Iterator[Change]:
         return
     for source in paths[:-1]:
         targets = paths[-1], os.path.join(os.path.realpath(paths[-1]), os.path.basename(source))
-        for target in filter(os.path.isfile, targets):
-            yield Change(os.path.realpath(target), in_place=True) if program == "cp" else Change(target)
+        files = list(filter(os.path.isfile, targets))
         if program == "mv":
+            yield from map(Change, files)
             yield Change(source, new_paths=targets)
+        elif os.path.isfile(source):
+            overwritten = set(map(os.path.realpath, files)) - {os.path.realpath(source)}
+            yield from (Change(file, in_place=True) for file in overwritten)

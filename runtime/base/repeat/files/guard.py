@@ -142,7 +142,7 @@ class FileGuard:
             self._note_surplus(new + path.removeprefix(change.path), os.lstat(path), source="")
         if change.in_place:
             with self._aside.locked():
-                self._aside.detach(path, copies=True)
+                self._aside.detach(path, copies=True)  # The shell may never reach that command.
 
     def _restarted_logs(self) -> set[str]:
         """These keep their new files, which unlike a continued one may be compressed, or rewritten in place."""

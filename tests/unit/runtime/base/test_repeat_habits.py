@@ -68,6 +68,10 @@ HABITS = {
     "shell: replace the backup folder": in_shell("rm -rf backup; if [ -d out ]; then mv out backup; fi; mkdir out"),
     "shell: move into a folder": in_shell("mkdir -p old && cd out && mv b* ../old/ 2>/dev/null"),
     "shell: copy to a backup": lambda: subprocess.run(["cp", "best", "../best.1"], cwd="out", check=True),
+    "shell: copy if absent": lambda: (
+        os.system("[ -f best.1 ] || cp out/best best.1") or int(Path("best.1").read_text())
+    ),
+    "shell: numbered backup": lambda: os.system(f"mv out/best best-{len(os.listdir())} 2>/dev/null"),
     "shell: wipe": lambda: subprocess.run(args=["sh", "-c", "rm -r out/*"], check=True),
     "rotate by renaming": lambda: rotate(os.replace),
     "rotate by copying": lambda: rotate(shutil.copy),
