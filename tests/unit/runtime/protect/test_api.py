@@ -102,7 +102,7 @@ def test_the_deprecated_constructor_and_attributes_work_with_a_warning(tmp_path)
             run.memory["best"] = 3
             assert run.state_dict()["memory"] == {"best": 3}
             assert len(run.fences) == 1
-        assert [str(one.message).split()[0] for one in caught if one.filename == "<string>"] == [
+        assert [str(one.message).split()[0] for one in caught if one.filename == __file__] == [
             "holdfast.Protected()", "holdfast.Protected.state_dict()", "holdfast.Protected.fences"
         ]
         assert list(run.steps(until=2)) == [0, 1]
