@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 import torch
 
-from support import warm
+from support import stacks, warm
 
 FIXTURES = Path(__file__).parent / "fixtures"
 RUN_S = 400
@@ -57,7 +57,7 @@ class Lab:
         command = [sys.executable, "-m", "deepspeed.checkpoint.ds_to_universal", "--input_folder", str(folder / tag)]
         command += ["--output_folder", str(to / tag), "--num_extract_workers", "1", "--num_merge_workers", "1"]
         command += ["--no_strict"]
-        subprocess.run(command, env=_environment(), check=True, stdin=subprocess.DEVNULL, timeout=RUN_S)
+        subprocess.run(command, env=stacks.environment(()), check=True, stdin=subprocess.DEVNULL, timeout=RUN_S)
         (to / "latest_universal").write_text(tag)
 
     def fsdp(self, world: int, **options: Any) -> dict[str, Any]:
@@ -73,7 +73,7 @@ class Lab:
                 options[key] = str(options[key])
         if "save" in options:
             options["save"] = {step: str(folder) for step, folder in options["save"].items()}
-        environment = {**_environment(), warm.MODULES: "" if script == "fsdp_run.py" else "deepspeed"}
+        environment = stacks.environment(() if script == "fsdp_run.py" else stacks.DEEPSPEED)
         logs = [open(work / f"rank-{rank}.log", "wb") for rank in range(world)]  # noqa: SIM115
         ranks = [
             warm.Popen(
@@ -98,11 +98,6 @@ class Lab:
             tail = "\n".join((work / "rank-0.log").read_text(errors="replace").splitlines()[-25:])
             pytest.fail(f"{script} {options} ended with {codes}\n{tail}", pytrace=False)
         return torch.load(work / "report", weights_only=True)
-
-
-def _environment() -> dict[str, str]:
-    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", "")])
-    return {**os.environ, "PATH": path, "OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu", "PYTHONSAFEPATH": "1"}
 
 
 @pytest.fixture(scope="session")

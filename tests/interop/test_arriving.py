@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from collections import Counter
@@ -28,11 +27,9 @@ def launch(folder, launcher, ranks, script, way, *arguments):
     out = folder / way
     command = [sys.executable, "-m", *launcher, "--nproc-per-node", ranks, FIXTURES / script, way, out, *arguments]
     modules = stacks.DEEPSPEED if way in ("zero2", "engine") else stacks.TRANSFORMERS
-    environment = {**os.environ, warm.MODULES: ",".join(modules), warm.RANKS: str(ranks), "DS_ACCELERATOR": "cpu"}
-    environment["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), environment["PATH"]])
     with open(log := out.with_suffix(".log"), "w") as file:
         streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
-        process = warm.Popen(list(map(str, command)), cwd=folder, env=environment, **streams)
+        process = warm.Popen(list(map(str, command)), cwd=folder, env=stacks.environment(modules), **streams)
     try:
         return process.wait(DEADLINE_S), log.read_text()
     finally:

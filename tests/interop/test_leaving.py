@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import runpy
 import shutil
 import subprocess
@@ -32,11 +31,9 @@ def train(folder, launcher, ranks, framework, *checkpoint):
     out = folder / f"losses-{len(list(folder.glob('losses-*.json')))}.json"
     command = [sys.executable, "-m", *launcher, "--nproc-per-node", str(ranks), SCRIPT, framework, out, *checkpoint]
     modules = {"lightning": stacks.LIGHTNING, "deepspeed": stacks.DEEPSPEED}.get(framework, stacks.TRANSFORMERS)
-    environment = {**os.environ, warm.MODULES: ",".join(modules), warm.RANKS: str(ranks)}
-    environment["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), environment["PATH"]])
     with open(log := out.with_suffix(".log"), "w") as file:
         streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
-        process = warm.Popen(list(map(str, command)), cwd=folder, env=environment, **streams)
+        process = warm.Popen(list(map(str, command)), cwd=folder, env=stacks.environment(modules), **streams)
     try:
         assert process.wait(DEADLINE_S) == 0, log.read_text()
     finally:

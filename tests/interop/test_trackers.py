@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from support import jobs
+from support import jobs, stacks
 
 SCRIPT = Path(__file__).parent / "fixtures" / "tracked.py"
 OFFLINE = {
@@ -16,6 +16,10 @@ OFFLINE = {
     "MLFLOW_DISABLE_TELEMETRY": "true",
     "MLFLOW_ALLOW_FILE_STORE": "true",
 }
+
+
+def image_for(how: str) -> dict[str, str]:
+    return stacks.environment(stacks.TRANSFORMERS if how == "with_transformers" else ())
 
 
 @pytest.mark.usefixtures("lab")
@@ -30,7 +34,7 @@ OFFLINE = {
     ],
 )
 def test_the_trackers_continue_their_runs_in_one_folder(tmp_path: Path, how: str, option: str, runs: int) -> None:
-    variables = {**OFFLINE, "MLFLOW_TRACKING_URI": (tmp_path / "mlruns").as_uri()}
+    variables = {**image_for(how), **OFFLINE, "MLFLOW_TRACKING_URI": (tmp_path / "mlruns").as_uri()}
     ended = jobs.job(tmp_path, 1, SCRIPT, how, options=(option, "--lease-min", "300"), env=variables)
     assert ended.code == 0, ended.err
     assert ended.started() == {0: 3}
@@ -56,7 +60,7 @@ def test_a_framework_retains_its_best_checkpoints_in_a_dated_folder(
     tmp_path: Path, how: str, expected: list[str]
 ) -> None:
     options = ("--protect", "--drill", "--faults", "rank=0,step=12", "--lease-min", "300")
-    ended = jobs.job(tmp_path, 1, SCRIPT.with_name("retained.py"), how, options=options)
+    ended = jobs.job(tmp_path, 1, SCRIPT.with_name("retained.py"), how, options=options, env=image_for(how))
     assert ended.code == 0, ended.err
     assert ended.started()[0] > 1
     best, names = json.loads((tmp_path / "result").read_text())

@@ -19,11 +19,9 @@ PARENT = (str(stacks.SCRIPTS / "starts_torchrun.py"), "--out", "out")
 
 
 def start(folder: Path, *arguments: str) -> subprocess.Popen[str]:
-    modules = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(stacks.SCRIPTS)]))
-    environment = {**os.environ, "PYTHONPATH": modules, "OMP_NUM_THREADS": "1"}
     command = [sys.executable, "-m", "holdfast.launcher.cli", "run", "--protect", *arguments]
     streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    return warm.Popen(command, cwd=folder, env=environment, text=True, **streams)
+    return warm.Popen(command, cwd=folder, env=stacks.environment(()), text=True, **streams)
 
 
 def finish(job: subprocess.Popen[str], code: int = 0) -> str:

@@ -5,6 +5,7 @@ Every process is a fork of an image that has imported the framework, as a job's 
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import os
 import re
@@ -88,21 +89,30 @@ def kills(*steps: int, rank: int = 1) -> tuple[str, str]:
     return "--faults", ";".join(f"rank={rank},step={step},at=commit,kind=kill" for step in steps)
 
 
+def environment(modules: tuple[str, ...], scripts: Path = SCRIPTS) -> dict[str, str]:
+    """The variables of a job whose image has these modules. Jobs that differ in one of them would not share it."""
+    if modules == TRANSFORMERS and importlib.util.find_spec("deepspeed"):  # Accelerate would import it in each rank.
+        modules = DEEPSPEED
+    folders = map(str, dict.fromkeys((SCRIPTS, scripts)))
+    return {
+        **os.environ,
+        "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", "")]),
+        "PYTHONPATH": os.pathsep.join([*filter(None, [os.environ.get("PYTHONPATH")]), *folders]),
+        "PYTHONSAFEPATH": "1",
+        "OMP_NUM_THREADS": "1",
+        "DS_ACCELERATOR": "cpu",
+        warm.MODULES: ",".join(modules),
+    }
+
+
 def _run(stack: Stack, folder: Path, launcher: list[str], arguments: list[str], code: int) -> Job:
     folder.mkdir(exist_ok=True)
     command = [sys.executable, "-m", *launcher, "--nproc-per-node", str(stack.ranks), str(SCRIPTS / stack.script)]
     command += ["--out", str(folder / "out"), *stack.arguments, *arguments]
-    folders = map(str, dict.fromkeys((SCRIPTS, (SCRIPTS / stack.script).resolve().parent)))
-    environment = {
-        **os.environ,
-        "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", "")]),
-        "PYTHONPATH": os.pathsep.join([*filter(None, [os.environ.get("PYTHONPATH")]), *folders]),
-        "OMP_NUM_THREADS": "1",
-        warm.MODULES: ",".join(stack.modules),
-    }
+    variables = environment(stack.modules, (SCRIPTS / stack.script).resolve().parent)
     with open(log := folder / "output.log", "w") as file:
         streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
-        process = warm.Popen(command, cwd=folder, env=environment, **streams)
+        process = warm.Popen(command, cwd=folder, env=variables, **streams)
     try:
         process.wait(DEADLINE_S)
     finally:
