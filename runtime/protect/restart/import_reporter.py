@@ -10,6 +10,8 @@ from ...base.rank.session import Session
 
 FEW_MODULES: Final = 100
 """This many modules are imported in a tenth of a second, so preloading them is not worthwhile."""
+ACTS_ON_IMPORT: Final = "holdfast.transformers"
+"""Each rank must import this itself, because that makes it watch the loading of weights."""
 
 
 class ImportReporter:
@@ -33,6 +35,6 @@ def imported(before: int) -> list[str]:
 
     The user's own modules are left out, because they may change before the next start.
     """
-    loaded = list(sys.modules.copy().items())[before:]
+    loaded = [(name, module) for name, module in list(sys.modules.copy().items())[before:] if name != ACTS_ON_IMPORT]
     found = [name for name, module in loaded if "-packages" in (getattr(module, "__file__", None) or "")]
     return found if len(found) > FEW_MODULES else []
