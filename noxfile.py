@@ -108,7 +108,9 @@ def smoke(session: nox.Session) -> None:
     upon_main(session, "diffusers==0.43.0", "datasets==5.2.0", *TRACKERS)
     pip(session, "smoke", "--no-build-isolation", DEEPSPEED)
     tests = [f"tests/interop/{test}" for test in SMOKE_TESTS]
-    pytest(session, "smoke", "-n", "3", *BY_FILE, "--durations", "10", *tests, HOLDFAST_INTEROP_QUICK="1", **INTEROP)
+    path = os.pathsep.join([str(VENV / "bin"), os.environ["PATH"]])  # for the command `accelerate`
+    variables = {**INTEROP, "HOLDFAST_INTEROP_QUICK": "1", "PATH": path}
+    pytest(session, "smoke", "-n", "3", *BY_FILE, "--durations", "10", *tests, **variables)
 
 
 @nox.session

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 import time
 import traceback
 from collections.abc import Callable
@@ -12,8 +11,6 @@ from typing import Any
 
 from holdfast.proto import env
 from holdfast.runtime.base.repeat import setup
-
-LIBRARIES = {"torch", "sympy", "numpy", "transformers", "accelerate", "peft", "lightning", "torchmetrics", "botocore"}
 
 
 def tick() -> None:
@@ -59,9 +56,6 @@ class Processes:
         return pid
 
     def _live(self, set_up: Callable[[], Any], train: Callable[[Any], Any], variables: dict[str, str]) -> None:
-        # A rank begins before its script has imported anything. Here the setup would search and patch every library.
-        libraries = [name for name in sys.modules if name.partition(".")[0] in LIBRARIES]
-        self._hidden = list(map(sys.modules.pop, libraries))
         os.chdir(self.work)
         os.environ.update({env.SETUP_RECORDS: str(self.private), **variables})
         since = self.private / f"since-{variables.get('RANK', '0')}"
