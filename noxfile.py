@@ -42,6 +42,8 @@ MICROMAMBA = (
 INTEROP = {"HOLDFAST_INTEROP": "1"}
 PATIENT = {"external": True, "interrupt_timeout": 120}
 """After Ctrl-C, tests need time to end their jobs and servers."""
+NO_HUB_PLUGIN = ("-p", "no:huggingface_hub")
+"""The main environment's huggingface_hub registers a plugin that torchtitan's older one lacks."""
 BY_FILE = ("--dist", "loadfile", "--no-loadscope-reorder")
 OFFLINE = ("unshare", "--net", "--uts", "sh", "-ec", 'ip link set lo up; hostname localhost; exec "$@"', "sh")
 """The schedulers' servers run in a network namespace with no route out."""
@@ -98,7 +100,7 @@ def cuda(session: nox.Session) -> None:
 def titan(session: nox.Session) -> None:
     """Run torchtitan on the mock GPUs. It needs a newer torch than the other tests."""
     upon_main(session, "torch==2.15.0", "torchtitan==0.4.0", "tokenizers==0.22.2", "nvidia-ml-py")
-    tests = ("-m", "support.cuda_mock", python("titan"), *PYTEST, "tests/titan", *session.posargs)
+    tests = ("-m", "support.cuda_mock", python("titan"), *PYTEST, *NO_HUB_PLUGIN, "tests/titan", *session.posargs)
     session.run("env", WITH_SUPPORT, python("titan"), *tests, **PATIENT)
 
 

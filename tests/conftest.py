@@ -70,6 +70,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--sample", type=int, default=1, metavar="N", help=text)
     parser.addoption("--costs", action="store_true", help="print the processor time of each file, with its children")
     parser.addoption("--record-durations", action="store_true", help="update tests/durations.txt")
+    parser.addoption("--fault", metavar="NAME", help="inject only this fault of each scenario (support/scenarios.py)")
     parser.addoption("--shuffle", metavar="SEED", help="run the files in a random order, instead of longest first")
 
 

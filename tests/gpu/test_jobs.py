@@ -15,6 +15,7 @@ from support.gpu_jobs import AUTO, SCRIPT, assert_same, events, run
 from support.gpus import gpus_of_host
 from support.hosts import wait_for
 from support.loopback import LoopbackJob
+from support.scenarios import Scenarios, Scripted
 from support.variants import long_except
 
 TOKEN = "5ec2e7" * 6  # a secret of this form is the token itself, which ControlClient needs
@@ -28,6 +29,28 @@ WIDE = ("--width", "256", "--steps", "7")
 WEIGHT_BYTES = 256 * 256 * 4
 uninterrupted = gpu_jobs.uninterrupted
 pytestmark = pytest.mark.slow("real jobs with several failures")
+
+
+SCENARIOS = {
+    "trainer": {
+        "full-queue": Scripted(arguments=("link:0:3", "late_kill:1:20"), recoveries=2),
+        "gone": Scripted(faults=("rank=3,step=24,at=backward,kind=gone",)),
+    },
+}
+
+
+@pytest.fixture(scope="module")
+def scenario(pytestconfig, tmp_path_factory):
+    def job(kind, faults):
+        ranks, options, arguments = KINDS[kind]
+        if "gone" in faults:
+            options += ("--min-ranks", "3")
+        variables = {"CUDA_MOCK_QUEUE": "40", "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "1"} if IS_MOCKED else {}
+        return gpu_jobs.run_scenario(tmp_path_factory.mktemp(kind), ranks, options, arguments, faults, **variables)
+
+    if not IS_MOCKED:
+        del SCENARIOS["trainer"]["full-queue"]
+    return Scenarios(pytestconfig, SCENARIOS, job)
 
 
 def lost_ranks(ended):
@@ -92,12 +115,10 @@ def test_a_survivor_saves_the_last_step_while_its_gpu_waits_for_the_lost_rank(un
     assert_same(ended, uninterrupted("ddp"))
 
 
-def test_a_trainer_aborts_with_a_full_launch_queue_and_outlives_torchs_monitor(uninterrupted, tmp_path, mock):
-    variables = {"CUDA_MOCK_QUEUE": "40", "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "1"}
-    arguments = (*KINDS["trainer"][2], "--fail", "link:0:3", "late_kill:1:20")
-    ended = run(tmp_path, *KINDS["trainer"][:2], arguments, **variables)
-    assert lost_ranks(ended) == [1], ended.err
-    assert len(events(ended, "recovery", "exact")) == 2, ended.err
+def test_a_trainer_aborts_with_a_full_launch_queue_and_outlives_torchs_monitor(uninterrupted, scenario, mock):
+    episode, ended = scenario("trainer", "full-queue")
+    assert episode.of("rank_lost", "rank") == [1], ended.err
+    assert len(episode.of("recovery")) == 2, ended.err
     assert_same(ended, uninterrupted("trainer"))
 
 
@@ -132,11 +153,9 @@ def test_a_lost_host(kind, uninterrupted, tmp_path, monkeypatch):
     assert_same(jobs.Ended(0, "", "", [], tmp_path), uninterrupted(kind))
 
 
-def test_layers_move_between_devices_when_a_rank_is_lost_for_good(uninterrupted, tmp_path):
-    ended = run(
-        tmp_path, 4, ("--zero", "1", "--min-ranks", "3"), KINDS["trainer"][2], ["rank=3,step=4,at=backward,kind=gone"]
-    )
-    assert not (tmp_path / "out" / "rank-3.json").exists()
+def test_layers_move_between_devices_when_a_rank_is_lost_for_good(uninterrupted, scenario):
+    _, ended = scenario("trainer", "gone")
+    assert not (ended.folder / "out" / "rank-3.json").exists()
     assert_same(ended, uninterrupted("trainer"))
 
 

@@ -21,6 +21,7 @@ from support.hosts import Hosts, start_job
 from support.jobs import DEADLINE_S
 from support.loopback import LoopbackJob
 from support.protect_jobs import SCRIPTS
+from support.scenarios import Record, Scenarios, inject_in_turn
 from support.variants import LONG, long_except
 from support.waiting import wait_for
 
@@ -109,43 +110,24 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Steered]:
         yield job
 
 
-@pytest.mark.parametrize("api", long_except(APIS, "ddp"))
-def test_a_rank_may_exit_crash_hang_or_lose_its_data_worker(job: Steered, api: str) -> None:
-    job.begin(api, flags=("workers", "second-loop"))
-    reasons = {"exit": "exit 13", "segv": "SIGSEGV", "hang": "hung", "loop": "hung", "kill-worker": "exit 1"}
-    for fault in reasons:
+REASONS = {"exit": "exit 13", "segv": "SIGSEGV", "hang": "hung", "loop": "hung", "kill-worker": "exit 1"}
+
+
+def fail_in_each_way(job: Steered) -> None:
+    for fault in REASONS:
         job.survive(fault)
-    lost = [(one["rank"], one["reason"].partition(" in ")[0]) for one in job.events("rank_lost")]
-    assert lost == [(1, reason) for reason in reasons.values()], job.output()
-    assert "rank 1: RuntimeError: DataLoader worker" in job.output()
-    assert "rank 0: " not in job.output()
-    job.finish(tracebacks=1)
 
 
-@pytest.mark.parametrize("variant", long_except(VARIANTS, "ddp"))
-def test_only_the_failed_rank_is_blamed_when_the_news_is_late(job: Steered, variant: str) -> None:
-    job.begin(variant)
+def delay_the_news(job: Steered) -> None:
     job.survive("raise-after-cleanup")
     job.send(job.processes(0, "coordinator"), signal.SIGSTOP)
     job.survive("kill")
     job.order("kill", place="setup")
     job.survive("kill")
-    job.finish(tracebacks=1)
-    assert re.findall(r"\] (rank \d: .*)", job.output()) == ["rank 1: ValueError: its own error"]
-    assert {one["rank"] for one in job.events("rank_lost")} == {1}, job.output()
 
 
-@pytest.mark.parametrize("api", long_except(APIS, "ddp"))
-def test_a_broken_connection_is_survived(job: Steered, api: str) -> None:
-    job.begin(api, "--host-lease", "3")
-    job.survive("disconnect")
-    assert bool(job.events("rank_lost")) == (api != "trainer")
-    job.finish(tracebacks=int(api != "trainer"))
-
-
-@pytest.mark.parametrize("api", long_except(APIS, "ddp"))
-def test_each_service_is_replaced_and_a_rank_may_die_afterwards(job: Steered, api: str) -> None:
-    job.begin(api, *SAVING)
+def lose_each_service(job: Steered) -> int:
+    """A rank dies after each, and at last together with the manager. Returns the number of the earlier deaths."""
     killed = [(what, signal.SIGKILL) for what in ("coordinator", "manager", "saver", "zygote")]
     faults = [*killed, ("coordinator", signal.SIGSTOP), ("manager", signal.SIGSTOP)] if LONG else killed
     for what, number in faults:
@@ -158,13 +140,67 @@ def test_each_service_is_replaced_and_a_rank_may_die_afterwards(job: Steered, ap
             job.until(lambda known=known: job.standbys() - known)
         job.await_checkpoint()
         job.survive("kill")
-    assert ["disk" in one["sources"] for one in job.events("recovery")] == [False] * len(faults), job.output()
     job.await_checkpoint()
     with job.recovering():
         rank = psutil.Process(int((job.folder / "pid-1").read_text()))
         job.send([*job.processes(0, "manager"), rank], signal.SIGKILL)
-    assert "disk" in job.events("recovery")[-1]["sources"]
-    job.finish()
+    return len(faults)
+
+
+FAULTS = {"rank": fail_in_each_way, "late-news": delay_the_news, "connection": lambda job: job.survive("disconnect")}
+SCENARIOS = {
+    "trainer": FAULTS,
+    "ddp": FAULTS,
+    "fsdp": {"late-news": delay_the_news},
+    "ddp --keep-ranks": {"late-news": delay_the_news},
+    # These have one loop: without its snapshot manager, a job reads the result of an earlier loop from disk.
+    **{f"{api} {' '.join(SAVING)}": {"services": lose_each_service} for api in APIS},
+}
+
+
+@pytest.fixture(scope="module")
+def scenario(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Scenarios:
+    def run(variant: str, faults: dict) -> Record:
+        with Steered(tmp_path_factory.mktemp("job"), 1) as job:
+            job.begin(variant, flags=("workers", "second-loop") if variant in APIS else ())
+            record = inject_in_turn(job, faults, job.log, job.output)
+            job.finish(tracebacks=sum(len(TRACEBACK.findall(one.output)) for one in record.episodes.values()))
+            return record
+
+    return Scenarios(pytestconfig, SCENARIOS, run)
+
+
+@pytest.mark.parametrize("api", long_except(APIS, "ddp"))
+def test_a_rank_may_exit_crash_hang_or_lose_its_data_worker(scenario: Scenarios, api: str) -> None:
+    episode, _ = scenario(api, "rank")
+    lost = [(one["rank"], one["reason"].partition(" in ")[0]) for one in episode.of("rank_lost")]
+    assert lost == [(1, reason) for reason in REASONS.values()], episode.output
+    assert "rank 1: RuntimeError: DataLoader worker" in episode.output
+    assert "rank 0: " not in episode.output
+    assert len(TRACEBACK.findall(episode.output)) == 1, episode.output
+
+
+@pytest.mark.parametrize("variant", long_except(VARIANTS, "ddp"))
+def test_only_the_failed_rank_is_blamed_when_the_news_is_late(scenario: Scenarios, variant: str) -> None:
+    episode, _ = scenario(variant, "late-news")
+    assert re.findall(r"\] (rank \d: .*)", episode.output) == ["rank 1: ValueError: its own error"]
+    assert set(episode.of("rank_lost", "rank")) == {1}, episode.output
+    assert len(TRACEBACK.findall(episode.output)) == 1, episode.output
+
+
+@pytest.mark.parametrize("api", long_except(APIS, "ddp"))
+def test_a_broken_connection_is_survived(scenario: Scenarios, api: str) -> None:
+    episode, _ = scenario(api, "connection")
+    assert bool(episode.of("rank_lost")) == (api != "trainer")
+    assert len(TRACEBACK.findall(episode.output)) == int(api != "trainer"), episode.output
+
+
+@pytest.mark.parametrize("api", long_except(APIS, "ddp"))
+def test_each_service_is_replaced_and_a_rank_may_die_afterwards(scenario: Scenarios, api: str) -> None:
+    episode, _ = scenario(f"{api} {' '.join(SAVING)}", "services")
+    from_disk = ["disk" in sources for sources in episode.of("recovery", "sources")]
+    assert from_disk == [False] * episode.seen + [True], episode.output
+    assert not TRACEBACK.search(episode.output), episode.output
 
 
 @pytest.mark.parametrize("api", long_except(APIS, "trainer"))

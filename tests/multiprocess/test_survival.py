@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -27,6 +26,7 @@ from holdfast.proto.errors import PeerLost
 
 from support import warm
 from support.jobs import DEADLINE_S
+from support.scenarios import Record, Scenarios, inject_in_turn
 from support.variants import long_except
 from support.waiting import wait_for
 
@@ -153,41 +153,29 @@ class Live:
         self.output.close()
 
 
-@pytest.fixture
-def live(tmp_path: Path) -> Iterator[Live]:
-    job = Live(tmp_path)
-    try:
-        yield job
-    finally:
-        job.end()
+def lose_a_rank(live: Live, rank: int) -> int:
+    """Returns the last step before the loss."""
+    before = live.last_step()
+    recoveries = len(live.events("recovery"))
+    os.kill(live.pid_of(rank), signal.SIGKILL)
+    live.await_(lambda: live.events("recovery")[recoveries:], "recovery")
+    live.await_step(before + 2)
+    return before
 
 
-@pytest.mark.parametrize("how", [pytest.param(signal.SIGKILL, marks=pytest.mark.long), signal.SIGSTOP])
-def test_a_lost_coordinator_costs_no_step_and_the_next_rank_failure_is_survived(
-    live: Live, how: signal.Signals
-) -> None:
-    live.await_step(5)
+def lose_the_coordinator(live: Live, how: signal.Signals) -> dict[str, Any]:
     os.kill(live.events("coordinator_started")[0]["pid"], how)
     live.await_(lambda: live.events("coordinator_restarted"), "restart of the coordinator")
     live.await_step(live.last_step() + 5)
-    assert live.events("recovery") == [], "training never waited for it"
-    assert [event["generation"] for event in live.events("formed")] == [1]
+    seen = {"recoveries": live.events("recovery"), "formed": live.events("formed")}
     command = [sys.executable, "-m", "holdfast.launcher.cli", "status", "--job", live.name]
     status = partial(subprocess.check_output, command, text=True, timeout=DEADLINE_S)
     live.await_(lambda: status().count("training") == 4, "connection of every rank to the new coordinator")
-    before = live.last_step()
-    os.kill(live.pid_of(1), signal.SIGKILL)
-    live.await_(lambda: live.events("recovery"), "recovery after the restart")
-    (recovery,) = live.events("recovery")
-    assert recovery["resume_step"] >= before - 1
-    assert recovery["generation"] == 2
-    steps = [line["step"] for line in lines(live.folder / "steps.jsonl")]
-    assert steps == sorted(set(steps)), "no step was reported twice"
+    seen["before"] = lose_a_rank(live, 1)
+    return seen | {"steps": [line["step"] for line in lines(live.folder / "steps.jsonl")]}
 
 
-@pytest.mark.parametrize("how", [pytest.param(signal.SIGKILL, marks=pytest.mark.long), signal.SIGSTOP])
-def test_a_lost_snapshot_manager_is_replaced_and_protects_again(live: Live, how: signal.Signals) -> None:
-    live.await_step(5)
+def lose_the_manager(live: Live, how: signal.Signals) -> int:
     manager, socket = live.manager()
     manager.send_signal(how)
     live.await_(lambda: manager.pid not in {p.pid for p in live.members()}, "end of the manager")
@@ -200,11 +188,69 @@ def test_a_lost_snapshot_manager_is_replaced_and_protects_again(live: Live, how:
 
     live.await_(protects_again, "snapshots in the new manager")
     live.await_step(lost_at + 8)
-    before = live.last_step()
-    os.kill(live.pid_of(2), signal.SIGKILL)
-    live.await_(lambda: live.events("recovery"), "recovery")
-    (recovery,) = live.events("recovery")
-    assert recovery["resume_step"] >= before - 3, "the arenas were offered to the new manager"
+    return lose_a_rank(live, 2)
+
+
+def kill_the_agent(live: Live, *, ranks_too: bool) -> dict[str, Any]:
+    live.await_(lambda: len(live.members()) >= 7, "ranks, standby, zygote, coordinator, snapshot manager")
+    members = live.members()
+    folders = {p for p in Path(os.environ.get("TMPDIR", "/tmp")).glob("holdfast-*") if p.is_dir()}
+    victims = [live.process.pid, *([live.pid_of(rank) for rank in range(4)] if ranks_too else [])]
+    for pid in victims:
+        with contextlib.suppress(ProcessLookupError):  # the snapshot manager kills the ranks of a dead agent too
+            os.kill(pid, signal.SIGKILL)
+    _, alive = psutil.wait_procs(members, timeout=DEADLINE_S)
+    # Unlike rglob(), os.walk() tolerates that other jobs remove their folders meanwhile.
+    names = [name for folder in folders for _, inner, files in os.walk(folder) for name in (*inner, *files)]
+    return {
+        "processes": [process.cmdline() for process in (*alive, *live.members())],
+        "files": [name for name in names if live.name in name],
+    }
+
+
+SCENARIOS = {
+    how: {
+        "coordinator": partial(lose_the_coordinator, how=how),
+        "manager": partial(lose_the_manager, how=how),
+        "agent": partial(kill_the_agent, ranks_too=how is signal.SIGKILL),
+    }
+    for how in (signal.SIGKILL, signal.SIGSTOP)
+}
+
+
+@pytest.fixture(scope="module")
+def scenario(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Scenarios:
+    def run(_: signal.Signals, faults: dict) -> Record:
+        live = Live(tmp_path_factory.mktemp("live"))
+        try:
+            live.await_step(5)
+            return inject_in_turn(live, faults, lambda: lines(live.events_path), (live.folder / "output.txt").read_text)
+        finally:
+            live.end()
+
+    return Scenarios(pytestconfig, SCENARIOS, run)
+
+
+@pytest.mark.slow("the job of a scenario")
+@pytest.mark.parametrize("how", long_except(SCENARIOS, signal.SIGSTOP))
+def test_a_lost_coordinator_costs_no_step_and_the_next_rank_failure_is_survived(
+    scenario: Scenarios, how: signal.Signals
+) -> None:
+    episode, _ = scenario(how, "coordinator")
+    seen = episode.seen
+    assert seen["recoveries"] == [], "training never waited for it"
+    assert [event["generation"] for event in seen["formed"]] == [1]
+    (recovery,) = episode.of("recovery")
+    assert recovery["resume_step"] >= seen["before"] - 1
+    assert recovery["generation"] == 2
+    assert seen["steps"] == sorted(set(seen["steps"])), "no step was reported twice"
+
+
+@pytest.mark.parametrize("how", long_except(SCENARIOS, signal.SIGSTOP))
+def test_a_lost_snapshot_manager_is_replaced_and_protects_again(scenario: Scenarios, how: signal.Signals) -> None:
+    episode, _ = scenario(how, "manager")
+    (recovery,) = episode.of("recovery")
+    assert recovery["resume_step"] >= episode.seen - 3, "the arenas were offered to the new manager"
 
 
 def test_a_bit_that_flipped_in_the_newest_snapshot_of_a_lost_rank_costs_one_step_more(tmp_path: Path) -> None:
@@ -225,19 +271,6 @@ def test_a_bit_that_flipped_in_the_newest_snapshot_of_a_lost_rank_costs_one_step
 
 
 @pytest.mark.parametrize("ranks_too", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_after_sigkill_of_the_agent_nothing_of_the_job_is_left(live: Live, ranks_too: bool) -> None:
-    live.await_step(5)
-    members = live.members()
-    assert len(members) >= 7, "ranks, standby, zygote, coordinator, snapshot manager"
-    folders = {p for p in Path(os.environ.get("TMPDIR", "/tmp")).glob("holdfast-*") if p.is_dir()}
-    victims = [live.process.pid, *([live.pid_of(rank) for rank in range(4)] if ranks_too else [])]
-    for pid in victims:
-        with contextlib.suppress(ProcessLookupError):  # the snapshot manager kills the ranks of a dead agent too
-            os.kill(pid, signal.SIGKILL)
-    _, alive = psutil.wait_procs(members, timeout=DEADLINE_S)
-    assert alive == [], f"left: {[p.cmdline() for p in alive]}"
-    assert live.members() == []
-    # Unlike rglob(), os.walk() tolerates that other jobs remove their folders meanwhile.
-    names = [name for folder in folders for _, inner, files in os.walk(folder) for name in (*inner, *files)]
-    left = [name for name in names if live.name in name]
-    assert left == [], f"files left: {left}"
+def test_after_sigkill_of_the_agent_nothing_of_the_job_is_left(scenario: Scenarios, ranks_too: bool) -> None:
+    episode, _ = scenario(signal.SIGKILL if ranks_too else signal.SIGSTOP, "agent")
+    assert episode.seen == {"processes": [], "files": []}

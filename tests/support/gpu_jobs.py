@@ -1,7 +1,6 @@
 """Runs scripts/gpujob.py, and the runs that it must equal."""
 
 import sys
-from functools import cache
 from pathlib import Path
 
 import pytest
@@ -9,6 +8,7 @@ import torch
 
 from support import jobs
 from support.gpus import require_gpus
+from support.scenarios import divided, once_in_a_run
 
 SCRIPT = Path(jobs.__file__).parent / "scripts" / "gpujob.py"
 AUTO = ("--snapshot-every", "auto", "--mtbf", "999d")
@@ -34,12 +34,24 @@ def under_torchrun(folder, script, *arguments):
 def uninterrupted(tmp_path_factory):
     """A loop under torchrun without Holdfast, or a Trainer on one rank without any communication."""
 
-    @cache
     def job(kind, *more):
-        folder = tmp_path_factory.mktemp(kind)
-        return run(folder, 1, (), (kind, *more)) if kind == "trainer" else under_torchrun(folder, SCRIPT, kind, *more)
+        def make(folder):
+            if kind == "trainer":
+                return run(folder, 1, (), (kind, *more))
+            return under_torchrun(folder, SCRIPT, kind, *more)
+
+        return once_in_a_run(tmp_path_factory, (SCRIPT, kind, more), make)
 
     return job
+
+
+def run_scenario(folder, ranks, options, arguments, faults, **variables):
+    """One job with these Scripted faults, whose arguments are values of the script's --fail."""
+    in_script = [word for fault in faults.values() for word in fault.arguments]
+    in_launcher = [word for fault in faults.values() for word in fault.faults]
+    if in_script:
+        arguments = (*arguments, "--fail", *in_script)
+    return divided(run(folder, ranks, options, arguments, in_launcher, **variables), faults)
 
 
 def assert_same(ended, reference):

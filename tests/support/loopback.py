@@ -64,11 +64,15 @@ class LoopbackJob:
         hosts = self.agents if host is None else [host]
         return "\n".join((self.folder / f"host{one}" / "output").read_text(errors="replace") for one in hosts)
 
-    def events(self, name: str) -> list[dict[str, Any]]:
+    def log(self) -> list[dict[str, Any]]:
+        """All events of all hosts, in order."""
         found = []
         for path in self.folder.glob("host*/events.jsonl"):
             found += [json.loads(line) for line in path.read_text().split("\n")[:-1]]
-        return sorted((event for event in found if event["event"] == name), key=lambda event: event["monotonic_ns"])
+        return sorted(found, key=lambda event: event["monotonic_ns"])
+
+    def events(self, name: str) -> list[dict[str, Any]]:
+        return [event for event in self.log() if event["event"] == name]
 
     def processes(self, host: int, what: str) -> list[psutil.Process]:
         """The host's processes. `what` is "host" for all of them, "agent", or a key of MODULES."""

@@ -11,12 +11,14 @@ import inspect
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, starmap
 from types import FrameType
 from typing import Any, Final
 
 WIDE: Final = 32
 """A longer container is assumed to be a dataset or a log, and is not searched."""
 CONTAINERS: Final[tuple[Any, ...]] = (dict, list, tuple)
+_FEW_CLASSES: Final = 32
 Items = Iterable[tuple[Any, Any]]
 
 
@@ -89,4 +91,10 @@ def living(kind: type) -> list[Any]:
     for one in kinds:
         below: list[type] = type.__subclasses__(one)
         kinds += [other for other in below if other not in kinds]
+    if len(kinds) > _FEW_CLASSES:
+        # get_referrers() compares every reference in the heap with every class. These iterators run no bytecode, so no
+        # other thread runs while the list of all objects exists.
+        heap = chain.from_iterable(starmap(gc.get_objects, [()]))
+        in_use = set(map(object.__hash__, map(type, heap)))
+        kinds = [one for one in kinds if object.__hash__(one) in in_use]
     return [thing for thing in gc.get_referrers(*kinds) if issubclass(type(thing), kind)]
