@@ -50,7 +50,7 @@ OFFLINE = ("unshare", "--net", "--uts", "sh", "-ec", 'ip link set lo up; hostnam
 TESTS = ("tests/compatibility", "tests/multiprocess", "tests/sim", "tests/unit", "tests/property", "benchmarks/tests")
 SMOKE_TESTS = (
     *(f"test_{name}.py" for name in ("recovery", "smoke", "private_names", "leaving", "arriving", "real_folders")),
-    *(f"test_{name}.py" for name in ("trackers", "owners", "stream_anchors", "protect_deepspeed")),
+    *(f"test_{name}.py" for name in ("trackers", "owners", "stream_anchors", "protect_deepspeed", "resume")),
     "test_launch_commands.py::test_accelerates_default_configuration_gives_the_options_and_the_environment[fsdp]",
 )
 """The part of tests/interop that CI runs."""
@@ -123,6 +123,7 @@ def interop(session: nox.Session) -> None:
     libraries = ("sentence-transformers==6.3.0", "torchdata==0.11.0", "diffusers==0.43.0", "torchao==0.18.0")
     pinned = ("transformers==5.27.1", "accelerate==1.16.0", "lightning==2.6.6", "peft==0.22.0")
     pip(session, "interop", "trl==1.20.0", "datasets", "tyro", "tomli", "einops", *pinned, *libraries, *TRACKERS)
+    pip(session, "interop", "mlflow==3.19.0")  # for its server
     pip(session, "interop", "--no-deps", "torchtitan==0.2.2", "megatron-core==0.16.1")  # Later ones need a newer torch.
 
 

@@ -69,6 +69,8 @@ class Origin(PlanOrigin):
     """The generation that committed the state. Two generations may compute different bits for one step."""
     validation_due: bool
     """Whether this step is validated, in which case the saver waits for its validation loss."""
+    launch: NotRequired[str]
+    """As JSON, the launch that committed the state, its code and its trackers' runs (runtime/base/repeat/launch.py)."""
 
 
 class InexactHistory(TypedDict):

@@ -46,6 +46,7 @@ REPORT: Final = "HOLDFAST_REPORT"  # set by the user; "0": no report is written 
 VERIFY: Final = "HOLDFAST_VERIFY"  # set by the user; "on", "passive" or "off": how recoveries are verified
 CHECK_FINITE: Final = "HOLDFAST_CHECK_FINITE"  # set by the user; "off": a script's state may contain NaNs
 SAME_RUN: Final = "HOLDFAST_SAME_RUN"  # set by the user; "off": trackers and output folders are left to the script
+SAME_CODE: Final = "HOLDFAST_SAME_CODE"  # set by the user; "off": ranks may have imported different files
 FILE_GUARD: Final = "HOLDFAST_FILE_GUARD"  # set by the user; "off": no file function is wrapped
 SKIP_LOADING: Final = "HOLDFAST_SKIP_LOADING"  # set by the user; "off": every process loads its pretrained weights
 SNAPSHOTS: Final = "HOLDFAST_SNAPSHOTS"  # "off": no snapshots in memory

@@ -141,6 +141,7 @@ class Word(IntEnum):
     UNPROTECTED = 41  # 1: the rank has warned about state that is in no snapshot
     LIVE_STEP = 42  # newest step that the rank would snapshot on a failure or a stop, +1; 0: none
     RESCUING = 43  # 1: the rank has begun that snapshot; LIVE_STEP is cleared when it ends or the agent stops waiting
+    UNFLUSHED = 44  # 1: the rank has experiment trackers, which it flushes when its generation ends
     WHEREABOUTS = 45  # length << 32 | checksum of the action and the encoded Whereabouts
     TIMEOUT_S = 46  # the longest timeout that the script has chosen for a process group; 0: none
     VALUES = 50  # number of StepValues written to their ring
@@ -157,6 +158,8 @@ HELD: Final = 1
 """Value of Word.HOLD: do not begin or report another step."""
 LET_GO: Final = 2
 """Value of Word.HOLD: the job is being stopped, and this process may proceed to exit."""
+FLUSH_S: Final = 5.0
+"""How long a healthy rank may take to flush its trackers before it is replaced."""
 RESCUE_S: Final = 60.0
 """How long a rank may take to snapshot Word.LIVE_STEP after a failure."""
 

@@ -318,18 +318,18 @@ def main() -> int:
     arguments = parser.parse_args()
     runnable = [bug for bug in bugs() if bug.tests[0].startswith("gpu/") == ("CUDA_MOCK_DIR" in os.environ)]
     chosen = [bug for bug in runnable if any(word in bug.name for word in arguments.words or [""])][:: arguments.sample]
-    missed = 0
+    finders = {}
     with tempfile.TemporaryDirectory(prefix="planted-") as name:
         clean = copied(ROOT, Path(name, "clean"))
         for number, bug in enumerate(chosen):
             folder, began = planted(clean, Path(name, str(number)), bug), time.monotonic()
-            found = first_failure(folder, bug.tests)
-            seconds, result = time.monotonic() - began, found or "NOT FOUND"
-            if found and first_failure(clean, [found]):
-                found, result = "", f"INCONCLUSIVE, this test also fails without the bug: {found}"
-            missed += not found
-            print(f"{seconds:5.1f} s  {bug.name}: {result}", flush=True)
+            finders[bug] = first_failure(folder, bug.tests)
+            print(f"{time.monotonic() - began:5.1f} s  {bug.name}: {finders[bug] or 'NOT FOUND'}", flush=True)
             shutil.rmtree(folder)
+        found_by = sorted(set(finders.values()) - {""})
+        if found_by and (failed := first_failure(clean, found_by)):
+            sys.exit(f"INCONCLUSIVE: this test also fails without a bug: {failed}")
+    missed = list(finders.values()).count("")
     print(f"{len(chosen) - missed} of {len(chosen)} planted bugs were found")
     return 1 if missed else 0
 

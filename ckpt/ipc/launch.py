@@ -53,6 +53,7 @@ def saver_arguments(
     host: str = "",
     run: str = "",
     parity_socket: str = "",
+    launch: str = "",
 ) -> list[str]:
     """Return the arguments of a checkpoint saver (saver/__main__.py)."""
     arguments = ["--manager-socket", manager_socket, "--page", str(page), "--dir", str(folder), "--every", every]
@@ -60,6 +61,7 @@ def saver_arguments(
     arguments += ["--host", host] if host else []
     arguments += ["--run", run] if run else []
     arguments += ["--parity-socket", parity_socket] if parity_socket else []
+    arguments += ["--launch", launch] if launch else []
     return arguments
 
 

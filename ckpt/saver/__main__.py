@@ -6,6 +6,7 @@
                                   [--trainer N]                      which of the script's trainers to save
                                   [--host NAME [--run ID]]           this host, in a multi-host job
                                   [--parity-socket NAME]             its parity service
+                                  [--launch ID]                      claim the folder for this launch of the job
 
 The agent holds the saver's standard input open. End of file means that the job is over or the agent was killed, and the
 saver then writes the newest state. The exit code is 0 if that state is on disk, 1 if it is not, and 2 for bad
@@ -21,7 +22,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,7 @@ from ..memory.client import ManagerClient
 from ..parity.reader import ParityReader
 from .interval import parse_interval
 from .multihost import MultiHostSaver
+from .ownership import Claim
 from .service import Options, Saver
 from .shared_page import SaverPage
 from .step_selection import COMPRESSIONS, folder_of
@@ -56,13 +58,34 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--host", default="", metavar="NAME", help="name of this host in a multi-host job")
     add("--run", default="", metavar="ID", help="ID shared by all hosts (default: derived from job and token)")
     add("--parity-socket", default="", metavar="NAME", help="abstract socket of the parity service")
+    add("--launch", default="", metavar="ID", help="claim the folder for this launch of the job")
     return parser.parse_args(argv)
 
 
-def _await_end(stop: Callable[[], None]) -> None:
+def _await_end(saver: Saver) -> None:
     while os.read(0, 4096):
         pass
-    stop()
+    saver.stop()
+    if saver.claim is not None:
+        saver.claim.announce_end()
+
+
+def _run(saver: Saver, arguments: argparse.Namespace) -> bool:
+    """Returns whether the newest state is in the folder, which must still be this job's."""
+
+    def report_loss(reason: str) -> None:
+        daemon.report(arguments, {"event": "folder_lost", "reason": reason})
+
+    claim = Claim(folder_of(arguments.dir, 1).absolute(), arguments.launch, arguments.job, report_loss)
+    if arguments.launch:
+        saver.claim = claim
+        claim.hold()
+    threading.Thread(target=_await_end, args=(saver,), name="saver-agent", daemon=True).start()
+    try:
+        return saver.run() and not claim.lost
+    finally:
+        if arguments.launch:
+            claim.release()
 
 
 def main(argv: Sequence[str]) -> int:
@@ -111,8 +134,7 @@ def main(argv: Sequence[str]) -> int:
             saver = Saver(connect, page, options, report)
     except HoldfastError as error:
         daemon.fail(2 if isinstance(error, ConfigError) else 1, str(error))
-    threading.Thread(target=_await_end, args=(saver.stop,), name="saver-agent", daemon=True).start()
-    return 0 if saver.run() else 1
+    return 0 if _run(saver, arguments) else 1
 
 
 if __name__ == "__main__":

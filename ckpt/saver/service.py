@@ -41,6 +41,7 @@ from ..universal.retention import Candidate, leftovers, plan_prune, prune, write
 from .compose import Composed, compose
 from .disk_space import is_disk_full, plan_early_prune
 from .interval import DueStep, Interval
+from .ownership import Claim
 from .shared_page import SaverPage
 from .snapshot_copy import Taken, free, ranks_of, take
 from .step_selection import (
@@ -102,6 +103,7 @@ class Saver:
         report: Callable[[dict[str, Any]], None],
         disk: Disk | None = None,
     ) -> None:
+        self.claim: Claim | None = None
         self._connect = connect
         self._page = page
         self._options = options
@@ -350,6 +352,8 @@ class Saver:
         """Before each checkpoint, recreate the folder if it was moved away, and prune early if space is short."""
         with contextlib.suppress(OSError):  # the write reports the error
             self._store.create()
+        if self.claim is not None:
+            self.claim.check()
         if self._store.needs_room(was_full=self._was_full):
             self._prune_early()
 
@@ -374,6 +378,8 @@ class Saver:
         """Update "latest" and prune old checkpoints. A failure here costs disk space, not a checkpoint."""
         options = self._options
         try:
+            if self.claim is not None:
+                self.claim.check()
             # Other hosts may have committed later steps while this one was frozen.
             write_latest(options.folder, name_of(max([step, *self._store.steps()])), self._disk)
             names = plan_prune(self._candidates(), keep_last=options.keep, keep_best=options.keep_best)

@@ -81,6 +81,8 @@ class HostServices:
         self.token = token = bootstrap.token if bootstrap is not None else run.admission.token
         check_tls(site.address, bootstrap.tls_options if bootstrap is not None else None)
         run.admission.warn()
+        if bootstrap is None and site.several:  # Any other host may belong to the job that owns the folder.
+            run.saving = run.saving.once_free(run.seed)
         saving = run.saving.with_resume(bootstrap.resume) if bootstrap is not None else run.saving
         missing = max(0, site.max_hosts - site.hosts)
         self._max_ranks = bootstrap.max_ranks if bootstrap is not None else site.world_size + missing * site.capacity
@@ -318,6 +320,7 @@ class HostServices:
         supervisor.on_drill = daemons.follow_drill
         supervisor.on_trainer = daemons.follow
         supervisor.on_checkpoints = partial(daemons.enable_checkpoints, self._parts.loop)
+        daemons.on_folder_lost = supervisor.refuse
         supervisor.held = daemons.manager.held
         supervisor.spawner.on_started = daemons.manager.rank_started
         daemons.manager.ranks = supervisor.pids

@@ -15,7 +15,8 @@ from pathlib import Path
 
 from holdfast.ckpt.ipc.sockets import interface_addresses
 from holdfast.ckpt.remote.location import locate
-from holdfast.ckpt.saver.interval import parse_interval
+from holdfast.ckpt.saver.interval import NEVER, parse_interval
+from holdfast.ckpt.saver.ownership import CLAIMING_HOSTS
 from holdfast.ckpt.saver.shared_page import SaverPage
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
@@ -97,6 +98,7 @@ class HostDaemons:
         self.manager = SnapshotManager(self.local, f"{job}-smp-{label}")
         self.parity_service: Protection | None = None
         self.saver: SaverProcess | None = None
+        self.on_folder_lost: Callable[[str], None] = lambda reason: None
 
     def start_others(self, cleanup: Sequence[Path], on_parity_refused: Callable[[str], None]) -> None:
         """Start the remaining daemons, and wait until all except the checkpoint saver are up.
@@ -140,7 +142,8 @@ class HostDaemons:
         if site.leads and site.several and saving.folder is not None and saving.by_option:
             mark(saving.folder, local.job, local.token)
         host = self._label if site.several else ""
-        return SaverProcess(
+        claims = saving.every != NEVER and site.index < CLAIMING_HOSTS
+        saver = SaverProcess(
             local,
             saving,
             manager_socket=self.manager.name,
@@ -148,7 +151,10 @@ class HostDaemons:
             events=self.events,
             host=host,
             parity_socket=self._parity_socket,
+            launch=os.environ.get(env.SEED, "") if claims else "",
         )
+        saver.on_folder_lost = lambda reason: self.on_folder_lost(reason)
+        return saver
 
     def enable_checkpoints(self, loop: Loop, folder: str, interval: str, compression: str) -> None:
         """Start a saver for the folder that the script passed to protect(), unless one is running (loop thread)."""

@@ -15,9 +15,10 @@ import psutil
 
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.base.compat import features
-from holdfast.runtime.base.compat.framework_tables import ACCELERATE, DEEPSPEED, LIGHTNING, TRANSFORMERS, TRL
+from holdfast.runtime.base.compat.framework_tables import ACCELERATE, DEEPSPEED
 from holdfast.runtime.base.compat.library import untested
 from holdfast.runtime.base.compat.torch_table import PYTHON, TORCH
+from holdfast.runtime.protect.frameworks.tables import LIBRARIES
 
 from ..agent import gpus, memlock
 from ..agent.ranks.device_probe import reported_faults
@@ -30,7 +31,7 @@ BUSY_PERCENT: Final = 50
 
 def versions() -> Result:
     """The versions of Python and the libraries, and what is wrong with them. No framework is imported."""
-    libraries = TORCH, TRANSFORMERS, ACCELERATE, TRL, LIGHTNING, DEEPSPEED
+    libraries = TORCH, *LIBRARIES, ACCELERATE, DEEPSPEED
     tested = {"Python": PYTHON} | {one.name: (one.oldest, one.newest) for one in libraries}
     found = {"Python": platform.python_version(), "torch": TORCH.installed}
     for name in ("holdfast", *(one.name for one in libraries[1:])):

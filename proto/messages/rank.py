@@ -190,6 +190,10 @@ class Join:
     of_trainer: TrainerJoin = TrainerJoin()
     of_script: ScriptJoin = ScriptJoin()
     drill: DrillState | None = None  # from rank 0: the pass of an earlier launch, if it still applies
+    code: str = ""
+    """As JSON, the digest of each file of the program that it has imported."""
+    is_outdated: bool = False
+    """Whether one of those files has changed since."""
 
     def with_trainer(self, **changes: Any) -> Join:
         """A copy with other values in the Trainer's part."""

@@ -6,7 +6,7 @@
         commit ──▶ the new state is copied while the next step runs (snapshot/retention.py)
 
 The loop adds no collectives. If one rank is lost, all ranks restart and run the script from the top, unless keeper.py
-lets them stay. Scripts use the facade in api.py; the framework integrations use this class directly.
+lets them stay. Scripts use the facade in api.py; the frameworks use frameworks/driver.py.
 """
 
 from __future__ import annotations
@@ -44,15 +44,15 @@ from .data.loader import Batches
 from .data.loop_state import LoopState
 from .data.numbered_batches import NumberedBatches, Steps
 from .data.worker_seeds import OtherLoaders
-from .frameworks.automatic import refuse_unless_supported
 from .guard.guard import Guard
 from .loop_warnings import LoopWarnings
 from .pace import ScriptPace
+from .refusal import refuse_unless_supported
 from .restart.import_reporter import ImportReporter
 from .restart.keeper import RankKeeper
 from .restorer import Restorer
 from .snapshot.checkpointing import CheckpointRequest
-from .snapshot.external_launcher import connect
+from .snapshot.external_launcher import connect, launch_of
 from .snapshot.left_step import LeftStep
 from .snapshot.retention import ScriptRetention
 from .snapshot.sequence import Turn
@@ -97,6 +97,7 @@ class ProtectedLoop:
         self._imports = ImportReporter(session)
         self._given: list[Any] = []  # The arguments of protect(). Empty if a framework's integration has chosen them.
         self._first = True
+        self._has_explained = False
         self._loader: Any = None
         self._unwraps_loader = False
         self._epoch_length: int | None = None
@@ -120,7 +121,7 @@ class ProtectedLoop:
         session.lease.watch(device.device)
         disk = self._turn.disk
         launcher_resume = session.identity.resume
-        session.identity = disk.applied_to(session.identity)
+        session.identity = disk.applied_to(session.identity, launch_of(session))
         own_resume = session.identity.resume != launcher_resume  # Otherwise the launcher logs the resume.
         if session.identity.checkpoints:
             setup.checkpoints_to(session.identity.checkpoints)
@@ -237,6 +238,11 @@ class ProtectedLoop:
         return self._snapshots.durability.reached()
 
     @property
+    def devices(self) -> tuple[torch.device, ...]:
+        """The devices of the state, whose generators are part of it."""
+        return self._device.devices
+
+    @property
     def is_first_process(self) -> bool:
         """Whether no earlier process of this rank has been in this loop."""
         return not self._session.identity.incarnation
@@ -275,6 +281,7 @@ class ProtectedLoop:
             if self._first and epoch < self.epoch:
                 self.restorer.undo_empty_epoch()
         self._state.outside.close()
+        self._explain_if_idle(f"the loop ends after {until} epochs")
         self.keeper.refuse("has finished its loop")
         self._session.done()
 
@@ -387,6 +394,7 @@ class ProtectedLoop:
     def steps(self, until: int) -> Iterator[int]:
         """See Protected.steps()."""
         if self.step > until:  # The job is already in a later loop of the script, if there is one.
+            self._explain_if_idle(f"the loop ends at step {until}")
             self._session.done()
             return
         self._resume()
@@ -395,7 +403,7 @@ class ProtectedLoop:
             self.recover()
             if self.step < until and not self._session.solo:
                 yield from self._run_step()
-            elif self.keeper.completes(self.end):
+            elif self.keeper.completes(lambda: self.end(why=f"the loop ends at step {until}")):
                 return
 
     def _resume(self) -> None:
@@ -434,8 +442,14 @@ class ProtectedLoop:
         self._began = time.monotonic()
         self._session.lease.renew(Phase.SCRIPT)
 
-    def end(self) -> None:
-        """See Protected.end()."""
+    def _explain_if_idle(self, why: str) -> None:
+        if self._first and not self._has_explained:
+            self._has_explained = True
+            self._session.explain_idle_launch(self.step, why)
+
+    def end(self, *, why: str = "the script has ended its loop") -> None:
+        """See Protected.end(). `why` is shown if this launch has trained no step."""
+        self._explain_if_idle(why)
         self._state.outside.close()
         self._rehearsal.ending()
         self._guard.ends()
@@ -458,13 +472,21 @@ class ProtectedLoop:
 
         `keep` is false for steps that only accumulate gradients. Such steps are recomputed after a failure.
         """
-        session = self._session
-        state = self._state
-        snapshots = self._snapshots
+        keep = keep and self._state.admits_snapshot()
+        self._admit_step()
+        self._check_state(loss, keep=keep)
+        self._count_step(loss, keep=keep)
+        if keep:
+            self._begin_snapshot()
+        self._report_to_observers(loss, keep=keep)
+        self._leave_step()
+
+    def _admit_step(self) -> None:
+        """End the script, or interrupt the step, unless the job can accept it."""
+        step = self._state.step + 1
         self._turn.may_train(has_memory=bool(self._given))
-        self._joins.committing(state.step + 1)
-        keep = keep and state.admits_snapshot()
-        session.injector.at("commit", state.step + 1)
+        self._joins.committing(step)
+        self._session.injector.at("commit", step)
         self.keeper.committing()
         if self._updated:
             self.restorer.check_rates()
@@ -474,11 +496,22 @@ class ProtectedLoop:
             self._warnings.check_devices(self._modules)
         restarted = self._first and self.restorer.source in ("memory", "parity")
         self._warnings.committing(restarted=restarted, hooked=bool(self.copy_hooks))
+
+    def _check_state(self, loss: float, *, keep: bool) -> None:
+        """Bring the state to rest, and look for values that are not finite or not protected."""
+        state = self._state
         if keep:
             state.reshard()
             self._retention.wait_before_update()  # Normally already copied, unless no optimizer has stepped since.
         if self._guard.committing(loss, updated=keep):
-            state.outside.report(session, state.step + 1, self._protection, NOT_GIVEN if self._given else NOT_FOUND)
+            advice = NOT_GIVEN if self._given else NOT_FOUND
+            state.outside.report(self._session, state.step + 1, self._protection, advice)
+
+    def _count_step(self, loss: float, *, keep: bool) -> None:
+        """The commit point: the agent and the coordinator learn of the step."""
+        session = self._session
+        state = self._state
+        snapshots = self._snapshots
         if keep:  # Before the step is reported, so that observers wait for its copy.
             session.lease.set_snapshot_pending(True)
         self._retention.reporter.comparison.committing()
@@ -491,18 +524,24 @@ class ProtectedLoop:
         self._began = now
         session.committed(state.step, loss, snapshots.durability, first=self._first, alarm=snapshots.redundancy.alarm())
         self._first = False
-        if keep:
-            session.guarded(lambda: self._retention.begin(state.step, steps_left=self._steps_left()))
-            self._updated = not self.copy_hooks
-            if snapshots.settled:
-                session.lease.set_snapshot_pending(False)
+
+    def _begin_snapshot(self) -> None:
+        self._session.guarded(lambda: self._retention.begin(self._state.step, steps_left=self._steps_left()))
+        self._updated = not self.copy_hooks
+        if self._snapshots.settled:
+            self._session.lease.set_snapshot_pending(False)
+
+    def _report_to_observers(self, loss: float, *, keep: bool) -> None:
+        """`holdfast check` and the drill may end the process here."""
         if self._tracer is not None:
             self._tracer.committed(loss, self.end)
         self._rehearsal.committed(updated=keep, ends_epoch=lambda: self._steps_left() == 0)
-        state.gradients.next_step()
-        session.stopping.border()  # Not earlier: another rank's loop may already have continued past this step.
-        session.lease.renew(Phase.SCRIPT)
-        session.injector.at("user", state.step + 1)
+
+    def _leave_step(self) -> None:
+        self._state.gradients.next_step()
+        self._session.stopping.border()  # Not earlier: another rank's loop may already have continued past this step.
+        self._session.lease.renew(Phase.SCRIPT)
+        self._session.injector.at("user", self._state.step + 1)
 
     def _refuse_later_wrapper(self, wrapper: torch.nn.Module, name: str, module: torch.nn.Module | None) -> None:
         """Refuse a later DDP wrapper, which would overwrite restored buffers with rank 0's and rebuild buckets."""

@@ -147,10 +147,12 @@ class Restorer:
             for slot in held.keys() - others.near:  # These slots belong to ranks that moved to other hosts.
                 self._snapshots.arenas.drop(slot)
         try:
-            self.enter(Form(1, (Participant(rank, 0, 0, source),), step, fresh=not step), None)
+            restored = self.enter(Form(1, (Participant(rank, 0, 0, source),), step, fresh=not step), None)
         except SnapshotError:
             self._snapshots.arenas.drop(rank, step)
             raise
+        if note := self._session.with_changed_code(restored).note:
+            self._notify(f"NOT exact: {note}")
 
     def _start_generation(self) -> None:
         """Run the collectives that follow a join, in new processes and in those that have kept running alike."""

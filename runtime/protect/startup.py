@@ -1,10 +1,7 @@
 """What a rank's process does around the script's setup, which is the code before protect().
 
-    before_script() ──▶ the setup, with the other ranks ──▶ end_setup() writes the record of its collectives
-    before_script() ──▶ the setup, alone from that record ──▶ end_setup(), where a warm standby waits
-
-The launcher calls before_script() only in jobs with --protect, --warm-standbys or --keep-ranks. It imports this module
-by name, before the script runs in a fork, and when the script has imported torch in a fresh process.
+before_script() ──▶ the setup, with the other ranks ──▶ end_setup() writes the record of its collectives
+before_script() ──▶ the setup, alone from that record ──▶ end_setup(), where a warm standby waits
 """
 
 from __future__ import annotations
@@ -29,13 +26,13 @@ from holdfast.proto.unfinished_line import watch_pipe
 
 from ..base.device.backend import host_memory, uses_gpu
 from ..base.rank.excepthook import excuse_setup
+from ..base.repeat.csv_logs import continue_csv_logs
 from ..base.state.optimizer import reserve_state
 from ..base.state.reserved_memory import reserve_heap
-from .frameworks.automatic import AutomaticProtection
-from .frameworks.lightning_files import continue_csv_logs
 from .restart import deferred_load, precompile
 from .restart.groups.registry import ProcessGroups
 from .restart.groups.setup_record import NotRecorded, SetupRecord
+from .snapshot.sequence import repeats_script
 from .state.adapters import bare
 
 Prepared = TypeVar("Prepared")
@@ -53,8 +50,6 @@ def before_script(await_promotion: Callable[[], None] | None = None) -> None:
     _await_promotion = await_promotion
     if await_promotion is None and os.environ.get(env.SETUP_ALONE, env.ALL_ALONE) != env.ALL_ALONE:
         sys.excepthook = excuse_setup
-    if os.environ.get(env.PROTECT):
-        AutomaticProtection().install()
     if os.environ.get(env.WARM_STANDBYS) or os.environ.get(env.KEEP_RANKS):
         ProcessGroups.install(_read_record() if os.environ.get(env.SETUP_ALONE) else None)
 
@@ -66,7 +61,8 @@ def end_setup(objects: Collection[Any] = (), prepare: Callable[[], Prepared | No
     """
     watch_pipe()  # A framework draws its progress bar before the loop joins the job.
     deferred_load.finish()
-    continue_csv_logs()  # A repeated setup gives Lightning's loggers their previous folder.
+    if repeats_script():  # A repeated setup gives Lightning's loggers their previous folder.
+        continue_csv_logs()
     groups = ProcessGroups.installed
     if groups is None or not groups.in_setup:
         return None

@@ -20,11 +20,11 @@ from holdfast.runtime.protect.api import Protected, handle_for
 from holdfast.runtime.protect.data.accelerate_loaders import follow, position_in
 from holdfast.runtime.protect.data.epoch_loader import Epochs
 from holdfast.runtime.protect.data.numbered_batches import Steps
-from holdfast.runtime.protect.frameworks.automatic import refuse_unless_supported
 from holdfast.runtime.protect.frameworks.ddp_wrappers import with_wrappers
 from holdfast.runtime.protect.frameworks.framework_state import held_by
 from holdfast.runtime.protect.frameworks.save_hooks import variables_of_hooks
 from holdfast.runtime.protect.loop import ProtectedLoop
+from holdfast.runtime.protect.refusal import refuse_unless_supported
 from holdfast.runtime.protect.snapshot.checkpointing import CheckpointRequest
 from holdfast.runtime.protect.state.objects import labelled
 

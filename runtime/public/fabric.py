@@ -6,12 +6,12 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Literal
 
 from holdfast.runtime.base.compat import features
-from holdfast.runtime.base.compat.framework_tables import LIGHTNING_PACKAGES
 from holdfast.runtime.protect.api import Protected, handle_for
 from holdfast.runtime.protect.data.introspection import is_fabrics
 from holdfast.runtime.protect.data.numbered_batches import NumberedBatches, Steps
-from holdfast.runtime.protect.frameworks.automatic import refuse_unless_supported
+from holdfast.runtime.protect.frameworks.lightning.table import LIGHTNING_PACKAGES
 from holdfast.runtime.protect.loop import ProtectedLoop
+from holdfast.runtime.protect.refusal import refuse_unless_supported
 from holdfast.runtime.protect.snapshot.checkpointing import CheckpointRequest
 from holdfast.runtime.protect.state.objects import labelled
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal
 
-from holdfast.runtime.protect.frameworks.framework_state import Extra
-from holdfast.runtime.protect.frameworks.lightning_callback import protecting
+from holdfast.runtime.protect.frameworks.driver import Settings
+from holdfast.runtime.protect.frameworks.framework_state import Extra, named_extra
+from holdfast.runtime.protect.frameworks.lightning.integration import protecting
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -48,11 +49,12 @@ def fit(
         ConfigError: As for holdfast.protect(). Also if there are several training loaders, or if the name of an extra
             object is already in use.
     """
-    with protecting(trainer, every, extra, calls_hooks=checkpoint_hooks, skip=skip_nonfinite):
+    settings = Settings(every=every, extra=named_extra((), extra), skip_nonfinite=skip_nonfinite)
+    with protecting(trainer, settings, calls_hooks=checkpoint_hooks):
         trainer.fit(module, *loaders, **options)
 
 
 def _automatically(method: Callable[..., Any], trainer: Trainer, *given: Any, **options: Any) -> Any:
     """Run the original Trainer.fit() for --protect."""
-    with protecting(trainer, announce=True):
+    with protecting(trainer, Settings(announces=True)):
         return method(trainer, *given, **options)

@@ -8,9 +8,10 @@ from typing import Any, Literal
 
 from transformers import Trainer
 
+from holdfast.runtime.protect.frameworks.driver import Settings
 from holdfast.runtime.protect.frameworks.framework_state import Extra, named_extra
-from holdfast.runtime.protect.frameworks.pretrained import watch_loading
-from holdfast.runtime.protect.frameworks.transformers_callback import checked_options, protecting
+from holdfast.runtime.protect.frameworks.transformers.integration import checked_options, protecting
+from holdfast.runtime.protect.frameworks.transformers.pretrained import watch_loading
 
 watch_loading()
 
@@ -50,12 +51,12 @@ def train(
         ConfigError: As for holdfast.protect(). Also if the training loader is not supported, or if the name of an extra
             object is already in use.
     """
-    with protecting(trainer, every, named_extra(objects, extra), skip=skip_nonfinite):
+    with protecting(trainer, Settings(every=every, extra=named_extra(objects, extra), skip_nonfinite=skip_nonfinite)):
         return trainer.train(**checked_options(trainer, options))
 
 
 def _automatically(method: Callable[..., Any], trainer: Trainer, *given: Any, **options: Any) -> Any:
     """Run the original Trainer.train() for --protect."""
     options = dict(zip(list(inspect.signature(method).parameters)[1:], given, strict=False), **options)
-    with protecting(trainer, announce=True):
+    with protecting(trainer, Settings(announces=True)):
         return method(trainer, **checked_options(trainer, options))

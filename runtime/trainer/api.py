@@ -389,6 +389,8 @@ class Trainer:
         engine = worker.engine
         if self._session.solo and engine.report is not None:
             worker.until = self.step  # the step at which the other ranks finished
+        if self.step >= worker.last_step:
+            self._session.explain_idle_launch(self.step, f"the loop ends at step {worker.last_step}")
         if (self.step == worker.last_step and engine.report is not None) or engine.loop.has(self.step):
             self._over = self.step
             self._session.lease.renew(Phase.USER)

@@ -23,6 +23,7 @@ from ..base.device.placement import on_devices, with_devices
 from ..base.rank.config import Identity
 from ..base.rank.fault_injection import Injector
 from ..base.rank.heartbeat import Lease
+from ..base.repeat import launch
 from ..base.state.owner import Entry, Region, Tensors
 from ..base.trace.unprotected import UnprotectedState
 from .comm.group import Group
@@ -330,10 +331,11 @@ class Engine:
         It names the generation that produced it, because two generations may compute different bits for one step.
         """
         due = self._origin["validates"] and self.step > 0 and self.step % self.config.validate_every == 0
+        origin: Any = {**self._origin, "generation": self.born, "validation_due": due, **launch.origin()}
         metadata: SnapshotMetadata = {
             "step": self.step,
             "signature": self.signature(),
-            "origin": {**self._origin, "generation": self.born, "validation_due": due},
+            "origin": origin,
             **_topics(self.state.metadata()),
             "report": asdict(self.report) if self.report is not None else None,
             "scaler": self.scaler.state_dict(),
@@ -351,6 +353,7 @@ class Engine:
         """Load the state after `step`. With `moments=False`, the caller loads the optimizer state before an update."""
         self.forget()
         metadata = saved = on_devices(metadata, self.device.devices)
+        launch.restored(saved["origin"])
         if self.model is not None:
             self.model.weights.restored(step)
         self.state.load(tensors, metadata, moments=moments)

@@ -31,7 +31,7 @@ def resume(checkpoint, folder, *arguments, ranks=2):
 def assert_continues(job, folder, *arguments):
     """Resume one of the jobs in PROTECTED, which must run just the later steps, with the old release's weights."""
     (checkpoint,) = job.glob("step-*")
-    resume(checkpoint, folder, "--standbys", "0", *arguments, ranks=1)
+    resume(checkpoint, folder, *arguments, ranks=1)
     _, *later = expected(job)["weights"].items()
     assert expected(folder)["weights"] == {
         step: {name: pytest.approx(values, abs=1e-6) for name, values in weights.items()} for step, weights in later

@@ -2,7 +2,7 @@
 
 Each folder in stored/ was written by the commit that it is named after, running stored/train.py with one injected kill.
 a6affdf6-loop comes from stored/loop.py instead, 526d1601-divided from stored/divided.py, and e2393a22-protect from
-stored/frameworks.py and stored/stream.py. tests/interop/test_stream_anchors.py resumes the latter.
+stored/frameworks.py, stored/preempted.py and stored/stream.py. tests/interop/test_stream_anchors.py resumes the last.
 `bucket` holds the objects that it wrote to S3. Only the host name and absolute paths in the event records were
 replaced. Never regenerate them; add a folder instead.
 """
@@ -93,6 +93,14 @@ def test_a_framework_resumes_with_the_attributes_and_flags_that_the_old_release_
     if framework == "transformers":
         monkeypatch.setenv(warm.MODULES, warm.TRANSFORMERS)
     assert_continues(PROTECTED / framework, tmp_path, "--protect", STORED / "frameworks.py", framework)
+
+
+@pytest.mark.job
+@pytest.mark.slow("the job imports the framework")
+def test_a_trainer_that_was_preempted_under_the_old_release_continues(tmp_path, monkeypatch):
+    """That release has stored the decision to stop. The expected weights are those of a run under plain Python."""
+    monkeypatch.setenv(warm.MODULES, warm.TRANSFORMERS)
+    assert_continues(PROTECTED / "preempted", tmp_path, "--protect", STORED / "preempted.py")
 
 
 @each_release

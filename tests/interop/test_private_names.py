@@ -21,16 +21,11 @@ from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.base import requirements
 from holdfast.runtime.base.compat import features
-from holdfast.runtime.base.compat.framework_tables import (
-    ACCELERATE,
-    DATASETS,
-    DEEPSPEED,
-    LIGHTNING_PACKAGES,
-    TRANSFORMERS,
-    TRL,
-)
+from holdfast.runtime.base.compat.framework_tables import ACCELERATE, DATASETS, DEEPSPEED
 from holdfast.runtime.base.compat.library import INSTANCE, Library, Use, minor_version
 from holdfast.runtime.base.compat.torch_table import TORCH
+from holdfast.runtime.protect.frameworks.lightning.table import LIGHTNING_PACKAGES
+from holdfast.runtime.protect.frameworks.transformers.table import TRANSFORMERS, TRL
 from holdfast.runtime.protect.restart.groups.rebuildable import OPERATIONS
 from holdfast.runtime.protect.restart.keeper import RankKeeper
 from holdfast.runtime.protect.state.deepspeed_engine import engine_among

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.runtime.base.compat.patch_table import PATCHES
+from holdfast.runtime.base.compat import patch_table
+from holdfast.runtime.protect.frameworks import tables
 
 from support import warm
 
@@ -45,7 +46,8 @@ def test_a_protected_loop_needs_only_the_core_to_recover_and_resume(tmp_path):
     imported = imported.union(*(process["modules"] for process in processes.values()))
     assert "holdfast.launcher.agent.host" in imported
     assert [name for name in imported if name.startswith(tuple(f"holdfast.{part}" for part in PARTS))] == []
-    listed = {target.rpartition(".")[2] for patch in PATCHES for target in patch.targets.split()}
+    patches = (*patch_table.PATCHES, *tables.PATCHES)
+    listed = {target.rpartition(".")[2] for patch in patches for target in patch.targets.split()}
     patched = {path for process in processes.values() for path in process["patched"]}
     assert "torch.distributed.distributed_c10d._new_process_group_helper" in patched
     assert [path for path in patched if path.rpartition(".")[2] not in listed] == []

@@ -35,6 +35,7 @@ from typing import Any, Final, NoReturn
 from holdfast.proto import env
 from holdfast.runtime.base.children.sitecustomize import watching
 from holdfast.runtime.base.compat.import_hooks import after_import, is_importing
+from holdfast.runtime.base.repeat import code as own_code
 from holdfast.runtime.base.repeat import setup
 
 from .early_children import watch_children
@@ -42,7 +43,7 @@ from .own_store import allow_own_store
 from .recorded_imports import repeat_effects
 
 HEADER: Final = struct.Struct("!I")
-STARTUP: Final = "holdfast.runtime.protect.startup"
+STARTUP: Final = "holdfast.runtime.protect.frameworks.preparation"
 IN_USE: Final = sys.stdlib_module_names | {"holdfast", "torch", "numpy", "grpc", "google"}
 UNFLUSHED: Final = 120  # the interpreter's exit code if a standard stream cannot be flushed
 
@@ -110,6 +111,7 @@ def become(assignment: Assignment, await_promotion: Callable[[], None] | None = 
         del sys.path_importer_cache[folder]  # it did not exist when the libraries were loaded, but may now
     _reset_inherited_state()
     repeat_effects()
+    own_code.program_begins()
     setup.begin(waits=assignment.waits)
     if env.AGENT in os.environ:
         watch_children()
@@ -183,8 +185,9 @@ def _run_script(path: str) -> None:
     names = _new_main().__dict__
     names.update(__file__=path, __cached__=None, __loader__=importlib.machinery.SourceFileLoader("__main__", path))
     with io.open_code(path) as file:
-        code = compile(file.read(), path, "exec", dont_inherit=True)
-    exec(code, names)
+        source = file.read()
+    own_code.note_script(path, source)
+    exec(compile(source, path, "exec", dont_inherit=True), names)
 
 
 def _run_module(name: str) -> None:

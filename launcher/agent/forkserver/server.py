@@ -33,6 +33,7 @@ from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.util.gc_pause import uncollected
 from holdfast.proto.linux import ProcessHandle
 from holdfast.proto.log import job_log
+from holdfast.runtime.base.repeat.code import watch_imports
 from holdfast.runtime.base.repeat.patches import search_in_advance
 
 from .import_env import import_with
@@ -73,6 +74,8 @@ def preload(modules: Sequence[str], argv: Sequence[str] = ()) -> str | None:
     was_initialised = driver_is_initialised()
     for name in (*PRELOADED, *_own_modules(), *modules):
         wrong: dict[str, str] = {}
+        if name in modules:  # It may be the user's, and a fork must know which version it has.
+            watch_imports()
         try:
             with script_arguments(argv if name in modules else (), wrong):
                 importlib.import_module(name)
@@ -107,7 +110,7 @@ def _own_modules() -> list[str]:
             continue
         found = pkgutil.walk_packages(path, package + ".", onerror=lambda name: None)
         # Skip programs of other processes, and modules that import a framework.
-        skipped = r"\.(__main__|manager|transformers_callback)$"
+        skipped = r"\.(__main__|manager|(transformers|torchtitan)\.(integration|progress))$"
         names += [module.name for module in found if not re.search(skipped, module.name)]
     return names
 

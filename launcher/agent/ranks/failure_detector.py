@@ -37,7 +37,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, IntEnum
 from typing import Final
 
-from holdfast.proto.lease import RESCUE_S, Finding, LeasePage, Phase, Word
+from holdfast.proto.lease import FLUSH_S, RESCUE_S, Finding, LeasePage, Phase, Word
 from holdfast.proto.messages.stalls import GPU_HUNG, Activity, RankStall, Whereabouts
 
 from ...options import Limits
@@ -387,6 +387,11 @@ FENCE_S: Final = 2.0
 def awaits_rescue(page: LeasePage, waited_s: float) -> bool:
     """Whether a restart must wait, because this rank is about to snapshot its last step or a dead replica's."""
     return bool(page.get(Word.LIVE_STEP)) and waited_s < (RESCUE_S if page.get(Word.RESCUING) else FENCE_S)
+
+
+def awaits_flush(page: LeasePage, waited_s: float) -> bool:
+    """Whether a restart must wait, because this rank is flushing its experiment trackers."""
+    return bool(page.get(Word.UNFLUSHED)) and waited_s < FLUSH_S
 
 
 def settled(ranks: Collection[Standing], *, others: bool = False) -> bool:

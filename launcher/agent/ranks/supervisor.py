@@ -40,7 +40,7 @@ from ..control.protocol import NO_LEADER_S
 from ..event_loop import Loop
 from ..exit_code import JobInterrupted
 from .devices import HostDevices
-from .failure_detector import awaits_rescue
+from .failure_detector import awaits_flush, awaits_rescue
 from .job_status import JobStatus, JobView
 from .process_table import ProcessTable
 from .rank_socket import AgentSocket, Welcome
@@ -287,14 +287,16 @@ class Supervisor:
                 self._deferred.append(order)
 
     def _restart_after_rescue(self, since_s: float) -> None:
-        """Carry out the orders that end or start a script's processes, once no local rank has a step to save."""
+        """Carry out the orders that end or start a script's processes, once no local rank has anything to save."""
         with self.lock:
             waited_s = time.monotonic() - since_s
-            if not self._frozen and self.awaits_rescue(waited_s):
+            flushes = any(awaits_flush(slot.page.lease, waited_s) for slot in self.watcher.running())
+            if not self._frozen and (flushes or self.awaits_rescue(waited_s)):
                 self._loop.later(RESCUE_POLL_S, lambda: self._restart_after_rescue(since_s))
                 return
             for slot in () if self._frozen else self.watcher.running():
                 slot.page.lease.set(Word.LIVE_STEP, 0)  # the next orders of this restart must not wait again
+                slot.page.lease.set(Word.UNFLUSHED, 0)
             orders, self._restarts = self._restarts, []
             for order in () if self._frozen else orders:
                 self._execute(order)

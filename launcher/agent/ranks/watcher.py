@@ -520,6 +520,11 @@ class Watcher:
         deadline = time.monotonic() + patience_s
         while not settled([standing(slot) for slot in slots], others=others) and time.monotonic() < deadline:
             time.sleep(SETTLE_POLL_S)
+        parked = [
+            slot.page.lease for slot in slots if standing(slot) is not LOST and not slot.page.lease.get(Word.OWN_END)
+        ]
+        while any(page.get(Word.UNFLUSHED) for page in parked) and time.monotonic() < deadline:
+            time.sleep(SETTLE_POLL_S)
         for slot in slots if number is not signal.SIGINT else ():
             if slot.page.lease.get(Word.OWN_END) >> (number - 1) & 1:
                 # The script's handler may only set a flag, so its loop must run on to see it.

@@ -19,6 +19,7 @@ from typing import Final
 
 from holdfast.ckpt.remote.location import Location, Place, locate
 from holdfast.ckpt.saver.interval import NEVER, Interval
+from holdfast.ckpt.saver.ownership import await_free
 from holdfast.ckpt.saver.step_selection import EVERY, KEEP, committed_steps, trainer_folders
 from holdfast.ckpt.saver.store import store_at
 from holdfast.ckpt.universal.disk import explained
@@ -95,6 +96,14 @@ class Saving:
         resume, start = _start(LATEST, there)
         return replace(self, resume=resume, start=start)
 
+    def once_free(self, launch: str) -> Saving:
+        """Wait for a previous job in the folder to end. Raises ConfigError if another job is still training there."""
+        if self.folder is None:
+            return self
+        with _reaching("--checkpoint-dir"):
+            await_free(self.folder, launch, "--checkpoint-dir")
+        return self.refreshed()
+
     def with_resume(self, encoded: str | None) -> Saving:
         """Adopt the first host's decision instead of this host's later finding. None means that it is unreachable."""
         if encoded is None:
@@ -126,6 +135,8 @@ def plan_saving(arguments: argparse.Namespace, hosts: int) -> Saving:
             "--checkpoint-dir needs snapshots, because checkpoints are written from them: remove --snapshots off"
         )
     with _reaching("--checkpoint-dir"):
+        if folder is not None and hosts == 1 and not (arguments.spare or arguments.join):
+            await_free(folder, "", "--checkpoint-dir")
         if folder is not None:
             store_at(folder).prepare()
         there = committed_steps(folder) if folder is not None else {}

@@ -331,9 +331,12 @@ class SaverProcess(Service):
         events: Path,
         host: str = "",
         parity_socket: str = "",
+        launch: str = "",
     ) -> None:
-        """`host` is this host's name in a multi-host job, whose savers write each checkpoint together."""
+        """`host` is this host's name in a multi-host job. With `launch`, the saver claims the folder."""
         super().__init__(here)
+        self.on_folder_lost: Callable[[str], None] = lambda reason: None
+        self._is_folder_lost = False
         assert saving.folder is not None
         self.page = here.saver_page
         SaverPage.create(self.page)
@@ -348,6 +351,7 @@ class SaverProcess(Service):
             world_size=world_size,
             host=host,
             parity_socket=parity_socket,
+            launch=launch,
         )
         self._events = EventLog(events)
         self._trainer = self._running = 1
@@ -374,6 +378,10 @@ class SaverProcess(Service):
 
     def on_news(self, news: dict[str, Any]) -> None:
         """Record a written or failed checkpoint, and notify the user where needed."""
+        if news["event"] == "folder_lost":
+            self._is_folder_lost = True
+            self.on_folder_lost(news["reason"])
+            return
         first, storage = news.pop("first", True), news.pop("storage", False)
         if news["event"] != "checkpoint_untidy":
             self._last_failed = news["event"] == "checkpoint_failed"
@@ -472,6 +480,8 @@ class SaverProcess(Service):
         published = published_checkpoints(self.page, self._trainer) or ()  # the store may not answer now
         step = max([start, *published, *store_at(folder_of(self._saving.folder, self._trainer)).steps()])
         missing = f"the last state of trainer {self._unsaved_trainer}" if self._unsaved_trainer else ""
+        if self._is_folder_lost:  # Its checkpoints may be another job's.
+            return OnDisk(folder=str(self._saving.folder), write_failed=True, missing="this job's result")
         if not self._saved and trained > max(step, 0):
             missing = f"the state after step {trained}"
         return OnDisk(folder=str(self._saving.folder), step=step, write_failed=self._write_failed, missing=missing)

@@ -14,7 +14,7 @@ from typing import Final
 
 from holdfast.proto import exit_codes
 from holdfast.proto.ids import NO_STEP
-from holdfast.proto.messages.agent import StopJob
+from holdfast.proto.messages.agent import Announce, StopJob
 from holdfast.proto.messages.drill import DrillPhase
 from holdfast.proto.messages.rank import LIVE, Form, HeldBefore, Participant
 from holdfast.proto.recovery.resume_step import Impossible, Resume
@@ -24,7 +24,15 @@ from ..placement.repartition import Division
 from ..recovery.record import formed_event
 from ..state.actions import Action, Record
 from ..state.fanout import host_spans, links
-from ..state.join_checks import can_start_again, lacks_first_snapshot, left_alone, mismatch, why_not
+from ..state.join_checks import (
+    can_start_again,
+    lacks_first_snapshot,
+    left_alone,
+    mismatch,
+    other_code,
+    restart_unifies_code,
+    why_not,
+)
 from ..state.membership import State
 from ..state.ranks import unfinished
 from . import start
@@ -133,8 +141,8 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:
     has_more_to_train = any(joined.live_step > 0 and not joined.of_trainer.left_step for joined in joins.values())
     if why := (has_more_to_train and unfinished(membership.ranks, needed=True)) or left_alone(joins):
         return [StopJob(1, why)]
-    if different := mismatch(joins):
-        return [StopJob(2, different)]
+    if refusal := _refuse_unequal_ranks(job, now_ns):
+        return refusal
     if job.drill.state.phase is DrillPhase.STARTING_OVER:
         _forget_rehearsal(job)
     reachable = partial(job.parity.reachable, joins)
@@ -163,6 +171,17 @@ def _decide_and_form(job: Job, now_ns: int) -> list[Action]:
     if not membership.policy.owns_step:
         division = replace(division, decision=job.recoveries.prepare_verification(division, reachable))
     return _form(job, now_ns, division, solo=solo)
+
+
+def _refuse_unequal_ranks(job: Job, now_ns: int) -> list[Action]:
+    """The actions that keep ranks from training together with different code or settings. Empty if they agree."""
+    joins = job.membership.joins
+    if not job.membership.finished() and (different := other_code(joins)):
+        if restart_unifies_code(joins, job.membership.policy):
+            return [Announce(f"{different}, so all ranks restart"), *start.replace_all(job, now_ns, different)]
+        return [StopJob(2, f"{different}: start the job with the same files on all hosts")]
+    different = mismatch(joins)
+    return [StopJob(2, different)] if different else []
 
 
 def _forget_rehearsal(job: Job) -> None:

@@ -59,12 +59,12 @@ def begin_planned(job: Job, now_ns: int) -> list[Action]:
 
 
 def replace_all(job: Job, now_ns: int, reason: str = DRILL) -> list[Action]:
-    """Give every member a new process."""
+    """Give every member a new process, or every rank that has joined a generation that is still forming."""
     cause: dict[str, object] = {"rank": None, "reason": reason, "planned": True, "detected_ns": now_ns}
     if job.membership.policy.coordinated:
         return begin(job, now_ns, reason, cause)
     orders = []
-    for rank in job.membership.members:
+    for rank in job.membership.members or job.membership.joins:
         record = job.ranks[rank]
         record.advance_to(record.incarnation + 1)
         record.alive = record.connected = False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Mapping
 from operator import attrgetter
 
@@ -23,6 +24,27 @@ def mismatch(joins: Mapping[int, Join]) -> str:
             listed = ", ".join(f"rank {rank}: {value(joins[rank])}" for rank in sorted(joins))
             return f"the ranks disagree on the {what} ({listed}); all must run the same script, arguments and build"
     return ""
+
+
+def other_code(joins: Mapping[int, Join]) -> str:
+    """Which file two ranks have imported in different versions; empty if there is none."""
+    firsts: dict[str, int] = {}
+    for rank in sorted(joins):
+        firsts.setdefault(joins[rank].code or "{}", rank)
+    known: dict[str, tuple[str, int]] = {}
+    for code, rank in firsts.items():
+        for name, digest in json.loads(code).items():
+            first_digest, first_rank = known.setdefault(name, (digest, rank))
+            if digest != first_digest:
+                file = "the script" if name == "__main__" else name
+                return f"ranks {first_rank} and {rank} have different versions of {file}"
+    return ""
+
+
+def restart_unifies_code(joins: Mapping[int, Join], policy: RestartPolicy) -> bool:
+    """Whether new processes would read a file that has been edited, and find a state to resume from."""
+    has_state = policy.coordinated or any(steps for joined in joins.values() for steps in joined.held.values())
+    return has_state and any(joined.is_outdated for joined in joins.values())
 
 
 def _are_parts(joins: Mapping[int, Join]) -> bool:

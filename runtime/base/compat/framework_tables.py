@@ -1,12 +1,12 @@
 """The private names of the training frameworks that Holdfast uses, and the public ones that it replaces.
 
 A caller may test for a name with hasattr() or getattr() only if it is listed here, so that a rename is never silent.
+A framework whose loop Holdfast protects lists the names for that in its own folder (runtime/protect/frameworks).
 """
 
-from dataclasses import replace
 from typing import Final
 
-from .features import FRAMEWORK_LOOP, FRAMEWORK_TRAINER, LAUNCH_COMMAND, SAVED_NAMES, SKIPPED_WEIGHTS, STREAMS, TRAINER
+from .features import FRAMEWORK_LOOP, FRAMEWORK_TRAINER, LAUNCH_COMMAND, SAVED_NAMES, STREAMS, TRAINER
 from .library import Library, Use
 
 _TRAINER: Final = (FRAMEWORK_TRAINER,)
@@ -17,15 +17,6 @@ TRANSFORMERS: Final = Library(
     "5.3",
     "5.27",
     (
-        Use(
-            _TRAINER,
-            "transformers.trainer:Trainer",
-            "_run_epoch _init_training_state _finalize_training get_resumed_dataloader>=5.25 self._tr_loss "
-            "self._total_loss_scalar self._globalstep_last_logged self.current_flos self._initial_global_step>=5.20 "
-            "self._initial_num_input_tokens_seen",
-        ),
-        Use(_TRAINER, "transformers.trainer", "skip_first_batches<5.25"),
-        Use((SKIPPED_WEIGHTS,), "transformers.modeling_utils", "_load_state_dict_into_zero3_model"),
         Use((TRAINER,), "transformers.modeling_utils:PreTrainedModel", "_init_weights"),
         Use((SAVED_NAMES,), "transformers.conversion_mapping", "get_model_conversion_mapping"),
         Use(
@@ -69,74 +60,6 @@ DATASETS: Final = Library(
         }.items()
     ),
 )
-
-TRL: Final = Library(
-    "trl",
-    "1.20",
-    "1.20",
-    tuple(
-        Use(_TRAINER, f"{module}:{kind}", "self._step self._buffered_inputs", if_imported=module)
-        for module, kind in (("trl.trainer.grpo_trainer", "GRPOTrainer"), ("trl.trainer.rloo_trainer", "RLOOTrainer"))
-    ),
-)
-
-_PYTORCH: Final = "lightning.pytorch"
-_CONNECTORS: Final = f"{_PYTORCH}.trainer.connectors"
-_RESULT: Final = f"{_CONNECTORS}.logger_connector.result"
-
-LIGHTNING: Final = Library(
-    "lightning",
-    "2.5",
-    "2.6",
-    (
-        Use(_TRAINER, f"{_PYTORCH}:Trainer", "self._logger_connector"),
-        Use(
-            _TRAINER,
-            f"{_PYTORCH}.loops.fit_loop:_FitLoop",
-            "_load_combined_loader_states on_iteration_done self._combined_loader self._restarting "
-            "self._loaded_from_state_dict self._restart_stage self._resuming_from_checkpoint>=2.6",
-        ),
-        Use(_TRAINER, f"{_PYTORCH}.loops.training_epoch_loop:_TrainingEpochLoop", "on_run_start self._results"),
-        Use(
-            _TRAINER,
-            f"{_CONNECTORS}.checkpoint_connector:_CheckpointConnector",
-            "self._hparams_name",
-        ),
-        Use(
-            _TRAINER,
-            f"{_CONNECTORS}.logger_connector:_LoggerConnector",
-            "self._callback_metrics self._first_loop_iter self._current_fx",
-        ),
-        Use(_TRAINER, f"{_PYTORCH}.strategies.launchers", "_MultiProcessingLauncher"),
-        Use(_TRAINER, _RESULT, "_Metadata _Sync _ResultMetric"),
-        Use(_TRAINER, f"{_RESULT}:_Sync", "_should"),
-        Use(
-            _TRAINER,
-            f"{_PYTORCH}.callbacks:ModelCheckpoint",
-            "file_exists self._last_global_step_saved self._last_checkpoint_saved",
-        ),
-        Use(_TRAINER, f"{_PYTORCH}.callbacks:LearningRateFinder", "self._early_exit"),
-        Use(_TRAINER, f"{_PYTORCH}.callbacks:BatchSizeFinder", "self._early_exit"),
-        Use(_TRAINER, "lightning.fabric.loggers.csv_logs:_ExperimentWriter", "_check_log_dir_exists save"),
-        Use(_TRAINER, "lightning.fabric.loggers:CSVLogger", "_get_next_version"),
-        Use(_TRAINER, f"{_PYTORCH}.loggers:TensorBoardLogger", "_get_next_version"),
-        Use(_TRAINER, "torchmetrics:Metric", "self._update_count self._defaults self._computed"),
-        Use(_LOOP, "lightning.fabric.wrappers", "_FabricModule _FabricOptimizer _FabricDataLoader"),
-        Use(_LOOP, "lightning.fabric.wrappers:_FabricModule", "self._forward_module"),
-        Use(_LOOP, "lightning.fabric.wrappers:_FabricDataLoader", "self._dataloader self._num_iter_calls"),
-    ),
-)
-_STANDALONE: Final = tuple(
-    replace(use, owner=use.owner.replace(_PYTORCH, "pytorch_lightning").replace("lightning.fabric", "lightning_fabric"))
-    for use in LIGHTNING.uses
-)
-LIGHTNING_PACKAGES: Final = {
-    _PYTORCH: LIGHTNING,
-    "lightning.fabric": LIGHTNING,
-    "pytorch_lightning": replace(LIGHTNING, name="pytorch_lightning", uses=_STANDALONE),
-    "lightning_fabric": replace(LIGHTNING, name="lightning_fabric", uses=_STANDALONE),
-}
-"""Lightning is published twice, with unrelated classes."""
 
 _RUNTIME: Final = "deepspeed.runtime"
 _SCALE: Final = "self.cur_scale self.cur_iter self.last_overflow_iter"

@@ -9,6 +9,8 @@ from types import ModuleType
 from typing import Any
 
 Hook = Callable[[ModuleType], None]
+Observer = Callable[[str, Sequence[str] | None], None]
+_observers: set[Observer] = set()
 
 
 def after_import(hooks: Mapping[str, Hook]) -> None:
@@ -20,6 +22,12 @@ def after_import(hooks: Mapping[str, Hook]) -> None:
             _call_when_finished(module, hook)
         else:
             hook(module)
+
+
+def observe_imports(observer: Observer) -> None:
+    """Call `observer` before each import, with the module's name and the folders of its package."""
+    _observers.add(observer)
+    _finder()
 
 
 def is_importing(name: str) -> bool:
@@ -57,6 +65,8 @@ class _HookFinder:
         self._searching: set[str] = set()  # Another finder may delegate to all others too.
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        for observer in _observers:
+            observer(name, path)
         if name not in self.hooks or name in self._searching:
             return None
         self._searching.add(name)

@@ -1,6 +1,7 @@
 """Every function or attribute of another package that Holdfast replaces, with the reason and the test.
 
-tests/unit/project/test_patches.py fails for a patch that is not listed here.
+tests/unit/project/test_patches.py fails for a patch that is not listed here, or in the table of its framework's folder
+(runtime/protect/frameworks).
 """
 
 from dataclasses import dataclass
@@ -180,9 +181,9 @@ _REPEATED_SETUP: Final = (
         "unit/runtime/base/test_repeat.py",
     ),
     Patch(
-        "runtime/protect/frameworks/lightning_files.py",
-        "_ExperimentWriter._check_log_dir_exists _ExperimentWriter.save ModelCheckpoint.file_exists",
-        "Append to Lightning's CSV log, and reuse the names of checkpoints from lost steps.",
+        "runtime/base/repeat/csv_logs.py",
+        "_ExperimentWriter._check_log_dir_exists _ExperimentWriter.save",
+        "Append to Lightning's CSV log.",
         "interop/test_recovery.py",
     ),
 )
@@ -281,49 +282,16 @@ _TORCH: Final = (
 
 _FRAMEWORKS: Final = (
     Patch(
-        "runtime/protect/frameworks/automatic.py",
-        "transformers.Trainer.train transformers.Trainer.hyperparameter_search lightning.Trainer.__init__ "
-        "lightning.Trainer.fit torchtitan.Trainer.train",
-        "Protect an unmodified script, or refuse it.",
-        "interop/test_recovery.py",
-    ),
-    Patch(
-        "runtime/protect/frameworks/torchtitan_trainer.py",
-        "Trainer.should_continue_training Trainer.microbatch_generator TrainingEngine.load_checkpoint "
-        "TrainingEngine.save_checkpoint",
-        "Restore instead of loading, commit between steps, and notice asynchronous saves.",
-        "titan/test_torchtitan.py",
+        "runtime/protect/frameworks/callback_roster.py",
+        "CallbackHandler.callbacks lightning.Trainer.callbacks",
+        "Observe which callback stops the loop.",
+        "interop/test_resume.py",
     ),
     Patch(
         "runtime/protect/frameworks/flag_watch.py",
         "Callback.* frame.f_trace",
         "Observe what the block that a once-only flag of the program's own class guards changes.",
         "unit/runtime/protect/frameworks/test_flags.py",
-    ),
-    Patch(
-        "runtime/protect/frameworks/pretrained.py",
-        "PreTrainedModel.from_pretrained modeling_utils._load_state_dict_into_zero3_model Parameter._is_hf_initialized",
-        "Do not read the weights that a recovery restores.",
-        "interop/test_protect_deepspeed.py",
-    ),
-    Patch(
-        "runtime/protect/frameworks/initial_weights.py",
-        "Accelerator.prepare FullyShardedDataParallelPlugin.cpu_ram_efficient_loading",
-        "Do not convert or broadcast the weights that a recovery restores.",
-        "gpu/test_sharded_frameworks.py",
-    ),
-    Patch(
-        "runtime/protect/frameworks/transformers_callback.py",
-        "Trainer._run_epoch Trainer._init_training_state Trainer._finalize_training Trainer.get_resumed_dataloader "
-        "Trainer.log trainer.skip_first_batches",
-        "Continue at the restored batch, and return the first result of a finished training again.",
-        "interop/test_recovery.py",
-    ),
-    Patch(
-        "runtime/protect/frameworks/lightning_callback.py",
-        "_FitLoop._load_combined_loader_states _TrainingEpochLoop.on_run_start Precision.convert_input",
-        "Commit between steps, and continue at the restored batch.",
-        "interop/test_recovery.py",
     ),
     Patch(
         "runtime/protect/state/deepspeed_state.py",

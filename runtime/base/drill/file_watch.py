@@ -19,12 +19,12 @@ from typing import Any, Final
 from holdfast.proto import env
 from holdfast.proto.log import terminal
 
+from ..compat.own_code import is_own
 from ..repeat import atomic_save, patches
 from ..repeat.files import edits
 from ..repeat.files.open_logs import written_by
 from ..repeat.files.ownership import file_time, is_below, resolved
 from ..repeat.files.rehearsed import RehearsedFiles
-from ..trace.objects import is_own
 
 SAVERS: Final = (
     *("torch.distributed.checkpoint", "transformers", "accelerate", "peft", "trl", "diffusers", "deepspeed", "timm"),

@@ -8,9 +8,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
-import os
 import sys
-import types
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -22,14 +20,14 @@ from holdfast.proto.errors import HoldfastError
 from holdfast.proto.log import terminal
 from holdfast.proto.messages.drill import DrillPhase, DrillState
 
-from ..trace.objects import is_own
+from ..repeat.code import installed, own_paths
 
 NAME: Final = ".drill.json"
 
 
 def write_pass(folder: str, layout: str, lost: Sequence[str]) -> None:
     """Record that this program has passed, although a restart loses the variables in `lost`."""
-    code = {name: [path, _digest(path)] for name, path in _own_files().items()}
+    code = {name: [path, _digest(path)] for name, path in own_paths().items()}
     record = {"layout": layout, "libraries": _libraries(), "code": code, "lost": lost}
     try:
         with within(BRIEF_S):
@@ -43,7 +41,7 @@ def read_pass(folder: str, layout: str) -> DrillState | None:
     with contextlib.suppress(OSError, HoldfastError, ValueError, LookupError, TypeError, AttributeError):
         with within(BRIEF_S):
             record = json.loads((locate(folder) / NAME).read_bytes())
-        files = _own_files()  # Some modules are imported only during training.
+        files = own_paths()  # Some modules are imported only during training.
         changed = [path for name, (path, digest) in record["code"].items() if _digest(files.get(name, path)) != digest]
         changed += sorted(set(_libraries()).symmetric_difference(record["libraries"]))
         if record["layout"] != layout:
@@ -54,16 +52,6 @@ def read_pass(folder: str, layout: str) -> DrillState | None:
     return None
 
 
-def _own_files() -> dict[str, str]:
-    """The files of the program's imported modules, without those that torch generates."""
-    files = {}
-    for name, module in sys.modules.copy().items():
-        path = vars(module).get("__file__") if type(module) is types.ModuleType else None
-        if isinstance(path, str) and is_own(name) and not name.startswith(("torch.", "_remote_module", "__triton")):
-            files[name] = os.path.abspath(path)
-    return files
-
-
 def _digest(path: str) -> str:
     with contextlib.suppress(OSError):
         return hashlib.sha256(Path(path).read_bytes()).hexdigest()
@@ -71,7 +59,5 @@ def _digest(path: str) -> str:
 
 
 def _libraries() -> list[str]:
-    """Python and the installed distributions, with their versions. setuptools adds its own when it is imported."""
-    folders = [Path(folder) for folder in sys.path if os.path.basename(folder) != "_vendor"]
-    installed = {path.stem for folder in folders for path in folder.glob("*.dist-info")}
-    return [f"Python {sys.version.split()[0]}", *sorted(installed)]
+    """Python and the installed distributions, with their versions."""
+    return [f"Python {sys.version.split()[0]}", *sorted(set(installed()))]

@@ -31,6 +31,7 @@ from holdfast.proto.messages.drill import REPEATED_UPDATES, WARM_UP_UPDATES, Api
 from holdfast.proto.messages.rank import Form
 from holdfast.proto.trace import TraceRecord
 
+from ..compat.own_code import is_own
 from ..device.determinism import is_repeatable
 from ..rank.session import Session
 from ..repeat import setup
@@ -38,7 +39,6 @@ from ..repeat.files.rehearsed import RehearsedFiles
 from ..snapshot.writer import Snapshots
 from ..state.model_inputs import ModelInputs
 from ..trace.coverage import Coverage
-from ..trace.objects import is_own
 from ..trace.search import Found, Search, script_roots
 from ..trace.unprotected import Protection, UnprotectedState
 from ..trace.variables import script_variables

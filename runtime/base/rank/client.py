@@ -145,6 +145,8 @@ class Member:
         self._lease = lease
         self.interrupt: Callable[[], None] = lambda: None
         self.on_keep: Callable[[Keep], None] = lambda keep: None
+        self.on_replaced: Callable[[], None] = lambda: None
+        """Called when a generation of which this rank was a member has ended. It must not block."""
         for target in (lambda: link.listen(lease, self._moved), self._session):
             threading.Thread(target=target, name="holdfast-member", daemon=True).start()
 
@@ -290,6 +292,8 @@ class Member:
                 if self.fenced and not self.identity.own_loop:
                     self.agent.send({"rejoining": True})  # An abort that is stuck ends the process.
                 self.interrupt()
+                if self.fenced:
+                    self.on_replaced()
                 if group is not None:
                     group.abort(Fenced(generation, reason))
             case Addresses(generation, values) if group is not None:

@@ -12,6 +12,7 @@ in turn. A later trainer starts inside an existing generation, so it joins that 
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import mmap
@@ -27,7 +28,7 @@ from holdfast.proto.errors import ConfigError, Fenced, JobFailed, PeerLost, Snap
 from holdfast.proto.faults import ScriptedFault, parse_faults
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage, Phase, Word
-from holdfast.proto.log import apply_level
+from holdfast.proto.log import apply_level, terminal
 from holdfast.proto.messages.bad_steps import StepRedone
 from holdfast.proto.messages.drill import DrillReport, DrillState
 from holdfast.proto.messages.rank import (
@@ -45,7 +46,7 @@ from holdfast.proto.recovery.durability import Durability
 from holdfast.proto.recovery.fallback import MODES, Mode
 from holdfast.proto.recovery.interval import AUTO, MTBF_S
 
-from ..repeat import setup
+from ..repeat import code, launch, setup
 from . import excepthook, ownership
 from .client import AgentLink, Member
 from .config import Identity
@@ -53,6 +54,7 @@ from .fault_injection import Injector
 from .fork_hooks import install_fork_hooks
 from .heartbeat import Lease
 from .shutdown import Stopping
+from .tracker_flush import TrackerFlush
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
@@ -64,6 +66,10 @@ REPORT_S = 5.0
 MIXED = (
     "one script cannot use both holdfast.Trainer and protect(), because they recover in different ways: run the two "
     "trainings as separate jobs"
+)
+NEW_RUNS = (
+    "these trackers have started new runs, because protect() names the checkpoint folder only after their start: {}. "
+    "To continue a run, pass --checkpoint-dir and --resume latest to `holdfast run`, or give the run a fixed id"
 )
 
 
@@ -128,6 +134,14 @@ def identity_from_environment(*, own_loop: bool = False) -> Identity:
     )
 
 
+def _with_code(join: Join) -> Join:
+    """Add the files that this process has imported, which the coordinator compares between the ranks."""
+    if os.environ.get(env.SAME_CODE) == "off":
+        return join
+    files = code.files()
+    return replace(join, code=json.dumps(files, sort_keys=True), is_outdated=code.is_outdated(files))
+
+
 def _mode(text: str) -> Mode:
     for mode in MODES:
         if text == mode:
@@ -144,12 +158,17 @@ class Seat:
     def __init__(self, identity: Identity, faults: tuple[ScriptedFault, ...]) -> None:
         install_fork_hooks()
         setup.joining()
+        launch.begin(os.environ.get(env.SEED) or identity.job)
         link = AgentLink(identity)
         ownership.claim()
         self.injector = Injector(identity.rank, faults, link.page)
         self.lease = Lease(link.page, self.injector.ordered)
         self.member = Member(identity, link, self.lease)
         self.stopping = Stopping(link.page)
+        self.trackers = TrackerFlush(link.page, closes=not os.environ.get(env.KEEP_RANKS))
+        if identity.own_loop:
+            self.member.on_replaced = self.trackers.begin
+        self.stopping.before_parking = self.trackers.run
         self.stopping.outlive(identity.signals)
         self.stopping.excuse_workers(identity.signals)
         self.lease.own_end = self.stopping.own_end
@@ -164,7 +183,7 @@ class Seat:
     def _is_consequence(self, error: BaseException) -> bool:
         """Whether a rank of a protected script raised for a reason that ends its generation anyway."""
         self.on_uncaught(error)
-        if excepthook.follows_loss(error, self.member.fenced_soon):
+        if self.trackers.has_closed or excepthook.follows_loss(error, self.member.fenced_soon):
             return True
         return self.training is not None and self.training.explains_error()
 
@@ -480,19 +499,39 @@ class Session:
         self.generation, self.reason = generation, member.reason
         self._prepare_generation(member)
         join = replace(rank.report(), generation=generation, incarnation=member.identity.incarnation)
-        formed = member.join(self._with_address(replace(join, drill=self.recorded_drill)))
+        formed = member.join(self._with_address(_with_code(replace(join, drill=self.recorded_drill))))
         self.lease.renew(Phase.RECOVERING)
         self.solo, self._overtaken = formed.solo, formed.overtaken
         self.hosts = formed.hosts
         group = self._connect(formed, rank.step)
         self.injector.at("restore", rank.step)
         self.announced = formed.inexact
-        member.restored(rank.enter(formed, group))
+        member.restored(self.with_changed_code(rank.enter(formed, group)))
+        if self._seat is not None and self.identity.own_loop:
+            self._seat.trackers.arm()
         if not (formed.solo and formed.overtaken):  # Otherwise the code up to the next trainer is repeated too.
             setup.resumed()
             self.on_joined()
             if not self.identity.own_loop and not formed.solo:
                 setup.looping(True)
+
+    def with_changed_code(self, restored: Restored) -> Restored:
+        """Name the code that differs from that of the restored state. Within one launch, the recovery is inexact."""
+        changes = launch.changes() if restored.sources else ""
+        if changes and not launch.is_new():
+            note = "; ".join(filter(None, (restored.note, f"the code has changed during the job: {changes}")))
+            return replace(restored, note=note, inexact_since=restored.inexact_since or restored.step + 1)
+        if launch.is_new() and restored.sources and not self.identity.rank and not setup.starts_over():
+            if changes:
+                terminal.warning(f"the code has changed since the checkpoint: {changes}")
+            if not os.environ.get(env.CHECKPOINTS) and self.identity.checkpoints and (runs := launch.broken_runs()):
+                terminal.warning(NEW_RUNS.format(", ".join(runs)))
+        return restored
+
+    def explain_idle_launch(self, step: int, why: str) -> None:
+        """Say why a loop has ended without a step, if it has started from the checkpoint of an earlier launch."""
+        if launch.is_new() and not self.identity.rank and not self.identity.incarnation:
+            terminal.warning(f"no step was trained: the checkpoint is at step {step}, and {why}")
 
     # ---- connections to other ranks, which only a Trainer's session has -------------------------------
 

@@ -90,6 +90,7 @@ class Stopping:
         self._page = page
         self._signals = DeferredSignals(self._on_signal)
         self._numbers: set[int] = {signal.SIGTERM}
+        self.before_parking: Callable[[], None] = lambda: None
 
     def outlive(self, names: Iterable[str]) -> None:
         """Do not die at once of the named signals, unless the script handles them. Only works in the main thread."""
@@ -147,6 +148,8 @@ class Stopping:
 
     def border(self) -> None:
         """Call between steps. While the job is being stopped, block until the rank is released to exit by itself."""
+        if self._page.get(Word.HOLD) == HELD and not self.own_end():
+            self.before_parking()
         while self._page.get(Word.HOLD) == HELD:
             self._page.set(Word.PARKED, 1)
             threading.Event().wait(POLL_S)

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import functools
+import os
 from collections.abc import Callable
 from datetime import datetime
 from types import ModuleType, SimpleNamespace
 from typing import Any, Final
 
+from holdfast.proto import env
+
 from ..compat.import_hooks import Hook
 from ..compat.output_attributes import OUTPUT_FOLDERS
+from . import launch
 from .output_folders import OutputFolders
 
 FirstValue = Callable[[str, Callable[[], Any]], Any]
@@ -34,7 +38,20 @@ def folder_hooks(folders: OutputFolders, first_value: FirstValue) -> dict[str, H
 def _repeat_logdir(first_value: FirstValue, module: ModuleType) -> None:
     """transformers names TensorBoard's subfolder after the time."""
     if (choose := getattr(module, "default_logdir", None)) is not None:
-        vars(module)["default_logdir"] = functools.partial(first_value, "default_logdir", choose)
+        vars(module)["default_logdir"] = functools.partial(_lasting_value, first_value, "default_logdir", "", choose)
+
+
+def _lasting_value(first_value: FirstValue, kind: str, place: str, choose: Callable[[], Any]) -> Any:
+    """Like `first_value`, but a later launch of the job gets the same value again, if it is for the same `place`."""
+    lasting = launch.Run(f"{kind} {place}")
+
+    def inherit_or_choose() -> Any:
+        inherited = lasting.inherited() if os.environ.get(env.SAME_RUN) != "off" else None
+        return choose() if inherited is None else inherited
+
+    value = first_value(kind, inherit_or_choose)
+    lasting.record(value)
+    return value
 
 
 def _keep_folders(folders: OutputFolders, name: str, attributes: str, module: ModuleType) -> None:
@@ -53,12 +70,14 @@ def _keep_folders(folders: OutputFolders, name: str, attributes: str, module: Mo
     owner.__init__ = create_and_keep
 
 
-def hooks(first_value: FirstValue, *, repeats: bool) -> dict[str, Hook]:
+def hooks(first_value: FirstValue, *, repeats: bool, continues: bool = False) -> dict[str, Hook]:
     """The import hooks, by module. A library that lacks a name is left alone, since the script may not need it."""
     found: dict[str, Hook] = {"hydra.core.utils": functools.partial(_repeat_clock, first_value)}
     found["swift.utils.utils"] = functools.partial(_repeat_swift_version, first_value)
     found |= {module: functools.partial(_repeat_version, first_value, name) for module, name in _LOGGERS.items()}
-    return found | dict.fromkeys(("lightning.pytorch.cli", "pytorch_lightning.cli") if repeats else (), _keep_config)
+    if repeats or continues:
+        found |= dict.fromkeys(("lightning.pytorch.cli", "pytorch_lightning.cli"), _keep_config)
+    return found
 
 
 def _repeat_clock(first_value: FirstValue, module: ModuleType) -> None:
@@ -78,7 +97,8 @@ def _repeat_version(first_value: FirstValue, name: str, module: ModuleType) -> N
 
         @functools.wraps(choose)
         def same_version(self: Any) -> Any:
-            return first_value(f"version of {name}", lambda: choose(self))
+            place = os.path.abspath(os.path.join(self._root_dir, self.name or ""))
+            return _lasting_value(first_value, f"version of {name}", place, lambda: choose(self))
 
         logger._get_next_version = same_version
 

@@ -21,8 +21,9 @@ from holdfast.proto import env
 from holdfast.proto.lost_peer import news_patience_s
 
 from ..compat.import_hooks import after_import
-from . import atomic_save, frameworks
+from . import atomic_save, frameworks, launch
 from .choices import Choices
+from .csv_logs import continue_csv_logs
 from .files.guard import FileGuard, FolderRecorder
 from .files.ownership import Repetition, is_below
 from .files.rehearsed import RehearsedFiles
@@ -52,11 +53,14 @@ class SetupRun:
             self._make_saves_atomic()
         self.choices = Choices(os.environ)
         self._outputs = OutputFolders(self.choices, on_merge=self._merged)
-        self._trackers = Trackers(self.choices, self._outputs, waits=waits)
-        after_import(frameworks.hooks(self.choices.first_value, repeats=self._repeats))
+        self.trackers = Trackers(self.choices, self._outputs, waits=waits)
+        continues = launch.resumes_in_own_folder() and os.environ.get(env.SAME_RUN) != "off"
+        after_import(frameworks.hooks(self.choices.first_value, repeats=self._repeats, continues=continues))
+        if continues:
+            continue_csv_logs()
         after_import(StreamSeeds(self.choices, os.environ).hooks())
         if os.environ.get(env.SAME_RUN) != "off":
-            after_import(frameworks.folder_hooks(self._outputs, self.choices.first_value) | self._trackers.hooks())
+            after_import(frameworks.folder_hooks(self._outputs, self.choices.first_value) | self.trackers.hooks())
         self.at_joining: list[Callable[[], None]] = []
         self.at_success: Callable[[], None] = lambda: None
         self._in_setup = True
@@ -88,7 +92,7 @@ class SetupRun:
     def joining(self) -> None:
         """See joining()."""
         self.joined = True
-        self._trackers.promoted()
+        self.trackers.promoted()
         while self.at_joining:
             self.at_joining.pop(0)()
         self._make_saves_atomic()
@@ -163,6 +167,11 @@ def at_joining(call: Callable[[], None]) -> None:
     """Have joining() make this call, before the agent hears from the rank."""
     if _current is not None:
         _current.at_joining.append(call)
+
+
+def trackers() -> Trackers | None:
+    """The experiment trackers of this process."""
+    return None if _current is None else _current.trackers
 
 
 def watched() -> SetupWatch | None:

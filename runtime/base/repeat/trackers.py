@@ -1,5 +1,6 @@
 """Makes wandb, MLflow and TensorBoard continue in a restarted rank the runs that its first process has started.
 
+So does a launch that continues an earlier one (launch.py), unless the script names a run.
 A first process calls them as the script does, and only records the result. Frameworks call the same functions.
 """
 
@@ -8,12 +9,15 @@ from __future__ import annotations
 import functools
 import inspect
 import os
+import sys
+import weakref
 from collections.abc import Callable
 from typing import Any
 
 from holdfast.proto.log import terminal
 
 from ..compat.import_hooks import Hook
+from . import launch
 from .choices import Choices
 from .output_folders import OutputFolders
 
@@ -27,6 +31,9 @@ class Trackers:
         self._waits = waits
         self._postponed: list[Callable[[], None]] = []
         self._mlflow_params: dict[str, dict[str, str]] = {}  # of the continued runs
+        self._writers = weakref.WeakSet[Any]()
+        self.has_started = False
+        self._on_start: Callable[[], None] = lambda: None
 
     def hooks(self) -> dict[str, Hook]:
         """The import hooks, by module."""
@@ -39,9 +46,35 @@ class Trackers:
         while self._postponed:
             self._postponed.pop(0)()
 
+    def when_started(self, call: Callable[[], None]) -> None:
+        """Make this call whenever a tracker starts, and now if one has."""
+        self._on_start = call
+        if self.has_started:
+            call()
+
+    def flush(self, *, closes: bool) -> None:
+        """Write what the trackers have buffered (any thread). wandb can do that only by closing its run."""
+        for writer in list(self._writers):
+            writer.flush()
+        if flush_mlflow := getattr(sys.modules.get("mlflow"), "flush_async_logging", None):
+            flush_mlflow()
+        if closes and (run := getattr(sys.modules.get("wandb"), "run", None)) is not None:
+            run.finish()
+
+    def _starting(self, tracker: str) -> launch.Run | None:
+        """The run's record across launches. One that is started inside the loop belongs to a part of the training."""
+        self.has_started = True
+        self._on_start()
+        return None if self._choices.in_loop else launch.Run(tracker)
+
     def _key(self, tracker: str, name: object) -> str:
         """A run that is started inside the loop may belong to one step or epoch, which its name then shows."""
         return self._choices.key(f"{tracker} {name}" if self._choices.in_loop else tracker)
+
+    def _record(self, key: str, lasting: launch.Run | None, value: Any) -> None:
+        self._choices.record(key, value)
+        if lasting is not None:
+            lasting.record(value)
 
     def _patch_wandb(self, wandb: Any) -> None:
         if (init := getattr(wandb, "init", None)) is None:  # wandb's log folder can be imported too.
@@ -49,13 +82,19 @@ class Trackers:
 
         @functools.wraps(init)
         def continue_run(*given: Any, **named: Any) -> Any:
-            key = self._key("wandb", named.get("name"))
-            if (first := self._choices.earlier().get(key)) is None:
-                run = init(*given, **named)
-                if run is not None and not run.disabled:
-                    self._choices.record(key, {"id": run.id, "name": run.name})
-                return run
             named |= dict(zip(inspect.signature(init).parameters, given, strict=False))
+            key = self._key("wandb", named.get("name"))
+            lasting = self._starting("wandb")
+            first = self._choices.earlier().get(key)
+            if first is None and lasting is not None and not _names_wandb_run(named):
+                first = lasting.inherited()
+                self._choices.record(key, first)
+            if first is None:
+                run = init(**named)
+                if run is not None and not run.disabled:
+                    self._record(key, lasting, {"id": run.id, "name": run.name})
+                return run
+            self._record("", lasting, first)
             named = {name: value for name, value in named.items() if name not in ("resume_from", "fork_from")}
             start = functools.partial(_resume_wandb, init, **named | first)
             if not self._waits:
@@ -72,22 +111,27 @@ class Trackers:
         @functools.wraps(create_run)
         def continue_run(client: Any, *given: Any, **named: Any) -> Any:
             key = self._key("mlflow", named.get("run_name"))
-            run = self._resume_mlflow(client, self._choices.earlier().get(key), module.MlflowException)
+            lasting = self._starting("MLflow")
+            run_id = self._choices.earlier().get(key) or (lasting and lasting.inherited())
+            experiment = named.get("experiment_id", given[0] if given else None)
+            run = self._resume_mlflow(client, run_id, experiment, module.MlflowException)
             if run is None:
                 run = create_run(client, *given, **named)
-                self._choices.record(key, run.info.run_id)
+            self._record(key, lasting, run.info.run_id)
             return run
 
         client_class.create_run = continue_run
-        if self._choices.repeats:
+        if self._choices.repeats or launch.resumes_in_own_folder():
             self._keep_mlflow_params(client_class)
 
-    def _resume_mlflow(self, client: Any, run_id: str | None, refusal: type[Exception]) -> Any:
+    def _resume_mlflow(self, client: Any, run_id: str | None, experiment: object, refusal: type[Exception]) -> Any:
         if run_id is None:
             return None
         try:
             run = client.get_run(run_id)
             if run.info.status == "FINISHED" and self._choices.in_loop:
+                return None
+            if not self._choices.repeats and str(run.info.experiment_id) != str(experiment):
                 return None
             client.update_run(run_id, status="RUNNING")
         except refusal as error:  # It was deleted, or is stored on another host.
@@ -125,10 +169,13 @@ class Trackers:
             parameters = list(inspect.signature(create).parameters)[1:]
             named |= dict(zip(parameters, given, strict=False))
             parameter = "log_dir" if named.get("log_dir") else parameters[0]  # tensorboardX has two names for it.
+            lasting = self._starting("TensorBoard")
+            self._writers.add(writer)
             if not (folder := named.get(parameter)):
                 key = self._key("TensorBoard's default", named.get("comment"))
-                create(writer, **named | {parameter: self._choices.earlier().get(key)})
-                self._choices.record(key, getattr(writer, parameter, None))
+                first = self._choices.earlier().get(key) or (lasting and lasting.inherited())
+                create(writer, **named | {parameter: first})
+                self._record(key, lasting, getattr(writer, parameter, None))
                 return
             earlier = self._folders.named("TensorBoard", folder)
             create(writer, **named | {parameter: earlier or folder})
@@ -137,6 +184,14 @@ class Trackers:
                 vars(writer)[parameters[0]] = folder
 
         module.SummaryWriter.__init__ = continue_run
+
+
+def _names_wandb_run(named: dict[str, Any]) -> bool:
+    """Whether the user has chosen which run to start or to resume."""
+    settings = named.get("settings")
+    in_settings = settings.get("run_id") if isinstance(settings, dict) else getattr(settings, "run_id", None)
+    in_arguments = any(named.get(name) for name in ("id", "resume_from", "fork_from"))
+    return bool(in_arguments or in_settings or os.environ.get("WANDB_RUN_ID")) or named.get("resume") == "never"
 
 
 def _resume_wandb(init: Callable[..., Any], **named: Any) -> Any:

@@ -15,9 +15,10 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from ..compat.own_code import is_own
 from ..state.inspection import WIDE, all_items, attributes_of, is_of
 from ..state.owner import Entry
-from .objects import has_method, is_own, own_tensors, submodules
+from .objects import has_method, own_tensors, submodules
 from .values import plain_tensor
 
 DEPTH: Final = 4

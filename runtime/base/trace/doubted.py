@@ -17,9 +17,10 @@ import numpy as np
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
+from ..compat.own_code import is_own
 from ..state.digest import digest
 from ..state.inspection import is_of
-from .objects import is_own, parts_of
+from .objects import parts_of
 from .search import Found
 from .values import container_items, generator_digest, plain_tensor, simple_digest
 

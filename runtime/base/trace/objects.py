@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import functools
-import sys
-import sysconfig
 import types
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, Final
 
 import torch
 
+from ..compat.own_code import is_own
 from ..state.inspection import all_items, is_of
 
 ZERO_COUNTERS: Final = ("applied_pre_backward_ref_cnt", "ds_grads_remaining")
@@ -19,31 +17,6 @@ ZERO_COUNTERS: Final = ("applied_pre_backward_ref_cnt", "ds_grads_remaining")
 _MODULE_INTERNALS: Final = frozenset((*vars(torch.nn.Module()), *ZERO_COUNTERS))
 _OPTIMIZER_INTERNALS: Final = frozenset({"state", "param_groups", "defaults", "_opt_called"})
 _DESCRIPTORS: Final = (types.GetSetDescriptorType, types.MemberDescriptorType)
-_LOGGING: Final = "torchtitan.observability."
-"""torchtitan is the program itself, but this part only logs. It counts the steps of each process on purpose."""
-
-
-def is_own(name: object) -> bool:
-    """Whether a module is part of the user's program, and not of Python, Holdfast or an installed package."""
-    return type(name) is str and not name.startswith(_LOGGING) and _is_own_module(name)
-
-
-@functools.cache
-def _is_own_module(name: str) -> bool:
-    package = name.partition(".")[0]
-    if package in ("__main__", (vars(sys.modules["__main__"]).get("__package__") or "").partition(".")[0]):
-        return package != "holdfast"
-    module = sys.modules.get(name)
-    path = vars(module).get("__file__") if type(module) is types.ModuleType else None
-    installed = not isinstance(path, str) or "-packages" in path or path.startswith(sysconfig.get_path("stdlib"))
-    return package != "holdfast" and not installed and not _has_installers_record(package)
-
-
-@functools.cache
-def _has_installers_record(package: str) -> bool:
-    """`pip install --target` and build systems install packages outside site-packages."""
-    folders = attributes(sys.modules.get(package)).get("__path__")
-    return type(folders) is list and any(any(Path(folder).parent.glob(f"{package}-*.dist-info")) for folder in folders)
 
 
 def package_of(value: Any) -> str:

@@ -23,9 +23,10 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from holdfast.proto.trace import VariableKind
 
+from ..compat.own_code import is_own
 from ..state.inspection import all_items, is_of, locals_of, script_frames
 from .coverage import Coverage
-from .objects import attributes, has_method, is_metric, is_own, own_tensors, package_of, parts_of, submodules
+from .objects import attributes, has_method, is_metric, own_tensors, package_of, parts_of, submodules
 from .values import container_items, plain_tensor
 
 log = logging.getLogger(__name__)

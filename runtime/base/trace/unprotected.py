@@ -28,13 +28,14 @@ from torch.utils.data import dataloader
 
 from holdfast.proto.lease import Word
 
+from ..compat.own_code import is_own
 from ..rank.session import Session
 from ..state.inspection import is_of, living
 from ..state.owner import Entry
 from .carried import CARRIED, CarriedTensors
 from .coverage import Coverage
 from .doubted import DoubtedState, may_yield_data
-from .objects import attributes, is_own, parts_of
+from .objects import attributes, parts_of
 from .search import VARIABLES_MAX, Found, Search, script_roots
 from .variables import digest_of
 

@@ -14,11 +14,12 @@ from torch.utils.data import dataloader
 
 from holdfast.proto.trace import Variable
 
+from ..compat.own_code import is_own
 from ..data.loaders import nested
 from ..state.inspection import is_of
 from ..state.owner import Entry
 from .coverage import Coverage
-from .objects import attributes, has_method, is_own, package_of, parts_of
+from .objects import attributes, has_method, package_of, parts_of
 from .search import DEPTH, ITEMS_MAX, Found, Search, script_roots
 from .values import combined, container_items, generator_digest, magnitude, simple_digest
 

@@ -57,7 +57,7 @@ class Dispatched(Epochs):
 
     def __iter__(self) -> Iterator[Any]:
         """Iterate over the rest of the epoch. The loader is opened at once, also on ranks that never read."""
-        self._resume()
+        self.resume()
         self._slices_padding = self._pads
         return self._read(early=True)
 

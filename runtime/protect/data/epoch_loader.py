@@ -23,7 +23,9 @@ class Epochs(Batches):
     def __init__(self, loader: Any, restore_rng: Callable[[], None], device: torch.device = CPU) -> None:
         """`restore_rng` sets the process's generators to those of the restored step. See Batches for the rest."""
         super().__init__(loader, device, ahead=True)
-        self._restore_rng, self._resumes = restore_rng, False
+        self._restore_rng = restore_rng
+        self._awaits_generators = False
+        self._resumes = False
         self.loader = _Loader(self, loader)
         """The object that the framework iterates over in place of `loader`."""
 
@@ -40,6 +42,7 @@ class Epochs(Batches):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See Batches."""
         super().load_state_dict(state)
+        self._awaits_generators = True
         self._resumes = True
 
     def open(self) -> None:
@@ -48,14 +51,21 @@ class Epochs(Batches):
 
     def __iter__(self) -> Iterator[Any]:
         """Iterate over the rest of the epoch."""
-        self._resume()
+        self.resume()
         given, self._given = self._given, None
         yield from self._read() if given is None else given
 
-    def _resume(self) -> None:
-        if self._resumes:  # The restored RNG state already includes the draws of the framework's setup.
-            self._resumes = False
+    def restore_generators(self) -> None:
+        """Once after a restore, discard the draws of the framework's setup, which the restored RNG state includes."""
+        if self._awaits_generators:
+            self._awaits_generators = False
             self._restore_rng()
+
+    def resume(self) -> None:
+        """Like restore_generators(), and also for the loader's own. The first read calls this."""
+        self.restore_generators()
+        if self._resumes:
+            self._resumes = False
             self._continue()
 
 

@@ -3,6 +3,9 @@
 Recomputing a step does not reveal that a counter was reset, because it may take effect much later. Only changes since
 the start of training are stored, so a resumed script keeps its own settings. flags.py decides on the booleans.
 
+A new launch decides again when to stop. It therefore keeps the clock readings and other floats that its own hooks have
+set before the first step, and the callback that has stopped the last launch gets its counters and flags anew.
+
 Invariant: an object gets back all of its other changed attributes or none, because one may describe another. If it gets
 none, so do the objects that refer to it or that it refers to, and the recovery reports that.
 """
@@ -19,6 +22,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
+from ...base.repeat import launch
 from ...base.state.inspection import is_of
 from ..state.adapters import Implicit, trained_bytes
 from .flags import ProgramFlags, Training
@@ -86,6 +90,16 @@ class ProgramAttributes(Implicit):
         self._room = GROWTH_BYTES
         self._searches = 0  # consecutive complete ones
         self._unstored: set[tuple[int, str]] = set()
+        self._stopper = training.stopper if training else str
+        self._of_setup: dict[tuple[str, str], float] = {}  # The floats that hooks have set before the first step.
+        self._loaded: set[tuple[str, str]] = set()
+
+    def first_step_begins(self) -> None:
+        """Note what the hooks have set so far."""
+        for name, holder in self._objects.search().items():
+            for key, value in self._changed(name, holder).items():
+                if type(value.tree) is float and (name, key) not in self._loaded:
+                    self._of_setup[name, key] = value.tree
 
     def restores(self, thing: Any, attribute: str) -> bool:
         """See Implicit."""
@@ -121,6 +135,8 @@ class ProgramAttributes(Implicit):
         stored = {name: self._stored(name, holders[name], found) for name, found in changes.items()}
         # A step may create one of torch's losses for itself. Its settings are not state that a restore could miss.
         layers = [name for name in stored if name not in self._initial and of_framework(type(holders[name].thing))]
+        if stopper := self._stopper():
+            of_flags["stopper"] = stopper
         return {"objects": stored, **of_flags, "layers": layers} if holders or self._initial else {}
 
     def _set_aside(self, holders: Mapping[str, Holder], changed: Collection[str], *, is_complete: bool) -> None:
@@ -144,6 +160,8 @@ class ProgramAttributes(Implicit):
                     stored[key]["same"] = [initial.identity == id(value.value), initial.has_arrays_of(value)]
                 if value.is_output:
                     stored[key]["output"] = True
+                if type(value.tree) is float and self._of_setup.get((name, key)) == value.tree:
+                    stored[key]["setup"] = True
             elif not value.is_output:
                 large[key] = value
         self._unstored.update((id(holder.thing), key) for key in large)
@@ -170,22 +188,55 @@ class ProgramAttributes(Implicit):
         """Restore the attributes, and undo other changes to them."""
         state = state if "needs" in state else _from_earlier_release(state)
         holders = self._objects.search()
+        own: set[str] = set()
+        if launch.is_new():
+            state, own = self._for_new_launch(state, holders)
+        self._note_loaded(state["objects"])
         flags = self._flags.load_state_dict(state, holders)
-        self.note = flags.note
+        self.note = "; ".join(filter(None, (flags.note, state.get("note"))))
         places = [flag.rpartition(" ") for flag in flags.skipped]
         self.left_alone = {(id(holders[name].thing), key) for name, _, key in places if name in holders}
         stored = {
             name: {key: record for key, record in records.items() if f"{name} {key}" not in flags.skipped}
             for name, records in state["objects"].items()
         }
+        self.left_alone |= {(id(holders[name].thing), key) for name, key in state.get("anew", ()) if name in holders}
         self.missing = flags.missing
         done: set[str] = set()
         while waiting := {name: holder for name, holder in holders.items() if name not in done}:
-            self._restore(waiting, stored, flags.untouched)
+            self._restore(waiting, stored, flags.untouched | own)
             done.update(waiting)
             holders = self._objects.search()  # A defaultdict may have created further objects.
         absent = [name for name in stored if name not in done and name not in state.get("layers", ())]
         self.missing = [*self.missing, *(name for name in absent if any(map(_is_data, stored[name].values())))]
+
+    def _note_loaded(self, stored: Mapping[str, Any]) -> None:
+        records = {(name, key): record for name in stored for key, record in stored[name].items()}
+        self._loaded = set(records)
+        self._of_setup = {place: record["tree"] for place, record in records.items() if "setup" in record}
+
+    def _for_new_launch(
+        self, state: Mapping[str, Any], holders: Mapping[str, Holder]
+    ) -> tuple[Mapping[str, Any], set[str]]:
+        """The part of an earlier launch's state that applies, and the attributes that keep this process's values."""
+        stopper = state.get("stopper")
+        present = {name.partition(" ")[0] for name in holders}
+        objects = {name: dict(found) for name, found in state["objects"].items() if name.partition(" ")[0] in present}
+        own = set()
+        anew = []
+        for name, records in objects.items():
+            changed = self._changed(name, holders[name]) if name in holders else {}
+            for key, record in list(records.items()):
+                if "setup" in record and key in changed:
+                    own.add(f"{name} {key}")
+                    del records[key]
+                elif name.partition(" ")[0] == stopper and type(record.get("tree")) in (bool, int):
+                    own.add(f"{name} {key}")
+                    anew.append((name, key))
+                    del records[key]
+        names = ", ".join(f"{name}.{key}" for name, key in anew)
+        note = f"{stopper} has stopped the last launch, so these start anew: {names}" if anew else ""
+        return {**state, "objects": objects, "note": note, "anew": anew}, own
 
     def _restore(self, holders: Mapping[str, Holder], stored: Mapping[str, Any], untouched: Collection[str]) -> None:
         values = {name: _rebuilt_values(stored.get(name, {}), holder) for name, holder in holders.items()}

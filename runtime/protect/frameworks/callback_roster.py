@@ -7,10 +7,26 @@ that step, and one of them may remove a callback that it expects to find.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from typing import Any
 
 from ..state.objects import labelled
+
+
+class _WatchedList(list[Any]):
+    """Reports each item that a loop over the list has finished with. A copy is a plain list."""
+
+    around: Callable[[Any], Callable[[], None]]
+
+    def __iter__(self) -> Iterator[Any]:
+        for item in super().__iter__():
+            finished = self.around(item)
+            yield item
+            finished()
+
+    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
+        return list, (self[:],)
 
 
 class CallbackRoster:
@@ -24,6 +40,30 @@ class CallbackRoster:
         """The script's callbacks when training began, including those that have been removed since."""
         self._ids = set(map(id, self._first))
         self._restored: str | None = None
+        self._stopper: Any = None
+
+    def watch_stops(self, owner: Any, is_stopping: Callable[[], bool], undo: ExitStack) -> None:
+        """Notice which of `owner.callbacks` asks the loop to stop, until `undo` is closed."""
+
+        def around(callback: Any) -> Callable[[], None]:
+            was_stopping = is_stopping()
+
+            def finished() -> None:
+                if not was_stopping and is_stopping():
+                    self._stopper = callback
+
+            return finished
+
+        watched = _WatchedList(owner.callbacks)
+        watched.around = around
+        owner.callbacks = watched
+        undo.callback(lambda: setattr(owner, "callbacks", owner.callbacks[:]))
+
+    def stopper(self) -> str:
+        """The name of the callback that has stopped the loop; empty if none has."""
+        if self._stopper is None:
+            return ""
+        return next((name for name, callback in labelled(self.known()).items() if callback is self._stopper), "")
 
     def known(self) -> list[Any]:
         """The initial callbacks, and those that have been added. A removed one may return with its state."""

@@ -35,6 +35,8 @@ class Training:
     """Its dataset and its collator are among the things that a block may change."""
     undo: ExitStack
     """It is closed when training ends."""
+    stopper: Callable[[], str] = str
+    """Returns the name of the callback that has stopped the loop, if one has."""
 
 
 @dataclass(kw_only=True)

@@ -22,6 +22,7 @@ from holdfast.ckpt.ipc.sockets import readable
 from holdfast.ckpt.memory.deadlines import allowance_s
 from holdfast.ckpt.remote.location import locate
 from holdfast.ckpt.saver.interval import Interval, interval_text, parse_interval
+from holdfast.ckpt.saver.ownership import await_free
 from holdfast.ckpt.saver.shared_page import PAGE_BYTES, SaverPage
 from holdfast.ckpt.saver.step_selection import COMPRESSIONS, EVERY, KEEP, committed_steps
 from holdfast.ckpt.saver.store import store_at
@@ -65,7 +66,7 @@ class CheckpointRequest:
         if self.folder is None:
             raise ConfigError(f"checkpoint_every={self.every!r} needs checkpoint_dir")
 
-    def applied_to(self, identity: Identity) -> Identity:
+    def applied_to(self, identity: Identity, launch: str = "") -> Identity:
         """Return an identity that saves to the folder and resumes from its newest checkpoint. Raises ConfigError."""
         if self.every is not None:
             self._check_interval()
@@ -81,6 +82,7 @@ class CheckpointRequest:
         store = store_at(folder)
         try:
             if not identity.incarnation:
+                await_free(folder, launch, "checkpoint_dir", announces=not identity.rank)
                 store.prepare()
             store.create(check_as="" if identity.incarnation or identity.local_rank else "checkpoint_dir")
             # A rank that the agent has restarted recovers from memory, which an outage of the store must not prevent.
@@ -121,6 +123,7 @@ class SharedSaver:
             world_size=identity.world_size,
             host=f"rank{identity.rank}" if run else "",
             run=run,
+            launch=run or identity.job,
         )
         arguments += ["--compression", request.compression]
         process = start_daemon(

@@ -38,6 +38,7 @@ from holdfast.ckpt.ipc.launch import SNAPSHOT_MANAGER, NewsPipe, manager_argumen
 from holdfast.ckpt.memory.arena import HEADER_BYTES
 from holdfast.ckpt.memory.budget import PARITY_SLOT
 from holdfast.ckpt.memory.client import ManagerClient
+from holdfast.proto import env
 from holdfast.proto.errors import ConfigError, PeerLost
 from holdfast.proto.ids import NO_STEP
 from holdfast.proto.lease import PAGE_BYTES, LeasePage
@@ -50,6 +51,7 @@ from ...base.rank.fault_injection import Injector
 from ...base.rank.fork_hooks import install_fork_hooks
 from ...base.rank.session import Session
 from ...base.rank.shutdown import DeferredSignals, die_of
+from ...base.repeat import launch
 from .checkpointing import CheckpointRequest, SharedSaver
 
 log = logging.getLogger(__name__)
@@ -127,6 +129,7 @@ class ExternalLauncher:
                 "protect() was already called: pass all modules, optimizers and other objects in one call"
             )
         install_fork_hooks()
+        launch.begin(name)
         # The store of torchrun's agent still has the keys of earlier attempts, so each attempt uses a random prefix.
         attempt = torch.tensor([secrets.randbits(62)], device=device)
         if grouped:
@@ -270,6 +273,13 @@ class ExternalLauncher:
 def _own_store() -> Any:
     """Return the store of a process that has no process group."""
     return dist.HashStore()
+
+
+def launch_of(session: Session) -> str:
+    """The ID under which the savers of this rank's host claim their folder."""
+    if session.managed:
+        return os.environ.get(env.SEED, "")
+    return launcher_of(os.environ, os.getppid())[1] or _job_of(os.getpid(), "")
 
 
 def connect(session: Session, device: torch.device, disk: CheckpointRequest | None = None) -> ExternalLauncher | None:

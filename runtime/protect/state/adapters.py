@@ -51,6 +51,8 @@ class FrameworkRecord(Implicit):
     def __init__(self, name: str, **facts: Any) -> None:
         """`facts` are stored as JSON, which is encoded once."""
         self.values: dict[str, Any] = {"name": name, "facts": json.dumps(facts)}
+        self.stored_facts: dict[str, Any] = {}
+        """The facts of the state that is being loaded."""
 
     def growth_bytes(self) -> int:
         """Room for the states of the random generators, which an integration may add to `values`."""

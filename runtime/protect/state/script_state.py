@@ -37,6 +37,7 @@ from ...base import torch_compat
 from ...base.device import rng
 from ...base.device.backend import Devices, numerics_identity
 from ...base.device.placement import on_devices, with_devices
+from ...base.repeat import launch
 from ...base.repeat.setup import remember
 from ...base.snapshot.mutation_check import Watch
 from ...base.state.dtensor import local_of, placement_of
@@ -332,6 +333,7 @@ class ScriptState:
             "separate": self._separate,
         }
         metadata["origin"]["settings"] = self._record
+        metadata["origin"].update(launch.origin())
         if topics := self._named.configs.get("model_topics"):
             metadata["model_topics"] = topics
         if self._found.shards:
@@ -425,6 +427,9 @@ class ScriptState:
         self.overwritten = True
         self.gradients.has_uncommitted_update = False
         metadata = on_devices(metadata, self._devices)
+        launch.restored(metadata["origin"])
+        for record in [other for other in self.others.values() if isinstance(other, FrameworkRecord)]:
+            record.stored_facts = json.loads(metadata.get("framework", {}).get("facts", "{}"))
         if counts := metadata.get("grown"):
             self.objects.add_groups(self._found.by_name, counts, metadata["groups"])
             self._register()

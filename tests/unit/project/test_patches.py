@@ -5,10 +5,12 @@ import runpy
 
 import pytest
 
-from holdfast.runtime.base.compat.patch_table import PATCHES
+from holdfast.runtime.base.compat import patch_table
+from holdfast.runtime.protect.frameworks import tables
 
 from support.patch_sites import ANY, ROOT, own_attributes, patched_names, sources
 
+PATCHES = (*patch_table.PATCHES, *tables.PATCHES)
 NOT_PATCHES = {
     # General functions, whose callers are checked.
     "runtime/base/repeat/patches.py": {ANY, "suspended"},

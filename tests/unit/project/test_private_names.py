@@ -9,9 +9,11 @@ from pathlib import Path
 from holdfast.runtime.base.compat import framework_tables, torch_table
 from holdfast.runtime.base.compat.library import Library
 from holdfast.runtime.base.compat.other_names import OTHER_NAMES
+from holdfast.runtime.protect.frameworks import tables
 
 ROOT = Path(__file__).parents[3]
 LIBRARIES = [one for one in (torch_table.TORCH, *vars(framework_tables).values()) if isinstance(one, Library)]
+LIBRARIES += tables.LIBRARIES
 OUTSIDE_THE_TABLES = {name for names in OTHER_NAMES.values() for name in names.split()}
 
 
@@ -51,5 +53,5 @@ def test_make_test_versions_installs_both_ends_of_every_range():
     for end in ("oldest", "newest"):
         pins = "".join(path.read_text() for path in (ROOT / "tests" / "versions").glob(f"{end}.*"))
         for library in LIBRARIES:
-            if library not in (framework_tables.TRL, framework_tables.DATASETS):  # Only one release is tested.
+            if library.name not in ("trl", "datasets", "torchtitan"):  # Only one release is tested.
                 assert re.search(rf"{library.name}(-cpu)?==?{getattr(library, end)}\.", pins), (end, library.name)

@@ -7,7 +7,7 @@ import pytest
 from torch import nn
 
 from holdfast.proto import env
-from holdfast.runtime.protect.frameworks import initial_weights, pretrained
+from holdfast.runtime.protect.frameworks.transformers import initial_weights, pretrained
 
 
 @pytest.mark.parametrize(("value", "skips"), [("on", True), ("off", False)])

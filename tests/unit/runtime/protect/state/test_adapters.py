@@ -217,7 +217,7 @@ def test_an_extra_object_cannot_replace_a_main_one():
 
 def test_lightnings_checkpoint_hooks_get_back_what_they_added():
     lightning = pytest.importorskip("lightning")
-    from holdfast.runtime.protect.frameworks.lightning_callback import _CheckpointHooks
+    from holdfast.runtime.protect.frameworks.lightning.checkpoint_hooks import CheckpointHooks
 
     class Module(lightning.LightningModule):
         def on_save_checkpoint(self, checkpoint):
@@ -241,7 +241,7 @@ def test_lightnings_checkpoint_hooks_get_back_what_they_added():
         module, best = Module(), Best()
         trainer = lightning.Trainer(accelerator="cpu", barebones=True, callbacks=[best])
         trainer.strategy.connect(module)
-        return module, best, _CheckpointHooks(trainer, enabled=True)
+        return module, best, CheckpointHooks(trainer, enabled=True)
 
     module, best, old = script()
     assert old.state_dict() == {}, "no hook sees the initial weights of a restarted process"
@@ -256,7 +256,7 @@ def test_lightnings_checkpoint_hooks_get_back_what_they_added():
 
 def test_a_lightning_hook_that_adds_nothing_is_called_less_and_less():
     lightning = pytest.importorskip("lightning")
-    from holdfast.runtime.protect.frameworks.lightning_callback import _CheckpointHooks
+    from holdfast.runtime.protect.frameworks.lightning.checkpoint_hooks import CheckpointHooks
 
     class Exports(lightning.LightningModule):
         def on_save_checkpoint(self, checkpoint):
@@ -264,7 +264,7 @@ def test_a_lightning_hook_that_adds_nothing_is_called_less_and_less():
 
     called, trainer = [], lightning.Trainer(accelerator="cpu", barebones=True)
     trainer.strategy.connect(Exports())
-    hooks = _CheckpointHooks(trainer, enabled=True)
+    hooks = CheckpointHooks(trainer, enabled=True)
     for step in range(1, 20):  # noqa: B007
         hooks.committing()
         assert hooks.state_dict() == {}

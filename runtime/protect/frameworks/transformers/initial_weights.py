@@ -22,16 +22,16 @@ from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatc
 
 from holdfast.proto import env
 
-from ...base.compat.framework_tables import ACCELERATE
-from ...base.rank.session import Session
-from ...base.repeat import setup
-from ...base.state.dtensor import local_of
-from ..loop import ProtectedLoop
-from ..restart import deferred_load
-from ..state.deepspeed_layout import stored
-from ..state.value_guard import guard_of
+from ....base.compat.framework_tables import ACCELERATE
+from ....base.rank.session import Session
+from ....base.repeat import setup
+from ....base.state.dtensor import local_of
+from ...restart import deferred_load
+from ...state.deepspeed_layout import stored
+from ...state.value_guard import guard_of
+from ..driver import Driver
+from ..framework_state import replace_until
 from . import pretrained
-from .framework_state import replace_until
 from .skip_permission import SkipPermission, is_switched_off
 
 
@@ -115,7 +115,7 @@ class InitialWeights:
         """Stop watching, because Holdfast itself is about to touch the weights."""
         self._watching.close()
 
-    def restored(self, run: ProtectedLoop) -> None:
+    def restored(self, run: Driver) -> None:
         """Call when the loop has joined the job."""
         if (permission := self._permission) is None:
             return
@@ -129,7 +129,7 @@ class InitialWeights:
             pretrained.defer_later(self._trainer.model)
             Session.latest.notify_agent(skips_weights=True)
 
-    def committed(self, run: ProtectedLoop) -> None:
+    def committed(self, run: Driver) -> None:
         """Let later processes skip the weights, once a recovery would have a step to restore."""
         if self._awaits_snapshot and self._permission is not None and run.safe_step > 0:
             self._awaits_snapshot = False

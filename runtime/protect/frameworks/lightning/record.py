@@ -13,7 +13,7 @@ import torch
 
 from holdfast.ckpt.memory.metadata import as_json
 
-from ..state.adapters import FrameworkRecord
+from ...state.adapters import FrameworkRecord
 
 
 class _NotData(Exception):

@@ -1,28 +1,23 @@
-"""Makes Lightning's checkpoints and CSV logs continue in a process that repeats the script.
+"""Makes Lightning's ModelCheckpoint continue in a process that repeats the script.
 
-Lightning takes such a process for a new experiment. It numbers a new folder and forgets the best checkpoint, gives a
-checkpoint that is written again a suffix, and deletes the log that it finds.
+Lightning takes such a process for a new experiment. It numbers a new folder and forgets the best checkpoint, and gives
+a checkpoint that is written again a suffix.
 """
 
 from __future__ import annotations
 
-import csv
-import functools
 import json
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
-from types import ModuleType
 from typing import Any, Final
 
 from fsspec.core import url_to_fs
 
-from holdfast.proto import env
-
-from ...base.compat.import_hooks import after_import
-from ..snapshot.sequence import repeats_script
-from .framework_state import replace_until
+from ....base.repeat import launch
+from ...snapshot.sequence import repeats_script
+from ..framework_state import replace_until
 
 _LAST_SAVED: Final = ("_last_global_step_saved", "_last_checkpoint_saved")
 """ModelCheckpoint's state_dict() omits these."""
@@ -57,41 +52,15 @@ class CheckpointFiles:
         saved = [getattr(self._callback, name) for name in _LAST_SAVED]
         if self._listed[0] != saved:
             self._listed = saved, json.dumps(sorted(self._files() - self._later))
-        folder, job = str(self._callback.dirpath), os.environ.get(env.JOB, "")
-        return {"job": job, "folder": folder, "saved": json.dumps(saved), "files": self._listed[1]}
+        return {"folder": str(self._callback.dirpath), "saved": json.dumps(saved), "files": self._listed[1]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Call before the callback's own load_state_dict(), which ignores the state of another folder."""
         callback, folder = self._callback, state["folder"]
-        is_same_job = repeats_script() and state["job"] == os.environ.get(env.JOB, "")
+        is_same_job = repeats_script() and not launch.is_new()
         if not is_same_job and _VERSION.sub("", folder) != _VERSION.sub("", str(callback.dirpath)):
-            return  # A new job resumes, and has chosen another folder.
+            return  # A new launch resumes, and has chosen another folder.
         callback.dirpath, saved = folder, json.loads(state["saved"])
         vars(callback).update(zip(_LAST_SAVED, saved, strict=True))
-        if is_same_job:  # A new job must not replace files that it has not written.
+        if is_same_job:  # A new launch must not replace files that it has not written.
             self._listed, self._later = (saved, state["files"]), self._files() - set(json.loads(state["files"]))
-
-
-@functools.cache
-def continue_csv_logs() -> None:
-    """If this process repeats the script, make CSVLogger append to the file that it finds."""
-    if repeats_script():
-        packages = ("lightning.fabric", "lightning_fabric")
-        after_import({f"{package}.loggers.csv_logs": _patch_writer for package in packages})
-
-
-def _patch_writer(module: ModuleType) -> None:
-    writer = module._ExperimentWriter
-    writer._check_log_dir_exists = lambda self: None
-    writer.save = _with_known_columns(writer.save)
-
-
-def _with_known_columns(save: Callable[[Any], None]) -> Callable[[Any], None]:
-    def continued(writer: Any) -> None:
-        if writer.metrics and not writer.metrics_keys:
-            path = writer.metrics_file_path
-            with suppress(FileNotFoundError), url_to_fs(path)[0].open(path, "r", newline="") as file:
-                writer.metrics_keys = next(csv.reader(file), [])
-        save(writer)
-
-    return continued

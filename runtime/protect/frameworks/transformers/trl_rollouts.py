@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from ..state.adapters import Implicit
-from ..state.values import Packer, Unpacker
+from ...state.adapters import Implicit
+from ...state.values import Packer, Unpacker
 
 _TRAINERS: Final = frozenset({"GRPOTrainer", "RLOOTrainer"})
 _TOKEN_BYTES: Final = 32

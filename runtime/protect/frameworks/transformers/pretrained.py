@@ -19,12 +19,12 @@ from torch import nn
 
 from holdfast.proto import env
 
-from ...base.compat.import_hooks import after_import
-from ...base.repeat import setup
-from ..restart import deferred_load
-from ..snapshot.sequence import repeats_script
-from ..state.deepspeed_layout import stored
-from ..state.value_guard import ValueGuard
+from ....base.compat.import_hooks import after_import
+from ....base.repeat import setup
+from ...restart import deferred_load
+from ...snapshot.sequence import repeats_script
+from ...state.deepspeed_layout import stored
+from ...state.value_guard import ValueGuard
 from .skip_permission import SkipPermission, is_switched_off
 
 _SOURCES: Final = "models whose weights are restored"

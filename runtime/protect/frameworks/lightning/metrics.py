@@ -14,8 +14,8 @@ from typing import Any, Final
 import torch
 from torch.utils import _pytree as pytree
 
-from ..state.adapters import Implicit
-from ..state.values import Packer, Unpacker
+from ...state.adapters import Implicit
+from ...state.values import Packer, Unpacker
 
 METRIC_BYTES: Final = 1 << 20
 METRIC_TENSORS: Final = 256

@@ -17,10 +17,10 @@ import torch.distributed as dist
 from holdfast.proto import env
 from holdfast.proto.errors import HoldfastError
 
-from ...base.repeat import setup
-from ..restart.groups.registry import ProcessGroups
-from ..snapshot.sequence import repeats_script
-from ..state.script_state import KEEPS_INITIAL_WEIGHTS
+from ....base.repeat import setup
+from ...restart.groups.registry import ProcessGroups
+from ...snapshot.sequence import repeats_script
+from ...state.script_state import KEEPS_INITIAL_WEIGHTS
 
 
 def is_switched_off() -> bool:

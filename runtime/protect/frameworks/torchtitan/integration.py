@@ -1,4 +1,4 @@
-"""Connects the loop of torchtitan's Trainer to Holdfast, for --protect:
+"""Connects the loop of torchtitan's Trainer to the Driver, for --protect:
 
 load_checkpoint()             protects the states that the checkpointer has; a recovery restores them instead of loading
 should_continue_training()    commits the previous step, which has been logged, saved and validated by then
@@ -6,34 +6,34 @@ should_continue_training()    commits the previous step, which has been logged, 
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from torchtitan.components.checkpointer import DATALOADER, EMA, LR_SCHEDULER, MODEL, OPTIMIZER, TRAIN_STATE
 from torchtitan.tools import filesystem
 
-from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 
-from ...base import torch_compat
-from .. import startup
-from ..loop import ProtectedLoop
-from ..snapshot.sequence import repeats_script
-from ..state.adapters import without_containers
-from ..state.values import Packer, Unpacker
-from .automatic import announcement, refuse
-from .framework_state import held_by, replace_until
+from ....base import torch_compat
+from ....base.compat import features
+from ...refusal import refuse, refuse_unless_supported
+from ...state.adapters import without_containers
+from ...state.values import Packer, Unpacker
+from ..driver import Driver, Settings, may_restore
+from ..framework_state import replace_until
+from ..interface import Integration, Parts, Scope, StepResult
+from .table import TORCHTITAN
 
 
 def _automatically(method: Callable[..., Any], trainer: Any, *given: Any, **named: Any) -> Any:
     """Run the original Trainer.train() for --protect."""
+    refuse_unless_supported(features.FRAMEWORK_TRAINER, TORCHTITAN)
     with ExitStack() as undo:
-        keeper = _Keeper(trainer, undo)
+        integration = _Integration(trainer, undo)
         result = method(trainer, *given, **named)
-        keeper.end()
+        integration.driver.end()  # The loop also ends when its data does.
         return result
 
 
@@ -75,46 +75,83 @@ class _Stateful:
             raise ConfigError(f"torchtitan cannot restore its {self._name}: {error}") from error
 
 
-class _Keeper:
-    """Reports the Trainer's steps to Holdfast."""
+class _Integration(Integration):
+    """Reports the Trainer's steps to the Driver."""
+
+    FIELDS: ClassVar[Mapping[str, Scope]] = {"step": Scope.LAUNCH}
 
     def __init__(self, trainer: Any, undo: ExitStack) -> None:
+        self.driver = Driver(self, trainer, Settings(announces=True), undo)
         self._trainer = trainer
         self._engine = trainer.engine
         self._load = replace_until(undo, self._engine, "load_checkpoint", self._begin)
         self._save = replace_until(undo, self._engine, "save_checkpoint", self._save_checkpoint)
         self._continues = replace_until(undo, trainer, "should_continue_training", self._between_steps)
         self._microbatches = replace_until(undo, trainer, "microbatch_generator", self._read)
-        self._run: ProtectedLoop | None = None
-        self._committed: int | None = None
-        self._saved_step = 0
+        self._saved_step = 0  # Of the last asynchronous save.
 
-    def _begin(self) -> bool:
+    # ---- the Integration interface --------------------------------------------------------------------
+
+    def parts(self) -> Parts:
+        """See Integration."""
         engine = self._engine
-        may_restore = repeats_script() or bool(os.environ.get(env.RESUME))
-        startup.end_setup([*engine.model_parts, *engine.optim.optimizers])
-        is_loaded = not may_restore and self._load()
-        self._run = run = ProtectedLoop(self._objects(), every=1)
-        run.keeper.refuse("trains with torchtitan")
-        if run.is_first_process:
-            optimizers = list(engine.optim.optimizers)
-            run.notify(announcement(self._trainer, engine.model_parts[0], optimizers, engine.model_param_count))
-        if run.step:
-            self._repeat_save(run)
-            return True
-        return self._load_in_place() if may_restore else bool(is_loaded)
-
-    def _objects(self) -> dict[str, Any]:
         states = _states_of(self._trainer)
-        parts = self._engine.model_parts
-        objects = {f"{MODEL}{number or ''}": part for number, part in enumerate(parts)}
+        objects = {f"{MODEL}{number or ''}": part for number, part in enumerate(engine.model_parts)}
         objects |= without_containers({OPTIMIZER: states[OPTIMIZER]})
         if EMA in states:
             objects[EMA] = torch_compat.module_of(_averages(states[EMA]))
         objects |= {name: _Stateful(name, one) for name, one in states.items() if name not in (MODEL, OPTIMIZER, EMA)}
         objects["saves"] = self
-        owners = {"trainer": self._trainer, "engine": self._engine}
-        return objects | held_by(lambda: owners, [*objects.values(), *states.values()], models=parts)
+        return Parts(
+            objects=objects,
+            owners=lambda: {"trainer": self._trainer, "engine": engine},
+            elsewhere=list(states.values()),
+            model=engine.model_parts[0],
+            optimizers=list(engine.optim.optimizers),
+            parameter_count=engine.model_param_count,
+        )
+
+    def completed_steps(self) -> int:
+        """See Integration."""
+        return int(self._engine.num_completed_steps)
+
+    def finish_step(self) -> StepResult:
+        """See Integration."""
+        ema = self._engine.optim.ema
+        if ema is not None and ema.offload_to_cpu:  # Another stream copies the averages to the host.
+            torch.accelerator.synchronize()
+        return StepResult()
+
+    def why_finished(self) -> str:
+        """See Integration."""
+        steps = self._trainer.config.training.steps
+        return f"the configuration has {steps} steps" if self.completed_steps() >= steps else "the data has ended"
+
+    def capture(self) -> dict[str, Any]:
+        """See Integration."""
+        return {"step": self._saved_step}
+
+    def restore_progress(self, progress: Mapping[str, Any]) -> None:
+        """Do nothing: torchtitan's own states hold all progress."""
+
+    def restore_decisions(self, decisions: Mapping[str, Any]) -> None:
+        """See Integration."""
+        self._saved_step = decisions["step"]
+
+    def begin_launch(self, earlier: Mapping[str, Any]) -> None:
+        """Do nothing: the saves of an earlier launch may be in another folder."""
+
+    # ---- replacements for the Trainer's own methods ---------------------------------------------------
+
+    def _begin(self) -> bool:
+        engine = self._engine
+        self.driver.end_setup([*engine.model_parts, *engine.optim.optimizers])
+        is_loaded = not may_restore() and self._load()
+        self.driver.begin(restarts_because="trains with torchtitan")
+        if self.driver.step:
+            self._repeat_save()
+            return True
+        return self._load_in_place() if may_restore() else bool(is_loaded)
 
     def _load_in_place(self) -> bool:
         """Load torchtitan's checkpoint after all, because no step was restored. It replaces the averages' tensors."""
@@ -131,33 +168,18 @@ class _Keeper:
 
     def _read(self, loader: Any) -> Any:
         microbatches = self._microbatches(loader)
-        if self._run is not None and any(loader is one for one in _states_of(self._trainer).values()):
-            self._run.readers.append(microbatches)
+        if any(loader is stateful for stateful in _states_of(self._trainer).values()):
+            self.driver.reads_through(microbatches)
         return microbatches
 
     def _between_steps(self) -> bool:
-        run = self._run
-        if run is None:
+        if not self.driver.has_begun:
             refuse(f"{type(self._trainer).__name__} is not supported, because it has its own training loop")
-        if self._committed is None:
-            run.restore_rng()
-        elif self._committed != self._engine.num_completed_steps:
-            ema = self._engine.optim.ema
-            if ema is not None and ema.offload_to_cpu:  # Another stream copies the averages to the host.
-                torch.accelerator.synchronize()
-            run.commit()
-        self._committed = self._engine.num_completed_steps
+        self.driver.between_steps()
         continues = bool(self._continues())
         if not continues:
-            self.end()
+            self.driver.end()
         return continues
-
-    def end(self) -> None:
-        """Snapshot the last step, unless that has been done. The loop also ends when its data does."""
-        run = self._run
-        self._run = None
-        if run is not None:
-            run.end()
 
     # ---- torchtitan's own checkpoints -----------------------------------------------------------------
 
@@ -167,7 +189,7 @@ class _Keeper:
             self._saved_step = self._engine.num_completed_steps
         return is_saved
 
-    def _repeat_save(self, run: ProtectedLoop) -> None:
+    def _repeat_save(self) -> None:
         """An asynchronous save may have ended with its process, although its step had been committed."""
         if not self._saved_step or not hasattr(self._engine, "checkpointer"):
             return
@@ -177,12 +199,4 @@ class _Keeper:
         if self._saved_step == self._engine.num_completed_steps:
             self._save()
         else:
-            run.notify(f"the failure has interrupted torchtitan's checkpoint {folder}, which stays incomplete")
-
-    def state_dict(self) -> dict[str, int]:
-        """The step of the last asynchronous save."""
-        return {"step": self._saved_step}
-
-    def load_state_dict(self, state: dict[str, int]) -> None:
-        """Restore the result of state_dict()."""
-        self._saved_step = state["step"]
+            self.driver.notify(f"the failure has interrupted torchtitan's checkpoint {folder}, which stays incomplete")

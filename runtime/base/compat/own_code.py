@@ -1,0 +1,53 @@
+"""Tells the modules of the user's program from those of Python, Holdfast and installed packages."""
+
+from __future__ import annotations
+
+import functools
+import sys
+import sysconfig
+from pathlib import Path
+from types import ModuleType
+from typing import Final
+
+_LOGGING: Final = "torchtitan.observability."
+"""torchtitan is the program itself, but this part only logs. It counts the steps of each process on purpose."""
+
+
+def is_own(name: object) -> bool:
+    """Whether a module is part of the user's program, and not of Python, Holdfast or an installed package."""
+    return type(name) is str and not name.startswith(_LOGGING) and _is_own_module(name)
+
+
+def is_installed(path: str) -> bool:
+    """Whether a file or folder belongs to Python or to a package in its usual place."""
+    return "-packages" in path or path.startswith(_standard_library())
+
+
+@functools.cache
+def _standard_library() -> str:
+    return sysconfig.get_path("stdlib")
+
+
+@functools.cache
+def _is_own_module(name: str) -> bool:
+    package = name.partition(".")[0]
+    if package == "holdfast":
+        return False
+    if package in ("__main__", (vars(sys.modules["__main__"]).get("__package__") or "").partition(".")[0]):
+        return True
+    path = module_value(name, "__file__")
+    return isinstance(path, str) and not is_installed(path) and not _has_installers_record(package)
+
+
+@functools.cache
+def _has_installers_record(package: str) -> bool:
+    """`pip install --target` and build systems install packages outside site-packages."""
+    module = sys.modules.get(package)
+    folders = vars(module).get("__path__") if issubclass(type(module), ModuleType) else None
+    return type(folders) is list and any(any(Path(folder).parent.glob(f"{package}-*.dist-info")) for folder in folders)
+
+
+def module_value(name: str, attribute: str) -> object:
+    """An attribute of an imported module, or None. A lazy module is left alone, because a lookup would import it."""
+    module = sys.modules.get(name)
+    return vars(module).get(attribute) if type(module) is ModuleType else None

@@ -1,0 +1,1 @@
+"""The Trainer of Lightning, under both of its package names."""

@@ -1,0 +1,53 @@
+"""The counters of Lightning's fit loop: restoring them, and moving them to where a new launch continues."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from typing import Any
+
+from ...data.epoch_loader import Epochs
+
+
+def restore_counters(loop: Any, progress: Mapping[str, Any]) -> None:
+    """Restore the counters but not the inner loops' restart flags, which serve checkpoints taken at any moment."""
+    loop.epoch_progress.load_state_dict(progress["epochs"])
+    loop.epoch_loop.load_state_dict(progress["loops"])
+    inner = [part for part in vars(loop.epoch_loop).values() if hasattr(part, "on_iteration_done")]
+    for part in (loop.epoch_loop, *inner):
+        part.on_iteration_done()
+    batches = loop.epoch_loop.batch_progress  # An earlier release has committed after it fetched the next batch.
+    batches.total.reset_on_restart()
+    batches.current.reset_on_restart()
+    batches.is_last_batch = False
+
+
+def has_ended_epoch(progress: Mapping[str, Any]) -> bool:
+    """Whether the hooks for the end of the last epoch have run. Earlier releases have not stored that directly."""
+    epochs = progress["epochs"]["current"]
+    return bool(epochs["processed"] >= epochs["started"] > 0)
+
+
+def has_used_all_batches(progress: Mapping[str, Any], batch_count: float) -> bool:
+    """Whether that epoch has ended with its data, as opposed to a stop or max_steps."""
+    batches = progress["loops"]["batch_progress"]
+    return bool(batches["is_last_batch"] or batches["current"]["completed"] >= batch_count)
+
+
+def reopened(progress: Mapping[str, Any]) -> dict[str, Any]:
+    """The counters from before the end of an epoch that was cut short."""
+    epochs = copy.deepcopy(progress["epochs"])
+    for counts in epochs.values():
+        counts["processed"] -= 1
+        counts["completed"] -= 1
+    return {**progress, "epochs": epochs}
+
+
+def follow_position(loop: Any, position: Epochs) -> None:
+    """Set the counters of epochs and batches, if the position comes from a loader with other batches."""
+    if position.moved:
+        epoch = position.epoch
+        for epochs in (loop.epoch_progress.total, loop.epoch_progress.current):
+            vars(epochs).update(ready=epoch + 1, started=epoch + 1, processed=epoch, completed=epoch)
+        batches = loop.epoch_loop.batch_progress.current
+        vars(batches).update(dict.fromkeys(vars(batches), position.used))

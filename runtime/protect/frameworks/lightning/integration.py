@@ -1,0 +1,369 @@
+"""Connects the fit loop of Lightning's Trainer to the Driver:
+
+on_train_start   restores weights, optimizer state, loop counters and callback state
+on_run_start()   undoes the changes of on_train_epoch_start to that state, and resumes at the next batch
+advance()        commits the previous step, which has been logged, validated and saved by then
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from math import nan
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+import torch
+from torch.optim.swa_utils import AveragedModel
+
+from holdfast.proto.errors import ConfigError
+
+from ....base.compat import features
+from ....base.recovery.restorable import SavedProgress
+from ....base.repeat import launch
+from ....base.repeat.csv_logs import continue_csv_logs
+from ...data.epoch_loader import Epochs
+from ...refusal import refuse, refuse_unless_supported
+from ...snapshot.sequence import repeats_script
+from ...state import differences
+from ...state.objects import labelled
+from ..callback_roster import CallbackRoster
+from ..driver import Driver, Settings
+from ..framework_state import replace_until
+from ..interface import Integration, Parts, Scope, StepResult
+from .checkpoint_hooks import CheckpointHooks
+from .counters import follow_position, has_ended_epoch, has_used_all_batches, reopened, restore_counters
+from .files import CheckpointFiles
+from .metrics import EpochMetrics
+from .packages import is_lightnings, package_of
+from .record import record_of
+from .stopping import Stopping
+from .table import LIGHTNING_PACKAGES
+
+if TYPE_CHECKING:
+    from lightning.pytorch import LightningModule, Trainer
+
+_PUBLIC_MODULE: Final = "holdfast.lightning"
+_RESTART_FLAGS: Final = ("_restarting", "_loaded_from_state_dict", "_resuming_from_checkpoint", "_restart_stage")
+"""The fit loop has these set for one epoch after it loads a checkpoint. It then skips hooks and plateau schedulers."""
+
+
+@contextmanager
+def protecting(trainer: Trainer, settings: Settings, *, calls_hooks: bool = True) -> Iterator[None]:
+    """Protect one call of fit(), unless it is protected already. Afterwards the trainer is as it was."""
+    package = package_of(trainer)
+    refuse_unless_supported(features.FRAMEWORK_TRAINER, LIGHTNING_PACKAGES[package.__name__])
+    if repeats_script():
+        continue_csv_logs()
+    searches = (package.callbacks.LearningRateFinder, package.callbacks.BatchSizeFinder)
+    finders = [callback for callback in trainer.callbacks if isinstance(callback, searches)]
+    # The Tuner's fit() exits after its search and resets the state, so a restarted script simply repeats it.
+    if any(finder._early_exit for finder in finders) or any(map(_is_ours, trainer.callbacks)):
+        yield
+        return
+    if finders:
+        refuse(f"the callback {type(finders[0]).__name__} is not supported: run Lightning's Tuner before fit() instead")
+    with ExitStack() as undo:
+        integration = _Integration(trainer, settings, undo, calls_hooks=calls_hooks)
+        # The callback has only the hooks, so that Holdfast's state stays out of Lightning's own checkpoints.
+        names = [name for name in vars(_Integration) if name.startswith("on_")]
+        hooks = {name: staticmethod(getattr(integration, name)) for name in names}
+        trainer.callbacks.insert(0, type("Holdfast", (package.Callback,), {"__module__": _PUBLIC_MODULE, **hooks})())
+        try:
+            yield
+        finally:
+            trainer.callbacks = [callback for callback in trainer.callbacks if not _is_ours(callback)]
+    if not integration.driver.has_begun:  # Lightning skips a fit whose own checkpoint is complete.
+        integration.driver.pass_over()
+
+
+def _is_ours(callback: Any) -> bool:
+    return type(callback).__module__ == _PUBLIC_MODULE
+
+
+class _Integration(Integration):
+    """Reports the Trainer's progress to the Driver, and moves the Trainer to the restored step."""
+
+    FIELDS: ClassVar[Mapping[str, Scope]] = {
+        **dict.fromkeys(("epochs", "loops", "restart", "starts_twice", "metrics"), Scope.PROGRESS),
+        **dict.fromkeys(("callbacks", "roster", "files", "averages", "average_names"), Scope.PROGRESS),
+        **dict.fromkeys(("stops", "has_ended", "generators"), Scope.LAUNCH),
+    }
+
+    def __init__(self, trainer: Trainer, settings: Settings, undo: ExitStack, *, calls_hooks: bool) -> None:
+        self.driver = Driver(self, trainer, settings, undo)
+        self._trainer = trainer
+        self._undo = undo
+        self._calls_hooks = calls_hooks
+        self._stopping = Stopping(trainer)
+        self._restored: Mapping[str, Any] | None = None
+        self._waits = True  # Whether no epoch has begun to read.
+        self._is_between_epochs = False  # Whether this launch begins with the epoch after the restored one.
+        self._has_ended = False
+        self._why_stopped = ""
+        self._loss = 0.0
+        self._early: Epochs | None = None
+        self._earlier_metrics: dict[str, Any] = {}
+        self._validated: tuple[int, dict[str, float]] = (0, {})
+        self._load_states = replace_until(undo, trainer.fit_loop, "_load_combined_loader_states", self._before_iter)
+
+    # ---- the Integration interface --------------------------------------------------------------------
+
+    def parts(self) -> Parts:
+        """See Integration."""
+        trainer = self._trainer
+        package = package_of(trainer)
+        self._roster = CallbackRoster(lambda: trainer.callbacks, _is_ours)
+        self._roster.watch_stops(trainer, lambda: bool(trainer.should_stop), self._undo)
+        others = [config.scheduler for config in trainer.lr_scheduler_configs]
+        scaler = getattr(trainer.precision_plugin, "scaler", None)
+        others += [part for part in (scaler, trainer.datamodule) if part is not None]
+        objects = labelled([trainer.strategy.model, *trainer.optimizers, *others])
+        self._hooks = CheckpointHooks(trainer, enabled=self._calls_hooks)
+        savers = [callback for callback in trainer.callbacks if isinstance(callback, package.callbacks.ModelCheckpoint)]
+        self._files = {one.state_key: CheckpointFiles(one, self._undo, lists=trainer.is_global_zero) for one in savers}
+        objects |= {"trainer": self, "checkpoint hooks": self._hooks, "epoch metrics": EpochMetrics(trainer)}
+        objects["framework record"] = record_of(trainer, package.__version__, objects)
+        return Parts(
+            objects=objects,
+            owners=self._owners,
+            elsewhere=list(self._averages().values()),
+            model=trainer.lightning_module,
+            optimizers=trainer.optimizers,
+            roster=self._roster,
+            loader=trainer.fit_loop._combined_loader.flattened[0],
+            follow=lambda: self._early or self._follow(),
+            batches_per_step=trainer.accumulate_grad_batches,
+        )
+
+    def _owners(self) -> dict[str, Any]:
+        """The objects to search for state. capture() and _averages() cover Lightning's own callbacks."""
+        callbacks = [callback for callback in self._roster.known() if not is_lightnings(type(callback))]
+        data = {} if self._trainer.datamodule is None else {"data module": self._trainer.datamodule}
+        return {"module": self._trainer.lightning_module, **labelled(callbacks), **data}
+
+    def _averages(self) -> dict[str, AveragedModel]:
+        """The averaged models of callbacks, which leave them out of their state_dict()."""
+        return {
+            f"{label} {name}": value
+            for label, callback in labelled(self._roster.known()).items()
+            for name, value in vars(callback).items()
+            if isinstance(value, AveragedModel)
+        }
+
+    def completed_steps(self) -> int:
+        """See Integration."""
+        return int(self._trainer.global_step)
+
+    def finish_step(self) -> StepResult:
+        """See Integration."""
+        loss = float(self._loss)
+        self._loss = 0.0
+        self._hooks.committing()
+        step, metrics = self._validated
+        return StepResult(loss, metrics if step == self.completed_steps() else None)
+
+    def why_finished(self) -> str:
+        """See Integration."""
+        trainer = self._trainer
+        if 0 <= trainer.max_steps <= trainer.global_step:
+            return f"the script has max_steps={trainer.max_steps}"
+        if trainer.max_epochs is not None and 0 <= trainer.max_epochs <= trainer.current_epoch:
+            return f"the script has max_epochs={trainer.max_epochs}"
+        return self._why_stopped or "a callback has stopped the training"
+
+    def capture(self) -> dict[str, Any]:
+        """See Integration."""
+        trainer = self._trainer
+        loop = trainer.fit_loop
+        averages = self._averages()
+        return {
+            "epochs": loop.epoch_progress.state_dict(),
+            "loops": loop.epoch_loop.state_dict(),
+            "restart": {name: getattr(loop, name) for name in _RESTART_FLAGS if hasattr(loop, name)},
+            "starts_twice": self._starts_twice,
+            "callbacks": {callback.state_key: callback.state_dict() for callback in self._roster.known()},
+            "roster": self._roster.state(),
+            "files": {key: files.state_dict() for key, files in self._files.items()},
+            "averages": [module.state_dict() for module in averages.values()],
+            "metrics": dict(trainer._logger_connector._callback_metrics),  # Schedulers monitor these.
+            "stops": trainer.should_stop,
+            "average_names": list(averages),
+            "has_ended": self._has_ended,
+            "generators": self.driver.generators_at_stop,
+        }
+
+    def state_after(self, progress: SavedProgress) -> dict[str, Any]:
+        """The state with which the Trainer resumes from another framework's checkpoint."""
+        state = self.state_dict()
+        loops = state["loops"]
+        counts = dict.fromkeys(("ready", "completed"), progress.step)
+        if self._trainer.lightning_module.automatic_optimization:
+            loops["automatic_optimization.optim_progress"]["optimizer"]["step"]["total"].update(counts)
+        else:
+            loops["manual_optimization.optim_step_progress"]["total"].update(counts)
+        loops["state_dict"]["_batches_that_stepped"] = progress.step
+        return state | {"roster": None}
+
+    def restore_progress(self, progress: Mapping[str, Any]) -> None:
+        """See Integration."""
+        trainer = self._trainer
+        self._restored = progress
+        restore_counters(trainer.fit_loop, progress)
+        trainer.fit_loop.on_iteration_done()  # A restarted script may have loaded a checkpoint that the first did not.
+        vars(trainer.fit_loop).update(progress.get("restart", {}))
+        self._starts_twice = progress.get("starts_twice", self._starts_twice)
+        self._roster.restore(progress.get("roster"))
+        self._restore_callbacks(progress)
+        trainer._logger_connector._callback_metrics.update(progress.get("metrics", {}))
+
+    def _restore_callbacks(self, progress: Mapping[str, Any]) -> None:
+        states = dict(progress["callbacks"])
+        for key, files in self._files.items():
+            if launch.is_new() and launch.is_branch():  # That state lists the files that the callback may remove.
+                states.pop(key, None)
+            elif key in progress.get("files", {}):
+                files.load_state_dict(progress["files"][key])
+        for callback in self._roster.known():
+            if state := states.get(callback.state_key):
+                callback.load_state_dict(state)
+        averages = self._averages()
+        stored = dict(zip(progress.get("average_names", averages), progress.get("averages", ()), strict=False))
+        for name in averages.keys() & stored.keys():
+            averages[name].load_state_dict(stored[name])
+
+    def restore_decisions(self, decisions: Mapping[str, Any]) -> None:
+        """See Integration."""
+        self._trainer.should_stop = decisions["stops"]
+        self.driver.generators_at_stop = decisions.get("generators")
+        self._is_between_epochs = decisions.get("has_ended", False)
+
+    def begin_launch(self, earlier: Mapping[str, Any]) -> None:
+        """See Integration."""
+        assert self._restored is not None
+        trainer = self._trainer
+        self._why_stopped = self._stopping.decide_again(self._restored["callbacks"], had_stopped=earlier["stops"])
+        trainer.should_stop = bool(self._why_stopped)
+        self.driver.generators_at_stop = earlier.get("generators")
+        if not earlier.get("has_ended", has_ended_epoch(self._restored)):
+            return
+        is_finished = trainer.should_stop or 0 <= trainer.max_steps <= trainer.global_step
+        self._is_between_epochs = is_finished or has_used_all_batches(self._restored, trainer.num_training_batches)
+        if not self._is_between_epochs:
+            self._restored = reopened(self._restored)
+            restore_counters(trainer.fit_loop, self._restored)
+
+    # ---- the Trainer's events -------------------------------------------------------------------------
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """By now everything is wrapped and on its device, and no step has run."""
+        driver = self.driver
+        epoch_loop = trainer.fit_loop.epoch_loop
+        self._starts_twice = self._early is None or trainer.ckpt_path is not None  # A restore replaces this.
+        driver.begin()
+        if not self._is_between_epochs:
+            follow_position(trainer.fit_loop, driver.epochs)
+        if self._starts_twice:
+            differences.note("the training loader is started a second time when Lightning continues an earlier fit")
+        elif driver.step and not driver.epochs.epoch and not self._is_between_epochs:
+            driver.epochs.open()  # As in the first run, this precedes the hooks of the first epoch.
+        self._original_run_start = replace_until(self._undo, epoch_loop, "on_run_start", self._on_run_start)
+        self._original_advance = replace_until(self._undo, epoch_loop, "advance", self._advance)
+        if driver.step and trainer.reload_dataloaders_every_n_epochs:
+            driver.inexact("the position in a loader created by reload_dataloaders_every_n_epochs is not saved")
+        self._has_engine = isinstance(trainer.strategy, package_of(trainer).strategies.DeepSpeedStrategy)
+        if pl_module.automatic_optimization and not self._has_engine:
+            driver.updates_inside_step()
+
+    def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Any) -> None:
+        """Wait for the snapshot copy, now that the gradients have been computed."""
+        if not self._has_engine:  # DeepSpeed gets this call for each batch, and its engine waits before an update.
+            self.driver.before_update()
+
+    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Start the epoch, before any of its batches is read."""
+        if self._waits and self._is_between_epochs:  # The hooks of this epoch have never run, so they count.
+            self._waits = False
+            counters = trainer.fit_loop.epoch_progress.state_dict()
+            self.driver.resume()
+            trainer.fit_loop.epoch_progress.load_state_dict(counters)
+        self.driver.epochs.begin(trainer.current_epoch)
+
+    def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any) -> None:
+        """Count the batch as used."""
+        self._loss += (outputs or {}).get("loss", nan) if pl_module.automatic_optimization else nan
+        self.driver.epochs.used += 1
+
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Note the metrics of earlier steps, which Lightning retains."""
+        self._earlier_metrics = dict(trainer._logger_connector._callback_metrics)
+
+    def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Keep what this validation has logged, for the checkpoint of its step."""
+        new = {
+            name: one for name, one in trainer.callback_metrics.items() if one is not self._earlier_metrics.get(name)
+        }
+        numbers = {name: float(one) for name, one in new.items() if torch.is_tensor(one) and one.numel() == 1}
+        self._validated = (trainer.global_step, {} if trainer.sanity_checking else numbers)
+
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Commit the last step and finish the run."""
+        self.driver.resume()
+        self._has_ended = True
+        self.driver.end()
+
+    def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
+        """Commit the step after which Lightning has reacted to SIGTERM."""
+        is_signal = isinstance(exception, package_of(trainer).utilities.exceptions.SIGTERMException)
+        if is_signal and self.driver.has_begun and self.driver.has_uncommitted_step:
+            self._has_ended = trainer.current_epoch > self.driver.epochs.epoch
+            self.driver.between_steps()
+
+    # ---- replacements for the loops' own methods ------------------------------------------------------
+
+    def _advance(self, fetcher: Any) -> None:
+        """Replaces the method that fetches and trains one batch."""
+        trainer = self._trainer
+        self.driver.between_steps()
+        self._original_advance(fetcher)
+        if not trainer.should_stop:
+            self.driver.generators_at_stop = None
+            return
+        trainer.should_stop = False  # Lightning validates after any stop.
+        is_due = trainer.fit_loop.epoch_loop._should_check_val_fx(fetcher)
+        trainer.should_stop = True
+        if not is_due and not trainer.is_last_batch:
+            self.driver.note_early_stop()
+
+    def _before_iter(self) -> None:
+        """Replaces the fit loop's last call before the first epoch's iter(), which draws random numbers."""
+        loop = self._trainer.fit_loop
+        del loop._load_combined_loader_states
+        self._load_states()
+        if not loop.restarting and not self._trainer.current_epoch:
+            with suppress(ConfigError):  # on_train_start() reports it.
+                self._early = self._follow()
+        if self._early is not None:
+            self._early.open()
+
+    def _follow(self) -> Epochs:
+        """Replace the user's loader with one whose position is tracked. Raises ConfigError."""
+        loaders = self._trainer.fit_loop._combined_loader
+        if len(loaders.flattened) != 1:
+            raise ConfigError(f"only one training loader is supported, got {len(loaders.flattened)}")
+        epochs = Epochs(loaders.flattened[0], self.driver.restore_generators, self._trainer.strategy.root_device)
+        loaders.flattened = [epochs.loader]
+        return epochs
+
+    def _on_run_start(self, fetcher: Any) -> None:
+        """Replaces the epoch loop's on_run_start(), which follows its reset() for a new epoch."""
+        if self._waits:
+            self._waits = False
+            loop = self._trainer.fit_loop
+            self.driver.epochs.begin(self._trainer.current_epoch)  # A checkpoint may suppress on_train_epoch_start.
+            if self._restored is not None:
+                restore_counters(loop, self._restored)
+                self.driver.undo_setup()
+                follow_position(loop, self.driver.epochs)
+            if self._restored is not None or self._starts_twice:
+                iter(fetcher)  # Now over Holdfast's loader.
+        self._original_run_start(fetcher)

@@ -1,0 +1,21 @@
+"""The launcher's entry into a rank of a job with --protect, --warm-standbys or --keep-ranks.
+
+It imports this module by name: before the script runs in a fork, and when the script has imported torch otherwise.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+from holdfast.proto import env
+
+from .. import startup
+from .automatic import AutomaticProtection
+
+
+def before_script(await_promotion: Callable[[], None] | None = None) -> None:
+    """See startup.before_script()."""
+    if os.environ.get(env.PROTECT):
+        AutomaticProtection().install()
+    startup.before_script(await_promotion)

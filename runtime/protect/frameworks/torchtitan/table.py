@@ -1,0 +1,39 @@
+"""The tested versions of torchtitan, and the private names and patches that its integration relies on."""
+
+from typing import Final
+
+from ....base.compat.features import FRAMEWORK_TRAINER
+from ....base.compat.library import Library, Use
+from ....base.compat.patch_table import Patch
+
+_TRAINER: Final = (FRAMEWORK_TRAINER,)
+
+TORCHTITAN: Final = Library(
+    "torchtitan",
+    "0.4",
+    "0.4",
+    (
+        Use(_TRAINER, "torchtitan.trainer:Trainer", "should_continue_training microbatch_generator self.dataloader"),
+        Use(
+            _TRAINER,
+            "torchtitan.trainer:TrainingEngine",
+            "load_checkpoint save_checkpoint self.checkpointer self.optim self.model_parts self.num_completed_steps",
+        ),
+    ),
+)
+
+PATCHES: Final = (
+    Patch(
+        "runtime/protect/frameworks/torchtitan/hooks.py",
+        "Trainer.train",
+        "Protect an unmodified script.",
+        "titan/test_torchtitan.py",
+    ),
+    Patch(
+        "runtime/protect/frameworks/torchtitan/integration.py",
+        "Trainer.should_continue_training Trainer.microbatch_generator TrainingEngine.load_checkpoint "
+        "TrainingEngine.save_checkpoint",
+        "Restore instead of loading, commit between steps, and notice asynchronous saves.",
+        "titan/test_torchtitan.py",
+    ),
+)

@@ -1,0 +1,449 @@
+"""Connects the training loop of transformers.Trainer to the Driver:
+
+on_train_begin        restores weights, optimizer state, the Trainer's counters and callback state
+each epoch            finished epochs are skipped, and the current one resumes at the next batch
+get_batch_samples()   commits the previous step, which has been logged, evaluated and saved by then
+on_train_end          commits the last step with the result of train(), which a restarted script gets again
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import takewhile
+from numbers import Real
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, ClassVar
+
+import torch
+from transformers import Trainer, TrainerCallback
+from transformers.trainer import TRAINER_STATE_NAME
+from transformers.trainer_utils import get_last_checkpoint
+
+from holdfast.ckpt.memory.history import RestoresHistories
+from holdfast.proto import env
+
+from ....base.compat import features
+from ....base.compat.framework_tables import ACCELERATE
+from ....base.device import rng
+from ....base.recovery.restorable import SavedProgress
+from ....base.repeat import launch
+from ...data.accelerate_loaders import follow, is_prepared
+from ...data.epoch_loader import Epochs
+from ...refusal import refuse, refuse_unless_supported
+from ...snapshot.sequence import repeats_script
+from ...state.objects import labelled
+from ..callback_roster import CallbackRoster
+from ..driver import Driver, Settings, may_restore
+from ..framework_state import replace_until
+from ..interface import Integration, Parts, Scope, StepResult
+from .hooks import SEARCH
+from .initial_weights import InitialWeights
+from .progress import INTERVALS, JSON, Progress
+from .table import TRANSFORMERS, TRL
+from .trl_rollouts import Rollouts, has_rollouts
+
+
+def checked_options(trainer: Trainer, options: dict[str, Any]) -> dict[str, Any]:
+    """The arguments of a protected train(), without a checkpoint that is partial or not needed."""
+    if options.get("trial") is not None:
+        refuse(SEARCH)
+    weights = next(one.weights for one in trainer.callback_handler.callbacks if isinstance(one, _Integration))
+    asked = None if weights.are_skipped else options.get("resume_from_checkpoint")
+    if asked and repeats_script():
+        named = get_last_checkpoint(trainer.args.output_dir) if asked is True else asked
+        asked = _newest_complete(Path(named)) if named else None
+    weights.loads_checkpoint = bool(asked)
+    return options | {"resume_from_checkpoint": asked} if "resume_from_checkpoint" in options else options
+
+
+def _newest_complete(checkpoint: Path) -> str | None:
+    """`checkpoint`, or else the newest complete one beside it. The Trainer writes its state file last."""
+    numbered = [one for one in checkpoint.parent.glob("checkpoint-*") if one.name.partition("-")[2].isdigit()]
+    for one in (checkpoint, *sorted(numbered, key=lambda each: -int(each.name.partition("-")[2]))):
+        with suppress(OSError, ValueError):
+            json.loads((one / TRAINER_STATE_NAME).read_bytes())
+            return str(one)
+    return None
+
+
+@contextmanager
+def protecting(trainer: Trainer, settings: Settings) -> Iterator[None]:
+    """Protect one call of train(), unless it is protected already. Afterwards the trainer is as it was."""
+    if any(isinstance(callback, _Integration) for callback in trainer.callback_handler.callbacks):
+        yield
+        return
+    refuse_unless_supported(features.FRAMEWORK_TRAINER, TRANSFORMERS, ACCELERATE)
+    if has_rollouts(trainer):
+        refuse_unless_supported(features.FRAMEWORK_TRAINER, TRL)
+    with ExitStack() as undo:
+        trainer.add_callback(integration := _Integration(trainer, settings, undo))
+        undo.callback(trainer.remove_callback, integration)
+        undo.callback(trainer.remove_callback, integration.first)
+        integration.first.lead()
+        yield
+
+
+class _FirstCallback(TrainerCallback):  # type: ignore[misc]
+    """Calls the integration before the script's callbacks see an event.
+
+    A callback that removes itself makes the Trainer skip the next one, so only the first is sure to get every event.
+    """
+
+    def __init__(self, trainer: Trainer, integration: _Integration) -> None:
+        self._trainer = trainer
+        self._integration = integration
+
+    def lead(self) -> None:
+        """Move to the front, where the script may have inserted a callback. Those behind this one keep their places."""
+        callbacks = self._trainer.callback_handler.callbacks
+        if callbacks[0] is not self:
+            callbacks[:] = [self, *(one for one in callbacks if one is not self)]
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """See _Integration.before_training()."""
+        self._integration.before_training()
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """See _Integration.before_step()."""
+        self._integration.before_step()
+
+    def on_substep_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """See _Integration.count_batch()."""
+        self._integration.count_batch()
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """See _Integration.count_batch()."""
+        self._integration.count_batch()
+        self.lead()
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """See _Integration.after_batches()."""
+        self._integration.after_batches()
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """See _Integration.after_training()."""
+        self._integration.after_training()
+
+
+class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ignore[misc]
+    """Reports the Trainer's progress to the Driver, and moves the Trainer to the restored step."""
+
+    FIELDS: ClassVar[Mapping[str, Scope]] = {
+        **dict.fromkeys(("state", "log", "counts", "loss", "unlogged", "callbacks", "roster"), Scope.PROGRESS),
+        **dict.fromkeys(("intervals", "stops", "metrics", "before_best", "generators"), Scope.LAUNCH),
+    }
+
+    def __init__(self, trainer: Trainer, settings: Settings, undo: ExitStack) -> None:
+        self._trainer = trainer
+        self._undo = undo
+        self._driver = Driver(self, trainer, settings, undo)
+        self.first = _FirstCallback(trainer, self)
+        self.weights = InitialWeights(trainer, undo)
+        self._original_run_epoch = replace_until(undo, trainer, "_run_epoch", self._run_epoch)
+        self._original_fetch = replace_until(undo, trainer, "get_batch_samples", self._fetch)
+        if TRANSFORMERS.at_least("5.25"):
+            replace_until(undo, trainer, "get_resumed_dataloader", self._skip_batches)
+        else:  # The Trainer calls Accelerate's function directly.
+            replace_until(undo, sys.modules[Trainer.__module__], "skip_first_batches", self._skip_batches)
+        self._original_finalize = replace_until(undo, trainer, "_finalize_training", self._finalize)
+        self._original_init_state = replace_until(undo, trainer, "_init_training_state", self._init_state)
+        self._first_epoch = 0  # Of the checkpoint that the script resumes from.
+        self._epoch_batches = 0
+        self._in_epoch = False
+        self._metrics: dict[str, Any] | None = None  # What train() returns, once it has ended.
+        self._is_final = False  # Whether train() had ended in the restored state, and has nothing left to do.
+        self._is_reopened = False  # Whether it had ended in an earlier launch, and continues.
+        self._before_best = False  # Whether the last step is committed before the best model is loaded.
+        self._restored: Mapping[str, Any] = {}
+
+    # ---- the Integration interface --------------------------------------------------------------------
+
+    def parts(self) -> Parts:
+        """See Integration."""
+        trainer = self._trainer
+        handler = trainer.callback_handler
+        self._roster = CallbackRoster(lambda: handler.callbacks, lambda one: one is self or one is self.first)
+        self._roster.watch_stops(handler, lambda: bool(trainer.control.should_training_stop), self._undo)
+        self._progress = Progress(trainer, self._roster)
+        objects = {"model": trainer.model_wrapped, "optimizer": trainer.optimizer.optimizer, "trainer": self}
+        objects["scheduler"] = trainer.lr_scheduler
+        objects["framework record"] = self._progress.record
+        if has_rollouts(trainer):
+            objects["generated completions"] = Rollouts(trainer)
+        if trainer.accelerator.scaler is not None:
+            objects["scaler"] = trainer.accelerator.scaler
+        loader = handler.train_dataloader
+        track = follow if is_prepared(loader) else Epochs
+        return Parts(
+            objects=objects,
+            owners=self._owners,
+            elsewhere=[trainer.optimizer, trainer.state, trainer.control],
+            model=trainer.model,
+            optimizers=[objects["optimizer"]],
+            roster=self._roster,
+            loader=loader,
+            follow=lambda: track(loader, self._driver.restore_generators, trainer.args.device),
+            batches_per_step=trainer.args.gradient_accumulation_steps,
+        )
+
+    def _owners(self) -> dict[str, Any]:
+        trainer = self._trainer
+        prepared = {
+            name: getattr(trainer.accelerator, f"_{name}") for name in ("models", "optimizers", "custom_objects")
+        }
+        return {
+            "trainer": trainer,
+            "trainer args": trainer.args,
+            **labelled(self._roster.known()),
+            "accelerator": SimpleNamespace(**prepared),
+        }
+
+    def completed_steps(self) -> int:
+        """See Integration."""
+        return int(self._trainer.state.global_step)
+
+    def finish_step(self) -> StepResult:
+        """See Integration. The last step's scores do not describe the weights of an earlier, better one."""
+        step = self.completed_steps()
+        logged = takewhile(lambda entry: entry.get("step") == step, reversed(self._trainer.state.log_history))
+        numbers = {name: float(value) for entry in logged for name, value in entry.items() if isinstance(value, Real)}
+        has_other_weights = self._metrics is not None and not self._before_best and self._prefers_earlier_step()
+        return StepResult(numbers.get("loss", math.nan), None if has_other_weights else numbers)
+
+    def _prefers_earlier_step(self) -> bool:
+        state = self._trainer.state
+        return bool(self._trainer.args.load_best_model_at_end) and state.best_global_step != state.global_step
+
+    def why_finished(self) -> str:
+        """See Integration."""
+        state = self._trainer.state
+        if state.global_step >= state.max_steps:
+            return f"the script's training ends at step {state.max_steps}"
+        if patience := self._progress.exhausted_patience():
+            return f"early stopping has used up its patience of {patience}; raise that to continue"
+        return "the script has no epoch left, or a callback has stopped it"
+
+    def capture(self) -> dict[str, Any]:
+        """See Integration."""
+        trainer = self._trainer
+        return self._progress.capture() | {
+            "intervals": json.dumps({name: getattr(trainer.state, name) for name in INTERVALS}),
+            "stops": trainer.control.should_training_stop,
+            "metrics": JSON.encode(self._metrics),
+            "before_best": self._before_best,
+            "generators": self._driver.generators_at_stop,
+        }
+
+    def state_after(self, progress: SavedProgress) -> dict[str, Any]:
+        """The state with which the Trainer resumes from another framework's checkpoint."""
+        state = self.state_dict()
+        counts = json.loads(state["counts"])
+        counts |= dict.fromkeys(counts.keys() & {"_globalstep_last_logged", "_initial_global_step"}, progress.step)
+        position = json.loads(state["state"]) | {"global_step": progress.step}
+        return state | {"state": json.dumps(position), "counts": json.dumps(counts), "roster": None}
+
+    def restore_progress(self, progress: Mapping[str, Any]) -> None:
+        """See Integration."""
+        self._restored = progress
+        self._progress.restore(progress)
+
+    def restore_decisions(self, decisions: Mapping[str, Any]) -> None:
+        """See Integration."""
+        trainer = self._trainer
+        if self.weights.are_skipped:  # So is the Trainer's own checkpoint, from which it would have taken these.
+            vars(trainer.state).update(json.loads(decisions.get("intervals", "{}")))
+        self._read_ending(decisions)
+        self._is_final = self._metrics is not None
+        trainer.control.should_training_stop = decisions["stops"] or self._is_final
+
+    def begin_launch(self, earlier: Mapping[str, Any]) -> None:
+        """See Integration."""
+        self._read_ending(earlier)
+        self._progress.forget_missing_best()
+        self._trainer.control.should_training_stop = self._is_complete()
+        self._is_final = self._metrics is not None and self._is_complete()
+        if self._metrics is not None and not self._is_final:
+            self._progress.reopen(self._metrics)
+            self._metrics = None
+            self._is_reopened = True
+
+    def _read_ending(self, decisions: Mapping[str, Any]) -> None:
+        self._metrics = json.loads(decisions.get("metrics", "null"))
+        self._before_best = decisions.get("before_best", False)
+        self._driver.generators_at_stop = decisions.get("generators")
+
+    def _is_complete(self) -> bool:
+        """Whether the script's own limits allow no further step, whichever callback has stopped the loop."""
+        state = self._trainer.state
+        return bool(state.global_step >= state.max_steps or self._progress.exhausted_patience())
+
+    def resumed(self) -> None:
+        """Give a training that continues its last weights back, if it has ended by loading the best ones."""
+        trainer = self._trainer
+        if not self._is_reopened:
+            return
+        has_best_weights = not self._before_best and self._prefers_earlier_step() and trainer.state.best_global_step
+        self._before_best = False
+        if not has_best_weights:
+            return
+        best = Path(trainer.state.best_model_checkpoint or os.path.join(trainer.args.output_dir, "checkpoint"))
+        last = best.with_name(f"checkpoint-{trainer.state.global_step}")
+        if (last / TRAINER_STATE_NAME).exists() and not (trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled):
+            trainer._load_from_checkpoint(str(last))
+        else:
+            self._driver.inexact(
+                f"training continues with the weights of step {trainer.state.best_global_step}, which "
+                f"load_best_model_at_end has loaded: those of step {trainer.state.global_step} were not saved"
+            )
+
+    # ---- the Trainer's events -------------------------------------------------------------------------
+
+    def before_training(self) -> None:
+        """Make a warm standby wait before the callbacks, which start experiment trackers and open logs."""
+        if self._driver.has_begun:
+            refuse("auto_find_batch_size cannot change the batch size of a protected training: set a smaller one")
+        self.weights.pause()
+        if not os.environ.get(env.KEEP_RANKS):  # Ranks that keep running would not repeat the callbacks' collectives.
+            self._driver.end_setup([self._trainer.model_wrapped, self._trainer.optimizer.optimizer])
+        self.weights.watch()
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """This is the last callback, so that the restore undoes what the others change in this event."""
+        self._begin()
+
+    def _begin(self) -> None:
+        """By now everything is wrapped and on its device, and no step has run."""
+        driver = self._driver
+        if driver.has_begun:
+            return
+        self.weights.pause()
+        uses_engine = self._trainer.is_deepspeed_enabled
+        driver.begin(restarts_because="uses DeepSpeed, which cannot discard an interrupted step" if uses_engine else "")
+        driver.caches_loaders()
+        self.weights.restored(driver)
+        if driver.step:
+            for name in ("eval_on_start", "ignore_data_skip"):
+                replace_until(self._undo, self._trainer.args, name, False)
+        if launch.is_new() and launch.is_branch() and not repeats_script():
+            self._warn_of_shared_output()
+
+    def _warn_of_shared_output(self) -> None:
+        args = self._trainer.args
+        if args.save_strategy != "no" and os.path.isdir(args.output_dir) and get_last_checkpoint(args.output_dir):
+            self._driver.notify(
+                f"warning: this job starts from another job's checkpoint, and its output_dir {args.output_dir} has "
+                "checkpoints that the Trainer may replace or remove: give a new experiment its own output_dir"
+            )
+
+    def count_batch(self) -> None:
+        """Count a batch as used."""
+        self._driver.epochs.used += 1
+
+    def before_step(self) -> None:
+        """Commit for a subclass whose epoch does not call get_batch_samples()."""
+        if not self._in_epoch:
+            refuse(f"{type(self._trainer).__name__} is not supported, because it has its own training loop")
+        self._between_steps()
+
+    def _between_steps(self) -> None:
+        has_step = self._driver.has_uncommitted_step
+        self._driver.between_steps()
+        self._is_reopened = False
+        if has_step:
+            self._progress.record.values["epoch_rng"] = None
+            self.weights.committed(self._driver)
+
+    def after_batches(self) -> None:
+        """Notice a stop within an epoch."""
+        is_within = self._in_epoch and self._driver.epochs.used < self._epoch_batches
+        if is_within and self._trainer.control.should_training_stop and not self._is_complete():
+            self._driver.note_early_stop()
+
+    def after_training(self) -> None:
+        """Commit the last step once the best model is loaded, and before callbacks may take the model apart."""
+        self._begin()
+        self._driver.resume()
+        if self._is_final:
+            self._progress.restore(self._restored)
+        self._driver.end()
+
+    # ---- replacements for the Trainer's own methods ---------------------------------------------------
+
+    def _init_state(self, *given: Any, **named: Any) -> tuple[int, int]:
+        """Offer all epochs to a restarted process, because the script's checkpoint may be newer than the snapshot."""
+        self._first_epoch, batches = self._original_init_state(*given, **named)
+        return 0 if may_restore() else self._first_epoch, batches
+
+    def _fetch(self, *given: Any, **named: Any) -> Any:
+        """Commit first, because a subclass may draw random numbers or run the model here."""
+        if self._in_epoch:
+            self._between_steps()
+        return self._original_fetch(*given, **named)
+
+    def _run_epoch(self, *, epoch: int, **named: Any) -> None:
+        self._begin()  # This callback may have been skipped in on_train_begin.
+        self._driver.repeat(lambda: self._rest_of_epoch(epoch, dict(named)), epoch, self._on_recovered)
+
+    def _on_recovered(self) -> None:
+        self._trainer.control.should_epoch_stop = False
+
+    def _rest_of_epoch(self, epoch: int, named: dict[str, Any]) -> None:
+        """Run the rest of the epoch, or skip it if it is already finished."""
+        driver = self._driver
+        epochs = driver.epochs
+        trainer = self._trainer
+        if trainer.control.should_training_stop or epoch < (epochs.epoch if driver.step else self._first_epoch):
+            return
+        self._epoch_batches = named["steps_in_epoch"]
+        if self._is_reopened and epoch == epochs.epoch and epochs.used >= self._epoch_batches:
+            driver.resume()  # The hooks for the end of this epoch have run, and those of the next one count.
+            return
+        named["epochs_trained"] = self._first_epoch
+        if not is_prepared(named["train_dataloader"]):
+            named["train_dataloader"] = epochs.loader
+        if driver.step:
+            # The Trainer must neither skip batches for the checkpoint that the job began with, nor load its RNG state.
+            used = epochs.used if epoch == epochs.epoch else 0
+            named |= {"resume_from_checkpoint": os.devnull if used else None, "epochs_trained": epoch}
+            named["steps_trained_in_current_epoch"] = used
+        # The Trainer resumes at an epoch's beginning with the generators from before it starts the loader.
+        is_due = epoch > epochs.epoch and self._in_epoch and driver.has_uncommitted_step
+        self._progress.record.values["epoch_rng"] = rng.capture(trainer.args.device) if is_due else None
+        epochs.begin(epoch)
+        self._in_epoch = True
+        self._original_run_epoch(epoch=epoch, **named)
+
+    def _finalize(self, *given: Any, **named: Any) -> Any:
+        """Keep the metrics that train() returns. If it had ended before, repeat neither logging nor work on files."""
+        trainer = self._trainer
+        log = trainer.log
+
+        def logged(metrics: dict[str, Any], *rest: Any, **more: Any) -> None:
+            if self._metrics is None:
+                log(metrics, *rest, **more)
+                self._metrics = dict(metrics)
+                self._before_best = self._prefers_earlier_step() and not self._is_complete()
+                if self._before_best:  # The next launch continues with these weights.
+                    self._driver.end()
+            metrics.update(self._metrics)
+
+        self._begin()
+        self._driver.resume()
+        if self._is_final:
+            trainer._tr_loss = torch.zeros_like(trainer._tr_loss)  # The restored total includes it.
+            if not self._before_best:
+                trainer.state.best_model_checkpoint = None  # The restored weights are already the best ones.
+        with ExitStack() as undo:
+            replace_until(undo, trainer, "log", logged)
+            return self._original_finalize(*given, **named)
+
+    def _skip_batches(self, dataloader: Any, num_batches: int) -> Any:
+        """Skip `num_batches` batches without reading them."""
+        self._driver.epochs.used = num_batches
+        return dataloader

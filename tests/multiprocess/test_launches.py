@@ -1,0 +1,133 @@
+"""A job knows its folder and its code, and keeps its trackers' runs from one launch to the next."""
+
+import shutil
+
+import pytest
+
+from support import jobs
+from support.jobs import DEADLINE_S
+from support.loopback import LoopbackJob
+from support.variants import long_except
+from support.waiting import wait_for
+
+pytestmark = pytest.mark.slow("several launches")
+
+EDITED = """
+import os, pathlib, sys, torch, holdfast
+sys.path.insert(0, os.path.dirname(__file__))
+import objective
+
+def before(step):
+    marker = pathlib.Path("edited")
+    if step == 6 and os.environ["RANK"] == "1" and not marker.exists():
+        marker.touch()
+        path = pathlib.Path(objective.__file__)
+        path.write_text(path.read_text().replace("= 2", "= 4  # edited"))
+        os.utime(path, (0, 0))
+        os.kill(os.getpid(), 9)
+
+torch.manual_seed(0)
+x = torch.randn(64, 4)
+if sys.argv[1] == "trainer":
+    trainer = holdfast.Trainer(
+        layers=[torch.nn.Linear(4, 4), torch.nn.Linear(4, 4)], loss=objective.loss, optimizer=torch.optim.AdamW,
+        data=torch.utils.data.TensorDataset(x, x), microbatch_size=2, microbatches=2, stages=1,
+    )
+    for step in trainer.steps(until=10):
+        before(step.number)
+        step.run()
+else:
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+    optimizer = torch.optim.AdamW(model.parameters())
+    run = holdfast.protect(model, optimizer)
+    for step in run.steps(until=10):
+        with run.guard():
+            before(step)
+            objective.loss(model(x), x).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+os.write(1, f"power {objective.POWER}\\n".encode())
+"""
+OBJECTIVE = "POWER = 2\ndef loss(out, y): return (out - y).pow(POWER).mean()\n"
+
+
+@pytest.mark.parametrize("variant", long_except(("trainer", "ddp", "ddp --keep-ranks"), "trainer", "ddp --keep-ranks"))
+def test_a_recovery_names_an_edited_file_and_all_ranks_run_its_new_version(tmp_path, variant):
+    api, *options = variant.split()
+    (tmp_path / "train.py").write_text(EDITED)
+    (tmp_path / "objective.py").write_text(OBJECTIVE)
+    ended = jobs.job(tmp_path, 2, tmp_path / "train.py", api, options=(*options, "--checkpoint-dir", "saved"))
+    assert ended.code == 0, ended.err
+    assert ended.out.split("\n")[:2] == ["power 4"] * 2, ended.err
+    (recovery,) = [event for event in ended.events if event["event"] == "recovery"]
+    assert (recovery["exact"], recovery["resume_step"] >= 3) == (False, True), ended.err
+    assert "NOT exact" in ended.err
+    assert "the code has changed during the job: objective.py" in ended.err
+
+
+COUNTER = """
+import os, pathlib, sys, time, torch, holdfast
+from torch.utils.tensorboard import SummaryWriter
+
+writer = SummaryWriter(flush_secs=3600, max_queue=1000) if "tracked" in sys.argv and os.environ["RANK"] == "0" else None
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step in holdfast.protect(model, optimizer).steps(until=int(sys.argv[1])):
+    while step == 2 and pathlib.Path(os.path.dirname(__file__), "wait").exists():
+        pathlib.Path("waiting").touch()
+        time.sleep(0.05)
+    model(torch.ones(1)).backward()
+    optimizer.step()
+    if writer:
+        writer.add_scalar("step", step, step)
+if writer:
+    writer.close()
+"""
+
+
+@pytest.fixture
+def script(tmp_path):
+    (tmp_path / "train.py").write_text(COUNTER)
+    return tmp_path / "train.py"
+
+
+def test_a_second_job_is_refused_the_folder_of_a_job_on_two_hosts(tmp_path, script):
+    saving = ("--checkpoint-dir", str(tmp_path / "saved"), "--resume", "latest")
+    (tmp_path / "wait").touch()
+    with LoopbackJob(tmp_path, 2) as first:
+        for host in range(2):
+            first.start(host, *saving, str(script), "4")
+        wait_for((tmp_path / "host1" / "waiting").exists, DEADLINE_S, first.output, process=first.agents[0])
+        wait_for(lambda: list(tmp_path.glob("saved/.owner-*")), DEADLINE_S)
+        second = jobs.job(tmp_path / "second", 1, script, "4", options=saving)
+        assert (second.code, second.started()) == (2, {})
+        assert len(second.err.splitlines()) == 1
+        assert f"is in use by job {first.name} on " in second.err
+        (tmp_path / "wait").unlink()
+        assert first.wait([0, 1], DEADLINE_S) == [0, 0], first.output()
+    assert list(tmp_path.glob("saved/.owner-*")) == []
+
+
+def test_a_job_has_one_curve_without_gaps_and_a_copy_of_its_folder_starts_another(tmp_path, script):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    def launch(folder, steps, **more):
+        options = ("--checkpoint-dir", folder, "--resume", "latest")
+        ended = jobs.job(tmp_path, 2, script, str(steps), "tracked", options=options, **more)
+        assert ended.code == 0, ended.err
+        return ended
+
+    def curves():
+        runs = [EventAccumulator(str(path), purge_orphaned_data=False).Reload() for path in tmp_path.glob("runs/*")]
+        return sorted(sorted({point.step for point in run.Scalars("step")}) for run in runs)
+
+    launch("saved", 8, faults=["rank=1,step=6"])
+    assert curves() == [list(range(8))], "the healthy rank has flushed before it was replaced"
+    script.write_text(f"# another line\n{COUNTER}")
+    assert "the code has changed since the checkpoint: train.py" in launch("saved", 10).err
+    assert curves() == [list(range(10))]
+    shutil.copytree(tmp_path / "saved", tmp_path / "copied")
+    assert "the code has changed" not in launch("copied", 12).err
+    assert curves() == [list(range(10)), [10, 11]]

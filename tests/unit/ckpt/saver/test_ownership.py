@@ -1,0 +1,108 @@
+"""A checkpoint folder belongs to one live job, and a dead job's claim needs no cleaning."""
+
+import json
+import subprocess
+import sys
+import threading
+from dataclasses import asdict
+
+import pytest
+
+from holdfast.ckpt.saver import ownership
+from holdfast.ckpt.saver.ownership import Claim, Holder, await_free
+from holdfast.ckpt.universal.errors import StorageError
+from holdfast.proto.errors import ConfigError
+
+from support.object_store import s3  # noqa: F401
+from support.waiting import wait_for
+
+
+@pytest.fixture(params=["disk", pytest.param("bucket", marks=pytest.mark.job)])
+def folder(request, tmp_path):
+    return tmp_path if request.param == "disk" else request.getfixturevalue("s3").root / "job"
+
+
+@pytest.fixture
+def claims(folder, monkeypatch):
+    monkeypatch.setattr(ownership, "RENEW_S", 0.02)
+    monkeypatch.setattr(ownership, "POLL_S", 0.02)
+    made = []
+
+    def claim(launch, *, renews=True):
+        made.append(Claim(folder, launch, f"job-{launch}", lambda reason: None))
+        made[-1].check()
+        if renews:
+            made[-1].hold()
+        return made[-1]
+
+    yield claim
+    for one in made:
+        one.release()
+
+
+@pytest.fixture
+def other_machine(monkeypatch):
+    monkeypatch.setattr(Holder, "is_running", lambda self: None)
+
+
+def names(folder):
+    return [path.name for path in folder.iterdir()]
+
+
+@pytest.mark.parametrize("machine", ["same", "other"])
+def test_a_second_job_is_refused_with_the_name_of_the_first(folder, claims, machine, request):
+    if machine == "other":
+        request.getfixturevalue("other_machine")
+    first = claims("a")
+    with pytest.raises(ConfigError, match=r"--checkpoint-dir .* is in use by job job-a on "):
+        await_free(folder, "b", "--checkpoint-dir")
+    await_free(folder, "a", "another host of the first job")
+    first.release()
+    assert names(folder) == []
+    await_free(folder, "b", "--checkpoint-dir")
+
+
+def test_the_claim_of_a_process_that_has_exited_is_removed_without_a_wait(folder):
+    with subprocess.Popen([sys.executable, "-S", "-c", ""]) as process:
+        pass
+    holder = Holder(job="dead", host="here", machine=ownership._machine(), pid=process.pid, born="1", since=0.0)
+    (folder / ".owner-a-1").write_bytes(json.dumps(asdict(holder)).encode())
+    assert not await_free(folder, "b", "--checkpoint-dir")
+    assert names(folder) == []
+
+
+@pytest.mark.parametrize("successor", ["runs", "has finished"])
+def test_a_silent_job_loses_its_folder_and_writes_no_more(folder, claims, other_machine, monkeypatch, successor):
+    monkeypatch.setattr(ownership, "STALE_S", 0.1)
+    suspended = claims("a", renews=False)
+    (folder / ".owner-torn-1").write_bytes(b"{")
+    assert await_free(folder, "b", "--checkpoint-dir")
+    assert names(folder) == []
+    if successor == "runs":
+        claims("b")
+    with pytest.raises(StorageError, match="job-b" if successor == "runs" else "was taken by another job"):
+        suspended.check()
+
+
+def test_a_job_waits_for_the_last_checkpoint_of_the_one_before(folder, claims):
+    first = claims("a")
+    first.announce_end()
+    threading.Timer(0.2, first.release).start()
+    await_free(folder, "b", "--checkpoint-dir")
+    assert names(folder) == []
+
+
+def test_of_two_jobs_that_start_at_once_the_earlier_keeps_the_folder(folder, claims):
+    first = claims("a")
+    with pytest.raises(StorageError, match="is in use by job job-a"):
+        claims("b")
+    first.check()
+    assert [name.split("-")[1] for name in names(folder)] == ["a"]
+
+
+def test_a_claim_that_a_cleaner_has_removed_comes_back(folder, claims):
+    claim = claims("a")
+    (name,) = names(folder)
+    (folder / name).unlink()
+    wait_for(lambda: names(folder) == [name], 60)
+    claim.check()
