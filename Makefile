@@ -128,6 +128,12 @@ test-latest: venv  ## test checkpoints against the newest DeepSpeed, torchtitan,
 test-torchtitan: venv  ## run unmodified torchtitan on the mock GPUs, through a drill, a kill and a lost host
 	$(NOX) -s titan -- $(ARGS)
 
+titan-smoke: venv  ## stop and continue one torchtitan job on the mock GPUs
+	$(NOX) -s titan -- -k test_titan_resume $(ARGS)
+
+titan-environment: venv
+	$(NOX) -s titan --install-only
+
 test-cluster: cluster  ## test the Slurm, Ray and Kubernetes recipes; needs micromamba, and root on Debian
 	HOLDFAST_CLUSTER=1 unshare --net --uts sh -ec 'ip link set lo up; hostname localhost; exec "$$@"' sh \
 		$(VENV)/cluster/bin/python -m pytest -q -rfEsP $(or $(ARGS),tests/cluster)

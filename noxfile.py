@@ -98,7 +98,7 @@ def cuda(session: nox.Session) -> None:
 
 @nox.session
 def titan(session: nox.Session) -> None:
-    """Run torchtitan on the mock GPUs. It needs a newer torch than the other tests."""
+    """Run torchtitan on the mock GPUs. It needs a newer torch than the other tests: 2.14's FSDP2 lacks an argument."""
     upon_main(session, "torch==2.15.0", "torchtitan==0.4.0", "tokenizers==0.22.2", "nvidia-ml-py")
     tests = ("-m", "support.cuda_mock", python("titan"), *PYTEST, *NO_HUB_PLUGIN, "tests/titan", *session.posargs)
     session.run("env", WITH_SUPPORT, python("titan"), *tests, **PATIENT)

@@ -1,8 +1,6 @@
 """Unmodified torchtitan under --protect, on mock GPUs, against itself under torchrun. Run `make test-torchtitan`."""
 
-import json
 import os
-import random
 import signal
 import subprocess
 import sys
@@ -10,7 +8,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.utils import _pytree as pytree
 
@@ -18,25 +15,16 @@ from support import jobs, warm
 from support.gpus import gpus_of_host
 from support.hosts import wait_for
 from support.loopback import LoopbackJob
+from support.titan_assets import write_assets
 
 pytestmark = pytest.mark.slow("real jobs on mock GPUs")
 STEPS = 12
-WORDS = 200
 DEADLINE_S = 1200.0
 
 
 @pytest.fixture(autouse=True)
 def assets(tmp_path, monkeypatch):
-    folder = tmp_path / "assets"
-    folder.mkdir()
-    tokenizer = Tokenizer(models.WordLevel({str(word): word for word in range(WORDS)}, "0"))
-    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
-    tokenizer.save(str(folder / "tokenizer.json"))
-    (folder / "tokenizer_config.json").write_text(json.dumps({"bos_token": "1", "eos_token": "2"}))
-    draw = random.Random(0).randrange
-    for shard in range(4):
-        texts = (" ".join(str(draw(3, WORDS)) for _ in range(draw(3, 30))) for _ in range(20))
-        (folder / f"{shard}.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+    folder = write_assets(tmp_path / "assets")
     monkeypatch.setenv("TITAN_ASSETS", str(folder))
     monkeypatch.setenv("TITAN_STEPS", str(STEPS))
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")

@@ -380,6 +380,7 @@ class SaverProcess(Service):
         """Record a written or failed checkpoint, and notify the user where needed."""
         if news["event"] == "folder_lost":
             self._is_folder_lost = True
+            self._events.write(news)
             self.on_folder_lost(news["reason"])
             return
         first, storage = news.pop("first", True), news.pop("storage", False)

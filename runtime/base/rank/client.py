@@ -145,7 +145,7 @@ class Member:
         self._lease = lease
         self.interrupt: Callable[[], None] = lambda: None
         self.on_keep: Callable[[Keep], None] = lambda keep: None
-        self.on_replaced: Callable[[], None] = lambda: None
+        self.on_replaced: Callable[[], object] = lambda: None
         """Called when a generation of which this rank was a member has ended. It must not block."""
         for target in (lambda: link.listen(lease, self._moved), self._session):
             threading.Thread(target=target, name="holdfast-member", daemon=True).start()

@@ -528,9 +528,13 @@ class Session:
                 terminal.warning(NEW_RUNS.format(", ".join(runs)))
         return restored
 
+    def has_successor(self) -> bool:
+        """Whether the script's next training has a checkpoint, so that this one is over, whatever has ended it."""
+        return bool(self.identity.checkpoints) and launch.has_begun(self.identity.checkpoints, self.trainer + 1)
+
     def explain_idle_launch(self, step: int, why: str) -> None:
         """Say why a loop has ended without a step, if it has started from the checkpoint of an earlier launch."""
-        if launch.is_new() and not self.identity.rank and not self.identity.incarnation:
+        if launch.is_new() and not self.identity.rank and not self.identity.incarnation and not self.has_successor():
             terminal.warning(f"no step was trained: the checkpoint is at step {step}, and {why}")
 
     # ---- connections to other ranks, which only a Trainer's session has -------------------------------

@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import PathFinder
 from pathlib import Path
+from types import ModuleType
 from typing import Final
 
 from ..compat.import_hooks import observe_imports
@@ -67,7 +68,7 @@ def _before_import(name: str, folders: Sequence[str] | None) -> None:
 def _read(path: str) -> None:
     _reads.digests[path] = digest_on_disk(path)
     with contextlib.suppress(OSError):
-        if os.stat(path).st_mtime > _reads.began:
+        if _reads.began < os.stat(path).st_mtime <= time.time():
             _reads.written_since.add(path)
 
 
@@ -135,7 +136,10 @@ def libraries() -> dict[str, str]:
     for name, module in sys.modules.copy().items():
         if "." in name or name in sys.stdlib_module_names or is_own(name):
             continue
-        version = getattr(module, "__dict__", {}).get("__version__") if isinstance(module, type(sys)) else None
+        is_module = issubclass(type(module), ModuleType)
+        version = (
+            object.__getattribute__(module, "__dict__").get("__version__") if is_module else None
+        )  # It may be lazy.
         if version := str(version) if isinstance(version, str) else _distributions().get(name.lower()):
             found[name] = version
     return found

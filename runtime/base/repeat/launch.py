@@ -158,6 +158,14 @@ def _ancestor() -> Record | None:
     return Record()
 
 
+@functools.cache
+def has_begun(folder: str, trainer: int) -> bool:
+    """Whether the script's training with this number has a checkpoint."""
+    from holdfast.ckpt.saver.step_selection import folder_of
+
+    return _has_checkpoints(str(folder_of(folder, trainer)))
+
+
 def _has_checkpoints(folder: str) -> bool:
     from holdfast.ckpt.saver.step_selection import committed_steps
 

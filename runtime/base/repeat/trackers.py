@@ -84,7 +84,7 @@ class Trackers:
         def continue_run(*given: Any, **named: Any) -> Any:
             named |= dict(zip(inspect.signature(init).parameters, given, strict=False))
             key = self._key("wandb", named.get("name"))
-            lasting = self._starting("wandb")
+            lasting = self._starting(f"wandb in {_wandb_project(named)}")
             first = self._choices.earlier().get(key)
             if first is None and lasting is not None and not _names_wandb_run(named):
                 first = lasting.inherited()
@@ -112,7 +112,7 @@ class Trackers:
         def continue_run(client: Any, *given: Any, **named: Any) -> Any:
             key = self._key("mlflow", named.get("run_name"))
             lasting = self._starting("MLflow")
-            run_id = self._choices.earlier().get(key) or (lasting and lasting.inherited())
+            run_id = self._choices.earlier().get(key) or _inherited(lasting)
             experiment = named.get("experiment_id", given[0] if given else None)
             run = self._resume_mlflow(client, run_id, experiment, module.MlflowException)
             if run is None:
@@ -173,7 +173,7 @@ class Trackers:
             self._writers.add(writer)
             if not (folder := named.get(parameter)):
                 key = self._key("TensorBoard's default", named.get("comment"))
-                first = self._choices.earlier().get(key) or (lasting and lasting.inherited())
+                first = self._choices.earlier().get(key) or _inherited(lasting)
                 create(writer, **named | {parameter: first})
                 self._record(key, lasting, getattr(writer, parameter, None))
                 return
@@ -184,6 +184,15 @@ class Trackers:
                 vars(writer)[parameters[0]] = folder
 
         module.SummaryWriter.__init__ = continue_run
+
+
+def _inherited(lasting: launch.Run | None) -> Any:
+    return None if lasting is None else lasting.inherited()
+
+
+def _wandb_project(named: dict[str, Any]) -> str:
+    parts = (named.get(name) or os.environ.get(f"WANDB_{name.upper()}", "") for name in ("entity", "project"))
+    return "/".join(parts)
 
 
 def _names_wandb_run(named: dict[str, Any]) -> bool:

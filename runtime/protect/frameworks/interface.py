@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 
 from torch import nn
 
+from ...base.rank.session import Session
 from ...base.repeat import launch
 from ..data.epoch_loader import Epochs
 from .callback_roster import CallbackRoster
@@ -104,7 +105,7 @@ class Integration(ABC):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the result of state_dict(), as far as it applies to this launch."""
         self.restore_progress(self._with_scope(state, Scope.PROGRESS))
-        if launch.is_new():
+        if launch.is_new() and not (Session.latest and Session.latest.has_successor()):
             self.begin_launch(self._with_scope(state, Scope.LAUNCH))
         else:
             self.restore_decisions(self._with_scope(state, Scope.LAUNCH))

@@ -27,6 +27,7 @@ NOT_PATCHES = {
     "runtime/base/device/determinism.py": {"benchmark", "fill_uninitialized_memory"},
     "runtime/base/state/subclasses.py": {ANY},
     "runtime/protect/deprecated.py": {ANY},
+    "runtime/protect/frameworks/transformers/integration.py": {"should_training_stop"},
     "runtime/protect/loop.py": {"batches"},
     "runtime/protect/restart/groups/rebuildable.py": {ANY},
     "runtime/protect/state/megatron.py": {ANY},
@@ -65,7 +66,8 @@ def test_a_listed_patch_has_its_source_and_its_test(patch):
 def test_ci_runs_the_test_of_every_patch_unless_that_needs_its_own_environment():
     smoke = {f"interop/{test.partition('::')[0]}" for test in runpy.run_path(ROOT / "noxfile.py")["SMOKE_TESTS"]}
     others = {patch.test for patch in PATCHES if not patch.test.startswith(("unit", "multiprocess", "property", "gpu"))}
-    assert others - smoke == {"interop/test_programs.py", "titan/test_torchtitan.py"}
+    assert "-k test_titan_resume" in (ROOT / "Makefile").read_text()
+    assert others - smoke - {"titan/test_titan_resume.py"} == {"interop/test_programs.py"}
 
 
 @pytest.mark.parametrize(

@@ -86,7 +86,7 @@ class _Integration(Integration):
     FIELDS: ClassVar[Mapping[str, Scope]] = {
         **dict.fromkeys(("epochs", "loops", "restart", "starts_twice", "metrics"), Scope.PROGRESS),
         **dict.fromkeys(("callbacks", "roster", "files", "averages", "average_names"), Scope.PROGRESS),
-        **dict.fromkeys(("stops", "has_ended", "generators"), Scope.LAUNCH),
+        **dict.fromkeys(("stops", "stopper", "has_ended", "generators"), Scope.LAUNCH),
     }
 
     def __init__(self, trainer: Trainer, settings: Settings, undo: ExitStack, *, calls_hooks: bool) -> None:
@@ -99,6 +99,8 @@ class _Integration(Integration):
         self._waits = True  # Whether no epoch has begun to read.
         self._is_between_epochs = False  # Whether this launch begins with the epoch after the restored one.
         self._has_ended = False
+        self._starts_twice = False
+        self._own_step = -1  # Of the checkpoint that the script resumes from.
         self._why_stopped = ""
         self._loss = 0.0
         self._early: Epochs | None = None
@@ -188,6 +190,7 @@ class _Integration(Integration):
             "metrics": dict(trainer._logger_connector._callback_metrics),  # Schedulers monitor these.
             "stops": trainer.should_stop,
             "average_names": list(averages),
+            "stopper": getattr(labelled(self._roster.known()).get(self._roster.stopper()), "state_key", ""),
             "has_ended": self._has_ended,
             "generators": self.driver.generators_at_stop,
         }
@@ -219,7 +222,8 @@ class _Integration(Integration):
     def _restore_callbacks(self, progress: Mapping[str, Any]) -> None:
         states = dict(progress["callbacks"])
         for key, files in self._files.items():
-            if launch.is_new() and launch.is_branch():  # That state lists the files that the callback may remove.
+            # That state lists the files that the callback may remove. The script's own checkpoint may know newer ones.
+            if launch.is_new() and (launch.is_branch() or self._own_step >= self.completed_steps()):
                 states.pop(key, None)
             elif key in progress.get("files", {}):
                 files.load_state_dict(progress["files"][key])
@@ -241,7 +245,9 @@ class _Integration(Integration):
         """See Integration."""
         assert self._restored is not None
         trainer = self._trainer
-        self._why_stopped = self._stopping.decide_again(self._restored["callbacks"], had_stopped=earlier["stops"])
+        self._why_stopped = self._stopping.decide_again(
+            self._restored["callbacks"], had_stopped=earlier["stops"], stopper=earlier.get("stopper", "")
+        )
         trainer.should_stop = bool(self._why_stopped)
         self.driver.generators_at_stop = earlier.get("generators")
         if not earlier.get("has_ended", has_ended_epoch(self._restored)):
@@ -259,6 +265,7 @@ class _Integration(Integration):
         driver = self.driver
         epoch_loop = trainer.fit_loop.epoch_loop
         self._starts_twice = self._early is None or trainer.ckpt_path is not None  # A restore replaces this.
+        self._own_step = -1 if trainer.ckpt_path is None else self.completed_steps()
         driver.begin()
         if not self._is_between_epochs:
             follow_position(trainer.fit_loop, driver.epochs)

@@ -27,13 +27,13 @@ PATCHES: Final = (
         "runtime/protect/frameworks/torchtitan/hooks.py",
         "Trainer.train",
         "Protect an unmodified script.",
-        "titan/test_torchtitan.py",
+        "titan/test_titan_resume.py",
     ),
     Patch(
         "runtime/protect/frameworks/torchtitan/integration.py",
         "Trainer.should_continue_training Trainer.microbatch_generator TrainingEngine.load_checkpoint "
         "TrainingEngine.save_checkpoint",
         "Restore instead of loading, commit between steps, and notice asynchronous saves.",
-        "titan/test_torchtitan.py",
+        "titan/test_titan_resume.py",
     ),
 )

@@ -136,7 +136,8 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
 
     FIELDS: ClassVar[Mapping[str, Scope]] = {
         **dict.fromkeys(("state", "log", "counts", "loss", "unlogged", "callbacks", "roster"), Scope.PROGRESS),
-        **dict.fromkeys(("intervals", "stops", "metrics", "before_best", "generators"), Scope.LAUNCH),
+        **dict.fromkeys(("intervals", "stops", "metrics", "before_best"), Scope.LAUNCH),
+        **dict.fromkeys(("generators", "scores_at_stop", "satisfied"), Scope.LAUNCH),
     }
 
     def __init__(self, trainer: Trainer, settings: Settings, undo: ExitStack) -> None:
@@ -160,6 +161,8 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         self._is_final = False  # Whether train() had ended in the restored state, and has nothing left to do.
         self._is_reopened = False  # Whether it had ended in an earlier launch, and continues.
         self._before_best = False  # Whether the last step is committed before the best model is loaded.
+        self._scores_at_stop = ""  # From before the evaluation that follows a stop within an epoch.
+        self._satisfied = ""  # See Progress.satisfied_callback().
         self._restored: Mapping[str, Any] = {}
 
     # ---- the Integration interface --------------------------------------------------------------------
@@ -227,6 +230,8 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
             return f"the script's training ends at step {state.max_steps}"
         if patience := self._progress.exhausted_patience():
             return f"early stopping has used up its patience of {patience}; raise that to continue"
+        if self._satisfied:
+            return f"{self._satisfied} has stopped the training early; remove that callback to continue"
         return "the script has no epoch left, or a callback has stopped it"
 
     def capture(self) -> dict[str, Any]:
@@ -238,6 +243,8 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
             "metrics": JSON.encode(self._metrics),
             "before_best": self._before_best,
             "generators": self._driver.generators_at_stop,
+            "scores_at_stop": self._scores_at_stop,
+            "satisfied": self._satisfied or self._progress.satisfied_callback(),
         }
 
     def state_after(self, progress: SavedProgress) -> dict[str, Any]:
@@ -265,6 +272,11 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
     def begin_launch(self, earlier: Mapping[str, Any]) -> None:
         """See Integration."""
         self._read_ending(earlier)
+        if self._scores_at_stop:
+            self._progress.restore_scores(self._scores_at_stop)
+            self._scores_at_stop = ""
+        if not self._progress.has_callback(self._satisfied):
+            self._satisfied = ""
         self._progress.forget_missing_best()
         self._trainer.control.should_training_stop = self._is_complete()
         self._is_final = self._metrics is not None and self._is_complete()
@@ -277,11 +289,15 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         self._metrics = json.loads(decisions.get("metrics", "null"))
         self._before_best = decisions.get("before_best", False)
         self._driver.generators_at_stop = decisions.get("generators")
+        self._scores_at_stop = decisions.get("scores_at_stop", "")
+        self._satisfied = decisions.get("satisfied", "")
 
     def _is_complete(self) -> bool:
         """Whether the script's own limits allow no further step, whichever callback has stopped the loop."""
         state = self._trainer.state
-        return bool(state.global_step >= state.max_steps or self._progress.exhausted_patience())
+        if state.global_step >= state.max_steps or self._satisfied or self._progress.satisfied_callback():
+            return True
+        return not self._scores_at_stop and bool(self._progress.exhausted_patience())
 
     def resumed(self) -> None:
         """Give a training that continues its last weights back, if it has ended by loading the best ones."""
@@ -364,6 +380,7 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         is_within = self._in_epoch and self._driver.epochs.used < self._epoch_batches
         if is_within and self._trainer.control.should_training_stop and not self._is_complete():
             self._driver.note_early_stop()
+            self._scores_at_stop = self._progress.scores()
 
     def after_training(self) -> None:
         """Commit the last step once the best model is loaded, and before callbacks may take the model apart."""
@@ -381,8 +398,12 @@ class _Integration(Integration, TrainerCallback, RestoresHistories):  # type: ig
         return 0 if may_restore() else self._first_epoch, batches
 
     def _fetch(self, *given: Any, **named: Any) -> Any:
-        """Commit first, because a subclass may draw random numbers or run the model here."""
-        if self._in_epoch:
+        """Commit first, because a subclass may draw random numbers or run the model here.
+
+        The Trainer also calls this after the last batch of a stream. That step is not complete before the epoch's end.
+        """
+        loader = self._trainer.callback_handler.train_dataloader
+        if self._in_epoch and not (self._driver.epochs.used and is_prepared(loader) and loader.end_of_dataloader):
             self._between_steps()
         return self._original_fetch(*given, **named)
 

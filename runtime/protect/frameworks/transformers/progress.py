@@ -15,6 +15,7 @@ from holdfast.ckpt.memory.history import Histories
 from holdfast.ckpt.snapshot_metadata import log_entries
 
 from ...state.adapters import FrameworkRecord
+from ...state.objects import labelled
 from ..callback_roster import CallbackRoster
 from .trl_metrics import restore_sums, unlogged_sums
 
@@ -88,6 +89,33 @@ class Progress:
         if history and history[-1].get("train_runtime") == summary.get("train_runtime", False):
             trainer.state.log_history = history[:-1]
 
+    def scores(self) -> str:
+        """As JSON, what an evaluation changes: the best checkpoint, and the patience that has been used."""
+        best = {name: getattr(self._trainer.state, name) for name in _BEST}
+        counters = [callback.early_stopping_patience_counter for callback in self._early_stoppers()]
+        return JSON.encode({"best": best, "counters": counters})
+
+    def restore_scores(self, scores: str) -> None:
+        """Undo an evaluation that only a stop has caused. Its checkpoint stays the best if it has replaced the last."""
+        stored = json.loads(scores)
+        if (path := stored["best"]["best_model_checkpoint"]) is None or os.path.isdir(path):
+            vars(self._trainer.state).update(stored["best"])
+        for callback, counter in zip(self._early_stoppers(), stored["counters"], strict=False):
+            callback.early_stopping_patience_counter = counter
+
+    def _early_stoppers(self) -> list[Any]:
+        return [callback for callback in self._callbacks if isinstance(callback, EarlyStoppingCallback)]
+
+    def satisfied_callback(self) -> str:
+        """The name of a subclass of EarlyStoppingCallback that has stopped the loop by a rule of its own, or ""."""
+        name = self._roster.stopper()
+        is_early_stopping = isinstance(labelled(self._roster.known()).get(name), EarlyStoppingCallback)
+        return name if is_early_stopping and not self.exhausted_patience() else ""
+
+    def has_callback(self, name: str) -> bool:
+        """Whether the script has a callback with this name."""
+        return name in labelled(self._roster.known())
+
     def forget_missing_best(self) -> None:
         """As the Trainer does on its own resume, forget the best checkpoint if it has been moved or removed."""
         state = self._trainer.state
@@ -96,11 +124,10 @@ class Progress:
 
     def exhausted_patience(self) -> int:
         """The patience that one of the script's EarlyStoppingCallbacks has used up, or 0."""
-        for callback in self._callbacks:
-            if isinstance(callback, EarlyStoppingCallback):
-                patience = max(1, int(callback.early_stopping_patience))
-                if callback.early_stopping_patience_counter >= patience:
-                    return patience
+        for callback in self._early_stoppers():
+            patience = max(1, int(callback.early_stopping_patience))
+            if callback.early_stopping_patience_counter >= patience:
+                return patience
         return 0
 
 
