@@ -168,9 +168,8 @@ def expected(program, ending, change):
         assert errors[change] in own.output
         own = program.history(ending, "nothing", holdfast=False)
     assert own.code == 0, own.output
-    if change == "rate" and program.name != "transformers":
+    if change == "rate":
         # An optimizer's load_state_dict() silently puts the old rate back. The script's settings apply here.
-        # transformers loads its own checkpoint before Holdfast sees the optimizer, so the old rate stays there.
         own = replace(own, steps=[step | {"rate": 2 * step["rate"]} for step in own.steps])
     if program.name == "lightning" and own.steps and change not in ("branch", "place"):
         # Lightning spares the file that it has resumed from. Holdfast prunes as one uninterrupted run does.

@@ -67,5 +67,7 @@ trainer = Trainer(Model(), arguments, train_dataset=data, eval_dataset=data[:4],
 own = os.path.isdir(settings.source) and get_last_checkpoint(settings.source)
 if settings.holdfast and (settings.frozen or settings.more_callbacks):  # The Trainer cannot load it then.
     own = None
+if settings.holdfast and settings.rate != 0.01:  # Loading it would put the old rate back, as it does under torchrun.
+    own = None
 trainer.train(resume_from_checkpoint=own or None)
 history.finish(trainer.model.parameters())
