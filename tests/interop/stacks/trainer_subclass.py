@@ -86,9 +86,9 @@ class Subclass(Trainer):
 
     def get_train_dataloader(self):
         batches = BatchSamplerShard(DistributedSampler(self.train_dataset), 2, drop_last=False)
-        return Loader(
-            self.train_dataset, batch_sampler=batches, collate_fn=rolled, num_workers=1, persistent_workers=True
-        )
+        # Python 3.14's default start method would run this script again in the worker.
+        workers = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
+        return Loader(self.train_dataset, batch_sampler=batches, collate_fn=rolled, **workers)
 
     def compute_loss(self, model, inputs, return_outputs=False, **_):
         if self.state.global_step >= 3 and not self.hooked:
