@@ -168,7 +168,7 @@ def expected(program, ending, change):
         assert errors[change] in own.output
         own = program.history(ending, "nothing", holdfast=False)
     assert own.code == 0, own.output
-    if change == "rate":
+    if change == "rate" and program.name != "torchtitan":  # Its scheduler stores no rate, so the new one applies.
         # An optimizer's load_state_dict() silently puts the old rate back. The script's settings apply here.
         own = replace(own, steps=[step | {"rate": 2 * step["rate"]} for step in own.steps])
     if program.name == "lightning" and own.steps and change not in ("branch", "place"):

@@ -80,7 +80,7 @@ def with_trainer():
             history.record(step.number, rate)
         if history.should_stop(count):
             break
-    history.finish(trainer.final_state().values())
+    history.finish(tensor for _, tensor in sorted(trainer.final_state().items()))
 
 
 with_trainer() if sys.argv[1] == "trainer" and settings.holdfast else own_loop()
