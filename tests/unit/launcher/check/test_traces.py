@@ -201,7 +201,7 @@ def script(monkeypatch):
     """Runs source text as the only user code; `look()` in it returns the variables."""
     main = types.ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", main)
-    monkeypatch.setattr("holdfast.runtime.base.trace.objects._is_own_module", lambda name: name == "__main__")
+    monkeypatch.setattr("holdfast.runtime.base.compat.own_code._is_own_module", lambda name: name == "__main__")
     vars(main).update(np=np, torch=torch, nn=nn, random=random, collections=collections, itertools=itertools)
     vars(main).update(Entry=Entry, look=lambda entries=(): script_variables(entries))
 

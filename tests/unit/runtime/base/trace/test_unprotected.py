@@ -104,7 +104,7 @@ def train(monkeypatch):
     """Runs a loop as the only code of the user, and returns its variables."""
     main = types.ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", main)
-    monkeypatch.setattr("holdfast.runtime.base.trace.objects._is_own_module", lambda name: name == "__main__")
+    monkeypatch.setattr("holdfast.runtime.base.compat.own_code._is_own_module", lambda name: name == "__main__")
     monkeypatch.setattr("holdfast.runtime.base.trace.search.script_frames", tuple)
 
     def run(setup, body, updates=64):
