@@ -11,14 +11,16 @@ import inspect
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
 from itertools import chain, starmap
-from types import FrameType
+from types import FrameType, GetSetDescriptorType, MemberDescriptorType
 from typing import Any, Final
 
 WIDE: Final = 32
 """A longer container is assumed to be a dataset or a log, and is not searched."""
 CONTAINERS: Final[tuple[Any, ...]] = (dict, list, tuple)
 _FEW_CLASSES: Final = 32
+_DESCRIPTORS: Final = (GetSetDescriptorType, MemberDescriptorType)
 Items = Iterable[tuple[Any, Any]]
 
 
@@ -50,11 +52,46 @@ def instances_in(items: Items, kinds: Any, depth: int, expand: Callable[[Any], I
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
-    """A copy of an instance's dictionary. Unlike vars(), it calls no __getattr__()."""
-    try:
-        return dict(all_items(object.__getattribute__(value, "__dict__")))
-    except AttributeError:
-        return {}
+    """A copy of an instance's dictionary and filled slots, read through the interpreter's own descriptors."""
+    kind: type = type(value)
+    found: dict[str, Any] = {}
+    for name, descriptor in _descriptors(kind).items():
+        try:
+            held = descriptor.__get__(value)
+        except AttributeError:
+            continue  # The slot is empty.
+        if name == "__dict__":
+            found.update(all_items(held))
+        else:
+            found[name] = held
+    return found
+
+
+def set_attribute(value: Any, name: str, item: Any) -> None:
+    """Set one of attributes_of()."""
+    kind: type = type(value)
+    descriptors = _descriptors(kind)
+    if name in descriptors:
+        descriptors[name].__set__(value, item)
+    else:
+        descriptors["__dict__"].__get__(value)[name] = item
+
+
+def slots_of(value: Any) -> set[str]:
+    """The names of the attributes that are not in the instance's dictionary."""
+    kind: type = type(value)
+    return _descriptors(kind).keys() - {"__dict__"}
+
+
+@lru_cache(1024)
+def _descriptors(kind: type) -> dict[str, Any]:
+    return {
+        name: member
+        for base in reversed(kind.__mro__)
+        for name, member in vars(base).items()
+        if type(member) in _DESCRIPTORS
+        and (name == "__dict__" or ("__slots__" in vars(base) and not name.startswith("__")))
+    }
 
 
 def script_frames() -> Iterator[FrameType]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import types
 from collections.abc import Iterator
 from typing import Any, Final
@@ -10,13 +9,12 @@ from typing import Any, Final
 import torch
 
 from ..compat.own_code import is_own
-from ..state.inspection import all_items, is_of
+from ..state.inspection import all_items, attributes_of, is_of
 
 ZERO_COUNTERS: Final = ("applied_pre_backward_ref_cnt", "ds_grads_remaining")
 """DeepSpeed's ZeRO-3 sets these on modules to decide when to fetch parameters. No result depends on them."""
 _MODULE_INTERNALS: Final = frozenset((*vars(torch.nn.Module()), *ZERO_COUNTERS))
 _OPTIMIZER_INTERNALS: Final = frozenset({"state", "param_groups", "defaults", "_opt_called"})
-_DESCRIPTORS: Final = (types.GetSetDescriptorType, types.MemberDescriptorType)
 
 
 def package_of(value: Any) -> str:
@@ -32,30 +30,6 @@ def is_metric(value: Any) -> bool:
 def has_method(value: Any, name: str) -> bool:
     """Whether the value's class defines this name."""
     return any(name in vars(base) for base in type(value).__mro__)
-
-
-def attributes(value: Any) -> dict[str, Any]:
-    """The instance's dictionary and slots, read through the interpreter's own descriptors."""
-    kind: Any = type(value)
-    found: dict[str, Any] = {}
-    for name, descriptor in _descriptors(kind):
-        try:
-            held = descriptor.__get__(value)
-        except AttributeError:
-            continue  # an empty slot
-        found.update(dict.copy(held) if name == "__dict__" else {name: held})
-    return found
-
-
-@functools.cache
-def _descriptors(kind: Any) -> list[tuple[str, Any]]:
-    return [
-        (name, descriptor)
-        for base in kind.__mro__
-        for name, descriptor in vars(base).items()
-        if type(descriptor) in _DESCRIPTORS
-        and (name == "__dict__" or ("__slots__" in vars(base) and not name.startswith("__")))
-    ]
 
 
 def parts_of(value: Any) -> dict[str, Any]:
@@ -85,7 +59,7 @@ def _closure(function: types.FunctionType) -> dict[str, Any]:
 
 def _state_attributes(value: Any) -> dict[str, Any]:
     """An object's attributes, without torch's bookkeeping."""
-    held = everything = attributes(value)
+    held = everything = attributes_of(value)
     if package_of(value) == "torch":
         held = {name: part for name, part in held.items() if not name.startswith("_")}
     if is_of(value, torch.nn.Module):
@@ -103,13 +77,13 @@ def submodules(module: Any, seen: set[int]) -> Iterator[Any]:
     if module is not None and id(module) not in seen:
         seen.add(id(module))
         yield module
-        for _, child in all_items(attributes(module).get("_modules")):
+        for _, child in all_items(attributes_of(module).get("_modules")):
             yield from submodules(child, seen)
 
 
 def own_tensors(module: Any) -> list[Any]:
     """The parameters and persistent buffers of a module, without those of its submodules."""
-    held = attributes(module)
+    held = attributes_of(module)
     transient = held.get("_non_persistent_buffers_set", ())
     pairs = (*all_items(held.get("_parameters")), *all_items(held.get("_buffers")))
     return [tensor for name, tensor in pairs if name not in transient]

@@ -24,9 +24,9 @@ from torch.optim.lr_scheduler import LRScheduler
 from holdfast.proto.trace import VariableKind
 
 from ..compat.own_code import is_own
-from ..state.inspection import all_items, is_of, locals_of, script_frames
+from ..state.inspection import all_items, attributes_of, is_of, locals_of, script_frames
 from .coverage import Coverage
-from .objects import attributes, has_method, is_metric, own_tensors, package_of, parts_of, submodules
+from .objects import has_method, is_metric, own_tensors, package_of, parts_of, submodules
 from .values import container_items, plain_tensor
 
 log = logging.getLogger(__name__)
@@ -146,13 +146,13 @@ class Search:
     def _kind_of_object(self, found: Found, children: Children) -> VariableKind:
         value = found.value
         if is_of(value, torch.nn.Module):
-            registered = all_items(attributes(found.holder).get("_modules"))
+            registered = all_items(attributes_of(found.holder).get("_modules"))
             if id(value) not in self._coverage.modules and not any(part is value for _, part in registered):
                 parts = [part for part in submodules(value, set()) if id(part) not in self._coverage.modules]
                 found.tensors = self._arrays(tensor for part in parts for tensor in own_tensors(part))
             return "weights" if found.tensors else "object"
         if is_of(value, torch.optim.Optimizer):
-            states = all_items(attributes(value).get("state"))
+            states = all_items(attributes_of(value).get("state"))
             found.tensors = self._arrays(part for _, state in states for _, part in all_items(state))
             return "optimizer" if found.tensors else "object"
         if is_of(value, LRScheduler):

@@ -30,12 +30,12 @@ from holdfast.proto.lease import Word
 
 from ..compat.own_code import is_own
 from ..rank.session import Session
-from ..state.inspection import is_of, living
+from ..state.inspection import attributes_of, is_of, living
 from ..state.owner import Entry
 from .carried import CARRIED, CarriedTensors
 from .coverage import Coverage
 from .doubted import DoubtedState, may_yield_data
-from .objects import attributes, parts_of
+from .objects import parts_of
 from .search import VARIABLES_MAX, Found, Search, script_roots
 from .variables import digest_of
 
@@ -275,7 +275,7 @@ def _identities(found: Found) -> tuple[Any, ...]:
     value = found.value
     objects = [value, *found.tensors[-1:]]
     if is_of(found.holder, nn.Module) and is_of(value, torch.Tensor):
-        if any(buffer is value for buffer in attributes(found.holder)["_buffers"].values()):
+        if any(buffer is value for buffer in attributes_of(found.holder)["_buffers"].values()):
             return (tuple(value.shape),)
     elif found.kind in ("value", "weights") or (found.kind == "tensor" and not is_of(found.holder, nn.Module)):
         objects.append(found.holder)

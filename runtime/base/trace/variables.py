@@ -16,10 +16,10 @@ from holdfast.proto.trace import Variable
 
 from ..compat.own_code import is_own
 from ..data.loaders import nested
-from ..state.inspection import is_of
+from ..state.inspection import attributes_of, is_of
 from ..state.owner import Entry
 from .coverage import Coverage
-from .objects import attributes, has_method, package_of, parts_of
+from .objects import has_method, package_of, parts_of
 from .search import DEPTH, ITEMS_MAX, Found, Search, script_roots
 from .values import combined, container_items, generator_digest, magnitude, simple_digest
 
@@ -76,7 +76,7 @@ def _parts(found: Found, coverage: Coverage) -> Iterable[str]:
         case "container":
             return [str(length) for length, _ in filter(None, [container_items(found.value, 0)])]
         case "scheduler" | "stateful":
-            held = parts_of(found.value) if found.kind == "scheduler" else attributes(found.value)
+            held = parts_of(found.value) if found.kind == "scheduler" else attributes_of(found.value)
             return (digest for name in sorted(held) for digest in _flattened(held[name], coverage, 2))
         case "iterator":
             return _position(found.value, coverage)
@@ -114,7 +114,7 @@ def _position(iterator: Any, coverage: Coverage) -> list[str]:
 
 def _is_protected(iterator: Any, coverage: Coverage) -> bool:
     if is_of(iterator, dataloader._BaseDataLoaderIter):
-        held = attributes(iterator)
+        held = attributes_of(iterator)
         sources = (held.get("_dataset"), *nested(held.get("_index_sampler")))
         return any(map(coverage.is_given, sources))
     frame = iterator.gi_frame if type(iterator) is types.GeneratorType else None
@@ -126,9 +126,9 @@ def _iterator_parts(iterator: Any) -> list[Any]:
     if type(iterator) is itertools.count:
         return [repr(iterator)]
     if is_of(iterator, dataloader._BaseDataLoaderIter):
-        return [attributes(iterator).get("_num_yielded")]
+        return [attributes_of(iterator).get("_num_yielded")]
     if package_of(iterator) not in ("builtins", "itertools"):
-        return list(attributes(iterator).values())
+        return list(attributes_of(iterator).values())
     if has_method(iterator, "__length_hint__"):
         return [iterator.__length_hint__()]
     if type(iterator) is types.GeneratorType and iterator.gi_running:

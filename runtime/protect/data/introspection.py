@@ -28,6 +28,7 @@ from ...base.data.loaders import (
     parts_of,
 )
 from ...base.data.stream import CPU
+from ...base.state.inspection import attributes_of
 
 OBJECTS_MAX: Final = 5000
 
@@ -74,10 +75,19 @@ class _FabricEpoch:
         self.loader._num_iter_calls = epoch
 
 
+def wrapped_samplers(sampler: Any) -> list[Any]:
+    """The user's samplers that Lightning divides among the ranks. Its wrapper holds them as if they were a dataset."""
+    source: Any = attributes_of(sampler).get("dataset")
+    if name_of(source) != "_DatasetSamplerWrapper" or not type(source).__module__.startswith("lightning"):
+        return []
+    return nested(source._sampler)
+
+
 def own_generators(loader: Any) -> dict[str, Any]:
     """The random generators that are attributes of the loader, its wrappers or its samplers, each once, by name."""
     found, seen = {}, set(map(id, of_process(CPU).values()))
-    for number, holder in enumerate(one for layer in layers(loader) for one in nested(layer)):
+    holders = [one for layer in layers(loader) for one in nested(layer)]
+    for number, holder in enumerate([*holders, *wrapped_samplers(holders[-1])]):
         for name, value in parts_of(holder):
             if isinstance(value, KINDS) and not isinstance(value, random.SystemRandom) and id(value) not in seen:
                 seen.add(id(value))
@@ -88,6 +98,7 @@ def own_generators(loader: Any) -> dict[str, Any]:
 def has_history(loader: DataLoader[Any]) -> bool:
     """Whether the order may depend on earlier epochs: a custom sampler without set_epoch() may count them itself."""
     samplers = nested(items_of(loader))
+    samplers = wrapped_samplers(samplers[-1]) or samplers  # The wrapper has set_epoch(), whatever it wraps.
     return not all(map(of_torch, samplers)) and not any(hasattr(one, "set_epoch") for one in samplers)
 
 

@@ -27,7 +27,15 @@ from ...base.data.stream import CPU, END
 from ...base.device import rng
 from ...base.device.backend import pinned_as
 from ..state import differences
-from .introspection import DataDoubt, has_history, keeps_reading_generators, own_generators, reading_generators, unseen
+from .introspection import (
+    DataDoubt,
+    has_history,
+    keeps_reading_generators,
+    own_generators,
+    reading_generators,
+    unseen,
+    wrapped_samplers,
+)
 from .rng_log import OPENING, DrawLog
 from .worker_seeds import seeded_by
 
@@ -173,12 +181,13 @@ class Indexed:
         self._loader = loader
         self.doubt = DataDoubt(unseen(loader))
         samplers = nested(items_of(loader))
-        self._users = [one for one in samplers if not of_torch(one)]
+        self._users = [one for one in (*samplers, *wrapped_samplers(samplers[-1])) if not of_torch(one)]
         self._initial_counters = self._counters()
         self._next_epoch = 0
         self._first_epoch = 0  # In which the user's samplers were first used.
         own = own_generators(loader)
         self._generators = Generators(of_process(CPU) | own)
+        self._initial_generators = Generators(own).get()
         self._draws_once = not self._users and not own  # torch's samplers use the global generator only at the start.
         drawn_from = self._generators if self._users else Generators({"torch": torch.default_generator} | own)
         self._order = DrawLog(drawn_from, name_of(samplers[-1]))
@@ -226,6 +235,8 @@ class Indexed:
         """Bring the user's samplers to the state that they had when the epoch first began."""
         if has_history(self._loader) and self._next_epoch < epoch:
             with self._generators.preserved():
+                if self._next_epoch == self._first_epoch:  # A sampler may shuffle the last epoch's order again.
+                    self._generators.put(self._initial_generators)
                 earlier = StandIn(self._loader)
                 for _ in range(self._next_epoch, epoch):
                     deque(earlier.indices(), maxlen=0)

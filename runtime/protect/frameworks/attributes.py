@@ -23,7 +23,7 @@ import numpy as np
 import torch
 
 from ...base.repeat import launch
-from ...base.state.inspection import is_of
+from ...base.state.inspection import is_of, slots_of
 from ..state.adapters import Implicit, trained_bytes
 from .flags import ProgramFlags, Training
 from .ownership import assign, of_framework
@@ -264,6 +264,8 @@ class ProgramAttributes(Implicit):
             initial = self._initial.get(name, {}).get(key)
             if key in stored or value.objects:
                 continue
+            if initial is None and key in slots_of(holder.thing):
+                continue  # Like another new attribute, it has no default to return to.
             if initial is None and hasattr(type(holder.thing), key):
                 vars(holder.thing).pop(key, None)
             elif initial is not None and initial.copies is not None:

@@ -22,7 +22,7 @@ from torch.utils import _pytree as pytree
 from ...base.device import rng
 from ...base.state.digest import sample
 from ...base.state.dtensor import local_of
-from ...base.state.inspection import all_items, attributes_of, is_of
+from ...base.state.inspection import all_items, attributes_of, is_of, slots_of
 from ..state.deepspeed_layout import stored
 from ..state.module_flags import is_restored
 from ..state.values import is_storable
@@ -111,7 +111,7 @@ class Surroundings:
         if (
             id(thing) in self._seen
             or is_of(thing, (type, torch.Tensor))
-            or not (type(thing) is dict or attributes_of(thing))
+            or not (type(thing) is dict or attributes_of(thing).keys() - slots_of(thing))
         ):
             return
         self._seen.add(id(thing))

@@ -23,7 +23,7 @@ from holdfast.proto.errors import ConfigError
 from ...base import torch_compat
 from ...base.state.digest import MIN_SAMPLES, sample
 from ...base.state.dtensor import local_of
-from ...base.state.inspection import CONTAINERS, few_items
+from ...base.state.inspection import CONTAINERS, attributes_of, few_items
 from ..state.adapters import Implicit, bare, parameters_of, trained_bytes
 from ..state.deepspeed_layout import stored
 from ..state.objects import labelled
@@ -164,7 +164,7 @@ def _packed(name: str, thing: Any, histories: Histories) -> Any:
 
 
 def _attributes(label: str, owner: Any) -> Iterator[tuple[str, Any]]:
-    for name, value in vars(owner).items():
+    for name, value in attributes_of(owner).items():
         kind: type = type(value)
         if kind in SCALARS:
             continue

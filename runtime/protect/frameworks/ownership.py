@@ -20,7 +20,7 @@ from typing import Any, Final
 from torch import nn
 
 from ...base.compat.library import methods_of
-from ...base.state.inspection import attributes_of, is_of
+from ...base.state.inspection import attributes_of, is_of, set_attribute
 from ...base.trace.objects import ZERO_COUNTERS
 from .plain_values import SCALARS
 from .save_hooks import HookVariables
@@ -113,4 +113,4 @@ def assign(thing: Any, name: str, value: Any) -> None:
     elif is_of(thing, nn.Module) and name in thing._buffers:
         thing._buffers[name] = value
     else:
-        vars(thing)[name] = value
+        set_attribute(thing, name, value)

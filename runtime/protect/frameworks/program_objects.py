@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset
 
-from ...base.state.inspection import WIDE, is_of
+from ...base.state.inspection import WIDE, is_of, slots_of
 from ..state.values import GENERATORS, defines_state
 from .attribute_histories import AttributeHistories
 from .ownership import of_framework, of_program, own_attributes, packages_of, settings_of
@@ -129,6 +129,7 @@ class ProgramObjects:
     def set_aside(self, holders: Mapping[str, Holder], untouched: Iterable[str]) -> None:
         """Let search_active() skip those of the `untouched` holders of the last search() that can be watched."""
         found = {name: holders[name] for name in untouched if not holders[name].leads_on}
+        found = {name: holder for name, holder in found.items() if not slots_of(holder.thing)}
         quiet = {
             name: holder
             for name, holder in found.items()

@@ -23,6 +23,7 @@ from holdfast.ckpt.memory.history import LONG_ITEMS, Histories, expanded
 from holdfast.ckpt.memory.metadata import is_numpy_scalar
 
 from ...base.state.dtensor import is_sharded
+from ...base.state.inspection import attributes_of
 from ...base.state.tensor_views import DTYPES
 
 GENERATORS: Final = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
@@ -114,7 +115,7 @@ class Packer:
             return "generator", self.pack(generator_state(value), depth)
         if has_state(value):
             return "state_dict", self.pack(value.state_dict(), depth)
-        if isinstance(value, _NOT_STATE) or depth == OBJECT_DEPTH or not (found := _attributes(value)):
+        if isinstance(value, _NOT_STATE) or depth == OBJECT_DEPTH or not (found := attributes_of(value)):
             return _UNCHANGED
         outermost = self._left is None
         self._left = OBJECT_VALUES if outermost else self._left
@@ -131,12 +132,6 @@ class Packer:
 def is_empty(packed: Any) -> bool:
     """Whether it is the packed form of an object whose state_dict() is empty."""
     return bool(packed[0] == "state_dict" and packed[1] == ("dict", []))
-
-
-def _attributes(thing: Any) -> dict[str, Any]:
-    slots = [name for kind in type(thing).__mro__ for name in vars(kind).get("__slots__", ())]
-    found = {name: getattr(thing, name) for name in slots if not name.startswith("__") and hasattr(thing, name)}
-    return {**found, **getattr(thing, "__dict__", {})}
 
 
 def _refilled(there: Any, plain: Any) -> Any:

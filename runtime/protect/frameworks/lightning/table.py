@@ -54,6 +54,7 @@ LIGHTNING: Final = Library(
         Use(_TRAINER, "lightning.fabric.loggers:CSVLogger", "_get_next_version self._root_dir"),
         Use(_TRAINER, f"{_PYTORCH}.loggers:TensorBoardLogger", "_get_next_version"),
         Use(_TRAINER, "torchmetrics:Metric", "self._update_count self._defaults self._computed"),
+        Use(_LOOP, "lightning.fabric.utilities.distributed:_DatasetSamplerWrapper", "self._sampler"),
         Use(_LOOP, "lightning.fabric.wrappers", "_FabricModule _FabricOptimizer _FabricDataLoader"),
         Use(_LOOP, "lightning.fabric.wrappers:_FabricModule", "self._forward_module"),
         Use(_LOOP, "lightning.fabric.wrappers:_FabricDataLoader", "self._dataloader self._num_iter_calls"),

@@ -226,6 +226,58 @@ def test_batches_and_random_numbers_are_the_originals_with_a_restart_after_any_s
     assert differences.line() == ""
 
 
+class Reshuffling:
+    """Shuffles the previous epoch's order with its own generator."""
+
+    def __init__(self):
+        self.order = np.arange(10)
+        self.own = np.random.RandomState(5)
+
+    def __len__(self):
+        return 10
+
+    def __iter__(self):
+        self.own.shuffle(self.order)
+        return iter(self.order.tolist())
+
+
+class Rotating:
+    def __init__(self):
+        self.passes = 0
+
+    def __len__(self):
+        return 10
+
+    def __iter__(self):
+        self.passes += 1
+        return iter(np.roll(np.arange(10), self.passes).tolist())
+
+
+SAMPLERS = {
+    "own generator": lambda: RandomSampler(range(10), generator=torch.Generator().manual_seed(0)),
+    "global generator": lambda: RandomSampler(range(10)),
+    "reshuffling": Reshuffling,
+    "rotating": Rotating,
+}
+
+
+@pytest.mark.parametrize("ahead", [0, 1])
+@pytest.mark.parametrize("is_wrapped", [False, True])
+@pytest.mark.parametrize("name", SAMPLERS)
+def test_a_sampler_continues_its_later_epochs_also_inside_lightnings_wrapper(name, is_wrapped, ahead):
+    from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
+
+    def make():
+        sampler = SAMPLERS[name]()
+        if is_wrapped:
+            sampler = DistributedSamplerWrapper(sampler, num_replicas=2, rank=1, shuffle=False)
+        return DataLoader(Augmented(), batch_size=2, sampler=sampler)
+
+    seen, snapshots = protected(make, ahead, epochs=4)
+    assert seen == original(make, ahead, epochs=4)
+    assert_restarts_change_nothing(make, seen, snapshots, ahead=ahead, epochs=4)
+
+
 WITH_WORKERS = {
     "new workers": (lambda: shuffled(14, 2, num_workers=2), {}),
     "eager batch sampler": (lambda: DataLoader(Augmented(), batch_sampler=Eager(), num_workers=2), {"ahead": 1}),

@@ -7,6 +7,7 @@ import io
 import queue
 import random
 from collections import Counter, defaultdict, deque
+from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
 
@@ -53,6 +54,33 @@ def restart(old, new):
         encoded, tensors = blob.encode(state.state_dict(), is_tensor=torch.is_tensor)
         new[name].load_state_dict(blob.decode(encoded, [tensor.clone() for _, tensor in tensors]))
     return [name for state in new.values() for name in state.missing]
+
+
+@dataclass(slots=True)
+class Slotted:
+    updates: int = 0
+    inner: object = None
+
+
+class PartlySlotted(nn.Module):
+    __slots__ = ("__hidden", "calls")
+
+    def count(self):
+        self.calls = getattr(self, "calls", 0) + 1
+        self.__hidden = getattr(self, "_PartlySlotted__hidden", 0) + 2
+        return self.calls, self.__hidden
+
+
+def values_in_slots():
+    callback = Callback(progress=Slotted(inner=Slotted(inner=Meter())))
+    model = PartlySlotted()
+    yield protected(model, callback=callback)
+    while True:
+        outer = callback.progress
+        outer.updates += 1
+        outer.inner.updates += outer.updates
+        outer.inner.inner.total += 3
+        yield outer.updates, outer.inner.updates, outer.inner.inner.total, model.count()
 
 
 def counters_and_containers():
@@ -157,6 +185,7 @@ def the_variables_of_save_hooks():
     "program",
     [
         counters_and_containers,
+        values_in_slots,
         a_callback_that_writes_to_losses_once,
         flags_that_guard_a_setup,
         averages_and_a_switch_between_tensors,
