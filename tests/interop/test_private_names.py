@@ -20,7 +20,7 @@ from holdfast.launcher.cli import run as run_command
 from holdfast.proto import env
 from holdfast.proto.errors import ConfigError
 from holdfast.runtime.base import requirements
-from holdfast.runtime.base.compat import features
+from holdfast.runtime.base.compat import features, framework_tables
 from holdfast.runtime.base.compat.framework_tables import ACCELERATE, DATASETS, DEEPSPEED
 from holdfast.runtime.base.compat.library import INSTANCE, Library, Use, minor_version
 from holdfast.runtime.base.compat.torch_table import TORCH
@@ -154,7 +154,7 @@ STARTS = [
     (TORCH, features.GLOO, lambda: backends_of("gloo", "127.0.0.1")),
     (TORCH, features.NCCL, lambda: backends_of("nccl", "127.0.0.1")),
     (TORCH, features.PLUGIN, lambda: backends_of("other", "127.0.0.1")),
-    (TRANSFORMERS, features.TRAINER, start_trainer),
+    (framework_tables.TRANSFORMERS, features.TRAINER, start_trainer),
     (TRANSFORMERS, features.FRAMEWORK_TRAINER, start_transformers),
     (ACCELERATE, features.FRAMEWORK_TRAINER, start_transformers),
     (ACCELERATE, features.FRAMEWORK_LOOP, lambda: importlib.import_module("holdfast.accelerate").protect(None)),
