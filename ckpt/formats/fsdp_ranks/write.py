@@ -83,6 +83,7 @@ def _mesh(facts: Mapping[str, Any], rank: int, world: int) -> Construct:
         state |= {f"_{key}": value for key, value in named.items()}
         state |= {"_layout": Construct(Global(_LAYOUT, "_MeshLayout"), (), layout, new=True), "_rank_map": ranks}
         state |= {"_flatten_rank_map": tuple(range(world)), "_root_mesh": None, "_flatten_mapping": {}, "_rank": rank}
+        state["_preserve_rank_order"] = False  # Newer releases compare and hash it, and older ones ignore it.
     return Construct(Global("torch.distributed.device_mesh", "DeviceMesh"), (), state, new=True)
 
 
