@@ -4,7 +4,7 @@ Recomputing a step does not reveal that a counter was reset, because it may take
 the start of training are stored, so a resumed script keeps its own settings. flags.py decides on the booleans.
 
 A new launch decides again when to stop. It therefore keeps the clock readings and other floats that its own hooks have
-set before the first step, and the callback that has stopped the last launch gets its counters and flags anew.
+set before the first step, and does not restore the counters and flags of the callback that stopped the last one.
 
 Invariant: an object gets back all of its other changed attributes or none, because one may describe another. If it gets
 none, so do the objects that refer to it or that it refers to, and the recovery reports that.
@@ -200,7 +200,7 @@ class ProgramAttributes(Implicit):
             name: {key: record for key, record in records.items() if f"{name} {key}" not in flags.skipped}
             for name, records in state["objects"].items()
         }
-        self.left_alone |= {(id(holders[name].thing), key) for name, key in state.get("anew", ()) if name in holders}
+        self.left_alone |= {(id(holders[name].thing), key) for name, key in state.get("reset", ()) if name in holders}
         self.missing = flags.missing
         done: set[str] = set()
         while waiting := {name: holder for name, holder in holders.items() if name not in done}:
@@ -223,7 +223,7 @@ class ProgramAttributes(Implicit):
         present = {name.partition(" ")[0] for name in holders}
         objects = {name: dict(found) for name, found in state["objects"].items() if name.partition(" ")[0] in present}
         own = set()
-        anew = []
+        reset = []
         for name, records in objects.items():
             changed = self._changed(name, holders[name]) if name in holders else {}
             for key, record in list(records.items()):
@@ -232,11 +232,11 @@ class ProgramAttributes(Implicit):
                     del records[key]
                 elif name.partition(" ")[0] == stopper and type(record.get("tree")) in (bool, int):
                     own.add(f"{name} {key}")
-                    anew.append((name, key))
+                    reset.append((name, key))
                     del records[key]
-        names = ", ".join(f"{name}.{key}" for name, key in anew)
-        note = f"{stopper} has stopped the last launch, so these start anew: {names}" if anew else ""
-        return {**state, "objects": objects, "note": note, "anew": anew}, own
+        names = ", ".join(f"{name}.{key}" for name, key in reset)
+        note = f"{stopper} has stopped the last launch, so these are not restored: {names}" if reset else ""
+        return {**state, "objects": objects, "note": note, "reset": reset}, own
 
     def _restore(self, holders: Mapping[str, Holder], stored: Mapping[str, Any], untouched: Collection[str]) -> None:
         values = {name: _rebuilt_values(stored.get(name, {}), holder) for name, holder in holders.items()}

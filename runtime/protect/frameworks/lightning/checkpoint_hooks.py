@@ -56,7 +56,8 @@ class CheckpointHooks(Implicit):
 
     def _checkpoint(self) -> dict[str, Any]:
         """This rank's checkpoint before the hooks. Unlike Lightning's it needs no collective, and copies nothing."""
-        trainer, module = self._trainer, self._trainer.lightning_module
+        trainer = self._trainer
+        module = trainer.lightning_module
         return {
             "epoch": trainer.current_epoch,
             "global_step": trainer.global_step,
@@ -70,7 +71,8 @@ class CheckpointHooks(Implicit):
         }
 
     def _saved(self, before: dict[str, Any]) -> dict[str, Any]:
-        trainer, after = self._trainer, {**before, "state_dict": dict(before["state_dict"])}
+        trainer = self._trainer
+        after = {**before, "state_dict": dict(before["state_dict"])}
         with rng.preserved(trainer.strategy.root_device):
             for callback in self._callbacks:
                 callback.on_save_checkpoint(trainer, trainer.lightning_module, after)
@@ -99,8 +101,11 @@ class CheckpointHooks(Implicit):
         if not self._active or "failed" in state:
             self.missing = [state["failed"]] if self._active else []
             return
-        trainer, module, unpacker = self._trainer, self._trainer.lightning_module, Unpacker()
-        checkpoint, self._adds = self._checkpoint(), True
+        trainer = self._trainer
+        module = trainer.lightning_module
+        unpacker = Unpacker()
+        checkpoint = self._checkpoint()
+        self._adds = True
         # The hooks provide the objects to restore into. They may read attributes that only training creates.
         with suppress(AttributeError, LookupError, TypeError, ValueError, RuntimeError):
             checkpoint = self._saved(checkpoint)
