@@ -44,7 +44,7 @@ class Raised:
         self._messages[rank] = str(message["what"]).partition(": ")[2]
         if message.get("device"):
             self._of_device.add(where)
-        if self._is_new(log, where) and (log or not shown_elsewhere):
+        if self._is_new(log, f"{where} from {message.get('origin')}") and (log or not shown_elsewhere):
             # If the disk is full or stderr is closed, the line below still names the exception.
             with (
                 contextlib.suppress(OSError, ValueError),
@@ -70,9 +70,9 @@ class Raised:
         """Whether the device may have caused the exception that `take` has returned."""
         return where in self._of_device
 
-    def _is_new(self, target: object, where: str) -> bool:
-        new = (target, where) not in self._shown
-        self._shown.add((target, where))
+    def _is_new(self, target: object, identity: str) -> bool:
+        new = (target, identity) not in self._shown
+        self._shown.add((target, identity))
         return new
 
 

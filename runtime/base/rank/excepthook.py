@@ -36,7 +36,8 @@ def describe_error(error: BaseException) -> dict[str, str]:
     """Describe an exception for the agent: a one-line "what", "where" in the user's code, and the "trace".
 
     "where" identifies the failure. An error that the device may have caused also has the key "device", and its "where"
-    includes the kind of error, because all of them surface on the line that synchronizes.
+    includes the kind of error, because all of them surface on the line that synchronizes. "origin" is the line that has
+    raised it, which tells apart the errors that one line of the user's can get.
     """
     exception = traceback.TracebackException.from_exception(error)
     frames = list(exception.stack)
@@ -47,6 +48,7 @@ def describe_error(error: BaseException) -> dict[str, str]:
     place = "".join(f" at {os.path.basename(frame.filename)}:{frame.lineno}" for frame in (users or frames)[-1:])
     what = f"{name}: {lines[0]}" if lines else name
     found = {"what": what[:LINE_LIMIT], "where": name + place, "trace": "".join(exception.format())[-TRACE_LIMIT:]}
+    found["origin"] = "".join(f"{frame.filename}:{frame.lineno}" for frame in frames[-1:])
     if (cause := _device_error(error)) is not None:
         found["device"] = "yes"
         found["where"] += "" if isinstance(cause, DeviceFault) else f" ({error_kind(str(cause))})"

@@ -55,7 +55,7 @@ def test_an_error_in_holdfast_shows_the_full_traceback() -> None:
 
 
 def test_an_error_without_a_message_or_traceback_still_has_a_name() -> None:
-    assert describe_error(KeyError()) == {"what": "KeyError", "where": "KeyError", "trace": "KeyError\n"}
+    assert describe_error(KeyError()) == {"what": "KeyError", "where": "KeyError", "trace": "KeyError\n", "origin": ""}
 
 
 def test_device_errors_on_one_line_differ_by_their_messages_but_not_by_addresses_or_numbers() -> None:
@@ -95,6 +95,16 @@ def test_one_error_of_many_ranks_is_one_traceback_and_a_line_for_each(
     assert capsys.readouterr().err == "[holdfast] rank 1: ValueError: no\n"
     raised.record(2, message, "", step=900)
     assert capsys.readouterr().err == "[holdfast] rank 2: ValueError: no\n"
+
+
+def test_another_error_on_the_same_line_has_its_own_traceback(capsys: pytest.CaptureFixture[str]) -> None:
+    raised = Raised()
+    layers = [torch.nn.Linear(3, 1), torch.nn.LayerNorm(3), torch.nn.Linear(3, 1)]
+    messages = [describe_error(error_of(lambda layer=layer: layer(torch.zeros(4)))) for layer in layers]
+    assert len({message["where"] for message in messages}) == 1
+    for step, message in enumerate(messages):
+        raised.record(0, message, "", step=step)
+    assert capsys.readouterr().err.count("Traceback") == 2
 
 
 def test_a_repeated_error_ends_the_job_unless_a_step_was_committed() -> None:
