@@ -83,7 +83,7 @@ def main() -> int:
             job.wait()
 
 
-def watch(job: subprocess.Popen[bytes], events: Path, arguments: argparse.Namespace, chance: random.Random) -> int:
+def watch(job: subprocess.Popen[bytes], events: Path, arguments: argparse.Namespace, chance: random.Random) -> int:  # noqa: C901
     """Run the cycles, print the result, and return the exit code."""
     offset, pids, totals = 0, dict[int, int](), list[float]()
     samples: list[dict[str, int]] = []

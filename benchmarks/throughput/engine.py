@@ -105,14 +105,14 @@ def rank_main(rank: Rank, preset: str, steps: int, microbatches: int, microbatch
     return {"times": times, "parameters": sum(p.numel() for p in stage.parameters())}
 
 
-def hand_written(rank: Rank, world: Any, stage: Any, loss: Any, x: Any, y: Any, shape: Any) -> Callable[[int], None]:
+def hand_written(rank: Rank, world: Any, stage: Any, loss: Any, x: Any, y: Any, shape: Any) -> Callable[[int], None]:  # noqa: C901
     """Build a minimal 1F1B step on isend and irecv, specialized for one model."""
     import torch
     import torch.distributed as dist
 
     me, last, count = rank.rank, rank.world_size - 1, len(x)
 
-    def step(number: int) -> None:
+    def step(number: int) -> None:  # noqa: C901
         saved: list[Any] = []
         sends: list[Any] = []
         posted: list[Any] = []

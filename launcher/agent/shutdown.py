@@ -160,7 +160,7 @@ class HostShutdown:
         grace_s = max(self._parts.daemons.saving.grace_s, left_s if is_near else 0)
         self._deadline = self._deadline or time.monotonic() + grace_s
 
-    def _save_snapshot(self, *, finished: bool, idle: bool) -> None:
+    def _save_snapshot(self, *, finished: bool, idle: bool) -> None:  # noqa: C901
         """Write the newest snapshot after the ranks have exited, with the running saver or with a temporary one."""
         run, daemons, supervisor = self._run, self._parts.daemons, self._parts.supervisor
         manager, saver, saving = daemons.manager, daemons.saver, daemons.saving

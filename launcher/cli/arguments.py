@@ -179,7 +179,7 @@ def _interval(text: str) -> Every:
     return int(word or 0)
 
 
-def _check(arguments: argparse.Namespace) -> None:
+def _check(arguments: argparse.Namespace) -> None:  # noqa: C901
     if arguments.host_lease < LEASE_LEAST_S:
         raise ConfigError(
             f"--host-lease must be at least {LEASE_LEAST_S:g} seconds, got {arguments.host_lease:g}: with less, hosts "

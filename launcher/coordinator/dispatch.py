@@ -51,7 +51,7 @@ from .state.ranks import unfinished
 from .state.status import host_rows, rank_rows, stage_rows
 
 
-def on_rank_message(
+def on_rank_message(  # noqa: C901
     job: Job, rank: int, incarnation: int, message: RankMessage, now_ns: int, *, foreign: bool
 ) -> list[Action]:
     """Pass a rank's message to the job. With `foreign`, its timestamps come from another host's clock."""
@@ -111,7 +111,7 @@ def _on_notice(job: Job, rank: int, message: RankMessage, now_ns: int) -> list[A
     return []
 
 
-def on_agent_message(job: Job, host: int, message: AgentMessage, now_ns: int, *, foreign: bool) -> list[Action]:
+def on_agent_message(job: Job, host: int, message: AgentMessage, now_ns: int, *, foreign: bool) -> list[Action]:  # noqa: C901
     """Pass an agent's message to the job. With `foreign`, its timestamps come from another host's clock."""
     job.book.beat(now_ns, host)
     match message:

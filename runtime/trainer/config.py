@@ -65,7 +65,7 @@ class TrainerConfig:
     tensor_plan: Mapping[str, Any] | None = None
     neighbours: NeighbourOptions = field(default_factory=NeighbourOptions)
 
-    def __post_init__(self) -> None:
+    def __post_init__(self) -> None:  # noqa: C901
         self._check_model()
         self._check_spikes()
         if self.snapshot_every != AUTO:

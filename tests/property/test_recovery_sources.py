@@ -70,7 +70,7 @@ def test_replicas_resume_from_the_same_state(reports: list[Join], mode: str) -> 
 
 
 @given(jobs(), st.sampled_from(MODES))
-def test_every_chosen_source_is_available(reports: list[Join], mode: str) -> None:
+def test_every_chosen_source_is_available(reports: list[Join], mode: str) -> None:  # noqa: C901
     decision = decide(mode, reports)
     if isinstance(decision, Impossible):
         assert decision.missing

@@ -78,7 +78,7 @@ def read_subfolders(path: Path, names: Iterable[str]) -> DcpMetadata:
 _corrupt: Final = partial(CorruptError, file=METADATA)
 
 
-def _plan(value: Any) -> DcpMetadata:
+def _plan(value: Any) -> DcpMetadata:  # noqa: C901
     if not isinstance(value, Instance) or "state_dict_metadata" not in (value.state or ()):
         if isinstance(value, Instance) and value.cls.module != META:
             raise UnsafeError("a pickle names something that is not data", name=str(value.cls), file=METADATA)

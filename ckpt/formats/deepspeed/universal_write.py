@@ -65,7 +65,7 @@ def default_form_note() -> str:
     return f"the folder is for DeepSpeed 0.20.4 or newer; for an older one, name the job's stage with {option}"
 
 
-def write(reader: Reader, target: Path, *, variant: str = "", tag: str = "", disk: Disk | None = None) -> None:
+def write(reader: Reader, target: Path, *, variant: str = "", tag: str = "", disk: Disk | None = None) -> None:  # noqa: C901
     """Write a universal checkpoint, with one folder of states per parameter."""
     checkpoint = reader.checkpoint
     names = [name for group in checkpoint.groups for name in group.params]

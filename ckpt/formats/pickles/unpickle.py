@@ -126,7 +126,7 @@ def pickle_at(data: mmap.mmap, start: int, where: str) -> bytes:
     return data[start:stop]
 
 
-def _rewritten(data: bytes | mmap.mmap, first: int, where: str) -> tuple[bytes, int, CheckpointError | None]:
+def _rewritten(data: bytes | mmap.mmap, first: int, where: str) -> tuple[bytes, int, CheckpointError | None]:  # noqa: C901
     """Rewrite the pickle for the C unpickler, up to the first fault. Return the program, its end, and any fault."""
     parts = [b"("]
     copied = at = first

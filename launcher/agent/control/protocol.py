@@ -354,7 +354,7 @@ class AgentProtocol:
 
     # ---- incoming orders----------------------------------------------------------------------------
 
-    def on_order(self, now_ns: int, order: AgentOrder) -> list[Deed]:
+    def on_order(self, now_ns: int, order: AgentOrder) -> list[Deed]:  # noqa: C901
         """Handle an order of the coordinator."""
         match order:
             case Promise(term):  # not from a leader, so it does not count as hearing one

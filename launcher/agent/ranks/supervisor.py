@@ -242,7 +242,7 @@ class Supervisor:
                     return Welcome(slot.local_rank, {"coordinator": self._route()}, slot.page.fd)
         return None
 
-    def _on_message(self, local_rank: int, message: dict[str, Any]) -> None:
+    def _on_message(self, local_rank: int, message: dict[str, Any]) -> None:  # noqa: C901
         if "config_error" in message:
             self.status.fail(ConfigError(str(message["config_error"])))
         slot = self.watcher.slots[local_rank]

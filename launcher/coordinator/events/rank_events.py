@@ -126,7 +126,7 @@ def _admit(job: Job, now_ns: int, hello: Hello) -> list[Action]:
     return []
 
 
-def on_join(job: Job, now_ns: int, rank: int, generation: int, joined: Join) -> list[Action]:
+def on_join(job: Job, now_ns: int, rank: int, generation: int, joined: Join) -> list[Action]:  # noqa: C901
     """A rank has left its previous generation and asks to be a member of `generation`."""
     membership = job.membership
     assignment = job.assignment

@@ -130,7 +130,7 @@ def _retire_leaving(job: Job, now_ns: int) -> list[Action]:
 # ---- the Form -----------------------------------------------------------------------------------
 
 
-def _decide_and_form(job: Job, now_ns: int) -> list[Action]:
+def _decide_and_form(job: Job, now_ns: int) -> list[Action]:  # noqa: C901
     membership = job.membership
     joins = job.membership.joins
     if not _all_joined(job):

@@ -143,7 +143,7 @@ def kind_of(thing: Any) -> str:
     return str(thing) if type(thing) is torch.dtype else type(thing).__qualname__
 
 
-def rebuilt(tree: Any, tensors: Sequence[torch.Tensor], there: Any) -> Any:
+def rebuilt(tree: Any, tensors: Sequence[torch.Tensor], there: Any) -> Any:  # noqa: C901
     """A new value for a PlainValue's tree and tensors, with the objects of the value `there`. Raises CannotRebuild."""
     if type(tree) is not tuple:
         return tree

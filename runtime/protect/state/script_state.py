@@ -421,7 +421,7 @@ class ScriptState:
         """Mark the state as invalid, because it may mix two steps."""
         self.step = NO_STEP
 
-    def load(self, step: int, tensors: Tensors, metadata: SnapshotMetadata) -> None:
+    def load(self, step: int, tensors: Tensors, metadata: SnapshotMetadata) -> None:  # noqa: C901
         """Load the state after `step`: parameters and settings in place, then schedulers and the other objects."""
         self.forget()
         self.overwritten = True

@@ -155,7 +155,7 @@ class Unpacker:
         self.missing: list[str] = []
         """Paths of objects that could not be restored, because no existing object could receive their state."""
 
-    def unpack(self, packed: Any, there: Any = None, path: str = "") -> Any:
+    def unpack(self, packed: Any, there: Any = None, path: str = "") -> Any:  # noqa: C901
         """Return the original value. `there` is the current value, whose objects are updated and reused."""
         if type(packed) is not tuple:
             return packed

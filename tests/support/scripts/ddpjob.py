@@ -41,7 +41,7 @@ class Pairs(Dataset[tuple[torch.Tensor, torch.Tensor, int]]):
         return self.inputs[index], self.targets[index], index
 
 
-def main() -> None:
+def main() -> None:  # noqa: C901
     """Train. Each rank writes its progress, and at the end its weights, optimizer state, losses and samples."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=60)

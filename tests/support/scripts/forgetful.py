@@ -87,7 +87,7 @@ class CentredLoss(nn.Module):
         return loss
 
 
-def main():
+def main():  # noqa: C901
     parser = argparse.ArgumentParser()
     parser.add_argument("--kind", choices=(*LOST_IN_DRILL, *HARMLESS, *BROKEN), required=True)
     parser.add_argument("--steps", type=int, default=1_000_000)

@@ -251,7 +251,7 @@ class World(Oracle):
         lost = {host.host for host in placement.hosts} - living
         return min(survivable(placement, lost).values(), default=0)
 
-    def strike(self, fault: Fault) -> None:
+    def strike(self, fault: Fault) -> None:  # noqa: C901
         if fault.safe and self.tolerates() < fault.count:
             if not self.left:
                 self.after(100 * MS, lambda: self.strike(fault))

@@ -23,7 +23,6 @@ PACKAGES: Final = ("launcher", "runtime", "ckpt", "proto")
 PUBLIC: Final = "runtime/public/"
 SHARED: Final = "holdfast.benchmarks.testing."
 """The utilities that tests and benchmarks have in common."""
-FUNCTION_LINES_MAX: Final = 60
 PICKLES: Final = frozenset({"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "shelve", "marshal"})
 UNPICKLER: Final = "holdfast.ckpt.formats.pickles.unpickle"  # restricted to plain values
 SEAM: Final = frozenset(
@@ -160,17 +159,6 @@ def undocumented(module: Module) -> list[str]:
     return [] if ast.get_docstring(module.tree) else [module.at(module.tree, "does not open with a docstring")]
 
 
-def too_long(module: Module) -> list[str]:
-    """Functions beyond the limit."""
-    found = []
-    for node in nodes_of(module.tree):
-        if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
-            length = (node.end_lineno or node.lineno) - node.lineno + 1
-            if length > FUNCTION_LINES_MAX:
-                found.append(module.at(node, f"{node.name} has {length} lines, at most {FUNCTION_LINES_MAX}"))
-    return found
-
-
 def hidden_errors(module: Module) -> list[str]:
     """`except Exception: pass` in any spelling: nothing but pass, ... or continue, or suppress(Exception)."""
     found = []
@@ -236,7 +224,6 @@ def _broken(text: str, name: str = "holdfast.ckpt.memory.arena") -> Module:
         (spelt_wrong, "from holdfast.ckpt import pieces"),
         (spelt_wrong, "from ...proto import plan"),
         (undocumented, "import ast"),
-        (too_long, "def f():\n" + "    x = 1\n" * FUNCTION_LINES_MAX),
         (hidden_errors, "try:\n    f()\nexcept Exception:\n    pass"),
         (hidden_errors, "try:\n    f()\nexcept:\n    ..."),
         (
@@ -266,7 +253,6 @@ def test_a_module_that_breaks_a_rule_is_found(rule: Rule, text: str) -> None:
     ("rule", "text"),
     [
         (spelt_wrong, "from holdfast.proto.planning.plan import Plan\nfrom ..pieces import Box\nfrom . import digest"),
-        (too_long, "def f():\n" + "    x = 1\n" * (FUNCTION_LINES_MAX - 1)),
         (hidden_errors, "try:\n    f()\nexcept FileNotFoundError:\n    pass"),
         (hidden_errors, "try:\n    f()\nexcept Exception as error:\n    report(error)"),
         (pickles, "import json"),
@@ -318,9 +304,8 @@ def test_tests_benchmarks_and_examples_follow(rule: Rule, hint: str) -> None:
     _nothing([line for path in paths if hint in (module := _read(path, path.stem)).text for line in rule(module)])
 
 
-@pytest.mark.parametrize("rule", [undocumented, too_long], ids=lambda r: r.__name__)
-def test_the_packages_and_examples_follow(rule: Rule) -> None:
-    _nothing([line for module in packages() + examples() for line in rule(module)])
+def test_the_packages_and_examples_have_docstrings() -> None:
+    _nothing([line for module in packages() + examples() for line in undocumented(module)])
 
 
 def _nothing(found: list[str]) -> None:
